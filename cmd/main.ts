@@ -4,11 +4,11 @@
  * loaded lazily, so that `--version` is fast.
  */
 import { basename } from "node:path";
-import { closestMatch } from "../core/base/nearest.ts";
+import { closestMatch } from "../core/base/closest_match.ts";
 import { versionLine } from "../core/base/version.ts";
 import { type ClassicName, consoleNames, pcpNames } from "./cli/classic_names.ts";
+import { type CommandEntry, type CommandSpec, completionCommand } from "./cli/completion.ts";
 import { describeFailure } from "./cli/failure.ts";
-import { type CommandEntry, type CommandSpec, completionCommand } from "./cli/option_texts.ts";
 import {
   type Command,
   type Flags,
@@ -109,7 +109,7 @@ const programs: readonly Program[] = [
   })),
   {
     words: ["pcp", "status"],
-    ...lazyCommand(async () => (await import("./pcp/pcp_status.ts")).statusCommand),
+    ...lazyCommand(async () => (await import("./pcp/status.ts")).statusCommand),
   },
 ];
 

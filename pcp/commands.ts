@@ -10,6 +10,7 @@ import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/b
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeTexts } from "../core/pcp/reply.ts";
 import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
+import { executeConsoleCommand } from "./console.ts";
 import {
   type Frames,
   healthCheckStats,
@@ -19,8 +20,7 @@ import {
   processInfo,
   processList,
   status,
-} from "./answers.ts";
-import { executeConsoleCommand } from "./console.ts";
+} from "./responses.ts";
 import type { PcpServices } from "./services.ts";
 
 /** Requests that the connection itself handles. */

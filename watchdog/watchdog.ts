@@ -7,6 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../core/base/timer.ts";
 import { unconfirmedNodes } from "./election/detachment.ts";
 import { stepWatchdog } from "./election/election.ts";
+import { ElectionStep } from "./election/election_step.ts";
 import {
   checkIdentity,
   clockShiftMs,
@@ -14,7 +15,7 @@ import {
   handoverBlocker,
   type NodeHandover,
   restoreFromHandover,
-} from "./election/moving.ts";
+} from "./election/handover.ts";
 import {
   type BackendView,
   initialWatchdog,
@@ -28,7 +29,6 @@ import type { ApplyStatus } from "./election/observation.ts";
 import { memberOf } from "./election/peers.ts";
 import { unquiescedNode } from "./election/recovery.ts";
 import { beaconOf } from "./election/service.ts";
-import { ElectionStep } from "./election/turn.ts";
 import {
   type ClusterService,
   type ClusterView,

@@ -4,7 +4,7 @@
  * option table drives parsing, error messages and `--help`.
  */
 import { parseArgs } from "node:util";
-import { closestMatch } from "../../core/base/nearest.ts";
+import { closestMatch } from "../../core/base/closest_match.ts";
 
 type Flag = {
   /** One character. Only an option named `help` prints help, and `-h` may be another one. */

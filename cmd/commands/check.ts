@@ -7,20 +7,20 @@ import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { Impact } from "../../core/cluster/diagnosis.ts";
 import { hasAuthUser } from "../../core/config/auth_query.ts";
-import { expiryWarnings } from "../../core/config/certificate_end.ts";
+import { expiryWarnings } from "../../core/config/certificate_expiry.ts";
 import { serverRule } from "../../core/config/checks.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import { examineConfig, type Loaded, toMessage } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { pcpConfWarnings } from "../../core/pcp/conf_remarks.ts";
+import { pcpConfWarnings } from "../../core/pcp/conf_warnings.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import { type ConfigInput, configSource, unreadableFile } from "../cli/load_config.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
 import { PasswordFile } from "../server/auth/pool_passwd.ts";
 import { readTlsFiles } from "../server/auth/tls_files.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
-import { Watchdog } from "../server/watchdog/watchdog_service.ts";
+import { Watchdog } from "../server/watchdog/service.ts";
 
 /** Undefined files are not checked. */
 export type ServerFiles = {

@@ -1,7 +1,7 @@
 /** `pgpool check --connect` logs in to every server as the running pgpool's own checks do. */
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
-import { findLoginBlocker } from "../../core/auth/login_obstacle.ts";
+import { findLoginBlocker } from "../../core/auth/login_blocker.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { type AuthQuerySpec, authQuerySpecOf, hasAuthUser } from "../../core/config/auth_query.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
@@ -23,7 +23,7 @@ import { nodeTransport } from "../../proxy/transport/node.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
 import { readTlsFiles } from "../server/auth/tls_files.ts";
 import { discoverServers } from "../server/member_source.ts";
-import { checkEtcd, etcdOf } from "../server/watchdog/watchdog_links.ts";
+import { checkEtcd, etcdOf } from "../server/watchdog/connections.ts";
 import { type Finding, MessageList, openPasswordFile, type ServerFiles } from "./check.ts";
 
 /** Applies even if connect_timeout is longer or 0. */

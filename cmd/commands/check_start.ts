@@ -14,9 +14,9 @@ import type { Config } from "../../core/config/schema.ts";
 import { pcpAddresses } from "../../pcp/server.ts";
 import { hasStaleSocket } from "../../proxy/transport/address.ts";
 import type { ListenAddress, Listener, UnixListenAddress } from "../../proxy/transport/conn.ts";
+import { codeOf, systemError } from "../../proxy/transport/connect_error.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
-import { codeOf, systemError } from "../../proxy/transport/refusal.ts";
 import { heartbeatListenAddresses } from "../../watchdog/election/settings.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { accountName, fileProblem } from "../cli/file_problem.ts";
@@ -25,8 +25,8 @@ import { bindHttp } from "../server/http_service.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
 import { logFilePath } from "../server/process/log_destination.ts";
 import { readRuntimeState } from "../server/process/runtime_state.ts";
-import { bindPort } from "../server/watchdog/watchdog_life.ts";
-import { tlsOf } from "../server/watchdog/watchdog_links.ts";
+import { tlsOf } from "../server/watchdog/connections.ts";
+import { bindPort } from "../server/watchdog/life_check.ts";
 import { MessageList } from "./check.ts";
 
 /** If this pgpool is running, the result is that of a restart: its own ports count as free. */

@@ -27,7 +27,7 @@ import {
 } from "./check_servers.ts";
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
-import { readServerInfo } from "./doctor_facts.ts";
+import { readServerInfo } from "./doctor_queries.ts";
 import { findInstance, type Instance, instanceAdvice, testLogin } from "./doctor_running.ts";
 
 const flags = {

@@ -15,7 +15,7 @@ import {
   type UpgradeRequest,
   type UpgradeResponse,
   upgradeRequest,
-} from "../server/upgrade/upgrade_requests.ts";
+} from "../server/upgrade/requests.ts";
 import { serverFlags, validateFiles } from "./pgpool.ts";
 
 const flags = {

@@ -15,13 +15,13 @@ import {
   usageError,
   type Values,
 } from "../cli/options.ts";
+import { setupModes } from "../setup/files.ts";
 import { serverOwner } from "../setup/owner.ts";
-import { setupModes } from "../setup/setup_files.ts";
-import { showFailover } from "./demo_failover.ts";
-import { cleanUpKilled, killAll } from "./demo_remains.ts";
-import { colorize, type DemoContext, heading, nodeCount, run } from "./demo_stage.ts";
-import { tour } from "./demo_tour.ts";
-import { showWatchdog } from "./demo_watchdog.ts";
+import { cleanUpKilled, killAll } from "./cleanup.ts";
+import { colorize, type DemoContext, heading, nodeCount, run } from "./context.ts";
+import { showFailover } from "./failover.ts";
+import { tour } from "./tour.ts";
+import { showWatchdog } from "./watchdog.ts";
 
 const root = fileURLToPath(new URL("../..", import.meta.url).href);
 const binary = join(root, "dist", "pgpool");

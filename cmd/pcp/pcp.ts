@@ -3,7 +3,6 @@
  */
 
 import { compatibleVersion } from "../../core/base/version.ts";
-import type { OutputOptions } from "../../core/pcp/facts.ts";
 import {
   healthCheckJson,
   type Json,
@@ -15,6 +14,7 @@ import {
   watchdogJson,
 } from "../../core/pcp/json.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
+import type { OutputOptions } from "../../core/pcp/reply_records.ts";
 import { integerOf, type PcpRequest, type PcpScope } from "../../core/pcp/request.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import type { consoleNames } from "../cli/classic_names.ts";
@@ -34,7 +34,7 @@ import {
   type PcpClientDeps,
   portOf,
   reportFlags,
-} from "./pcp_call.ts";
+} from "./connect.ts";
 import {
   healthCheckText,
   nodeCountText,
@@ -43,7 +43,7 @@ import {
   processCountText,
   processInfoText,
   watchdogText,
-} from "./pcp_text.ts";
+} from "./format.ts";
 import { watchRecovery } from "./recovery_watch.ts";
 
 /** Parsed options of any pcp program. */

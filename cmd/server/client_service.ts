@@ -5,7 +5,7 @@ import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { workerCountOf } from "../../core/config/workers.ts";
-import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import { toErrorResponse } from "../../core/wire/backend.ts";
 import type { CancelKey } from "../../proxy/backend/cancel_keys.ts";
 import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";

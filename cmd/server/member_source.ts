@@ -8,7 +8,7 @@ import { type Config, isUsed } from "../../core/config/schema.ts";
 import { Members } from "../../proxy/cluster/members.ts";
 import { dnsSource, patroniSource, type TopologySource } from "../../proxy/cluster/sources.ts";
 import { fileProblem } from "../cli/file_problem.ts";
-import { errorDetails } from "./process/process_control.ts";
+import { errorDetails } from "./process/control.ts";
 import { statusStore } from "./process/status_store.ts";
 
 export type DiscoveryDeps = {

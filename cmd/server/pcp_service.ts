@@ -24,9 +24,9 @@ import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
+import { errorDetails } from "./process/control.ts";
 import { connOps, ListenSockets } from "./process/listen_sockets.ts";
-import { errorDetails } from "./process/process_control.ts";
-import type { Watchdog } from "./watchdog/watchdog_service.ts";
+import type { Watchdog } from "./watchdog/service.ts";
 
 /** Opened as early as the SQL port, so that a port conflict fails startup at once. */
 export async function openPcpSockets(

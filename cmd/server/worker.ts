@@ -2,14 +2,14 @@
  * A worker process (`workers`). The main process accepts clients, reads pgpool.conf, tracks the
  * backend status and writes the log.
  */
-import { mergedView } from "../../core/admin/joined_view.ts";
+import { mergedView } from "../../core/admin/merged_view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { createLog, logSettingsOf } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
@@ -17,10 +17,13 @@ import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { adoptDescriptor } from "../../proxy/transport/bun.ts";
 import type { Conn, RawSockets } from "../../proxy/transport/conn.ts";
+import { withDnsCache } from "../../proxy/transport/dns_cache.ts";
 import { killOnParentExit, setCloseOnExec } from "../../proxy/transport/kernel/pair.ts";
-import { withDnsCache } from "../../proxy/transport/names.ts";
 import { BlockingRequest } from "../../proxy/workers/blocking_request.ts";
-import { RpcChannel } from "../../proxy/workers/calls.ts";
+import { DdlNotifier } from "../../proxy/workers/ddl_notifier.ts";
+import { importLoadedFiles, type LoadedFiles } from "../../proxy/workers/loaded_files.ts";
+import { PassedClients } from "../../proxy/workers/passed_clients.ts";
+import { activityOf, countsOf, type ReportDetail, reportOf } from "../../proxy/workers/report.ts";
 import {
   type AllReports,
   type DrainHandle,
@@ -29,13 +32,10 @@ import {
   type WorkerApi,
   type WorkerLoad,
   type WorkerSetup,
-} from "../../proxy/workers/duties.ts";
-import { importLoadedFiles, type LoadedFiles } from "../../proxy/workers/files_in_force.ts";
-import { PassedClients } from "../../proxy/workers/passed_clients.ts";
-import { DdlNotifier } from "../../proxy/workers/redefinitions.ts";
-import { activityOf, countsOf, type ReportDetail, reportOf } from "../../proxy/workers/report.ts";
+} from "../../proxy/workers/rpc_api.ts";
+import { RpcChannel } from "../../proxy/workers/rpc_channel.ts";
 import { workDirectory } from "../cli/default_paths.ts";
-import { AuthContext } from "./auth/worlds.ts";
+import { AuthContext } from "./auth/auth_context.ts";
 import { loadParser } from "./load_parser.ts";
 import { logUncaughtErrors } from "./process/internal_errors.ts";
 import { QUEUE_MAX } from "./process/standard_error.ts";

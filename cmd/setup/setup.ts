@@ -19,11 +19,11 @@ import { Progress } from "../cli/progress.ts";
 import { executablePath, isCompiled } from "../cli/self.ts";
 import { SqlClient, type SqlResult } from "../cli/sql_client.ts";
 import { formatTable } from "../cli/table.ts";
+import * as cluster from "./cluster.ts";
+import * as files from "./files.ts";
 import { canRun, runAs, serverOwner } from "./owner.ts";
 import { sampleScripts } from "./sample_scripts.ts";
 import { type SampleName, sampleFiles } from "./samples.ts";
-import * as cluster from "./setup_cluster.ts";
-import * as files from "./setup_files.ts";
 
 const flags = {
   mode: {

@@ -26,8 +26,8 @@ import {
   type Values,
 } from "../cli/options.ts";
 import { selfCommand } from "../cli/self.ts";
+import { isShellSafePath } from "./files.ts";
 import { serverOwner } from "./owner.ts";
-import { isShellSafePath } from "./setup_files.ts";
 import {
   type PgpoolPorts,
   portsOf,

@@ -5,7 +5,7 @@
 
 import type { Labels, Metric, Sample } from "./metric.ts";
 import { showPoolBackendStats, showPoolHealthCheckStats, showPoolNodes } from "./show_nodes.ts";
-import { showPoolCache } from "./show_small.ts";
+import { showPoolCache } from "./show_single_row.ts";
 import type { Table } from "./table.ts";
 import type { AdminView, ProcessView } from "./view.ts";
 

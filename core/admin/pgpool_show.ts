@@ -16,7 +16,7 @@ import {
   scalarValue,
   usedIndexes,
 } from "./node_values.ts";
-import { SHOW_ALL_ORDER } from "./order.ts";
+import { SHOW_ALL_ORDER } from "./row_order.ts";
 import type { Table } from "./table.ts";
 
 /** The parameter does not exist, or cannot have this index. ERROR XX000. */

@@ -1,9 +1,9 @@
 /** SHOW pool_processes and pool_pools: client slots and their cached connections. */
 
-import { truncateBytes } from "../base/cut.ts";
 import type { NodeId } from "../base/state.ts";
 import { nodeId } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
+import { truncateBytes } from "../base/truncate.ts";
 import { redactPasswords } from "../log/redact.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type {

@@ -3,7 +3,7 @@
  * numbers.
  */
 
-import { truncateBytes } from "../base/cut.ts";
+import { truncateBytes } from "../base/truncate.ts";
 import { formatBackendFlag } from "../config/flag.ts";
 import type { ParamDef } from "../config/parameters/param.ts";
 import { findParam } from "../config/parameters/params.ts";
@@ -12,7 +12,7 @@ import { formatValue } from "../config/value.ts";
 import { LEVEL_NUMBER } from "../log/log.ts";
 import { strftime } from "../log/log_file.ts";
 import { scalarValue, usedIndexes } from "./node_values.ts";
-import { STATUS_ORDER } from "./order.ts";
+import { STATUS_ORDER } from "./row_order.ts";
 import type { Table } from "./table.ts";
 import type { AdminView } from "./view.ts";
 

@@ -17,7 +17,7 @@ import type {
   PassThroughClient,
   PasswordAuthMethod,
   RequestedAuth,
-} from "./dialogue.ts";
+} from "./exchange.ts";
 import type { HbaMethod } from "./hba_options.ts";
 import type { Credential } from "./password.ts";
 import {

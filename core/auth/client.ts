@@ -22,7 +22,7 @@ import {
   runScram,
   secretFor,
   send,
-} from "./dialogue.ts";
+} from "./exchange.ts";
 import { md5Hash, md5Response } from "./password.ts";
 import {
   chooseMechanism,

@@ -12,7 +12,7 @@ import type { Frame } from "../wire/frame.ts";
 import { type AuthenticationResponse, decodeFrontend } from "../wire/frontend.ts";
 import { decodeText, encodeText } from "../wire/text.ts";
 import { equalSecrets, hmacSha256 } from "./bytes.ts";
-import { type AuthExchange, receive, runScram, send } from "./dialogue.ts";
+import { type AuthExchange, receive, runScram, send } from "./exchange.ts";
 import type { HbaMethod } from "./hba_options.ts";
 import {
   type Credential,

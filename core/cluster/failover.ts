@@ -25,7 +25,7 @@ import type { Config } from "../config/schema.ts";
 import { expandCommand, type Roles } from "./command_text.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import { REFUSALS } from "./outcome.ts";
-import type { PrimaryChange } from "./succession.ts";
+import type { PrimaryChange } from "./primary_change.ts";
 
 /** The subset of `Config` that transitions use. */
 export type FailoverRules = Pick<

@@ -1,7 +1,7 @@
 /** Cluster transition requests, implemented in failover.ts. */
 
 import type { NodeId, OngoingTransition } from "../base/state.ts";
-import type { PrimaryChange } from "./succession.ts";
+import type { PrimaryChange } from "./primary_change.ts";
 
 export type FailoverRequest =
   /** Stops using the nodes. */

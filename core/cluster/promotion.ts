@@ -13,7 +13,7 @@ import type {
   PrimaryInfo,
   PromotionInput,
   StandbyReport,
-} from "./promotion_facts.ts";
+} from "./promotion_input.ts";
 import { dataLossRisk } from "./synchronous.ts";
 
 type PromotionDecision =

@@ -1,7 +1,7 @@
 /** Decides whether a standby has all commits that a lost primary has acknowledged under `synchronous_standby_names`. */
 
 import type { NodeId } from "../base/state.ts";
-import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_facts.ts";
+import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_input.ts";
 
 const FORMER_MAX = 100;
 

@@ -2,8 +2,8 @@
 
 import { findPgpassPassword } from "../auth/pgpass.ts";
 import { escapeField } from "../auth/pool_passwd.ts";
+import { closestMatch } from "../base/closest_match.ts";
 import { ConfigError } from "../base/errors.ts";
-import { closestMatch } from "../base/nearest.ts";
 import type { Setting } from "./conf_file.ts";
 import { type ConnectionUrl, invalidUrl, parseConnectionUrl } from "./connection_url.ts";
 import type { Environment } from "./overrides.ts";

@@ -17,7 +17,6 @@ import {
 } from "./conf_file.ts";
 import { translateNames } from "./legacy.ts";
 import { translateWatchdog } from "./legacy_watchdog.ts";
-import { isUnimplemented } from "./not_built.ts";
 import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import type { Config } from "./schema.ts";
@@ -29,6 +28,7 @@ import {
   type Settings,
   targetOf,
 } from "./settings.ts";
+import { isUnimplemented } from "./unimplemented.ts";
 import { initialValue } from "./value.ts";
 
 export type ConfigSource = {

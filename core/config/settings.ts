@@ -1,7 +1,7 @@
 /** Parsed settings by parameter name: the input to Config and the baseline for a reload. */
 
+import { closestMatch } from "../base/closest_match.ts";
 import { ConfigError } from "../base/errors.ts";
-import { closestMatch } from "../base/nearest.ts";
 import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import {
   ConfigFileError,

@@ -1,7 +1,7 @@
 /** Formats messages for syslog: a priority, and numbered lines of limited length. */
 
-import { truncateBytes } from "../base/cut.ts";
 import type { LogSeverity } from "../base/ports.ts";
+import { truncateBytes } from "../base/truncate.ts";
 
 /** The levels of syslog, as in PostgreSQL: an error in a statement is only a warning for the machine. */
 const LEVEL: { readonly [S in LogSeverity]: number } = {

@@ -5,7 +5,7 @@
 
 import { type ErrorOptions, type ErrorSeverity, PgpoolError } from "../base/errors.ts";
 import { ByteWriter, int32At } from "../wire/bytes.ts";
-import { MessageSplitter, type SizeOf } from "../wire/cutter.ts";
+import { MessageSplitter, type SizeOf } from "../wire/message_splitter.ts";
 
 /** `FATAL` closes the connection; `ERROR` does not. */
 export class PcpError extends PgpoolError {

@@ -1,6 +1,5 @@
 /** `--json` output of the pcp tools. */
 
-import { nodesOf, type OutputOptions, visibleProcesses, watchdogOf } from "./facts.ts";
 import {
   healthColumns,
   type NodeRecord,
@@ -9,6 +8,7 @@ import {
   statusName,
 } from "./records.ts";
 import type { PcpReply } from "./reply.ts";
+import { nodesOf, type OutputOptions, visibleProcesses, watchdogOf } from "./reply_records.ts";
 
 export type Json =
   | string

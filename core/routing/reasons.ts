@@ -3,7 +3,7 @@
  * descriptions for operators.
  */
 
-import type { KindReason } from "../sql/analysis/facts.ts";
+import type { KindReason } from "../sql/analysis/analyze.ts";
 
 /** Why a statement goes to a node. A `KindReason` depends on the statement type alone. */
 export type RouteReason =

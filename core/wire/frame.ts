@@ -6,7 +6,7 @@
 import { ProtocolViolation } from "../base/errors.ts";
 import { ByteReader, int32At } from "./bytes.ts";
 import { BACKEND, FRONTEND, REQUEST } from "./codes.ts";
-import { MessageSplitter } from "./cutter.ts";
+import { MessageSplitter } from "./message_splitter.ts";
 
 export { ByteReader, ByteWriter } from "./bytes.ts";
 

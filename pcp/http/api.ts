@@ -20,7 +20,6 @@ import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import { executePcpCommand, type PcpCommand } from "../commands.ts";
 import type { PcpServices } from "../services.ts";
 import { overviewOf, sessionsOf } from "./overview.ts";
-import { securityHeaders } from "./plain.ts";
 import {
   type Action,
   actions,
@@ -29,6 +28,7 @@ import {
   getEndpoints,
   sessionsQuery,
 } from "./schema.ts";
+import { securityHeaders } from "./text_response.ts";
 
 /** `name` is the part of the path after `/api/`. */
 export async function handleApi(

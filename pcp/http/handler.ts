@@ -9,12 +9,12 @@ import {
   healthProbes,
   type ServingState,
   unhealthyReason,
-} from "../../core/cluster/serving.ts";
+} from "../../core/cluster/readiness.ts";
 import { authenticateHttp, type HttpCredentials } from "../../core/pcp/http_access.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import type { PcpServices } from "../services.ts";
 import { handleApi } from "./api.ts";
-import { securityHeaders, textResponse } from "./plain.ts";
+import { securityHeaders, textResponse } from "./text_response.ts";
 
 export type HttpDeps = {
   readonly phase: () => ServingState["phase"];

@@ -8,8 +8,8 @@ import {
   waitersOf,
 } from "../../core/admin/clients.ts";
 import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
-import { truncateBytes } from "../../core/base/cut.ts";
 import { roleOf } from "../../core/base/state.ts";
+import { truncateBytes } from "../../core/base/truncate.ts";
 import { productVersion } from "../../core/base/version.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";

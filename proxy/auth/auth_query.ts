@@ -8,7 +8,7 @@
  */
 import { equalSecrets } from "../../core/auth/bytes.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import type { HbaLookupResult } from "../../core/auth/hba_match.ts";
 import type { Credential } from "../../core/auth/password.ts";
 import { parseVerifier } from "../../core/auth/scram_keys.ts";

@@ -10,7 +10,7 @@ import {
   type ScramKeys,
   scramKeySize,
 } from "../../core/auth/scram_keys.ts";
-import { withTimeoutOr } from "../util/in_time.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 
 /**
  * The pool counts as exhausted after two such intervals with no result. One alone could be a

@@ -10,7 +10,7 @@ import {
   ldapName,
   ldapSettings,
 } from "../../core/auth/ldap.ts";
-import { withTimeoutOr } from "../util/in_time.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 
 type LdapRequest = {
   readonly options: HbaOptions;

@@ -1,6 +1,6 @@
 /** Authenticates a client by its rule in pool_hba.conf. */
 
-import type { AuthExchange } from "../../core/auth/dialogue.ts";
+import type { AuthExchange } from "../../core/auth/exchange.ts";
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { type HbaLookupResult, ruleLocation } from "../../core/auth/hba_match.ts";

@@ -17,7 +17,7 @@ import {
   type PassThroughClient,
   type RequestedAuth,
   runExchange,
-} from "../../core/auth/dialogue.ts";
+} from "../../core/auth/exchange.ts";
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import {
@@ -44,7 +44,7 @@ import type { Channel } from "../transport/channel.ts";
 import type { Conn, ServerTls } from "../transport/conn.ts";
 import type { AuthQueryResult, ServerPasswords } from "./auth_query.ts";
 import { authenticateByRule, type LoginChecks } from "./rule.ts";
-import { cachedRule, hbaClientOf } from "./settled_rule.ts";
+import { cachedRule, hbaClientOf } from "./rule_cache.ts";
 
 export type LoginDeps = {
   /** Undefined when `ssl` is off or its files cannot be used. */

@@ -1,5 +1,5 @@
 /** An authenticated connection to a PostgreSQL server. */
-import type { BackendSecret, RequestedAuth } from "../../core/auth/dialogue.ts";
+import type { BackendSecret, RequestedAuth } from "../../core/auth/exchange.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";

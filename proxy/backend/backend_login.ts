@@ -1,11 +1,11 @@
 /** Opens server connections: socket, TLS and login. */
 import { BackendRefused, loginToBackend } from "../../core/auth/client.ts";
-import { runExchange } from "../../core/auth/dialogue.ts";
+import { runExchange } from "../../core/auth/exchange.ts";
 import { VerifierMismatch } from "../../core/auth/scram.ts";
 import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../../core/wire/frame.ts";

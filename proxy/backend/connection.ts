@@ -3,7 +3,7 @@
  * operation, because a server may accept a connection and then hang.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import {
   type Credential,
   decryptStoredPassword,
@@ -15,7 +15,7 @@ import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";

@@ -4,7 +4,7 @@
  * periodically, and a change is verified with a probe connection.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import {
   type ClusterState,

@@ -4,7 +4,7 @@ import type { LockWait } from "../../core/routing/deadlocks.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
-import { withTimeout } from "./server_questions.ts";
+import { withTimeout } from "./server_probes.ts";
 
 const QUERY_TIMEOUT_MS = 5000;
 

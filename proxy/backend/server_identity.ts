@@ -3,7 +3,7 @@
 import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
 import type { Lineage } from "../../core/cluster/primary.ts";
 import { primaryTimelineSql, serverIdSql } from "../../core/cluster/timeline.ts";
-import { queryRow } from "../pool/kept_access.ts";
+import { queryRow } from "../pool/access_validator.ts";
 import type { Backend } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
 

@@ -1,9 +1,9 @@
 /** Per-database query cache state: catalog metadata and table versions. */
 
-import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_facts.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
-import { GenerationalCache } from "../util/two_generations.ts";
-import type { DatabaseInfo, FunctionEffect, RelationTraits } from "./cache_questions.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_analysis.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
+import type { DatabaseInfo, FunctionEffect, RelationTraits } from "./cache_lookups.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
 
 /** The tables on which a statement's result depends, or "never" if it cannot be cached. */

@@ -4,8 +4,8 @@
  * first, once per database if PUBLIC has them.
  */
 import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
-import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
-import type { DatabaseMetadata } from "./database_facts.ts";
+import type { SettingChange } from "../../core/sql/analysis/tree_scan.ts";
+import type { DatabaseMetadata } from "./database_metadata.ts";
 
 /**
  * In order: PUBLIC has access; the current role has; it lacks only pg_proc or pg_get_functiondef();

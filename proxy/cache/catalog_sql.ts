@@ -1,4 +1,4 @@
-import { primaryFunctions } from "../../core/sql/analysis/own_functions.ts";
+import { primaryFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { columnsSql } from "../../core/sql/rewrite/table_columns.ts";
 import { versionSql } from "../../core/sql/rewrite/table_version.ts";
 import { convertNames } from "../../core/sql/syntax/any_encoding.ts";
@@ -9,7 +9,7 @@ import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CatalogLookup, RelationInfo } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
 import { catalogOid, EQUALS, indexLookup, relationExists, relationFrom } from "./catalog_names.ts";
-import { functionSql } from "./function_question.ts";
+import { functionSql } from "./function_lookup.ts";
 
 const SYSTEM = "s";
 const UNLOGGED = "u";

@@ -5,10 +5,10 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
-import type { CacheLookup } from "./cache_questions.ts";
+import type { CacheLookup } from "./cache_lookups.ts";
 import type { CachedDatabase, DatabaseCatalog, ReadSet } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";

@@ -4,7 +4,7 @@
  * sync.
  */
 import { connect, type Socket } from "node:net";
-import type { SharedStore } from "./shared_memory.ts";
+import type { SharedStore } from "./shared_store.ts";
 
 const TIMEOUT_MS = 1000;
 /** memcached reads larger numbers as absolute times. */

@@ -7,14 +7,14 @@ import type { CacheView } from "../../core/admin/view.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import { anchoredPattern } from "../../core/base/posix_regex.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Changes, RelationName } from "../../core/sql/analysis/facts.ts";
-import type { DatabaseInfo, RelationTraits } from "./cache_questions.ts";
+import type { Changes, RelationName } from "../../core/sql/analysis/analyze.ts";
+import type { DatabaseInfo, RelationTraits } from "./cache_lookups.ts";
 import {
   type CachedDatabase,
   DatabaseCatalog,
   type VersionedDependency,
 } from "./cached_database.ts";
-import { RequestCache } from "./kept_requests.ts";
+import { RequestCache } from "./request_cache.ts";
 import { CachedResult, ResultSpace, ResultStore } from "./result_store.ts";
 import type { SharedResults } from "./shared_results.ts";
 import { StandbyProgress } from "./standby_progress.ts";

@@ -9,7 +9,7 @@
 
 import type { Clock } from "../../core/base/ports.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
-import { DatabaseMetadata } from "./database_facts.ts";
+import { DatabaseMetadata } from "./database_metadata.ts";
 import { type Client, SessionCatalog } from "./session_catalog.ts";
 
 /** The relation cache of one engine. */

@@ -5,7 +5,7 @@
 
 import type { Clock } from "../../core/base/ports.ts";
 import { emptyMap, writableMap } from "../../core/base/shared_empty.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
 import {
   type ColumnsInfo,
@@ -36,8 +36,8 @@ import {
   SOME_TEMPORARIES,
   unreadableRelation,
 } from "./catalog_sql.ts";
-import type { DatabaseMetadata, Entry } from "./database_facts.ts";
-import { isUserDefined, parseFunctionInfo, unreadableFunction } from "./function_question.ts";
+import type { DatabaseMetadata, Entry } from "./database_metadata.ts";
+import { isUserDefined, parseFunctionInfo, unreadableFunction } from "./function_lookup.ts";
 
 /**
  * TTL of negative entries and of those from a standby or an old snapshot. Short enough to notice

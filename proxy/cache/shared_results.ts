@@ -15,7 +15,7 @@
 import { createHash, createHmac } from "node:crypto";
 import type { Clock } from "../../core/base/ports.ts";
 import type { VersionedDependency } from "./cached_database.ts";
-import type { SharedStore } from "./shared_memory.ts";
+import type { SharedStore } from "./shared_store.ts";
 import { RENEW_MS, SharedWriters } from "./shared_writers.ts";
 
 export type Fetched =

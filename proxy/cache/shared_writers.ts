@@ -4,7 +4,7 @@
  */
 import type { Clock } from "../../core/base/ports.ts";
 import type { VersionedDependency } from "./cached_database.ts";
-import type { SharedStore } from "./shared_memory.ts";
+import type { SharedStore } from "./shared_store.ts";
 
 const PERIOD_MS = 20_000;
 const TTL_SECONDS = (4 * PERIOD_MS) / 1000;

@@ -5,7 +5,7 @@
  */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { Changes, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { Changes, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";

@@ -8,7 +8,7 @@
  * before the writer gets its response.
  */
 
-import type { Changes } from "../../core/sql/analysis/cache_facts.ts";
+import type { Changes } from "../../core/sql/analysis/cache_analysis.ts";
 import { ChangingSet, type Member } from "../util/changing_set.ts";
 import {
   CachedDatabase,

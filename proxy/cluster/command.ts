@@ -6,7 +6,7 @@ import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Readable } from "node:stream";
 import type { Log } from "../../core/base/ports.ts";
-import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
 import { sleep } from "../backend/connection.ts";
 
 /** Maximum bytes logged per command. The rest is discarded. */

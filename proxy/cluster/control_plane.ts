@@ -44,7 +44,7 @@ import { Failover } from "./failover.ts";
 import { HealthChecks, type ProbeResult } from "./health_check.ts";
 import { StreamingCheck, srCheckLogin } from "./probes.ts";
 import { Promotion } from "./promotion.ts";
-import { Reattacher } from "./returns.ts";
+import { Reattacher } from "./reattacher.ts";
 import { queryStatsReaders, StatsReaders } from "./stats_readers.ts";
 
 export type ControlPlaneOptions = {

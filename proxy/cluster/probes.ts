@@ -23,8 +23,8 @@ import {
   supersedes,
   whyIneligible,
 } from "../../core/cluster/primary.ts";
-import type { ProbedRole } from "../../core/cluster/returns.ts";
-import { detectPrimaryChange, type PrimaryChange } from "../../core/cluster/succession.ts";
+import { detectPrimaryChange, type PrimaryChange } from "../../core/cluster/primary_change.ts";
+import type { ProbedRole } from "../../core/cluster/reattach.ts";
 import { serverIdSql, standbyTimelineSql, TimelineCheck } from "../../core/cluster/timeline.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -37,9 +37,9 @@ import {
   withBackend,
 } from "../backend/connection.ts";
 import { identifyServer, lineageOf } from "../backend/server_identity.ts";
+import { type Address, backendAt } from "./backend_lookup.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
-import { type Address, backendAt } from "./places.ts";
 import { queryStatsReaders } from "./stats_readers.ts";
 
 /** One node's results in one round. */

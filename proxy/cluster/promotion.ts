@@ -22,7 +22,7 @@ import type {
   OldPrimary,
   PrimaryInfo,
   StandbyReport,
-} from "../../core/cluster/promotion_facts.ts";
+} from "../../core/cluster/promotion_input.ts";
 import { withFormerStandbys } from "../../core/cluster/synchronous.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -36,8 +36,8 @@ import {
   sleep,
   withBackend,
 } from "../backend/connection.ts";
-import { acceptsWrites } from "../backend/server_questions.ts";
-import { type Address, backendAt } from "./places.ts";
+import { acceptsWrites } from "../backend/server_probes.ts";
+import { type Address, backendAt } from "./backend_lookup.ts";
 
 export type PromotionPorts = {
   readonly deps: ProbeDeps;

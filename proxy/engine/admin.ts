@@ -2,13 +2,14 @@
  * Supplies core/admin with the engine's slots, connections and counters, for SHOW pool_* and PGPOOL
  * SHOW, SET and RESET.
  */
+
+import { redactClient, redactLoginDelays, redactProcess } from "../../core/admin/privacy.ts";
 import {
   type AdminCommand,
   type AdminResponse,
   executeAdmin,
   isPoolShowName,
-} from "../../core/admin/answer.ts";
-import { redactClient, redactLoginDelays, redactProcess } from "../../core/admin/privacy.ts";
+} from "../../core/admin/response.ts";
 import type {
   AdminView,
   NodeView,
@@ -19,7 +20,7 @@ import type {
 } from "../../core/admin/view.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { Client } from "../frontend/client.ts";
 import type { ClientLogin } from "../frontend/client_login.ts";
 import type { BackendSet } from "../pool/pool.ts";

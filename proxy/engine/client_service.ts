@@ -8,7 +8,7 @@ import type { AdminView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendDeps } from "../backend/backend.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";

@@ -2,7 +2,7 @@
 
 import { ConsoleError, type DatabaseAction } from "../../core/admin/console_command.ts";
 import type { Client } from "../frontend/client.ts";
-import { isUnfinished } from "../frontend/held_messages.ts";
+import { isUnfinished } from "../frontend/paused_messages.ts";
 import type { Gate } from "../pool/gate.ts";
 import { adminShutdown } from "./clients.ts";
 import type { Engine } from "./engine.ts";

@@ -3,14 +3,14 @@
  * releases the server connections.
  */
 
-import type { AdminResponse } from "../../core/admin/answer.ts";
+import type { AdminResponse } from "../../core/admin/response.ts";
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { rebase } from "../../core/config/session.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../core/wire/backend.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { asPromoted, type Backend, changedParameters } from "../backend/backend.ts";
@@ -22,7 +22,7 @@ import {
   orphanedStatements,
 } from "../backend/cancel_keys.ts";
 import { isDraining } from "../backend/draining.ts";
-import { encodeLoginResponse } from "../backend/greeting.ts";
+import { encodeLoginResponse } from "../backend/login_response.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
 import { BackendSet } from "../pool/pool.ts";
 import { backendsToReset, SessionReset } from "../pool/reset.ts";
@@ -30,7 +30,7 @@ import type { Slot, SlotActivity, SlotHolder } from "../pool/slots.ts";
 import { routingRules } from "../routing/rules.ts";
 import { UNINSPECTED } from "../session/forwarding/failover/node_changes.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
-import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
+import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import { Meter } from "../stats/meter.ts";
@@ -44,12 +44,12 @@ import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
-import { PausedMessages } from "./held_messages.ts";
-import { StatementRecorder } from "./noted_statements.ts";
+import { PausedMessages } from "./paused_messages.ts";
 import { Reconnection } from "./reconnection.ts";
 import { ServerHandler } from "./server_handler.ts";
 import { type NoticeRecipient, SessionLog } from "./session_log.ts";
 import { newSession, nodeAttachedError, type SessionOwner } from "./session_start.ts";
+import { StatementRecorder } from "./statement_recorder.ts";
 
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {

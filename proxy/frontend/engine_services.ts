@@ -2,10 +2,10 @@
 
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
-import type { ServerProbes } from "../backend/server_questions.ts";
+import type { ServerProbes } from "../backend/server_probes.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
 import type { BackendSet, Pool } from "../pool/pool.ts";
 import type { Slots } from "../pool/slots.ts";

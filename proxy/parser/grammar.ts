@@ -9,7 +9,7 @@ import createModule, {
   type InstantiateWasm,
   type PgQueryModule,
 } from "libpg-query/wasm/libpg-query.js";
-import type { ParseOutcome } from "../../core/sql/analysis/facts.ts";
+import type { ParseOutcome } from "../../core/sql/analysis/analyze.ts";
 import { withNames, withPlaceholders } from "../../core/sql/syntax/escaped_names.ts";
 import { withLessMemory } from "./wasm_memory.ts";
 

@@ -9,23 +9,23 @@ import {
   analyzeSql,
   type ParseOutcome,
   type StatementAnalysis,
-} from "../../core/sql/analysis/facts.ts";
+} from "../../core/sql/analysis/analyze.ts";
 import type { RewriteContext, Rewriting } from "../../core/sql/rewrite/rewrite.ts";
 import { RewritingPattern, translateEdits } from "../../core/sql/rewrite/rewrite_pattern.ts";
 import { planRewriting } from "../../core/sql/rewrite/rewrite_plan.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { bytePatternOf, matchesBytes } from "../../core/sql/syntax/byte_pattern.ts";
-import { statementsOf } from "../../core/sql/syntax/parse_tree.ts";
 import {
   type NormalizedQuery,
   normalizeLongQuery,
   normalizeQuery,
-} from "../../core/sql/syntax/shape.ts";
+} from "../../core/sql/syntax/normalize.ts";
+import { statementsOf } from "../../core/sql/syntax/parse_tree.ts";
 import { lexesSlowly } from "../../core/sql/syntax/slow_lexing.ts";
 import { PatternCache } from "../../core/sql/syntax/text_pattern.ts";
 import { TokenizedSql, tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { isLongerThan } from "../../core/wire/encodings.ts";
-import { GenerationalCache } from "../util/two_generations.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
 /** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */

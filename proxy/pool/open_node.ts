@@ -1,17 +1,17 @@
 /** Opens a connection to a node, and reports an unreachable node to the control plane. */
 
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { resourceErrorOf } from "../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
 import type { Draining } from "../backend/draining.ts";
 import type { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
-import { resourceExhausted } from "../util/own_lack.ts";
+import { resourceExhausted } from "../util/resource_exhaustion.ts";
 import type { BackendSet } from "./pool.ts";
 
 /** Reuses the secret of the existing connections. */

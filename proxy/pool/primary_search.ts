@@ -10,7 +10,7 @@ import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { settledPrimaryOrMain } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
 import { isDraining } from "../backend/draining.ts";
-import { SettingsLost } from "./repeated_settings.ts";
+import { SettingsLost } from "./replay_settings.ts";
 
 /** How long a statement or login waits for a primary. */
 export const PRIMARY_WAIT_MS = 30_000;

@@ -4,8 +4,8 @@ import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend/backend.ts";
 import type { ResetQueries } from "../backend/reset_queries.ts";
-import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
-import { isSuccessResponse } from "../session/protocol/usual_answer.ts";
+import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
+import { isSuccessResponse } from "../session/protocol/success_response.ts";
 import type { ConnHandler } from "../transport/conn.ts";
 import type { BackendSet } from "./pool.ts";
 

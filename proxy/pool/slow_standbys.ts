@@ -5,7 +5,7 @@
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
-import type { ParallelConnect } from "./opening.ts";
+import type { ParallelConnect } from "./parallel_connect.ts";
 
 /** How much longer a standby may take than the required node, in milliseconds. */
 const EXTRA_WAIT_MS = 500;

@@ -3,7 +3,7 @@
  * session's connection, since the object may be uncommitted.
  */
 
-import type { FunctionName, RelationName } from "../../core/sql/analysis/facts.ts";
+import type { FunctionName, RelationName } from "../../core/sql/analysis/analyze.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { WrittenTable } from "../../core/sql/rewrite/written_table.ts";
 

@@ -5,7 +5,7 @@
  * last when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
  */
 import type { NodeId } from "../../core/base/state.ts";
-import type { StatementAnalysis, TransactionControl } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis, TransactionControl } from "../../core/sql/analysis/analyze.ts";
 import { isBegin, isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { Serializable } from "./serializable.ts";

@@ -12,7 +12,7 @@ import type {
   FunctionName,
   RelationName,
   StatementAnalysis,
-} from "../../core/sql/analysis/facts.ts";
+} from "../../core/sql/analysis/analyze.ts";
 import { READ_TRIMMED } from "../../core/sql/analysis/read_bits.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { redirectOf } from "./balance.ts";

@@ -1,10 +1,10 @@
 /**
  * Decides which functions may write, or must run on the primary because they change session state.
  */
-import type { FunctionName } from "../../core/sql/analysis/facts.ts";
+import type { FunctionName } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
-import { isReadOnlyBuiltIn } from "./looking_functions.ts";
+import { isReadOnlyBuiltIn } from "./read_only_builtins.ts";
 import type { RoutingRules } from "./rules.ts";
 
 /**

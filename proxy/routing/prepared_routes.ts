@@ -1,12 +1,11 @@
 /** Routes SQL-level EXECUTE and DEALLOCATE under server-side replication. */
 
 import { isLive, type NodeId } from "../../core/base/state.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isLagging, primaryOf } from "./balance.ts";
+import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
 import { callsWriter } from "./functions.ts";
-import { readsOnPrimary, snapshotLookups } from "./one_snapshot.ts";
 import type { PreparedInfo } from "./prepared_statements.ts";
-import { executedFunctionLookups, functionEffects } from "./ran_functions.ts";
 import {
   decideRead,
   functionLookupRoute,
@@ -18,6 +17,7 @@ import {
 import type { Route } from "./routes.ts";
 import { routeToSessionNodes } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
+import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** EXECUTE and DEALLOCATE go to the node where the statement was prepared. */

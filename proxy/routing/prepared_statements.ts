@@ -5,8 +5,8 @@ import type {
   FunctionName,
   RelationName,
   StatementAnalysis,
-} from "../../core/sql/analysis/facts.ts";
-import type { SnapshotTarget } from "../../core/sql/analysis/snapshot_place.ts";
+} from "../../core/sql/analysis/analyze.ts";
+import type { SnapshotTarget } from "../../core/sql/analysis/snapshot_target.ts";
 
 /** A prepared statement. A read on several nodes is executed on one of them. */
 export type PreparedInfo = {

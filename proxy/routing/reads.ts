@@ -8,19 +8,19 @@ import type {
   FunctionName,
   RelationName,
   StatementAnalysis,
-} from "../../core/sql/analysis/facts.ts";
+} from "../../core/sql/analysis/analyze.ts";
 import { showsPrepared, showsTransaction } from "../../core/sql/analysis/session_objects.ts";
 import { isLagging, primaryOf } from "./balance.ts";
 import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
+import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
+import { fallbackStandby } from "./fallback_standby.ts";
 import { callsWriter, isWriter } from "./functions.ts";
-import { readsOnPrimary, snapshotLookups } from "./one_snapshot.ts";
-import { fallbackStandby } from "./other_standby.ts";
-import { executedFunctionLookups, functionEffects } from "./ran_functions.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
 import { readingNode, reselectReadNode } from "./session_nodes.ts";
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
+import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 export function decideRead(

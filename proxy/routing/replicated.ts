@@ -4,14 +4,14 @@
  */
 
 import { isLive } from "../../core/base/state.ts";
-import type { RelationName, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
-import { statefulFunctions } from "../../core/sql/analysis/own_functions.ts";
+import type { RelationName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { statefulFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
 import { chooseLoadBalanceNode, primaryOf } from "./balance.ts";
 import type { CatalogLookup } from "./catalog_lookups.ts";
 import { callsWriter, isWriter } from "./functions.ts";
-import { isXidFunction } from "./looking_functions.ts";
 import { type PreparedStatements, withExecuted } from "./prepared_statements.ts";
+import { isXidFunction } from "./read_only_builtins.ts";
 import type { NodesRoute, Route, RouteReason } from "./routes.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";

@@ -4,20 +4,20 @@
  * uses one snapshot of the cluster.
  */
 
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import {
   runsInFailedTransaction,
   transactionEndOf,
 } from "../../core/sql/analysis/transaction_end.ts";
 import { isPoolShow } from "../../core/sql/syntax/statement.ts";
 import { primaryOf } from "./balance.ts";
-import { mayHaveStandbySnapshot, mayTakeSnapshot, routeToSnapshot } from "./one_snapshot.ts";
 import { decideExecuting, decidePrepared } from "./prepared_routes.ts";
 import { decideRead, explainLookupRoute } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
 import type { Route } from "./routes.ts";
 import { routeToSessionNodes } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
+import { mayHaveStandbySnapshot, mayTakeSnapshot, routeToSnapshot } from "./snapshot_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 export type Protocol = "simple" | "extended";

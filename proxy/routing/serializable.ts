@@ -2,7 +2,7 @@
  * Tracks whether the client's transaction may be SERIALIZABLE. In native replication this
  * determines which node commits first.
  */
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { defaultIsolationChange } from "../../core/sql/syntax/statement.ts";
 
 export class Serializable {

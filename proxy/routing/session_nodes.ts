@@ -5,7 +5,7 @@
 
 import type { NodeId } from "../../core/base/state.ts";
 import { chooseLoadBalanceNode, isUsable, primaryOf } from "./balance.ts";
-import { nodesWithSettings } from "./other_standby.ts";
+import { nodesWithSettings } from "./fallback_standby.ts";
 import type { NodesRoute, RouteReason } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";

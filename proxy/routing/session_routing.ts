@@ -6,14 +6,12 @@ import type {
   NodeSettingScope,
   StatementAnalysis,
   TransactionControl,
-} from "../../core/sql/analysis/facts.ts";
+} from "../../core/sql/analysis/analyze.ts";
 import { areOnlyJit, mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import { transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
-import { callsWriter } from "./functions.ts";
-import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import {
   commitFunctionEffects,
   endFunctionEffects,
@@ -21,7 +19,9 @@ import {
   recordDoBlockSetting,
   recordFunctions,
   setExecutionPhase,
-} from "./ran_functions.ts";
+} from "./executed_functions.ts";
+import { callsWriter } from "./functions.ts";
+import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 

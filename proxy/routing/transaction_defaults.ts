@@ -2,8 +2,8 @@
  * Decides whether a statement may change a default_transaction_* setting or the current isolation
  * level. If so, the next transaction's first read must wait for an isolation level query.
  */
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
-import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_findings.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_scan.ts";
 import type { CatalogLookups, FunctionInfo } from "./catalog_lookups.ts";
 
 /** `resets`: restores the session's initial defaults. */

@@ -3,7 +3,7 @@
  * committed for dml_adaptive_global.
  */
 import { emptySet, writableSet } from "../../core/base/shared_empty.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import type { RoutingRules } from "./rules.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";

@@ -8,19 +8,23 @@
 
 import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
-import { onAllNodes, type SessionStateFlags, stateFlag } from "../../core/sql/analysis/holdings.ts";
-import { stateLevelOfFlags } from "../../core/sql/analysis/left_in_session.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { stateLevelOfFlags } from "../../core/sql/analysis/session_effects.ts";
+import {
+  onAllNodes,
+  type SessionStateFlags,
+  stateFlag,
+} from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
-import type { FastPath } from "./forwarding/fast_path/request_relay.ts";
+import type { FastPath } from "./forwarding/fast_path/fast_path.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "./handler/request_handler.ts";
-import type { ByteSink, NodeLink } from "./protocol/due_response.ts";
 import { stateFlagsAfter } from "./protocol/effects.ts";
+import type { ByteSink, NodeLink } from "./protocol/pending_response.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
 

@@ -2,8 +2,8 @@
 import type { NodeCountersView } from "../../core/admin/view.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { REASON_INDEX, type RouteReason } from "../../core/routing/reasons.ts";
-import type { StatementCounter } from "../../core/sql/analysis/facts.ts";
-import { add, namedCounters, newCounters, TRAFFIC } from "./sums.ts";
+import type { StatementCounter } from "../../core/sql/analysis/analyze.ts";
+import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 
 /** The index of each kind of statement and of error in the array of a node. */
 const KIND_INDEX = {

@@ -4,9 +4,9 @@
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import type { NodeLink } from "../session/protocol/due_response.ts";
+import type { NodeLink } from "../session/protocol/pending_response.ts";
+import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 import { RequestSample } from "./request_sample.ts";
-import { add, namedCounters, newCounters, TRAFFIC } from "./sums.ts";
 
 /** Bucket upper bounds in seconds. */
 const BOUNDS: readonly number[] = [

@@ -4,7 +4,7 @@
  * the startup parameter, so the SQL must decide.
  */
 
-import type { SettingChange } from "../../core/sql/analysis/tree_findings.ts";
+import type { SettingChange } from "../../core/sql/analysis/tree_scan.ts";
 import { tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { AUTHORIZATION, isRoleSetting, ROLE } from "./session_settings.ts";
 

@@ -8,8 +8,8 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
-import { resourceErrorOf } from "../../core/cluster/lack.ts";
-import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
@@ -20,23 +20,23 @@ import type {
   PooledConnections,
   Restoration,
 } from "../session/handler/ports.ts";
-import { IDLE, type NodeLink } from "../session/protocol/due_response.ts";
+import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import { SessionStateTracker } from "./client_remains.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, type LeaseOwner } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
-import { mayCallNextval, preventsParseSharing, sessionEffectOf } from "./leaving.ts";
-import { LeasedBackend } from "./lent_backend.ts";
+import { LeasedBackend } from "./leased_backend.ts";
 import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
-import { mayDeallocateAll } from "./remains.ts";
-import type { ReportedParameters } from "./reported.ts";
+import type { ReportedParameters } from "./reported_parameters.ts";
 import { restorationAfter } from "./restored_settings.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { AcquireTimeout, type ServerPool } from "./server_pool.ts";
+import { mayCallNextval, preventsParseSharing, sessionEffectOf } from "./session_effect.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
+import { mayDeallocateAll } from "./session_state.ts";
+import { SessionStateTracker } from "./session_state_tracker.ts";
 import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
 
 /** The client that owns the leases. */

@@ -1,6 +1,6 @@
 /** A client's prepared statements in transaction pooling. */
 import type { NodeId } from "../../core/base/state.ts";
-import type { NodeLink } from "../session/protocol/due_response.ts";
+import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Columns } from "../session/statements/columns.ts";
 import type {
   SharedStatement,

@@ -1,19 +1,19 @@
 /** Opens transaction pool connections for one user and database. */
 import { isDeepStrictEqual } from "node:util";
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type ClusterState, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { Backend, BackendLogin } from "../backend/backend.ts";
-import { withTimeout } from "../backend/server_questions.ts";
-import type { AccessValidator } from "../pool/kept_access.ts";
+import { withTimeout } from "../backend/server_probes.ts";
+import type { AccessValidator } from "../pool/access_validator.ts";
 import { type NodeOpener, openNode } from "../pool/open_node.ts";
 import type { SlowStandbys } from "../pool/slow_standbys.ts";
-import { SettingsCache } from "./known_settings.ts";
 import { isDenied, noPassword } from "./login_refused.ts";
 import { RoleIdentity } from "./role_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
+import { SettingsCache } from "./settings_cache.ts";
 
 export interface OpeningEngine extends NodeOpener {
   readonly state: ClusterState;

@@ -3,7 +3,7 @@
  * limit, so on too_many_connections the login replaces a pooled connection.
  */
 import { clampDelay } from "../../core/base/timer.ts";
-import { withTimeoutOr } from "../util/in_time.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 import { isTooManyConnections } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { ServerPool } from "./server_pool.ts";

@@ -7,13 +7,13 @@ import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { reasonOf } from "../backend/connection.ts";
-import type { NodeLink } from "../session/protocol/due_response.ts";
+import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import type { SessionStateTracker } from "./client_remains.ts";
 import type { Lease } from "./lease.ts";
-import { SessionStateLost, UNREADABLE } from "./remains.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
+import { SessionStateLost, UNREADABLE } from "./session_state.ts";
+import type { SessionStateTracker } from "./session_state_tracker.ts";
 
 export interface ReleasingClient {
   readonly host: {

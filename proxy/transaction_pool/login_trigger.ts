@@ -3,7 +3,7 @@
  * one, each login opens a connection to the primary, and the resulting settings follow the client
  * to pooled connections.
  */
-import type { ImplicitCode } from "./code/hidden_code.ts";
+import type { ImplicitCode } from "./code/implicit_code.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type SessionSettings, settingsOf } from "./session_settings.ts";
 

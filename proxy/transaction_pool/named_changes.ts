@@ -5,11 +5,10 @@
  */
 
 import { isSafeAscii } from "../../core/sql/analysis/set_values.ts";
-import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_findings.ts";
+import { isTransactionMode, type SettingChange } from "../../core/sql/analysis/tree_scan.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { OutcomeReader } from "./outcome_reader.ts";
-import { fromHex, hasLocksSql } from "./remains.ts";
-import { changedBetween, type ReportedParameters, reportedValue } from "./reported.ts";
+import { changedBetween, type ReportedParameters, reportedValue } from "./reported_parameters.ts";
 import {
   AUTHORIZATION,
   isRoleSetting,
@@ -19,6 +18,7 @@ import {
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
+import { fromHex, hasLocksSql } from "./session_state.ts";
 
 /** The connection's state before the first change. */
 export type InitialState = {

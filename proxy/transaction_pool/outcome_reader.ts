@@ -3,7 +3,7 @@
  * prefix of each message.
  */
 import { BACKEND } from "../../core/wire/codes.ts";
-import { IDLE } from "../session/protocol/due_response.ts";
+import { IDLE } from "../session/protocol/pending_response.ts";
 import { int32 } from "../session/protocol/server_frames.ts";
 
 /** `unknown`: a statement has failed, or only some of them may have been rolled back. */

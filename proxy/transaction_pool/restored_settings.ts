@@ -4,9 +4,9 @@
  * transaction's snapshot.
  */
 
-import type { StatementAnalysis } from "../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { identifierList, identifierListSettings } from "../../core/sql/analysis/set_values.ts";
-import { type SettingChange, settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { type SettingChange, settingName } from "../../core/sql/analysis/tree_scan.ts";
 import { quoteName } from "../../core/sql/syntax/quoting.ts";
 import type { Restoration } from "../session/handler/ports.ts";
 import { AUTHORIZATION, ISOLATION, isRoleSetting, literal, ROLE } from "./session_settings.ts";

@@ -3,7 +3,7 @@
  * lifetime, since restoring a dump changes them.
  */
 import type { Backend } from "../backend/backend.ts";
-import { type LoginInfo, queryRow } from "../pool/kept_access.ts";
+import { type LoginInfo, queryRow } from "../pool/access_validator.ts";
 
 const startTimeSql = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())";
 

@@ -3,29 +3,22 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows, skipUntilSync } from "../backend/backend_query.ts";
-import type { LoginInfo } from "../pool/kept_access.ts";
+import type { LoginInfo } from "../pool/access_validator.ts";
 import { StatementCache } from "../session/statements/shared_statements.ts";
 import type { Assignments } from "./assignments.ts";
 import { type CodeSummary, codeSummarySql, parseCodeSummary } from "./code/code_summary.ts";
+import type { FunctionReader } from "./code/function_cache.ts";
 import { type FunctionEffect, readEffects } from "./code/function_effects.ts";
-import type { FunctionReader } from "./code/known_functions.ts";
 import { parseSetters, type Setters, settersSql } from "./code/setting_calls.ts";
-import { SettingsCache } from "./known_settings.ts";
-import { DeferredReports } from "./late_reports.ts";
-import { PipelinedSetup } from "./leading_statements.ts";
+import { DeferredReports } from "./deferred_reports.ts";
 import { NamedChanges, type NamedState, namedStateSql, parseNamedState } from "./named_changes.ts";
-import {
-  type InspectOptions,
-  parseSessionState,
-  type SessionState,
-  sessionStateSql,
-} from "./remains.ts";
+import { PipelinedSetup } from "./pipelined_setup.ts";
 import {
   changedBetween,
   internParameters,
   matchesParameters,
   type ReportedParameters,
-} from "./reported.ts";
+} from "./reported_parameters.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
@@ -40,6 +33,13 @@ import {
   type SessionSettings,
   settingsOf,
 } from "./session_settings.ts";
+import {
+  type InspectOptions,
+  parseSessionState,
+  type SessionState,
+  sessionStateSql,
+} from "./session_state.ts";
+import { SettingsCache } from "./settings_cache.ts";
 
 /** Timeout for internal queries. */
 const QUERY_TIMEOUT_MS = 10_000;

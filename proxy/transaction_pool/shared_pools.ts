@@ -6,10 +6,10 @@ import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
-import { add, TRAFFIC } from "../stats/sums.ts";
-import { withTimeoutOr } from "../util/in_time.ts";
+import { add, TRAFFIC } from "../stats/counter_arrays.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 import { CodeSummaries } from "./code/code_summaries.ts";
-import { ImplicitCode } from "./code/hidden_code.ts";
+import { ImplicitCode } from "./code/implicit_code.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import type { PoolLimits, ServerPool } from "./server_pool.ts";
 import type { SharedStartup } from "./startup_settings.ts";

@@ -2,7 +2,7 @@
  * Splits a startup packet into parameters needed at connection time and settings that can be
  * applied later.
  */
-import { settingName } from "../../core/sql/analysis/tree_findings.ts";
+import { settingName } from "../../core/sql/analysis/tree_scan.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type SessionSettings, settingsOf } from "./session_settings.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { BackendSecret } from "../../core/auth/dialogue.ts";
+import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
@@ -12,17 +12,17 @@ import type { Limits } from "../../core/config/workers.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
 import { checkIdle } from "../backend/idle_check.ts";
+import type { LoginInfo } from "../pool/access_validator.ts";
 import type { Gate } from "../pool/gate.ts";
-import type { LoginInfo } from "../pool/kept_access.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { Meters } from "../stats/meter.ts";
-import type { ImplicitCode } from "./code/hidden_code.ts";
+import type { ImplicitCode } from "./code/implicit_code.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import { openOrReplace } from "./full_server.ts";
+import { LoginLimiter } from "./login_limiter.ts";
 import { isDenied, isTooManyConnections, roleReplaced } from "./login_refused.ts";
 import { takeTriggerSettings, undoTrigger } from "./login_trigger.ts";
-import { LoginLimiter } from "./own_logins.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Borrower, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {

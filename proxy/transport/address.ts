@@ -8,7 +8,7 @@ import { chmod, chown, lstat, unlink } from "node:fs/promises";
 import { connect, isIP } from "node:net";
 import { clampDelay } from "../../core/base/timer.ts";
 import type { ConnectTarget, Listener, UnixListenAddress } from "./conn.ts";
-import { codeOf, type DialAddress, isUnavailableFamily, systemError } from "./refusal.ts";
+import { codeOf, type DialAddress, isUnavailableFamily, systemError } from "./connect_error.ts";
 
 export type ConnectLimits = {
   /** Covers the whole `connect`, including DNS. 0 uses the kernel's timeout. */

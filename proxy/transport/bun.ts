@@ -27,10 +27,10 @@ import type {
   TlsInfo,
   Transport,
 } from "./conn.ts";
+import { type DialAddress, withActualError } from "./connect_error.ts";
 import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { countGarbage } from "./garbage.ts";
 import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
-import { type DialAddress, withActualError } from "./refusal.ts";
 import { SendQueue } from "./send_queue.ts";
 
 /** `data` is undefined for the raw socket under TLS, whose events must be ignored. */

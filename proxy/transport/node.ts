@@ -26,6 +26,7 @@ import type {
   TlsInfo,
   Transport,
 } from "./conn.ts";
+import { type DialAddress, withActualError } from "./connect_error.ts";
 import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
 import {
@@ -36,7 +37,6 @@ import {
   secureOptionsOf,
   tlsFailure,
 } from "./handshake.ts";
-import { type DialAddress, withActualError } from "./refusal.ts";
 
 export const nodeTransport: Transport = {
   name: "node",

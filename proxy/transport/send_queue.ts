@@ -2,8 +2,9 @@
  * FIFO of data that the kernel has not yet accepted. Borrowed chunks are copied and small ones are
  * coalesced.
  */
+
+import { isBorrowed } from "./borrowed_memory.ts";
 import { copyOfChunk, countGarbage } from "./garbage.ts";
-import { isBorrowed } from "./lent_memory.ts";
 
 /** Smaller chunks are coalesced, since a system call costs more than the copy. */
 const smallBytes = 16 * 1024;

@@ -5,7 +5,7 @@
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { createSecureContext } from "node:tls";
 import { ConfigError } from "../../core/base/errors.ts";
-import type { Validity } from "../../core/config/certificate_end.ts";
+import type { Validity } from "../../core/config/certificate_expiry.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { type BackendTls, isTlsOptional } from "../backend/backend_tls.ts";

@@ -2,9 +2,9 @@
  * A synchronous request to the main process, as for SHOW pool_processes. Blocks the worker for a
  * few milliseconds.
  */
-import { receiveBlocking, sendBlocking } from "../transport/kernel/waiting.ts";
-import { encodeMessage, MessageDecoder } from "./calls.ts";
-import type { AllReports, ReportRequest } from "./duties.ts";
+import { receiveBlocking, sendBlocking } from "../transport/kernel/blocking_io.ts";
+import type { AllReports, ReportRequest } from "./rpc_api.ts";
+import { encodeMessage, MessageDecoder } from "./rpc_channel.ts";
 
 /** Must exceed the main process's timeout for the other workers. */
 const TIMEOUT_MS = 2000;

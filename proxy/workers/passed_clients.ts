@@ -4,7 +4,7 @@
  * connects after PAUSE is paused.
  */
 import type { AcceptedSocket } from "../transport/conn.ts";
-import { receiveDescriptor, sendDescriptor } from "../transport/kernel/passing.ts";
+import { receiveDescriptor, sendDescriptor } from "../transport/kernel/fd_passing.ts";
 
 type PassedClient = {
   /** Undefined if the receiver is out of file descriptors. */

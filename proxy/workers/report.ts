@@ -1,5 +1,5 @@
 /** The state of one engine for SHOW, PCP and metrics, as values that can be sent to another process. */
-import type { WorkerReport } from "../../core/admin/joined_view.ts";
+import type { WorkerReport } from "../../core/admin/merged_view.ts";
 import type { Histogram, TimesView } from "../../core/admin/view.ts";
 import { adminView } from "../engine/admin.ts";
 import type { Engine } from "../engine/engine.ts";

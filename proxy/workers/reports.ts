@@ -1,5 +1,5 @@
 /** The latest worker reports, and the counters of exited workers. */
-import { exitedWorkersReport, type WorkerReport } from "../../core/admin/joined_view.ts";
+import { exitedWorkersReport, type WorkerReport } from "../../core/admin/merged_view.ts";
 import type { ReportDetail } from "./report.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 

@@ -3,9 +3,9 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { adoptDescriptor } from "../transport/bun.ts";
 import type { AcceptedSocket, Conn } from "../transport/conn.ts";
 import { closeDescriptor, socketPair } from "../transport/kernel/pair.ts";
-import { encodeMessage, MessageDecoder, RpcChannel } from "./calls.ts";
-import type { AllReports, MainApi, ReportRequest, WorkerApi, WorkerLoad } from "./duties.ts";
 import { passClient, receiveClient } from "./passed_clients.ts";
+import type { AllReports, MainApi, ReportRequest, WorkerApi, WorkerLoad } from "./rpc_api.ts";
+import { encodeMessage, MessageDecoder, RpcChannel } from "./rpc_channel.ts";
 
 /** The program to run, which calls cmd/server/worker.ts. */
 export type WorkerProgram = { readonly file: string; readonly args: readonly string[] };

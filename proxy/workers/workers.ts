@@ -4,7 +4,7 @@
  */
 
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import { mergedView } from "../../core/admin/joined_view.ts";
+import { mergedView } from "../../core/admin/merged_view.ts";
 import type { AdminView } from "../../core/admin/view.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -13,7 +13,7 @@ import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { reloadForWorkers } from "../../core/config/workers.ts";
-import type { PoolEffects } from "../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendDeps } from "../backend/backend.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
@@ -23,11 +23,11 @@ import { executeDatabaseAction } from "../engine/database_actions.ts";
 import type { Engine } from "../engine/engine.ts";
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
-import type { MainApi, WorkerLoad, WorkerSetup } from "./duties.ts";
-import { exportLoadedFiles } from "./files_in_force.ts";
-import { ActiveDrains } from "./holds.ts";
+import { ActiveDrains } from "./active_drains.ts";
+import { exportLoadedFiles } from "./loaded_files.ts";
 import { Reports } from "./reports.ts";
-import { SlotBalancer } from "./slot_owners.ts";
+import type { MainApi, WorkerLoad, WorkerSetup } from "./rpc_api.ts";
+import { SlotBalancer } from "./slot_balancer.ts";
 import { WorkerProcess, type WorkerProgram } from "./worker_process.ts";
 
 export type WorkersOptions = {

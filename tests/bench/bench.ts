@@ -8,7 +8,6 @@
  */
 import { parseArgs } from "node:util";
 import { mustRun, Postgres, Scope } from "../cluster/harness/harness.ts";
-import { contendersFor, renderTargets } from "./aims.ts";
 import { allCases, type BenchContext, type Case, copyFile } from "./cases.ts";
 import {
   benchRole,
@@ -20,8 +19,9 @@ import {
 } from "./contenders.ts";
 import { nativeCases, nativeContenders, runNative } from "./native.ts";
 import { type CaseResult, renderReport, type Sample } from "./table.ts";
-import { TimeSlices } from "./turns.ts";
-import { warmUp } from "./warming.ts";
+import { contendersFor, renderTargets } from "./targets.ts";
+import { TimeSlices } from "./time_slices.ts";
+import { warmUp } from "./warmup.ts";
 
 /** They run the cases that no aim is about. */
 const usual: readonly ContenderName[] = ["direct", "ours", "PgBouncer", "Pgpool-II"];

@@ -10,8 +10,8 @@ import {
 import { benchRole, type Contender, type Setting } from "./contenders.ts";
 import { memoryMb, ownMemoryMb, type PgbenchOptions, pgbench, psqlSeconds } from "./measure.ts";
 import type { Sample } from "./table.ts";
+import type { Pace, TimeSlices } from "./time_slices.ts";
 import { timeTransfer } from "./transfer.ts";
-import type { Pace, TimeSlices } from "./turns.ts";
 
 export type BenchContext = {
   readonly backend: Postgres;

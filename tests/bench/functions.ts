@@ -10,7 +10,7 @@ import { decodeText, encodeText } from "../../core/wire/text.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import { decideRoute } from "../../proxy/routing/route.ts";
 import { RoutingSession } from "../../proxy/routing/session_routing.ts";
-import { loadUncached } from "../core/sql/afresh.ts";
+import { loadUncached } from "../core/sql/uncached.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf } from "../proxy/routing/rules.ts";
 
 const select = "SELECT abalance FROM pgbench_accounts WHERE aid = 4711";

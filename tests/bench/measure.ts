@@ -18,7 +18,7 @@ import { mustRun, processTree } from "../cluster/harness/machine.ts";
 import { cpuClockOf, ticksPerSecond } from "./cpu_clock.ts";
 import { sampleOf, transactionsIn } from "./pgbench_log.ts";
 import type { Sample } from "./table.ts";
-import { type MeasuredSlice, TimeSlices } from "./turns.ts";
+import { type MeasuredSlice, TimeSlices } from "./time_slices.ts";
 
 /**
  * The processor seconds of the tree below `pid` so far, with those of ended children as long as their

@@ -6,8 +6,8 @@
 import { type Postgres, superuser } from "../cluster/harness/harness.ts";
 import { type PgbenchOptions, pgbench } from "./measure.ts";
 import type { CaseResult, Sample } from "./table.ts";
-import { TimeSlices } from "./turns.ts";
-import { runUntilCompiled, warmUp } from "./warming.ts";
+import { TimeSlices } from "./time_slices.ts";
+import { runUntilCompiled, warmUp } from "./warmup.ts";
 
 export type PairedCase = Pick<PgbenchOptions, "mode" | "script" | "reconnect"> & {
   readonly name: string;

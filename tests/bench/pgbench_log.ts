@@ -1,6 +1,6 @@
 /** Computes the figures of a round from pgbench's log of transactions. All functions are pure. */
 import { percentile, type Sample } from "./table.ts";
-import type { MeasuredSlice } from "./turns.ts";
+import type { MeasuredSlice } from "./time_slices.ts";
 
 /** From when to when a transaction ran, in milliseconds since 1970. */
 export type Transaction = { readonly from: number; readonly to: number };

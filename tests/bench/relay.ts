@@ -21,7 +21,7 @@ import {
   startsWithTimestamp,
   TIMESTAMP_RESPONSE_SIZE,
   withTimestampRequest,
-} from "../../proxy/session/replication/time_question.ts";
+} from "../../proxy/session/replication/timestamp_request.ts";
 import { type Waiter, WaitQueue } from "../../proxy/transaction_pool/wait_queue.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
 import { openKernelTransport } from "../../proxy/transport/kernel/transport.ts";

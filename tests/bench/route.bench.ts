@@ -10,13 +10,13 @@
 
 import { Buffer } from "node:buffer";
 import { nodeId } from "../../core/base/state.ts";
-import { normalizeQuery } from "../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { text } from "../../proxy/session/protocol/messages.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
-import { loadUncached } from "../core/sql/afresh.ts";
+import { loadUncached } from "../core/sql/uncached.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { routed } from "../proxy/session/routed.ts";
 

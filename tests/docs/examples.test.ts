@@ -4,7 +4,7 @@ import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/cli/classic_names.ts";
 import { resolveProgram } from "../../cmd/main.ts";
-import { isPoolShowName } from "../../core/admin/answer.ts";
+import { isPoolShowName } from "../../core/admin/response.ts";
 import { parseHba } from "../../core/auth/hba.ts";
 import { loadConfig } from "../../core/config/load.ts";
 import { findParam } from "../../core/config/parameters/params.ts";

@@ -16,7 +16,7 @@ import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import { pcpRequest, text } from "../core/pcp/messages.ts";
 import { login } from "../core/pcp/vectors.ts";
-import { Fixture, type Peer, settled } from "../pcp/stage.ts";
+import { Fixture, type Peer, settled } from "../pcp/fixture.ts";
 import { type Fuzzer, fuzzer, mutated } from "./fuzzer.ts";
 import { concat, cuts, pieces } from "./wire.ts";
 

@@ -1,10 +1,10 @@
 /** Fuzzers of statement analysis: every input must yield a correct analysis. */
 
 import fc from "fast-check";
-import { normalizeQuery } from "../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { loadUncached } from "../core/sql/afresh.ts";
-import { sqlFromTokens, sqlWithConstants } from "../core/sql/texts.ts";
+import { sqlFromTokens, sqlWithConstants } from "../core/sql/sql_generators.ts";
+import { loadUncached } from "../core/sql/uncached.ts";
 import { type Fuzzer, fuzzer } from "./fuzzer.ts";
 
 const parser = StatementParser.load();

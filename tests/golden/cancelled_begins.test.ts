@@ -4,14 +4,14 @@
  */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
+import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
 import { StatementCache } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
-import { enablePooling } from "./lending.ts";
-import { traceOf } from "./model/model_play.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { enablePooling } from "./mock_leases.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
+import { traceOf } from "./model/model_runner.ts";
 import { ModelStore } from "./model/model_sql.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));

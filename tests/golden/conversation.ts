@@ -34,7 +34,7 @@ import { FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { traceBackend, traceFrontend } from "../core/wire/trace.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 const cancelled = errorResponse({ severity: "ERROR", code: "57014", message: "canceled" });
 

@@ -4,8 +4,8 @@
  * too.
  */
 import { describe, expect, test } from "bun:test";
+import type { FixtureNode } from "./fixture.ts";
 import { Cluster, cancelled, insert, run } from "./replicating_pair.ts";
-import type { FixtureNode } from "./stage.ts";
 
 describe.each(["native_replication", "snapshot_isolation"] as const)("in %s", (mode) => {
   /** Parse, Bind and Execute of pgpool's BEGIN, and those of its query for the snapshot. */

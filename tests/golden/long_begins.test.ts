@@ -3,8 +3,8 @@
  * to read or to analyse.
  */
 import { describe, expect, test } from "bun:test";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 import { query } from "./model/model_scripts.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const values = `INSERT INTO t VALUES ('${"x".repeat(100_000)}');`;
 

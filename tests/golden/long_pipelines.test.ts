@@ -5,7 +5,7 @@
 import { expect, test } from "bun:test";
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture } from "./stage.ts";
+import { concat, Fixture } from "./fixture.ts";
 
 const repeated = 100_000;
 

@@ -2,7 +2,7 @@
 import { describe, expect, test } from "bun:test";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 const run = (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""'];
 const write = "INSERT INTO t VALUES (1)";

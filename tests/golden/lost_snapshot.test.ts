@@ -3,7 +3,7 @@ import { describe, expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 const run = (sql: string) => [`P "" ${sql}`, 'B "" ""', 'E ""'];
 const simple = (sql: string) => [`Q ${sql}`];

@@ -8,8 +8,8 @@ import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache
 import { StatementCache } from "../../proxy/session/statements/shared_statements.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
-import { enablePooling } from "./lending.ts";
-import { concat, Fixture, type FixtureOptions } from "./stage.ts";
+import { concat, Fixture, type FixtureOptions } from "./fixture.ts";
+import { enablePooling } from "./mock_leases.ts";
 
 const texts: Record<string, string> = {
   read: "SELECT n FROM t",

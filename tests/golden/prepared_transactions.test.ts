@@ -1,8 +1,8 @@
 /** DDL in a prepared transaction becomes visible at COMMIT PREPARED. */
 import { describe, expect, spyOn, test } from "bun:test";
 import { qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
+import { concat, Fixture } from "./fixture.ts";
 import { bind, execute, parse, query, sync } from "./model/model_scripts.ts";
-import { concat, Fixture } from "./stage.ts";
 
 const alter = "ALTER TABLE t ALTER n TYPE bigint";
 const insert = "INSERT INTO t VALUES (1)";

@@ -1,7 +1,7 @@
 /** Events during and between the parts of a split query string in replication modes. */
 import { describe, expect, test } from "bun:test";
+import { parser } from "./fixture.ts";
 import { Cluster, cancelled, clientClosed, insert } from "./replicating_pair.ts";
-import { parser } from "./stage.ts";
 
 const block = `BEGIN; ${insert(1)}; ${insert(2)}; COMMIT`;
 

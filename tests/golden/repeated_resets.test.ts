@@ -1,7 +1,7 @@
 /** pgpool replays a cached reset response only while the client is reading. */
 import { expect, test } from "bun:test";
 import { messageOf } from "./conversation.ts";
-import { Fixture } from "./stage.ts";
+import { Fixture } from "./fixture.ts";
 
 test("the resets of a client that reads slowly go to a server, which can be paused", () => {
   let runs = 0;

@@ -5,7 +5,7 @@ import { FrameDecoder } from "../../core/wire/frame.ts";
 import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
 import type { Settings } from "../proxy/routing/rules.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 export const run = (sql: string, name = '""') => `P ${name} ${sql} | B "" ${name} | E ""`;
 export const read = "SELECT n FROM t";

@@ -7,7 +7,7 @@ import {
   type StatementSharing,
 } from "../../proxy/session/statements/shared_statements.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 /** The servers keep nothing for the next client, but pgpool knows the texts. */
 function remembering(): StatementSharing {

@@ -7,7 +7,7 @@ import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
-import { parseOf } from "../../proxy/session/protocol/own_messages.ts";
+import { parseOf } from "../../proxy/session/protocol/internal_messages.ts";
 import { noCode } from "../proxy/transaction_pool/no_code.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { query } from "./model/model_scripts.ts";

@@ -3,13 +3,13 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { messagesIn } from "../../proxy/session/forwarding/unbegun.ts";
+import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
-import { numRuns, seed, timeoutMs } from "./model/model_play.ts";
+import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { numRuns, seed, timeoutMs } from "./model/model_runner.ts";
 import { mixed, query, type Script } from "./model/model_scripts.ts";
 import { ModelError } from "./model/model_sql.ts";
 import { cancelled } from "./replicating_pair.ts";
-import { concat, Fixture, type FixtureNode } from "./stage.ts";
 
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;
 const set = "SET application_name = 'app'";

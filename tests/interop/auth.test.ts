@@ -11,7 +11,7 @@ import {
   type BackendSecret,
   type PasswordAuthMethod,
   runExchange,
-} from "../../core/auth/dialogue.ts";
+} from "../../core/auth/exchange.ts";
 import { saslprep } from "../../core/auth/saslprep.ts";
 import {
   deriveScramKeysAsync,

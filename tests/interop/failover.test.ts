@@ -9,7 +9,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { healthCheckConfig, withDiagnostics } from "../cluster/harness/failover_stage.ts";
+import { healthCheckConfig, withDiagnostics } from "../cluster/harness/failover_fixture.ts";
 import { findPython, Scope, testNeeding } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { type Route, routeEnv, startRoute, startServers } from "./topology.ts";

@@ -3,7 +3,7 @@
 
 import { expect } from "bun:test";
 import { mustRun, testNeeding } from "../cluster/harness/harness.ts";
-import { withReplicas } from "../cluster/harness/replicated_stage.ts";
+import { withReplicas } from "../cluster/harness/replicated_fixture.ts";
 import { routeEnv } from "./topology.ts";
 
 const pgbenchTest = await testNeeding("dist/pgpool", "pgbench", "psql");

@@ -3,7 +3,7 @@
  * decisions, and survive the shutdown or failure of a node.
  */
 import { expect } from "bun:test";
-import { script, untilStatuses } from "../cluster/harness/failover_stage.ts";
+import { script, untilStatuses } from "../cluster/harness/failover_fixture.ts";
 import {
   originalPgpool,
   ourBinary,

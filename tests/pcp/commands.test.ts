@@ -10,7 +10,7 @@ import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 import { AT, cluster } from "../core/admin/views.ts";
-import { Fixture, type Peer, type ServiceCall } from "./stage.ts";
+import { Fixture, type Peer, type ServiceCall } from "./fixture.ts";
 
 const node = (kind: "attach_node" | "recovery_node", argument: string) => ({ kind, argument });
 const detach = (argument: string, gracefully = false) =>

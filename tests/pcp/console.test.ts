@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { consoleShows, databaseActions } from "../../core/admin/console_command.ts";
 import { handleConsoleQuery } from "../../pcp/console.ts";
-import { Fixture } from "./stage.ts";
+import { Fixture } from "./fixture.ts";
 
 const commands = [
   ...databaseActions.map((action) => `${action} shop`),

@@ -3,7 +3,7 @@ import { PcpError } from "../../core/pcp/frame.ts";
 import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { login } from "../core/pcp/vectors.ts";
-import { Fixture, settled } from "./stage.ts";
+import { Fixture, settled } from "./fixture.ts";
 
 const count: PcpRequest = { kind: "node_count" };
 const mismatch =

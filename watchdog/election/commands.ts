@@ -5,10 +5,10 @@
 
 import type { FailoverResult } from "../protocol/bodies.ts";
 import type { ReceivedMessage } from "../protocol/wire.ts";
+import type { ElectionStep } from "./election_step.ts";
 import type { Command, CommandOutcome, CommandPurpose, Remote } from "./node.ts";
 import { requireReload } from "./peers.ts";
 import { doubt, isStartResent, unquiescedNode } from "./recovery.ts";
-import type { ElectionStep } from "./turn.ts";
 
 export type Finished = { readonly command: Command; readonly outcome: CommandOutcome };
 

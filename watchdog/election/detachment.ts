@@ -6,8 +6,8 @@
 
 import { type BackendStatus, isDown } from "../protocol/bodies.ts";
 import { isNewDetachment } from "./backends.ts";
+import { type ElectionStep, isReachable, TIMES } from "./election_step.ts";
 import type { BackendView, Remote, Watchdog } from "./node.ts";
-import { type ElectionStep, isReachable, TIMES } from "./turn.ts";
 
 /** Records the local backend status. */
 export function updateBackends(step: ElectionStep, view: BackendView): void {

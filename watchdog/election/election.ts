@@ -6,6 +6,7 @@
 
 import { isActive, type StateName } from "../protocol/states.ts";
 import { updateBackends } from "./detachment.ts";
+import { ElectionStep, TIMES } from "./election_step.ts";
 import { dropOldVotes, handleIpcCommand, reportStatus, requestFollowLock } from "./ipc_requests.ts";
 import type { Remote, Watchdog, WatchdogEffect, WatchdogEvent, WatchdogRules } from "./node.ts";
 import { finishCommands, sendBeacon } from "./outcomes.ts";
@@ -19,7 +20,6 @@ import {
   watchRemotes,
 } from "./peers.ts";
 import { respondWhenQuiesced, sendRecoveryState, watchRecovery } from "./recovery.ts";
-import { ElectionStep, TIMES } from "./turn.ts";
 
 const FINAL_STATES: readonly StateName[] = ["LOST", "IN NETWORK TROUBLE", "SHUTDOWN"];
 

@@ -12,11 +12,11 @@ import {
 import type { IpcCommand, ListedNode, NodeList, NodeStatusReport } from "../protocol/ipc.ts";
 import { stateNumber } from "../protocol/states.ts";
 import { countVote, expireVotes, type VoteResult } from "./consensus.ts";
+import { type ElectionStep, TIMES } from "./election_step.ts";
 import { stepFollowLock } from "./interlock.ts";
 import type { Remote, WatchdogResponse, WatchdogRules } from "./node.ts";
 import { markFound, markLost } from "./peers.ts";
 import { handleRecoveryRequest } from "./recovery.ts";
-import { type ElectionStep, TIMES } from "./turn.ts";
 
 /** Responds immediately, or once the other nodes have responded. */
 export function handleIpcCommand(step: ElectionStep, client: number, command: IpcCommand): void {

@@ -1,10 +1,10 @@
 /** State transitions after a command completes or times out. */
 
 import { type Finished, finishForClient, nextFinished } from "./commands.ts";
+import { type ElectionStep, TIMES } from "./election_step.ts";
 import { setLeaderFollowLock } from "./ipc_requests.ts";
 import type { CommandOutcome, Remote } from "./node.ts";
 import { beaconOf } from "./service.ts";
-import { type ElectionStep, TIMES } from "./turn.ts";
 
 export function finishCommands(step: ElectionStep): void {
   for (let done = nextFinished(step); done !== undefined; done = nextFinished(step)) {

@@ -8,6 +8,7 @@ import { configDifferences, consensusTimeoutS } from "../protocol/pool_config.ts
 import type { ReceivedMessage } from "../protocol/wire.ts";
 import { handleResponse } from "./commands.ts";
 import { onBackendStatus } from "./detachment.ts";
+import type { ElectionStep } from "./election_step.ts";
 import { executeClusterCommand, receiveFailover, sendFollowLock } from "./ipc_requests.ts";
 import type { DeferredPacket, Remote } from "./node.ts";
 import { commandFinished, sendBeacon } from "./outcomes.ts";
@@ -22,7 +23,6 @@ import {
 } from "./peers.ts";
 import { onRecoveryResponse, receiveRecovery } from "./recovery.ts";
 import { receiveService } from "./service.ts";
-import type { ElectionStep } from "./turn.ts";
 
 /** Handles a message on a connection of a known node. */
 export function receive(

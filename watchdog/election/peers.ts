@@ -4,10 +4,10 @@ import { nodeClaim, verifyAuthHash } from "../protocol/auth_key.ts";
 import type { NodeInfo } from "../protocol/bodies.ts";
 import { isActive, type LostReason, type StateName, stateNumber } from "../protocol/states.ts";
 import type { ReceivedMessage } from "../protocol/wire.ts";
+import { type ElectionStep, isReachable, MISSES_MAX, TIMES } from "./election_step.ts";
 import type { Remote } from "./node.ts";
 import { compareLeaders, type LeaderClaim } from "./quorum.ts";
 import { lostInRecovery, restartedInRecovery, sendRecoveryState } from "./recovery.ts";
-import { type ElectionStep, isReachable, MISSES_MAX, TIMES } from "./turn.ts";
 
 // ---------------------------------------------------------------- failure detection
 

@@ -8,8 +8,8 @@
  */
 import { type FunctionCall, NO_SECRETS } from "../protocol/bodies.ts";
 import type { ReceivedMessage } from "../protocol/wire.ts";
+import { type ElectionStep, isReachable, TIMES } from "./election_step.ts";
 import type { NotifiedNode, Remote, RemoteRecovery, Watchdog, WatchdogResponse } from "./node.ts";
-import { type ElectionStep, isReachable, TIMES } from "./turn.ts";
 
 /** Whether this node or another one recovers a backend. */
 export const isInRecovery = ({ recovery, hold }: Pick<Watchdog, "recovery" | "hold">): boolean =>

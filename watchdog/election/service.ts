@@ -2,9 +2,9 @@
 
 import type { Beacon } from "../protocol/bodies.ts";
 import type { Service } from "../protocol/wire.ts";
+import { type ElectionStep, isReachable } from "./election_step.ts";
 import type { Remote } from "./node.ts";
 import { requireReload } from "./peers.ts";
-import { type ElectionStep, isReachable } from "./turn.ts";
 
 export function receiveService(
   step: ElectionStep,

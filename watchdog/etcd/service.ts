@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../../core/base/timer.ts";
-import { checkIdentity, clockShiftMs } from "../election/moving.ts";
+import { checkIdentity, clockShiftMs } from "../election/handover.ts";
 import type { BackendView, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";
 import { hasAddress } from "../host/delegate_ip.ts";
@@ -18,6 +18,8 @@ import {
 import type { IpcCommand } from "../protocol/ipc.ts";
 import { EtcdClient, type EtcdSettings } from "./client.ts";
 import { unconfirmedMembers } from "./detachment.ts";
+import { createMemberHandover, handoverBlocker, type MemberHandover } from "./handover.ts";
+import { LeaderMonitor, type LeaderMonitorOptions, type WatchedLeader } from "./leader_monitor.ts";
 import {
   initialMember,
   type Member,
@@ -25,9 +27,7 @@ import {
   type MemberEvent,
   type MemberRules,
 } from "./member.ts";
-import { createMemberHandover, handoverBlocker, type MemberHandover } from "./moving.ts";
 import { EtcdObserver } from "./observer.ts";
-import { LeaderMonitor, type LeaderMonitorOptions, type WatchedLeader } from "./presence.ts";
 import { stepMember } from "./steps.ts";
 
 export type EtcdOptions = Omit<HostSideOptions, "authKey"> & {

@@ -10,15 +10,6 @@ import { isDown, NO_SECRETS } from "../protocol/bodies.ts";
 import type { IpcCommand, ListedNode, NodeList } from "../protocol/ipc.ts";
 import { stateNumber } from "../protocol/states.ts";
 import { confirmDetachment } from "./detachment.ts";
-import {
-  blockClients,
-  confirmRecovery,
-  endRecovery,
-  expireClientBlock,
-  onRecoveryStarted,
-  startRecovery,
-  watchLocalRecovery,
-} from "./holding.ts";
 import type {
   Member,
   MemberEffect,
@@ -41,7 +32,16 @@ import {
   register,
   updateRole,
   warnNotRegistered,
-} from "./place.ts";
+} from "./membership.ts";
+import {
+  blockClients,
+  confirmRecovery,
+  endRecovery,
+  expireClientBlock,
+  onRecoveryStarted,
+  startRecovery,
+  watchLocalRecovery,
+} from "./recovery.ts";
 import { Step } from "./step.ts";
 import {
   type BackendsRecord,

@@ -9,7 +9,7 @@ import { isFailoverFunction } from "../election/ipc_requests.ts";
 import { type FailoverResult, type FunctionCall, REQUEST_FLAGS } from "../protocol/bodies.ts";
 import { consensusTimeoutS } from "../protocol/pool_config.ts";
 import type { ClaimedTask, Purpose } from "./member.ts";
-import { isLocalLeader, READ_MS, resign } from "./place.ts";
+import { isLocalLeader, READ_MS, resign } from "./membership.ts";
 import type { Step } from "./step.ts";
 import {
   type Change,

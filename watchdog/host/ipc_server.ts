@@ -15,7 +15,7 @@ import {
   ipcFrameOf,
   ipcFramer,
 } from "../protocol/ipc.ts";
-import { toIpcReply } from "./answers.ts";
+import { toIpcReply } from "./responses.ts";
 
 export type IpcServerOptions = {
   readonly path: string;

@@ -3,7 +3,7 @@
  * per connection. Used by lifechecks, wd_cli and the pcp_* tools of both Pgpool-II and pgpool.
  */
 
-import { MessageSplitter } from "../../core/wire/cutter.ts";
+import { MessageSplitter } from "../../core/wire/message_splitter.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import {
   type ClusterCommand,

@@ -3,7 +3,7 @@
  * request's id and may arrive on either connection between two nodes.
  */
 
-import { MessageSplitter } from "../../core/wire/cutter.ts";
+import { MessageSplitter } from "../../core/wire/message_splitter.ts";
 import {
   type BackendStatus,
   type Beacon,

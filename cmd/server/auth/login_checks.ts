@@ -8,7 +8,7 @@ import type { PamHelpers } from "../../../proxy/auth/pam/helpers.ts";
 import type { LoginChecks, PasswordLogin } from "../../../proxy/auth/rule.ts";
 import type { PeerAddress, Transport } from "../../../proxy/transport/conn.ts";
 import { findAccount } from "../../cli/account.ts";
-import { lookupHost } from "../process/host_questions.ts";
+import { lookupHost } from "../process/host_lookup.ts";
 
 export function loginChecksOf(
   transport: Transport,

@@ -11,7 +11,7 @@ import {
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/lack.ts";
+import { resourceErrorOf } from "../../../core/cluster/resource_errors.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 

@@ -4,7 +4,7 @@ import { createPrivateKey } from "node:crypto";
 import { readdirSync, readFileSync, statSync } from "node:fs";
 import { getCACertificates } from "node:tls";
 import { ConfigError } from "../../../core/base/errors.ts";
-import type { Validity } from "../../../core/config/certificate_end.ts";
+import type { Validity } from "../../../core/config/certificate_expiry.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { BackendTls } from "../../../proxy/backend/backend_tls.ts";

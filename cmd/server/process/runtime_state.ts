@@ -9,7 +9,7 @@ import { type ClusterState, isLive, settledPrimaryOrMain } from "../../../core/b
 import type { Config } from "../../../core/config/schema.ts";
 import { CommandFailure } from "../../cli/failure.ts";
 import { isAlive, readPidFile } from "../../cli/pid_file.ts";
-import { errorDetails } from "./process_control.ts";
+import { errorDetails } from "./control.ts";
 
 const runtimeState = z.object({
   pid: z.int(),

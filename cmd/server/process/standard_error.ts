@@ -17,7 +17,7 @@ const STDERR = 2;
 export async function stderrWritableCheck(): Promise<(() => boolean) | undefined> {
   try {
     if (fstatSync(STDERR).isFile()) return undefined;
-    const { isWritable } = await import("../../../proxy/transport/kernel/waiting.ts");
+    const { isWritable } = await import("../../../proxy/transport/kernel/blocking_io.ts");
     isWritable(STDERR); // throws if libc is unavailable
     return () => isWritable(STDERR);
   } catch {

@@ -7,7 +7,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { Drained } from "../../../core/cluster/control.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import { requirePaused } from "../../../proxy/engine/database_actions.ts";
-import { withTimeoutOr } from "../../../proxy/util/in_time.ts";
+import { withTimeoutOr } from "../../../proxy/util/timeout.ts";
 import type { Change, Channel } from "./handover.ts";
 import type { Predecessor } from "./predecessor.ts";
 

@@ -5,7 +5,7 @@
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { PoolEffects } from "../../../core/sql/analysis/kept_connections.ts";
+import type { PoolEffects } from "../../../core/sql/analysis/pool_effects.ts";
 import type { CancelKey } from "../../../proxy/backend/cancel_keys.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { BackendView } from "../../../watchdog/election/node.ts";

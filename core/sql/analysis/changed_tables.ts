@@ -17,7 +17,7 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { analyzedBy } from "../syntax/statement.ts";
-import { scanTree, writingTags } from "./tree_findings.ts";
+import { scanTree, writingTags } from "./tree_scan.ts";
 
 export const noTables: readonly string[] = [];
 

@@ -4,7 +4,7 @@
 
 import { anyField, type TaggedNode, tagged } from "../syntax/parse_tree.ts";
 import { type Statement, writesInWith } from "../syntax/statement.ts";
-import type { TreeScan } from "./tree_findings.ts";
+import type { TreeScan } from "./tree_scan.ts";
 
 /**
  * The nodes that a statement of this kind may go to, before any setting is looked at. `both` is the

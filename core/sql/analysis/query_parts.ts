@@ -5,9 +5,9 @@
 
 import { statementRanges } from "../syntax/query_string.ts";
 import { TokenizedSql } from "../syntax/tokens.ts";
-import type { StatementAnalysis } from "./facts.ts";
-import { mayUseDefaults } from "./replicated_facts.ts";
-import { snapshotTarget } from "./snapshot_place.ts";
+import type { StatementAnalysis } from "./analyze.ts";
+import { mayUseDefaults } from "./replication_analysis.ts";
+import { snapshotTarget } from "./snapshot_target.ts";
 import { precedesSnapshot } from "./transaction_block.ts";
 import { isBegin, isChained, transactionEndOf } from "./transaction_end.ts";
 

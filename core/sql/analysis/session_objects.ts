@@ -5,8 +5,8 @@
 
 import type { FunctionName, RelationName, TaggedNode } from "../syntax/parse_tree.ts";
 import type { Statement } from "../syntax/statement.ts";
-import { changesNoTable, primaryFunctions, showsServerState } from "./own_functions.ts";
-import { revealsServerRole, scanTree, type TreeScan, writingTags } from "./tree_findings.ts";
+import { changesNoTable, primaryFunctions, showsServerState } from "./builtin_functions.ts";
+import { revealsServerRole, scanTree, type TreeScan, writingTags } from "./tree_scan.ts";
 
 /** Frequent functions that use only their arguments, the clock or settings. */
 const statelessFunctions: ReadonlySet<string> = new Set([

@@ -17,7 +17,7 @@ import {
   scanTree,
   settingName,
   type TreeScan,
-} from "./tree_findings.ts";
+} from "./tree_scan.ts";
 
 const none: readonly never[] = [];
 

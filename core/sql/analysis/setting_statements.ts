@@ -2,7 +2,7 @@
 import { decodeText, encodeText } from "../../wire/text.ts";
 import { type RawStatement, textField } from "../syntax/parse_tree.ts";
 import { changesOfSet, survivesResetAll } from "./setting_changes.ts";
-import { scanTree } from "./tree_findings.ts";
+import { scanTree } from "./tree_scan.ts";
 
 export type SettingStatement = {
   /** A later statement with the same key replaces the effect of this one. */

@@ -14,8 +14,8 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import type { Statement } from "../syntax/statement.ts";
-import { isWithHold } from "./holdings.ts";
-import { changesOnlySession } from "./left_in_session.ts";
+import { changesOnlySession } from "./session_effects.ts";
+import { isWithHold } from "./session_state_flags.ts";
 
 /**
  * PostgreSQL refuses these in a block (PreventInTransactionBlock), or may refuse them: procedures

@@ -1,5 +1,5 @@
 /** Finds the tables that a PL/pgSQL trigger function writes. Anything ambiguous yields unknown. */
-import { truncateBytes } from "../../base/cut.ts";
+import { truncateBytes } from "../../base/truncate.ts";
 import { qualifiedName } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
 import { isReadOnlyBuiltin } from "./session_objects.ts";

@@ -22,7 +22,7 @@ import {
 } from "../syntax/parse_tree.ts";
 import { quoteName } from "../syntax/quoting.ts";
 import { analyzedBy } from "../syntax/statement.ts";
-import { timeConstant, timeExpressionOf } from "../syntax/time_of_day.ts";
+import { timeConstant, timeExpressionOf } from "../syntax/time_expressions.ts";
 import type { TokenizedSql } from "../syntax/tokens.ts";
 import {
   type InsertionPoint,

@@ -13,7 +13,7 @@ import {
   deparseContextSql,
   dependsOnSettings,
   toPortableSql,
-} from "./default_text.ts";
+} from "./default_expression.ts";
 import type { WrittenTable } from "./written_table.ts";
 
 export type Column = {

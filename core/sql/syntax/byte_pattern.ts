@@ -3,7 +3,7 @@
  * decoding. Time-dependent literals such as 'now' never match a placeholder.
  */
 import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
-import { mayBeTimeWord } from "./time_of_day.ts";
+import { mayBeTimeWord } from "./time_expressions.ts";
 
 /** Non-ASCII placeholders for a number and for the contents of a string. */
 const NUMBER = 0xff;

@@ -9,6 +9,7 @@
 
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   affectsLiterals,
   type CacheHint,
@@ -16,14 +17,13 @@ import {
   isTimeIndependentSql,
   isTimeIndependentValue,
   mayHaveStrings,
-} from "../../../core/sql/analysis/cache_facts.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+} from "../../../core/sql/analysis/cache_analysis.ts";
 import { isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import { isComparableName } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, ReadSet } from "../../cache/cached_database.ts";
 import { FreshReads } from "../../cache/fresh_reads.ts";
-import type { CachedRequest, RequestCache } from "../../cache/kept_requests.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
+import type { CachedRequest, RequestCache } from "../../cache/request_cache.ts";
 import type { CachedResult, ResultSpace } from "../../cache/result_store.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
@@ -31,12 +31,12 @@ import { type ReadingSession, StrictReads } from "../../cache/strict_reads.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
 import type { FreshnessLookups } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
-import type { NodeLink, PendingResponse } from "../protocol/due_response.ts";
+import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
 import type { Prepared } from "../statements/statements.ts";
-import { CacheMetadata, type LookupRunner } from "./cache_knowledge.ts";
-import { PostCommitQueries } from "./commit_questions.ts";
-import { ResponseRecorder } from "./recorded_answer.ts";
+import { CacheMetadata, type LookupRunner } from "./cache_metadata.ts";
+import { PostCommitQueries } from "./post_commit_queries.ts";
+import { ResponseRecorder } from "./response_recorder.ts";
 import { type CachedSession, SessionChanges } from "./session_changes.ts";
 
 export interface CacheDeps {

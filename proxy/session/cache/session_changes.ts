@@ -4,17 +4,21 @@
  * first registers as a writer.
  */
 
-import { mergedChanges, noChanges, unknownWrite } from "../../../core/sql/analysis/cache_facts.ts";
-import type { Changes, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { Changes, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import {
+  mergedChanges,
+  noChanges,
+  unknownWrite,
+} from "../../../core/sql/analysis/cache_analysis.ts";
 import { isReadOnlyBuiltin } from "../../../core/sql/analysis/session_objects.ts";
 import type { CachedDatabase, VersionedDependency } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
 import type { PendingCommit } from "../../cache/table_versions.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import type { InternalQueryWaits } from "../../stats/question_waits.ts";
-import type { Responses } from "../forwarding/replies.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
+import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
+import type { Responses } from "../forwarding/responses.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 

@@ -8,13 +8,12 @@
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
 import {
-  endsRequest,
-  FAILED,
-  FORCED_ABORT,
-  IDLE,
-  type NodeLink,
-  type PendingResponse,
-} from "../protocol/due_response.ts";
+  closeAndRun,
+  closeOf,
+  INTERNAL_NAME,
+  parseOf,
+  syncMessage,
+} from "../protocol/internal_messages.ts";
 import {
   queryMessage,
   readyWith,
@@ -23,18 +22,19 @@ import {
   transactionFailed,
 } from "../protocol/messages.ts";
 import {
-  closeAndRun,
-  closeOf,
-  INTERNAL_NAME,
-  parseOf,
-  syncMessage,
-} from "../protocol/own_messages.ts";
+  endsRequest,
+  FAILED,
+  FORCED_ABORT,
+  IDLE,
+  type NodeLink,
+  type PendingResponse,
+} from "../protocol/pending_response.ts";
 import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
-import { analysisOfPending } from "./due_statements.ts";
+import { type BeginReplay, messagesIn } from "./deferred_begin.ts";
 import { ackOf } from "./emulated_server.ts";
-import { type BeginReplay, messagesIn } from "./unbegun.ts";
+import { analysisOfPending } from "./pending_statements.ts";
 
 const abortMessage = parseOf(INTERNAL_NAME, "pgpool: the BEGIN of this transaction was cancelled");
 /** The cancel request may also have hit a savepoint or SET after the BEGIN. */

@@ -1,13 +1,13 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
 import type { SessionContext } from "../handler/ports.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
 import { closeComplete, cstringEnd, invalidString } from "../protocol/messages.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import type { ClientNames, Named } from "../statements/client_names.ts";
-import type { InternalRequests } from "./own_requests.ts";
+import type { InternalRequests } from "./internal_requests.ts";
 import { pipelineAfterClose } from "./pipeline_starts.ts";
 import type { ReservedNames } from "./prepared/reserved_names.ts";
-import type { StatementLocations } from "./prepared/statement_places.ts";
+import type { StatementLocations } from "./prepared/statement_locations.ts";
 import { observe } from "./sync.ts";
 
 interface ExtendedDeps {

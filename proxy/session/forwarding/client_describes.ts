@@ -1,9 +1,9 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
 import type { SessionContext } from "../handler/ports.ts";
-import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
 import { invalidString, transactionFailed } from "../protocol/messages.ts";
+import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import type { Named } from "../statements/client_names.ts";
 import { parametersByName } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";

@@ -3,30 +3,30 @@
  * generates under transaction pooling.
  */
 
-import { isAdminStatement } from "../../../core/admin/in_text.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import { isAdminStatement } from "../../../core/admin/multi_statement.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { otherNodesSql } from "../../routing/route.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
 import { isFetch, mayPrepare, mayUseNames } from "../protocol/effects.ts";
+import { parseOf } from "../protocol/internal_messages.ts";
 import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
-import { parseOf } from "../protocol/own_messages.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { endsTransaction, isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import type { ClientNames } from "../statements/client_names.ts";
-import { alreadyPrepared } from "../statements/own_statements.ts";
+import { alreadyPrepared } from "../statements/internal_statements.ts";
 import { int16, isBoundAsText } from "../statements/parameters.ts";
 import { Prepared } from "../statements/statements.ts";
+import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
-import type { StatelessRequests } from "./fast_path/plain_requests.ts";
-import type { InternalRequests } from "./own_requests.ts";
+import type { StatelessRequests } from "./fast_path/stateless_requests.ts";
+import type { InternalRequests } from "./internal_requests.ts";
 import { onCompleteStatement } from "./pipeline_starts.ts";
 import type { Placement } from "./placement.ts";
 import { type Descriptions, hasUnstableTypes } from "./prepared/descriptions.ts";
-import type { Repreparer } from "./prepared/repeated_parses.ts";
+import type { Repreparer } from "./prepared/repreparer.ts";
 import type { ReservedNames } from "./prepared/reserved_names.ts";
-import type { StatementLocations } from "./prepared/statement_places.ts";
-import { deferBegin } from "./unbegun_nodes.ts";
+import type { StatementLocations } from "./prepared/statement_locations.ts";
 
 interface ExtendedDeps {
   readonly descriptions: Descriptions;

@@ -3,13 +3,13 @@
  * messages are passed on before it is certain that a COPY reads them, since PostgreSQL ignores them
  * otherwise. Other messages must wait until it is certain.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import { type NodeLink, noLinks, type PendingResponse } from "../protocol/due_response.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { mayBeMultiStatement, mayReadCopyData } from "../protocol/effects.ts";
 import { queryMessage } from "../protocol/messages.ts";
+import { type NodeLink, noLinks, type PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Responses } from "./replies.ts";
+import type { Responses } from "./responses.ts";
 import type { Segment } from "./segment.ts";
 
 const emptyQuery = queryMessage("");

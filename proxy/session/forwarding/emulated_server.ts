@@ -1,8 +1,7 @@
 /** Generates synthetic responses in place of a server. */
 
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
-import type { ByteSink, NodeLink, PendingResponse } from "../protocol/due_response.ts";
 import {
   bindComplete,
   closeComplete,
@@ -10,6 +9,7 @@ import {
   noData,
   parseComplete,
 } from "../protocol/messages.ts";
+import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import { Prepared } from "../statements/statements.ts";
 
 const begun = commandComplete("BEGIN");

@@ -4,11 +4,10 @@
  * client sees only errors from that Parse.
  */
 
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { InternalResponses } from "../handler/own_answers.ts";
+import { InternalResponses } from "../handler/internal_responses.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import {
   anyWriteSql,
   beginsTransaction,
@@ -17,29 +16,30 @@ import {
   readsCopyData,
   resolvesAtExecute,
 } from "../protocol/effects.ts";
+import { closeOf, syncMessage } from "../protocol/internal_messages.ts";
 import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
-import { closeOf, syncMessage } from "../protocol/own_messages.ts";
+import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { isAllowedWhenAborted, mayCommitInternally } from "../protocol/transaction_ends.ts";
 import { ClientNames } from "../statements/client_names.ts";
-import { alreadyOpen } from "../statements/own_statements.ts";
+import { alreadyOpen } from "../statements/internal_statements.ts";
 import { parameterCountError } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { ClientParses } from "./client_parses.ts";
+import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
-import { StatelessRequests } from "./fast_path/plain_requests.ts";
-import { InternalRequests } from "./own_requests.ts";
+import { StatelessRequests } from "./fast_path/stateless_requests.ts";
+import { InternalQueries } from "./internal_queries.ts";
+import { InternalRequests } from "./internal_requests.ts";
+import { restoreParameters } from "./parameter_restore.ts";
 import { onCompleteStatement, pipelineAfter } from "./pipeline_starts.ts";
 import { Placement } from "./placement.ts";
 import { ColumnCheck } from "./prepared/column_check.ts";
 import { Descriptions } from "./prepared/descriptions.ts";
-import { Repreparer } from "./prepared/repeated_parses.ts";
+import { Repreparer } from "./prepared/repreparer.ts";
 import { ReservedNames } from "./prepared/reserved_names.ts";
-import { StatementLocations } from "./prepared/statement_places.ts";
-import { InternalQueries } from "./questions.ts";
-import { restoreParameters } from "./restoring.ts";
-import { deferBegin } from "./unbegun_nodes.ts";
+import { StatementLocations } from "./prepared/statement_locations.ts";
 import { sendUnknown } from "./unknown_names.ts";
 
 const closeUnnamed = closeOf("");

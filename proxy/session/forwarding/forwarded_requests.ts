@@ -7,34 +7,34 @@
  * while they go to the same node, and once a segment (messages up to a Sync, one implicit
  * transaction) reaches the primary, it stays there.
  */
-import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import type { SessionStateFlags } from "../../../core/sql/analysis/holdings.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { Observer, SessionContext, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
-import type { ByteSink, NodeLink, PendingResponse } from "../protocol/due_response.ts";
-import { sendSync } from "../protocol/own_messages.ts";
+import { sendSync } from "../protocol/internal_messages.ts";
+import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { ResponseEffects } from "./answers.ts";
-import { CachedResponses } from "./cached/kept_answers.ts";
+import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
 import { handleDescribe } from "./client_describes.ts";
 import { CopyIn } from "./copy_in.ts";
-import type { ResponseEvents } from "./due_order.ts";
 import { Extended } from "./extended.ts";
-import { RetiringNodes } from "./failover/leaving_nodes.ts";
-import { ConnectionLosses } from "./failover/losses.ts";
+import { ConnectionLosses } from "./failover/connection_losses.ts";
 import { adopt, followPrimary, inspectBeforeSwitch } from "./failover/node_changes.ts";
-import { RetryBuffer } from "./failover/unanswered.ts";
-import type { FastPath } from "./fast_path/request_relay.ts";
+import { RetiringNodes } from "./failover/retiring_nodes.ts";
+import { RetryBuffer } from "./failover/retry_buffer.ts";
+import type { FastPath } from "./fast_path/fast_path.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
-import { PENDING_MAX, Responses } from "./replies.ts";
+import type { ResponseEvents } from "./pending_queue.ts";
+import { ResponseEffects } from "./response_effects.ts";
+import { PENDING_MAX, Responses } from "./responses.ts";
 import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { StreamedSql } from "./streamed_sql.ts";

@@ -1,5 +1,5 @@
 /** Tracks a server's progress through its pending messages, including those it skips. */
-import type { NodeLink, PendingResponse, ResponseKind } from "../protocol/due_response.ts";
+import type { NodeLink, PendingResponse, ResponseKind } from "../protocol/pending_response.ts";
 
 /** The node's current pending response. Skips Syncs ignored by COPY, which get no response. */
 export function headOf(link: NodeLink): PendingResponse | undefined {

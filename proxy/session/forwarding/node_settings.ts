@@ -4,18 +4,18 @@
  * connection before becoming the primary. Under transaction pooling, leases apply the settings.
  */
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   onAllNodes,
   type SessionStateFlags,
   stateFlag,
-} from "../../../core/sql/analysis/holdings.ts";
+} from "../../../core/sql/analysis/session_state_flags.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { setsSessionScope } from "../../routing/session_routing.ts";
-import type { NodeLink, PendingResponse } from "../protocol/due_response.ts";
 import { stateFlagsAfter } from "../protocol/effects.ts";
+import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { analysisOfPending } from "./due_statements.ts";
+import { analysisOfPending } from "./pending_statements.ts";
 import { SettingLog } from "./setting_log.ts";
 
 export interface SettingSession {

@@ -4,7 +4,7 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   isChained,
   isRollbackTo,
@@ -15,22 +15,12 @@ import type { ClientTransaction, FailureOrigin } from "../../routing/client_tran
 import type { Protocol } from "../../routing/route.ts";
 import { recordSavepointsOnPrimary, setsSessionScope } from "../../routing/session_routing.ts";
 import {
-  endsRequest,
-  FAILED,
-  FORCED_ABORT,
-  IDLE,
-  IN_TRANSACTION,
-  type NodeLink,
-  type PendingResponse,
-} from "../protocol/due_response.ts";
-import {
   beginsTransaction,
   isSavepoint,
   mayBeMultiStatement,
   maySet,
   maySetTransactionMode,
 } from "../protocol/effects.ts";
-import { queryMessage } from "../protocol/messages.ts";
 import {
   BEFORE_QUERY,
   closeAndRun,
@@ -38,14 +28,24 @@ import {
   INTERNAL_NAME,
   parseOf,
   sendSync,
-} from "../protocol/own_messages.ts";
+} from "../protocol/internal_messages.ts";
+import { queryMessage } from "../protocol/messages.ts";
+import {
+  endsRequest,
+  FAILED,
+  FORCED_ABORT,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  type PendingResponse,
+} from "../protocol/pending_response.ts";
 import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import { executedAnalysis, isEndPending } from "./due_statements.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Responses } from "./replies.ts";
-import { UninspectedSettings } from "./unexamined_settings.ts";
+import { executedAnalysis, isEndPending } from "./pending_statements.ts";
+import type { Responses } from "./responses.ts";
+import { UninspectedSettings } from "./uninspected_settings.ts";
 
 /** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */
 const abortMessage = parseOf(INTERNAL_NAME, "pgpool: this transaction has failed on another node");

@@ -3,10 +3,10 @@
  * while responses are pending.
  */
 import type { NodeId } from "../../../core/base/state.ts";
-import { FAILED, IDLE, type NodeLink } from "../protocol/due_response.ts";
+import { FAILED, IDLE, type NodeLink } from "../protocol/pending_response.ts";
+import type { DeferredBegins } from "./deferred_begins.ts";
 import type { ServerNeed } from "./emulated_server.ts";
-import type { Responses } from "./replies.ts";
-import type { DeferredBegins } from "./unbegun_nodes.ts";
+import type { Responses } from "./responses.ts";
 
 interface Leases {
   acquire(links: readonly NodeLink[]): boolean;

@@ -3,7 +3,7 @@
  * same node are sent in one write, without a copy.
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
-import { type NodeLink, noLinks } from "../protocol/due_response.ts";
+import { type NodeLink, noLinks } from "../protocol/pending_response.ts";
 
 interface Client {
   readonly stream: {

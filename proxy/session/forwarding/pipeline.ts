@@ -3,9 +3,8 @@
  * transaction or drops names. Valid only until a node responds, so any in-flight statement may
  * still fail. docs/developing/session.md explains the remaining waits.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { setsSessionScope } from "../../routing/session_routing.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
 import {
   beginsTransaction,
   isSavepoint,
@@ -15,6 +14,7 @@ import {
   mayReadCopyData,
   maySetTransactionMode,
 } from "../protocol/effects.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 
 /**

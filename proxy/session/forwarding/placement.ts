@@ -3,19 +3,19 @@
  * cursor, an open segment or a transaction can require other nodes.
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
-import type { Targets } from "../handler/own_answers.ts";
+import type { Targets } from "../handler/internal_responses.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import { IDLE, type NodeLink } from "../protocol/due_response.ts";
 import { affectsAllNodes, isFetch, resolvesAtExecute, takesSnapshot } from "../protocol/effects.ts";
+import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { endsTransaction } from "../protocol/transaction_ends.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { Portal, Prepared } from "../statements/statements.ts";
-import type { StatementLocations } from "./prepared/statement_places.ts";
-import type { InternalQueries } from "./questions.ts";
+import type { InternalQueries } from "./internal_queries.ts";
+import type { StatementLocations } from "./prepared/statement_locations.ts";
 
 type Pinned = { readonly links: readonly NodeLink[]; readonly reason: RouteReason };
 

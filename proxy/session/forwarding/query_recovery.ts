@@ -7,17 +7,17 @@ import { BACKEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
 import type { SessionContext } from "../handler/ports.ts";
 import {
-  IDLE,
-  IN_TRANSACTION,
-  type NodeLink,
-  type ResponseKind,
-} from "../protocol/due_response.ts";
-import {
   closeInternal,
   INTERNAL_NAME,
   runInternal,
   syncMessage,
-} from "../protocol/own_messages.ts";
+} from "../protocol/internal_messages.ts";
+import {
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+  type ResponseKind,
+} from "../protocol/pending_response.ts";
 import { isFatal } from "../protocol/server_frames.ts";
 
 export const savepointSql = `SAVEPOINT ${INTERNAL_NAME}`;

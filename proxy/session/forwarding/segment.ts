@@ -3,9 +3,8 @@
  * This class knows which nodes have run a part of it, and ends it on all of them: with a Sync, a simple
  * query or an error.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { IDLE, type NodeLink, noLinks } from "../protocol/due_response.ts";
 import {
   affectsAllNodes,
   mayLockTables,
@@ -23,13 +22,14 @@ import {
   parseOf,
   sendSync,
   syncMessage,
-} from "../protocol/own_messages.ts";
+} from "../protocol/internal_messages.ts";
+import { IDLE, type NodeLink, noLinks } from "../protocol/pending_response.ts";
 import { endsWithoutChain, isTwoPhase } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
-import type { Responses } from "./replies.ts";
+import type { Responses } from "./responses.ts";
 
 const snapshotMessages = Buffer.concat([
   closeInternal,

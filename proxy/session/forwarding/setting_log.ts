@@ -2,7 +2,7 @@
  * Logs the SET and RESET statements still in effect, for replay on a new connection. If a commit is
  * in doubt, the setting is unknown until it is set again.
  */
-import type { StatementAnalysis, TransactionControl } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis, TransactionControl } from "../../../core/sql/analysis/analyze.ts";
 import {
   ALL_SETTINGS,
   type SettingStatement,

@@ -2,14 +2,13 @@
  * Runs the queries and function calls of the simple protocol: chooses their nodes, and ends the segment and
  * the transaction on other nodes as far as the query ends them.
  */
-import { mayContainAdmin, type QueryStringPart } from "../../../core/admin/in_text.ts";
+import { mayContainAdmin, type QueryStringPart } from "../../../core/admin/multi_statement.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { withEquivalentSet } from "../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { needsLookup } from "../handler/own_answers.ts";
+import { needsLookup } from "../handler/internal_responses.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import { FAILED, type NodeLink } from "../protocol/due_response.ts";
 import {
   beginsTransaction,
   looksStateless,
@@ -17,15 +16,16 @@ import {
   takesSnapshot,
 } from "../protocol/effects.ts";
 import { invalidString, queryMessage } from "../protocol/messages.ts";
+import { FAILED, type NodeLink } from "../protocol/pending_response.ts";
 import { columnsChanged } from "../statements/columns.ts";
-import type { CachedResponses } from "./cached/kept_answers.ts";
-import { type SplitQuery, splitForStandby } from "./cut_query.ts";
+import type { CachedResponses } from "./cached/cached_responses.ts";
+import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";
+import { restoreParameters } from "./parameter_restore.ts";
 import { onCompleteStatement, pipelineAfter } from "./pipeline_starts.ts";
-import { isReset, ResetCache } from "./repeated_reset.ts";
-import { restoreParameters } from "./restoring.ts";
-import { deferBegin } from "./unbegun_nodes.ts";
+import { isReset, ResetCache } from "./reset_cache.ts";
+import { type SplitQuery, splitForStandby } from "./split_query.ts";
 
 export class SimpleQueries {
   readonly #session: SessionContext;

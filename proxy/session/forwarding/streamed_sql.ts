@@ -2,8 +2,8 @@
  * Searches a query string that is too long to buffer for changes of session state, while it streams to the server.
  * The server runs nothing before the last byte, so the analysis is complete before any response.
  */
-import { analyzeSql, type StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import { hasDoBlock } from "../../../core/sql/analysis/unparsed_texts.ts";
+import { analyzeSql, type StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { hasDoBlock } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { latin1Text } from "../protocol/messages.ts";
 
 const WINDOW_SIZE = 64 * 1024;

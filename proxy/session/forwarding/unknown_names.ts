@@ -5,8 +5,8 @@
 
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import type { SessionContext } from "../handler/ports.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
-import { closeOf } from "../protocol/own_messages.ts";
+import { closeOf } from "../protocol/internal_messages.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import { UNKNOWN } from "../statements/statements.ts";
 import { observe } from "./sync.ts";
 

@@ -3,13 +3,13 @@
  * lost. Drivers do not expect BEGIN to fail, and the requests they pipeline after it would be
  * autocommitted.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { beginsTransaction, isSavepoint } from "../protocol/effects.ts";
 import { cstringEnd, text } from "../protocol/messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
-import { endOfMessage, peekStatement } from "../statements/statement_ahead.ts";
+import { endOfMessage, peekStatement } from "../statements/peek_statement.ts";
 
 /** `followed`: more input follows the request with the BEGIN. */
 export type WaitingBegin = "none" | "alone" | "followed";

@@ -3,8 +3,9 @@
  * another. PostgreSQL stops the timer on any message and restarts it at ReadyForQuery. So Flush,
  * which has no response, stops it, and Sync starts it.
  */
-import { IDLE, type NodeLink } from "../protocol/due_response.ts";
-import { flushMessage } from "../protocol/own_messages.ts";
+
+import { flushMessage } from "../protocol/internal_messages.ts";
+import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 
 /** What the timers need of a `RequestHandler`. */
 export interface TimedNodes {

@@ -5,12 +5,12 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
-import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import type { SessionStateFlags } from "../../../core/sql/analysis/holdings.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import type { CacheDeps } from "../cache/session_cache.ts";
-import type { FastPath } from "../forwarding/fast_path/request_relay.ts";
+import type { FastPath } from "../forwarding/fast_path/fast_path.ts";
 import type { NodeSettings } from "../forwarding/node_settings.ts";
-import type { ByteSink, NodeLink } from "../protocol/due_response.ts";
+import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { NodeWait } from "../replication/node_wait.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";

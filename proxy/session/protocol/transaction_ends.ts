@@ -1,7 +1,7 @@
 /**
  * Predicates for how statements end a transaction, based on core/sql/analysis/transaction_end.ts.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   isChained,
   isRollbackTo,
@@ -9,7 +9,7 @@ import {
   transactionEndOf,
 } from "../../../core/sql/analysis/transaction_end.ts";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
-import type { PendingResponse } from "./due_response.ts";
+import type { PendingResponse } from "./pending_response.ts";
 
 /** COMMIT, ROLLBACK, END and ABORT. */
 export function endsTransaction({ statement }: StatementAnalysis): boolean {

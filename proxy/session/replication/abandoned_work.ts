@@ -4,7 +4,7 @@
  * sessions can proceed there and then deadlock with this one across nodes. No server can detect
  * that, so slow statements are cancelled.
  */
-import type { CancelRequests } from "./own_cancels.ts";
+import type { CancelRequests } from "./cancel_requests.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroupHost } from "./scripts.ts";
 

@@ -4,16 +4,16 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute, Route } from "../../routing/routes.ts";
-import { needsLookup } from "../handler/own_answers.ts";
+import { needsLookup } from "../handler/internal_responses.ts";
 import { cancelled } from "../protocol/messages.ts";
+import { CurrentColumns } from "./current_columns.ts";
 import { PortalHolders, type Portals } from "./extended/portal_holders.ts";
 import { readsData } from "./node_requests.ts";
-import { CurrentColumns } from "./present_columns.ts";
 import type { Replica } from "./replica.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { ReplicaGroupHost, Script } from "./scripts.ts";

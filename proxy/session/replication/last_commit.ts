@@ -4,8 +4,9 @@
  * response arrives it sends the client nothing else, and starts only work that the main node runs
  * first (`Batch.afterInFlight`).
  */
-import { IDLE } from "../protocol/due_response.ts";
+
 import { readyWith, text } from "../protocol/messages.ts";
+import { IDLE } from "../protocol/pending_response.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { NodeExchange, ReplicaGroupHost, Script } from "./scripts.ts";
 

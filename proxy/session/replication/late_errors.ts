@@ -3,13 +3,13 @@
  * CommandComplete. Outside a transaction block the statement may already be committed, so all nodes
  * must run it.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained, isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import { statementRanges } from "../../../core/sql/syntax/query_string.ts";
-import { FAILED, IDLE } from "../protocol/due_response.ts";
 import { BUFFERED_SIZE_MAX } from "../protocol/messages.ts";
+import { FAILED, IDLE } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
-import { sqlOfQuery, type TextParameters } from "../routing/client_texts.ts";
+import { sqlOfQuery, type TextParameters } from "../routing/sql_decoder.ts";
 import type { ReplicaGroup } from "./replica_group.ts";
 import type { NodeExchange, NodeRequest, Script } from "./scripts.ts";
 

@@ -1,7 +1,7 @@
 /** Compares the nodes' responses to a request, and decides the order in which the nodes run it. */
 
 import { ABORT_SQLSTATES } from "../../../core/routing/agreement.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { precedesSnapshot } from "../../../core/sql/analysis/transaction_block.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { takesSnapshot } from "../protocol/effects.ts";

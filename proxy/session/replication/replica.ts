@@ -11,9 +11,9 @@ import {
   frameSize,
   HEADER_SIZE,
 } from "../../../core/wire/frame.ts";
-import { IDLE, IN_TRANSACTION, NodeLink } from "../protocol/due_response.ts";
+import { syncMessage } from "../protocol/internal_messages.ts";
 import { readyWith } from "../protocol/messages.ts";
-import { syncMessage } from "../protocol/own_messages.ts";
+import { IDLE, IN_TRANSACTION, NodeLink } from "../protocol/pending_response.ts";
 import { Ring } from "../protocol/ring.ts";
 import { fieldOf, isCrashWarning, isFatal } from "../protocol/server_frames.ts";
 import { Exchange, endOf } from "./exchange.ts";

@@ -1,11 +1,9 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
-import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/due_response.ts";
 import { maySetTransactionMode } from "../protocol/effects.ts";
-import { queryMessage } from "../protocol/messages.ts";
 import {
   closeAndRun,
   closeOf,
@@ -14,11 +12,13 @@ import {
   parseOf,
   runInternalWithSync,
   syncMessage,
-} from "../protocol/own_messages.ts";
-import { MismatchHandler } from "./disagreements.ts";
+} from "../protocol/internal_messages.ts";
+import { queryMessage } from "../protocol/messages.ts";
+import { FAILED, IDLE, IN_TRANSACTION } from "../protocol/pending_response.ts";
+import { CancelRequests } from "./cancel_requests.ts";
 import { Exchange } from "./exchange.ts";
+import { MismatchHandler } from "./mismatch_handler.ts";
 import { readsData } from "./node_requests.ts";
-import { CancelRequests } from "./own_cancels.ts";
 import type { Replica } from "./replica.ts";
 import {
   type InternalResult,

@@ -1,8 +1,8 @@
 /** Runs simple queries and function calls in native replication. */
 
-import type { QueryStringPart } from "../../../core/admin/in_text.ts";
+import type { QueryStringPart } from "../../../core/admin/multi_statement.ts";
 import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   leavesBlockOpen,
   mayPrecedeSnapshot,
@@ -12,7 +12,7 @@ import {
   queryParts,
   splitAfterDdl,
 } from "../../../core/sql/analysis/query_parts.ts";
-import { mayUseDefaults } from "../../../core/sql/analysis/replicated_facts.ts";
+import { mayUseDefaults } from "../../../core/sql/analysis/replication_analysis.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import {
   literals,
@@ -31,9 +31,9 @@ import {
   queryMessage,
   withPosition,
 } from "../protocol/messages.ts";
-import type { StatementText } from "../statements/statement_ahead.ts";
+import type { StatementText } from "../statements/peek_statement.ts";
 import type { Destination, LookupFailure } from "./destinations.ts";
-import { respondEarly } from "./early_answers.ts";
+import { respondEarly } from "./early_responses.ts";
 import { isOrderIndependent, leadsInBlock, opensTransaction } from "./extended/batch_rules.ts";
 import type { Segments } from "./extended/segments.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";

@@ -6,21 +6,23 @@
 
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
+import { InternalResponses } from "../handler/internal_responses.ts";
 import { OtherSessions } from "../handler/other_sessions.ts";
-import { InternalResponses } from "../handler/own_answers.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
-import type { ByteSink } from "../protocol/due_response.ts";
 import { mayPartlyPersist } from "../protocol/effects.ts";
+import type { ByteSink } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { ClientNames } from "../statements/client_names.ts";
-import type { StatementText } from "../statements/statement_ahead.ts";
+import type { StatementText } from "../statements/peek_statement.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
+import { ClientOutput } from "./client_output.ts";
+import { CommitCoordinator } from "./commit_coordinator.ts";
 import { Destinations } from "./destinations.ts";
 import {
   hasRequestAt,
@@ -29,18 +31,16 @@ import {
 } from "./extended/segment_messages.ts";
 import { Segments } from "./extended/segments.ts";
 import type { SegmentsHost } from "./extended/segments_host.ts";
-import { ReplicationFastPath } from "./fast_path/plain_statements.ts";
-import { CommitCoordinator } from "./group_ends.ts";
+import { ReplicationFastPath } from "./fast_path/replication_fast_path.ts";
 import { LastCommit } from "./last_commit.ts";
 import { NodeWait } from "./node_wait.ts";
 import { Replica } from "./replica.ts";
 import { ReplicaGroup } from "./replica_group.ts";
 import { ReplicaLosses } from "./replica_losses.ts";
 import { type NodeQuery, ReplicatedQueries } from "./replicated_queries.ts";
+import { RequestExecutor } from "./request_executor.ts";
 import { ScriptRunner } from "./script_runner.ts";
 import { type Script, syncAll } from "./scripts.ts";
-import { ClientOutput } from "./told_client.ts";
-import { RequestExecutor } from "./unit_runs.ts";
 
 export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   readonly client: HandledSession;

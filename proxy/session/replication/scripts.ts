@@ -3,13 +3,13 @@
  * generator that handles messages of the client step by step, and yields what it waits for.
  */
 
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { OtherSessions } from "../handler/other_sessions.ts";
 import type { ReplicationPorts, SessionPorts } from "../handler/ports.ts";
 import type { HandledSession } from "../handler/request_handler.ts";
-import { syncMessage } from "../protocol/own_messages.ts";
+import { syncMessage } from "../protocol/internal_messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";

@@ -4,15 +4,15 @@
  * must not run on the others. The transaction still holds the lock, so no other session uses the
  * sequences meanwhile.
  */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   catchUpSql,
   parseSequenceValues,
   sequenceValuesSql,
 } from "../../../core/sql/rewrite/sequences.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
-import { FAILED, IDLE } from "../protocol/due_response.ts";
 import { mayBeMultiStatement } from "../protocol/effects.ts";
+import { FAILED, IDLE } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { AbandonedWork } from "./abandoned_work.ts";
 import type { Replica } from "./replica.ts";

@@ -2,7 +2,7 @@
 
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 

@@ -6,7 +6,7 @@
 import type { Log, Random } from "../../../core/base/ports.ts";
 import { writableSet } from "../../../core/base/shared_empty.ts";
 import { type ClusterState, type NodeId, roleOf } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
@@ -16,10 +16,9 @@ import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
 import { chooseLoadBalanceNode, primaryOf, seededRandom } from "../../routing/balance.ts";
 import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
+import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
 import type { Freshness } from "../../routing/freshness.ts";
-import { acquiresSnapshot, standbySnapshotNode } from "../../routing/one_snapshot.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
-import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/ran_functions.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
 import type { Route } from "../../routing/routes.ts";
@@ -31,6 +30,7 @@ import {
   recordSuccess,
   recordWriteSent,
 } from "../../routing/session_routing.ts";
+import { acquiresSnapshot, standbySnapshotNode } from "../../routing/snapshot_routing.ts";
 import type { RoutingView } from "../../routing/view.ts";
 import {
   recordSent,
@@ -38,18 +38,18 @@ import {
   takeChanged,
   takeCommitted,
 } from "../../routing/written_tables.ts";
-import type { SharedFastPathCache } from "../forwarding/fast_path/known_requests.ts";
+import type { SharedFastPathCache } from "../forwarding/fast_path/fast_path_cache.ts";
 import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
 import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
-import { CatalogQueries } from "./catalog_questions.ts";
-import { SqlDecoder } from "./client_texts.ts";
-import { StatementRewriter } from "./node_texts.ts";
-import { StatelessRoutes } from "./plain_routes.ts";
-import type { SharedRouteCaches } from "./remembered_routes.ts";
+import { CatalogQueries } from "./catalog_queries.ts";
+import type { SharedRouteCaches } from "./route_cache.ts";
 import { logChoice, logNotBalanced } from "./route_log.ts";
-import { routeOfDuplicateName, routeOfPid } from "./routes_ahead.ts";
+import { routeOfDuplicateName, routeOfPid } from "./route_overrides.ts";
 import { SessionCluster } from "./session_cluster.ts";
+import { SqlDecoder } from "./sql_decoder.ts";
+import { StatelessRoutes } from "./stateless_routes.ts";
+import { StatementRewriter } from "./statement_rewriter.ts";
 
 /** The engine state used by routing, re-read for each decision. */
 export interface RoutingEngine {

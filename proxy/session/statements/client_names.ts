@@ -4,13 +4,13 @@
  * restored.
  */
 import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
-import type { NodeLink, Outcome } from "../protocol/due_response.ts";
 import { isDeclareCursor, portalsClosed } from "../protocol/effects.ts";
 import { cstringEnd, text } from "../protocol/messages.ts";
-import type { InternalStatements } from "./own_statements.ts";
+import type { NodeLink, Outcome } from "../protocol/pending_response.ts";
+import type { InternalStatements } from "./internal_statements.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import { type NamedStatement, Portal, PortalNames, Prepared } from "./statements.ts";
 

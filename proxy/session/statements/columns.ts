@@ -1,5 +1,5 @@
 /** Reads a statement's result columns and compares them with those described to the client. */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";

@@ -4,10 +4,10 @@
  * however many statements are prepared.
  */
 
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import { namesIn } from "../../../core/sql/analysis/prepared_facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { namesIn } from "../../../core/sql/analysis/prepare_analysis.ts";
 import { mayBeMultiStatement, mayUseNames } from "../protocol/effects.ts";
-import type { StatementText } from "./statement_ahead.ts";
+import type { StatementText } from "./peek_statement.ts";
 
 const none: readonly never[] = [];
 

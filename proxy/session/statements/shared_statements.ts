@@ -5,9 +5,9 @@
  */
 
 import { encodeText } from "../../../core/wire/text.ts";
-import type { NodeLink } from "../protocol/due_response.ts";
+import { closeOf } from "../protocol/internal_messages.ts";
 import { latin1Text } from "../protocol/messages.ts";
-import { closeOf } from "../protocol/own_messages.ts";
+import type { NodeLink } from "../protocol/pending_response.ts";
 import type { Columns, Description } from "./columns.ts";
 
 export class SharedStatement {

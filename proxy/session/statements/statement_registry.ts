@@ -7,16 +7,16 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
-import { changesIncludingCalls } from "../../../core/sql/analysis/cache_facts.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
-import { stillPrepared } from "../../../core/sql/analysis/prepared_facts.ts";
-import { snapshotTarget } from "../../../core/sql/analysis/snapshot_place.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { changesIncludingCalls } from "../../../core/sql/analysis/cache_analysis.ts";
+import { stillPrepared } from "../../../core/sql/analysis/prepare_analysis.ts";
+import { snapshotTarget } from "../../../core/sql/analysis/snapshot_target.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "../../routing/catalog_lookups.ts";
 import type { PreparedInfo, PreparedStatements } from "../../routing/prepared_statements.ts";
-import { type NodeLink, nullLink } from "../protocol/due_response.ts";
 import { mayUseNames } from "../protocol/effects.ts";
-import { InternalStatement, type RewrittenPrepare, SqlStatement } from "./settled_statements.ts";
+import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
+import { InternalStatement, type RewrittenPrepare, SqlStatement } from "./confirmed_statements.ts";
 import { type NamedStatement, OptimisticNames, Prepared } from "./statements.ts";
 
 /** Locates statements on the session's current connections. */

@@ -3,13 +3,13 @@
  * prepared on the node of its Parse. For a Bind on another node it is first prepared there.
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { RowField } from "../../../core/wire/backend.ts";
-import { type NodeLink, nullLink } from "../protocol/due_response.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
 import { latin1Text } from "../protocol/messages.ts";
+import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
 import type { Description } from "./columns.ts";
-import type { InternalStatement, SqlStatement } from "./settled_statements.ts";
+import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */

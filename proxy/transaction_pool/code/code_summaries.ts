@@ -3,7 +3,7 @@
  * only supplement the quick check of `ImplicitCode`.
  */
 import type { Log } from "../../../core/base/ports.ts";
-import type { FunctionCache } from "./known_functions.ts";
+import type { FunctionCache } from "./function_cache.ts";
 
 export class CodeSummaries {
   readonly #log: Pick<Log, "write">;

@@ -2,7 +2,10 @@
  * Determines whether functions may change session state. Follows calls in SQL and PL/pgSQL source
  * by name, in any schema. Other languages and volatile C functions are assumed stateful.
  */
-import { pinningFunctions, writingFunctions } from "../../../core/sql/analysis/own_functions.ts";
+import {
+  pinningFunctions,
+  writingFunctions,
+} from "../../../core/sql/analysis/builtin_functions.ts";
 import { literal } from "../session_settings.ts";
 import {
   isUserFunction,

@@ -2,7 +2,7 @@
  * Extracts custom setting names such as `app.tenant` from function source, since neither
  * pg_settings nor the client's SQL shows them.
  */
-import { settingName } from "../../../core/sql/analysis/tree_findings.ts";
+import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { EQUALS } from "../../cache/catalog_names.ts";
 import { literal } from "../session_settings.ts";
 import { isUserFunction } from "./source_patterns.ts";

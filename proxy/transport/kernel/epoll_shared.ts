@@ -1,5 +1,5 @@
 /** State shared by all sockets on an epoll descriptor: the watchers and the I/O batch. */
-import { EPOLL_BUFFER_SIZE, EpollBatch } from "./epoll_turn.ts";
+import { EPOLL_BUFFER_SIZE, EpollBatch } from "./epoll_batch.ts";
 import {
   type CpuArch,
   EPOLL_CTL_ADD,

@@ -4,8 +4,8 @@
  */
 import type { Pointer } from "bun:ffi";
 import { SendQueue } from "../send_queue.ts";
+import { type BatchedSocket, EPOLL_BUFFER_SIZE, type EpollBatch } from "./epoll_batch.ts";
 import type { EpollShared, Watcher } from "./epoll_shared.ts";
-import { type BatchedSocket, EPOLL_BUFFER_SIZE, type EpollBatch } from "./epoll_turn.ts";
 import {
   EAGAIN,
   EINTR,

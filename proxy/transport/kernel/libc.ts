@@ -1,7 +1,7 @@
 /** FFI bindings for libc's socket calls. The overhead is a few nanoseconds per call. */
 import { dlopen, type Pointer, ptr, read, FFIType as T, toArrayBuffer } from "bun:ffi";
 import { getSystemErrorMap } from "node:util";
-import { systemError } from "../refusal.ts";
+import { systemError } from "../connect_error.ts";
 import { type CpuArch, MAP_PRIVATE_ANONYMOUS, PROT_READ_WRITE } from "./layout.ts";
 
 export const cpuArch: CpuArch | undefined =

@@ -11,7 +11,7 @@ import type {
   SharedSocket,
   Transport,
 } from "../conn.ts";
-import type { DialAddress } from "../refusal.ts";
+import type { DialAddress } from "../connect_error.ts";
 import { KernelConn } from "./conn.ts";
 import { type Acceptor, EpollPoller } from "./epoll.ts";
 import {

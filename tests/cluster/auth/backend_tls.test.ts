@@ -1,6 +1,6 @@
 /** backend_ssl* against PostgreSQL. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   cancelRequest,
   eventually,

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { createServer, connect as dial, type Socket } from "node:net";
 import { createServer as createTlsServer, connect as dialTls } from "node:tls";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   findPostgres,
   freePort,

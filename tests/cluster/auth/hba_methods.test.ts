@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, spyOn } from "bun:test";
 import dns from "node:dns/promises";
 import { authenticateLdap } from "../../../proxy/auth/ldap.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   freePort,
   mustRun,

@@ -5,7 +5,7 @@ import { derivePoolKey, encryptPassword } from "../../../core/auth/pool_key.ts";
 import { parseVerifier } from "../../../core/auth/scram_keys.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { deriveScramKeys } from "../../core/auth/passwords.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   cString,
   frame,

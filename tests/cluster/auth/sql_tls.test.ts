@@ -4,7 +4,7 @@ import { chmodSync, copyFileSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { findAccountSync } from "../../../cmd/cli/account.ts";
 import { SqlClient } from "../../../cmd/cli/sql_client.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   mustRun,
   ourBinary,

@@ -1,7 +1,7 @@
 /** Changes that the parser does not see: DDL inside functions, and SET in a query string that is streamed. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope, superuser } from "../harness/harness.ts";
-import { run } from "../harness/replicated_stage.ts";
+import { run } from "../harness/replicated_fixture.ts";
 
 const scope = new Scope();
 const login = { user: superuser, database: "test" };

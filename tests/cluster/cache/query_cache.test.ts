@@ -5,7 +5,7 @@
 // No second run: a client may have been told what is no longer true.
 
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test";
-import { cacheSql, mayReadDatabase } from "../../../proxy/cache/cache_questions.ts";
+import { cacheSql, mayReadDatabase } from "../../../proxy/cache/cache_lookups.ts";
 import {
   cString,
   describeStatement,
@@ -20,7 +20,7 @@ import {
   sync,
 } from "../harness/harness.ts";
 import { cacheable, invalidations, objects, settings, uncacheable } from "./query_cache_cases.ts";
-import { countHits, hitsOf, run, SessionPair, shown } from "./query_cache_stage.ts";
+import { countHits, hitsOf, run, SessionPair, shown } from "./query_cache_fixture.ts";
 
 let scope: Scope;
 let server: Postgres;

@@ -8,8 +8,8 @@
 import { describe, expect, test } from "bun:test";
 import { keys, objects, runLoad, seed } from "../harness/counter_load.ts";
 import { type ConfigValue, eventually, Pgpool, Postgres, Scope } from "../harness/harness.ts";
+import { hitsOf } from "./query_cache_fixture.ts";
 import { History } from "./query_cache_history.ts";
-import { hitsOf } from "./query_cache_stage.ts";
 
 async function start(
   scope: Scope,

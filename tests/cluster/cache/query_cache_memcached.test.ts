@@ -18,7 +18,7 @@ import {
   Scope,
   type ServerProcess,
 } from "../harness/harness.ts";
-import { countHits, hitsOf, SessionPair } from "./query_cache_stage.ts";
+import { countHits, hitsOf, SessionPair } from "./query_cache_fixture.ts";
 
 let scope: Scope;
 let server: Postgres;

@@ -12,7 +12,7 @@ import {
   type RawClient,
   Scope,
 } from "../harness/harness.ts";
-import type { Settings } from "../harness/load_balance_stage.ts";
+import type { Settings } from "../harness/load_balance_fixture.ts";
 
 const objects = [
   "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",

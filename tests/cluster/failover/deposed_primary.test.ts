@@ -11,7 +11,7 @@ import {
   untilStatuses,
   withPgpool,
   withTestCluster,
-} from "../harness/failover_stage.ts";
+} from "../harness/failover_fixture.ts";
 import {
   eventually,
   Postgres,

@@ -4,6 +4,7 @@
 
 import { expect } from "bun:test";
 import { connect, createServer } from "node:net";
+import { dnsServer } from "../harness/dns_server.ts";
 import {
   eventually,
   freePort,
@@ -15,7 +16,6 @@ import {
   tail,
   testNeeding,
 } from "../harness/harness.ts";
-import { dnsServer } from "../harness/name_server.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
 

@@ -11,7 +11,7 @@ import {
   type TestCluster,
   withPgpool,
   withTestCluster,
-} from "../harness/failover_stage.ts";
+} from "../harness/failover_fixture.ts";
 import {
   bind,
   eventually,

@@ -16,7 +16,7 @@ import {
   statuses,
   untilStatuses,
   withTestCluster,
-} from "../harness/failover_stage.ts";
+} from "../harness/failover_fixture.ts";
 import {
   eventually,
   Pgpool as PgpoolProgram,

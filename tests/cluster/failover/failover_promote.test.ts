@@ -19,7 +19,7 @@ import {
   type TestCluster,
   untilStatuses,
   withTestCluster,
-} from "../harness/failover_stage.ts";
+} from "../harness/failover_fixture.ts";
 import {
   eventually,
   findPostgres,

@@ -10,7 +10,11 @@ import { expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Rng, rngOf } from "../../random.ts";
-import { healthCheckConfig, makeSynchronous, type TestCluster } from "../harness/failover_stage.ts";
+import {
+  healthCheckConfig,
+  makeSynchronous,
+  type TestCluster,
+} from "../harness/failover_fixture.ts";
 import {
   eventually,
   LeakCheck,

@@ -15,7 +15,7 @@ import {
   superuser,
   sync,
 } from "../harness/harness.ts";
-import { maintenanceFixture } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 
 const withFixture = maintenanceFixture();
 const simple = (sql: string) => frame("Q", cString(sql));

@@ -2,7 +2,7 @@
 import { expect } from "bun:test";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { primaryOf, statuses } from "../harness/failover_stage.ts";
+import { primaryOf, statuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   freePort,

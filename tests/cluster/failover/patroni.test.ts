@@ -7,7 +7,7 @@
 import { expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { untilStatuses } from "../harness/failover_stage.ts";
+import { untilStatuses } from "../harness/failover_fixture.ts";
 import {
   clusterExamples,
   eventually,

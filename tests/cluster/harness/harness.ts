@@ -21,7 +21,7 @@ import {
 } from "./postgres.ts";
 
 export * from "./certificate.ts";
-export * from "./ledger.ts";
+export * from "./leak_check.ts";
 export * from "./machine.ts";
 export * from "./messages.ts";
 export * from "./mock_postgres.ts";

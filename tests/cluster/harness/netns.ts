@@ -1,5 +1,5 @@
 /**
- * Hosts in network namespaces (cmd/demo/demo_network.ts) whose network can fail: links can be cut, lose packets
+ * Hosts in network namespaces (cmd/demo/network.ts) whose network can fail: links can be cut, lose packets
  * or work in one direction only. The network is removed in every case, and the next test removes that of a
  * killed one.
  */
@@ -9,7 +9,7 @@ import {
   INTERFACE,
   ip,
   netnsUnavailableReason,
-} from "../../../cmd/demo/demo_network.ts";
+} from "../../../cmd/demo/network.ts";
 import { findProgram, mustRun, runCommand, type Scope } from "./machine.ts";
 
 export class TestNetwork extends HostNetwork {

@@ -13,7 +13,7 @@ import {
   runCommand,
   type Scope,
 } from "./harness.ts";
-import { rows, setup, workDir } from "./setup_stage.ts";
+import { rows, setup, workDir } from "./setup_fixture.ts";
 
 export class Site {
   readonly scope: Scope;

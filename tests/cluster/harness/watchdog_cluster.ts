@@ -8,7 +8,7 @@ import { readPidFile } from "../../../cmd/cli/pid_file.ts";
 import { decodeWatchdogInfo, type WatchdogInfo } from "../../../core/pcp/watchdog_info.ts";
 import { sendIpcRequest } from "../../../watchdog/host/ipc_client.ts";
 import { encodeIpcRequest, ipcSocketPath, jsonText } from "../../../watchdog/protocol/ipc.ts";
-import { type Config, healthCheckConfig, withDiagnostics } from "./failover_stage.ts";
+import { type Config, healthCheckConfig, withDiagnostics } from "./failover_fixture.ts";
 import {
   type Backend,
   type CommandResult,

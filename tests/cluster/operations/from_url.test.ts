@@ -3,7 +3,7 @@ import { expect } from "bun:test";
 import { existsSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { parsePid } from "../../../cmd/cli/pid_file.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import {
   eventually,
   freePort,

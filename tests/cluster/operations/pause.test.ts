@@ -3,7 +3,7 @@
 
 import { expect, test } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
-import { healthCheckConfig, pcp, script, withDiagnostics } from "../harness/failover_stage.ts";
+import { healthCheckConfig, pcp, script, withDiagnostics } from "../harness/failover_fixture.ts";
 import {
   bind,
   cString,
@@ -18,9 +18,9 @@ import {
   startCluster,
   sync,
 } from "../harness/harness.ts";
+import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 import { cancelRequest } from "../harness/raw_peer.ts";
-import { untilWaiting } from "../harness/replicated_stage.ts";
-import { maintenanceFixture } from "../harness/upkeep_stage.ts";
+import { untilWaiting } from "../harness/replicated_fixture.ts";
 
 const withFixture = maintenanceFixture();
 const statement = (sql: string) => [parse("", sql), bind(""), execute()];

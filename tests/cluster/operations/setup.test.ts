@@ -13,7 +13,7 @@ import {
   Scope,
   testNeeding,
 } from "../harness/harness.ts";
-import { rows, setup, workDir } from "../harness/setup_stage.ts";
+import { rows, setup, workDir } from "../harness/setup_fixture.ts";
 
 const setupTest = await testNeeding("dist/pgpool");
 const systemTest = await testNeeding("dist/pgpool", "postgres (system)", "psql");

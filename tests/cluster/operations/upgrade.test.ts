@@ -4,7 +4,7 @@
 import { expect } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { healthCheckConfig, script, withDiagnostics } from "../harness/failover_stage.ts";
+import { healthCheckConfig, script, withDiagnostics } from "../harness/failover_fixture.ts";
 import {
   cancelRequest,
   eventually,
@@ -20,7 +20,7 @@ import {
   testNeeding,
 } from "../harness/harness.ts";
 import { Site } from "../harness/replicated_site.ts";
-import { logFile, start } from "../harness/upgrade_stage.ts";
+import { logFile, start } from "../harness/upgrade_fixture.ts";
 import { WriteLoad } from "../harness/write_load.ts";
 
 const upgradeTest = await testNeeding("dist/pgpool", "postgres");

@@ -5,7 +5,7 @@
 // No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
-import { type Config, healthCheckConfig } from "../harness/failover_stage.ts";
+import { type Config, healthCheckConfig } from "../harness/failover_fixture.ts";
 import {
   cancelRequest,
   eventually,
@@ -17,7 +17,7 @@ import {
   Scope,
   superuser,
 } from "../harness/harness.ts";
-import { logFile, start } from "../harness/upgrade_stage.ts";
+import { logFile, start } from "../harness/upgrade_fixture.ts";
 
 const servers = new Scope();
 let primary: Postgres;

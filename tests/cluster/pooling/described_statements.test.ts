@@ -16,7 +16,7 @@ import {
   sync,
 } from "../harness/messages.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
-import { query } from "../protocol/pipelines_talk.ts";
+import { query } from "../protocol/pipelines_generator.ts";
 
 const servers = oneConnection();
 

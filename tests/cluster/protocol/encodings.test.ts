@@ -11,7 +11,7 @@ import {
   Scope,
   sync,
 } from "../harness/harness.ts";
-import { LoadBalanceFixture } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture } from "../harness/load_balance_fixture.ts";
 
 type Send = Awaited<ReturnType<typeof encodedClient>>;
 

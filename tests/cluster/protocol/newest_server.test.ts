@@ -15,8 +15,8 @@ import {
   sync,
   testNeeding,
 } from "../harness/harness.ts";
-import { codesOf, run, valuesOn } from "../harness/replicated_stage.ts";
-import { query } from "./pipelines_talk.ts";
+import { codesOf, run, valuesOn } from "../harness/replicated_fixture.ts";
+import { query } from "./pipelines_generator.ts";
 
 const newestTest = await testNeeding("dist/pgpool", "postgres (conda-forge)");
 

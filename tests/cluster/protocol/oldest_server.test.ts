@@ -11,7 +11,7 @@ import {
   Scope,
   testNeeding,
 } from "../harness/harness.ts";
-import { run, valuesOn } from "../harness/replicated_stage.ts";
+import { run, valuesOn } from "../harness/replicated_fixture.ts";
 
 const oldestTest = await testNeeding("dist/pgpool", "postgres (conda-forge)");
 

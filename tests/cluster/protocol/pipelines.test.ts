@@ -19,6 +19,7 @@ import { afterAll, beforeAll, test } from "bun:test";
 import fc from "fast-check";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
+import { diagnostics } from "../harness/diagnostics.ts";
 import {
   type ConfigValue,
   defaultChecks,
@@ -32,9 +33,8 @@ import {
   superuser,
   type Target,
 } from "../harness/harness.ts";
-import { diagnostics } from "../harness/situation.ts";
+import { cleanup, query, type Step, sequence } from "./pipelines_generator.ts";
 import { restore, setUp } from "./pipelines_sql.ts";
-import { cleanup, query, type Step, sequence } from "./pipelines_talk.ts";
 
 const { FC_SEED, FC_RUNS, FC_PATH, FC_DEADLINE_MS } = process.env;
 const runs = Number(FC_RUNS ?? 200);

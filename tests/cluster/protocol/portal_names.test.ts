@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type TestCluster, withTestCluster } from "../harness/failover_stage.ts";
+import { type TestCluster, withTestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   cString,
@@ -18,7 +18,7 @@ import {
   testNeeding,
 } from "../harness/harness.ts";
 import { describePortal, flush } from "../harness/messages.ts";
-import { withReplicas } from "../harness/replicated_stage.ts";
+import { withReplicas } from "../harness/replicated_fixture.ts";
 
 const portalTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

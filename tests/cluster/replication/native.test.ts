@@ -5,7 +5,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   eventually,
@@ -20,7 +20,7 @@ import {
   sync,
   testNeeding,
 } from "../harness/harness.ts";
-import { valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const nativeTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

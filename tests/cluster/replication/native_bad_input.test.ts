@@ -12,7 +12,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
-import { withReplicas } from "../harness/replicated_stage.ts";
+import { withReplicas } from "../harness/replicated_fixture.ts";
 
 const replicaTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

@@ -3,7 +3,7 @@
 
 import { expect } from "bun:test";
 import { snapshotInSegment } from "../../../proxy/session/replication/extended/segment_messages.ts";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   cString,
@@ -19,7 +19,7 @@ import {
   testNeeding,
 } from "../harness/harness.ts";
 import { describePortal } from "../harness/messages.ts";
-import { valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const batchTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

@@ -12,7 +12,7 @@ import {
   sync,
   testNeeding,
 } from "../harness/harness.ts";
-import { sharedReplicas, valuesOn } from "../harness/replicated_stage.ts";
+import { sharedReplicas, valuesOn } from "../harness/replicated_fixture.ts";
 
 const defaultsTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas();

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type TestCluster, untilStatuses } from "../harness/failover_stage.ts";
+import { type TestCluster, untilStatuses } from "../harness/failover_fixture.ts";
 import {
   bind,
   cString,
@@ -26,7 +26,7 @@ import {
   untilWaiting,
   valuesOn,
   withReplicas,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const deadlockTest = await testNeeding("dist/pgpool", "postgres");
 const table = "CREATE TABLE t (n int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)";

@@ -12,7 +12,7 @@ import {
   sync,
   testNeeding,
 } from "../harness/harness.ts";
-import { valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const valuesTest = await testNeeding("dist/pgpool", "postgres");
 

@@ -1,6 +1,6 @@
 /** Defaults that each node would compute differently, in replication modes. */
 import { expect } from "bun:test";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   execute,
@@ -11,7 +11,7 @@ import {
   testNeeding,
 } from "../harness/harness.ts";
 import { describeStatement } from "../harness/messages.ts";
-import { codesOf, connect, run, valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { codesOf, connect, run, valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const nativeTest = await testNeeding("dist/pgpool", "postgres");
 

@@ -20,7 +20,7 @@ import {
   sharedReplicas,
   untilWaiting,
   valuesOn,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const deferredTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas();

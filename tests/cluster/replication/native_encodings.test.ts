@@ -13,7 +13,7 @@ import {
   sync,
   testNeeding,
 } from "../harness/harness.ts";
-import { valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const encodingTest = await testNeeding("dist/pgpool", "postgres");
 

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { type TestCluster, untilStatuses } from "../harness/failover_stage.ts";
+import { type TestCluster, untilStatuses } from "../harness/failover_fixture.ts";
 import {
   cString,
   eventually,
@@ -14,7 +14,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
-import { untilWaiting, valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { untilWaiting, valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const faultsTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

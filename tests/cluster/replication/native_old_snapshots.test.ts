@@ -22,7 +22,7 @@ import {
   sharedReplicas,
   valuesOn,
   withReplicas as withOwnReplicas,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas("x");

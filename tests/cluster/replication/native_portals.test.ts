@@ -13,7 +13,7 @@ import {
   sync,
   type Target,
 } from "../harness/harness.ts";
-import { codesOf, connect, run } from "../harness/replicated_stage.ts";
+import { codesOf, connect, run } from "../harness/replicated_fixture.ts";
 
 let scope: Scope;
 let nodes: readonly [Postgres, Postgres];

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   cString,
   eventually,
@@ -18,7 +18,7 @@ import {
   untilWaiting,
   valuesOn,
   withReplicas,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const stringTest = await testNeeding("dist/pgpool", "postgres");
 const modes = [

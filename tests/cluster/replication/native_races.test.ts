@@ -13,7 +13,7 @@ import {
   sharedReplicas,
   untilWaiting,
   valuesOn,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const raceTest = await testNeeding("dist/pgpool", "postgres");
 const withReplicas = sharedReplicas();

@@ -10,7 +10,7 @@ import {
   untilWaiting,
   valuesOn,
   withReplicas,
-} from "../harness/replicated_stage.ts";
+} from "../harness/replicated_fixture.ts";
 
 const serializableTest = await testNeeding("dist/pgpool", "postgres");
 

@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import {
   cString,
   eventually,
@@ -14,7 +14,13 @@ import {
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { gatherResult } from "../harness/raw_client.ts";
-import { codesOf, run, untilWaiting, valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import {
+  codesOf,
+  run,
+  untilWaiting,
+  valuesOn,
+  withReplicas,
+} from "../harness/replicated_fixture.ts";
 
 const snapshotTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

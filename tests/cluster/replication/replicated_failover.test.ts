@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { pcp, script, untilStatuses } from "../harness/failover_stage.ts";
+import { pcp, script, untilStatuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   type Postgres,
@@ -11,7 +11,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
-import { untilWaiting, withReplicas } from "../harness/replicated_stage.ts";
+import { untilWaiting, withReplicas } from "../harness/replicated_fixture.ts";
 
 const replicasTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

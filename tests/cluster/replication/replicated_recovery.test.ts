@@ -6,7 +6,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { Load } from "../harness/failover_stage.ts";
+import { Load } from "../harness/failover_fixture.ts";
 import { eventually, Scope, testNeeding } from "../harness/harness.ts";
 import { Site } from "../harness/replicated_site.ts";
 

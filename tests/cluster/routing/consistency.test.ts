@@ -5,11 +5,11 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import type { TestCluster } from "../harness/failover_stage.ts";
+import type { TestCluster } from "../harness/failover_fixture.ts";
 import { type Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { contentsOf, differencesOf, MixedLoad, mixedSchema } from "../harness/mixed_load.ts";
+import { withReplicas } from "../harness/replicated_fixture.ts";
 import { Site } from "../harness/replicated_site.ts";
-import { withReplicas } from "../harness/replicated_stage.ts";
 
 const consistencyTest = await testNeeding("dist/pgpool", "postgres");
 const { CONSISTENCY_SEED, CONSISTENCY_TRANSACTIONS } = process.env;

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { closeStatement, Pgpool, Postgres, Scope, sync } from "../harness/harness.ts";
 import { errorFields } from "../harness/raw_peer.ts";
-import { query } from "../protocol/pipelines_talk.ts";
+import { query } from "../protocol/pipelines_generator.ts";
 
 const login = { user: "postgres", database: "test" };
 const parameters = { idle_in_transaction_session_timeout: "4s" };

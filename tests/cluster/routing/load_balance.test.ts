@@ -10,7 +10,7 @@ import {
   type Login,
   readT,
   type Settings,
-} from "../harness/load_balance_stage.ts";
+} from "../harness/load_balance_fixture.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const port = "inet_server_port()";

@@ -6,7 +6,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test
 import { chmodSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { eventually, parse, type RawClient, Scope, sync } from "../harness/harness.ts";
-import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_fixture.ts";
 
 const objects = [
   "CREATE TABLE t (i int); INSERT INTO t VALUES (1)",

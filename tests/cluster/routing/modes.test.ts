@@ -1,6 +1,6 @@
 /** Node roles and routing in each clustering mode, with two independent servers. */
 import { expect } from "bun:test";
-import { pcp, primaryOf, untilStatuses } from "../harness/failover_stage.ts";
+import { pcp, primaryOf, untilStatuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   Pgpool,
@@ -10,7 +10,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
-import { withReplicas } from "../harness/replicated_stage.ts";
+import { withReplicas } from "../harness/replicated_fixture.ts";
 
 const modesTest = await testNeeding("dist/pgpool", "postgres");
 const login = { user: superuser, database: "test" };

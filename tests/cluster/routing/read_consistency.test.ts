@@ -4,7 +4,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import type { History } from "../cache/query_cache_history.ts";
 import { objects, runLoad, seed } from "../harness/counter_load.ts";
-import { makeSynchronous, withTestCluster } from "../harness/failover_stage.ts";
+import { makeSynchronous, withTestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   type ConfigValue,

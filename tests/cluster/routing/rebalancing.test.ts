@@ -2,7 +2,7 @@
 import { afterEach, expect, test } from "bun:test";
 import pg from "pg";
 import { eventually, type Postgres, type RawClient } from "../harness/harness.ts";
-import { maintenanceFixture } from "../harness/upkeep_stage.ts";
+import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 
 const withFixture = maintenanceFixture();
 const onStandby = { backend_weight0: 0, backend_flag1: "ALLOW_TO_FAILOVER" };

@@ -22,7 +22,7 @@ import {
   RawClient,
   Scope,
 } from "../harness/harness.ts";
-import { type Outcome, RoutingFixture, type Variant } from "../harness/routing_stage.ts";
+import { type Outcome, RoutingFixture, type Variant } from "../harness/routing_fixture.ts";
 
 const count = (groups: readonly CaseGroup[]) =>
   groups.reduce((sum, { cases }) => sum + cases.length, 0);

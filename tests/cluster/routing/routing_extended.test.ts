@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { eventually, everyPostgres, gatherResult, Scope } from "../harness/harness.ts";
 import * as messages from "../harness/messages.ts";
-import { RoutingFixture } from "../harness/routing_stage.ts";
+import { RoutingFixture } from "../harness/routing_fixture.ts";
 
 type Step = { readonly bytes: Buffer; readonly sql?: string; readonly ready?: true };
 

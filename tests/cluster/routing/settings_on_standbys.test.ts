@@ -4,7 +4,7 @@
  */
 // No second run: a read may have run with other settings than its client's.
 import { expect, test } from "bun:test";
-import { withTestCluster } from "../harness/failover_stage.ts";
+import { withTestCluster } from "../harness/failover_fixture.ts";
 import {
   cString,
   eventually,

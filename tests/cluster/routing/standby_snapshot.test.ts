@@ -10,7 +10,7 @@ import {
   Scope,
   superuser,
 } from "../harness/harness.ts";
-import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_fixture.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const objects = [

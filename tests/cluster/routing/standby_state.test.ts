@@ -1,7 +1,7 @@
 /** A read stays on the primary while the session has a lock or a setting there that matters to it. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { gatherResult, type RawClient, Scope } from "../harness/harness.ts";
-import { LoadBalanceFixture, readT } from "../harness/load_balance_stage.ts";
+import { LoadBalanceFixture, readT } from "../harness/load_balance_fixture.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const code = (name: string, body: string, parameters = "") =>

@@ -16,7 +16,7 @@ import {
   testNeeding,
   withCluster,
 } from "../harness/harness.ts";
-import { codesOf, run, valuesOn, withReplicas } from "../harness/replicated_stage.ts";
+import { codesOf, run, valuesOn, withReplicas } from "../harness/replicated_fixture.ts";
 
 const procTest = await testNeeding("dist/pgpool", "postgres");
 

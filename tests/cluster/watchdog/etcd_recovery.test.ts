@@ -6,7 +6,7 @@
 
 import { expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
-import { Load, script } from "../harness/failover_stage.ts";
+import { Load, script } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, RawClient, Scope, testNeeding } from "../harness/harness.ts";
 import {
   contentsAt,
@@ -15,7 +15,7 @@ import {
   login,
   prepareJoining,
   untilAll,
-} from "../harness/joining.ts";
+} from "../harness/joining_node.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)", "etcd");

@@ -1,7 +1,7 @@
 /** State restored from etcd after all pgpools were stopped. */
 import { expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
-import { primaryOf, untilStatuses } from "../harness/failover_stage.ts";
+import { primaryOf, untilStatuses } from "../harness/failover_fixture.ts";
 import { MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

@@ -4,13 +4,13 @@
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
-import { etcdOf } from "../../../cmd/server/watchdog/watchdog_links.ts";
+import { etcdOf } from "../../../cmd/server/watchdog/connections.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { EtcdClient } from "../../../watchdog/etcd/client.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
 import type { ServerCertificate } from "../harness/certificate.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import { EtcdMembers, manualOf } from "../harness/etcd.ts";
-import { statuses } from "../harness/failover_stage.ts";
+import { statuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   freePort,

@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
-import { script, statuses } from "../harness/failover_stage.ts";
+import { script, statuses } from "../harness/failover_fixture.ts";
 import { eventually, freePort, MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

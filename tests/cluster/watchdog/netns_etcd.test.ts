@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { watchdogParams } from "../../../core/config/parameters/params_watchdog.ts";
 import { addressed, EtcdMembers, manualOf, settingsIn } from "../harness/etcd.ts";
-import { script, statuses } from "../harness/failover_stage.ts";
+import { script, statuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   missing,

@@ -9,7 +9,7 @@ import { decodeText } from "../../../core/wire/text.ts";
 import { encodeHeartbeat } from "../../../watchdog/protocol/heartbeat.ts";
 import { encodeIpcFrame, encodeIpcRequest, jsonText } from "../../../watchdog/protocol/ipc.ts";
 import { decodePacket, encodePacket } from "../../../watchdog/protocol/wire.ts";
-import type { Config } from "../harness/failover_stage.ts";
+import type { Config } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { exchange, WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

@@ -2,9 +2,9 @@
 // No second run: a client may commit on the former primary.
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
-import { CertificateAuthority } from "../harness/authority.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
 import { EtcdMembers } from "../harness/etcd.ts";
-import { type Config, pcp, primaryOf, script } from "../harness/failover_stage.ts";
+import { type Config, pcp, primaryOf, script } from "../harness/failover_fixture.ts";
 import {
   eventually,
   Postgres,

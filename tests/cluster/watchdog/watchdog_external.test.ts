@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { script, untilStatuses } from "../harness/failover_stage.ts";
+import { script, untilStatuses } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

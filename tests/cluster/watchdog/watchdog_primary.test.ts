@@ -2,7 +2,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { Load, primaryOf, untilStatuses } from "../harness/failover_stage.ts";
+import { Load, primaryOf, untilStatuses } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

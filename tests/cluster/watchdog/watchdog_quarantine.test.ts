@@ -1,6 +1,6 @@
 /** The end of a quarantine when health checks are off. */
 import { expect } from "bun:test";
-import { statuses, untilStatuses } from "../harness/failover_stage.ts";
+import { statuses, untilStatuses } from "../harness/failover_fixture.ts";
 import { eventually, MockPostgres, Postgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 

@@ -5,7 +5,7 @@
 // No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
-import { Load, script } from "../harness/failover_stage.ts";
+import { Load, script } from "../harness/failover_fixture.ts";
 import { eventually, Postgres, RawClient, Scope, testNeeding } from "../harness/harness.ts";
 import {
   contentsAt,
@@ -14,7 +14,7 @@ import {
   login,
   prepareJoining,
   untilAll,
-} from "../harness/joining.ts";
+} from "../harness/joining_node.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const recoveryTest = await testNeeding("dist/pgpool", "postgres (system)");

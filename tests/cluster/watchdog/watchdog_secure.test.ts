@@ -8,8 +8,8 @@ import { connect } from "node:net";
 import { networkInterfaces, userInfo } from "node:os";
 import { connect as connectTls } from "node:tls";
 import { decodePacket } from "../../../watchdog/protocol/wire.ts";
-import { CertificateAuthority } from "../harness/authority.ts";
-import { script } from "../harness/failover_stage.ts";
+import { CertificateAuthority } from "../harness/certificate_authority.ts";
+import { script } from "../harness/failover_fixture.ts";
 import {
   eventually,
   mustRun,

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
-import { script, statuses } from "../harness/failover_stage.ts";
+import { script, statuses } from "../harness/failover_fixture.ts";
 import {
   eventually,
   freePort,

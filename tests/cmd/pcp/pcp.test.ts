@@ -2,16 +2,15 @@
 import { describe, expect, test } from "bun:test";
 import { pcpNames } from "../../../cmd/cli/classic_names.ts";
 import { runCommand } from "../../../cmd/cli/options.ts";
-import { pcpCommand } from "../../../cmd/pcp/pcp.ts";
-import type { PcpClientDeps } from "../../../cmd/pcp/pcp_call.ts";
+import type { PcpClientDeps } from "../../../cmd/pcp/connect.ts";
 import {
   nodeInfoText,
   poolStatusText,
   processInfoText,
   watchdogText,
-} from "../../../cmd/pcp/pcp_text.ts";
+} from "../../../cmd/pcp/format.ts";
+import { pcpCommand } from "../../../cmd/pcp/pcp.ts";
 import { formatTime } from "../../../core/base/time.ts";
-import type { OutputOptions } from "../../../core/pcp/facts.ts";
 import {
   healthCheckJson,
   nodeInfoJson,
@@ -19,6 +18,7 @@ import {
   watchdogJson,
 } from "../../../core/pcp/json.ts";
 import type { PcpReply } from "../../../core/pcp/reply.ts";
+import type { OutputOptions } from "../../../core/pcp/reply_records.ts";
 
 /** Where no server is, and nobody answers. */
 const nowhere: PcpClientDeps = {

@@ -3,10 +3,10 @@ import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync
 import { tmpdir, userInfo } from "node:os";
 import { join } from "node:path";
 import { formatTable } from "../../../cmd/cli/table.ts";
+import * as files from "../../../cmd/setup/files.ts";
 import { findUser, runAs } from "../../../cmd/setup/owner.ts";
 import { sampleFiles } from "../../../cmd/setup/samples.ts";
 import { readOptions } from "../../../cmd/setup/setup.ts";
-import * as files from "../../../cmd/setup/setup_files.ts";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { eventually } from "../../cluster/harness/machine.ts";

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
-import { encodeAdminResponse, executeAdmin } from "../../../core/admin/answer.ts";
-import { SHOW_ALL_ORDER, STATUS_ORDER } from "../../../core/admin/order.ts";
+import { encodeAdminResponse, executeAdmin } from "../../../core/admin/response.ts";
+import { SHOW_ALL_ORDER, STATUS_ORDER } from "../../../core/admin/row_order.ts";
 import type { AdminView } from "../../../core/admin/view.ts";
 import { findParam, paramNames } from "../../../core/config/parameters/params.ts";
 import { setParameter } from "../../../core/config/session.ts";

@@ -1,9 +1,13 @@
 import { describe, expect, test } from "bun:test";
-import { type AdminCommand, executeAdmin, type PoolShowName } from "../../../core/admin/answer.ts";
+import {
+  type AdminCommand,
+  executeAdmin,
+  type PoolShowName,
+} from "../../../core/admin/response.ts";
 import { encodeTable, type Table } from "../../../core/admin/table.ts";
 import type { AdminView, PooledClientView } from "../../../core/admin/view.ts";
-import { truncateBytes } from "../../../core/base/cut.ts";
 import { nodeId } from "../../../core/base/state.ts";
+import { truncateBytes } from "../../../core/base/truncate.ts";
 import { decodeBackend } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import { decodeText } from "../../../core/wire/text.ts";

@@ -15,7 +15,7 @@ import {
   type BackendSecret,
   type PasswordAuthMethod,
   send,
-} from "../../../core/auth/dialogue.ts";
+} from "../../../core/auth/exchange.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import { type Credential, md5Hash } from "../../../core/auth/password.ts";
 import {
@@ -26,8 +26,8 @@ import {
 import { AuthenticationFailed } from "../../../core/base/errors.ts";
 import { authenticationOk } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
+import { runExchange, Side } from "./exchange_driver.ts";
 import { deriveScramKeys } from "./passwords.ts";
-import { runExchange, Side } from "./talk.ts";
 
 type Demand = PasswordAuthMethod | "trust";
 type Pooled = { readonly authMethod: Demand; readonly secret: BackendSecret | undefined };

@@ -5,7 +5,7 @@ import {
   type BackendSecret,
   type PassThroughClient,
   runExchange,
-} from "../../../core/auth/dialogue.ts";
+} from "../../../core/auth/exchange.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import type { Derivation } from "../../../core/auth/scram_keys.ts";
 import { authenticateClient, type ClientLogin } from "../../../core/auth/server.ts";
@@ -20,8 +20,8 @@ import { ByteWriter } from "../../../core/wire/bytes.ts";
 import { type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
+import { Side } from "./exchange_driver.ts";
 import { deriveScramKeys } from "./passwords.ts";
-import { Side } from "./talk.ts";
 
 const secret: BackendSecret = { kind: "clear", password: encodeText("pencil") };
 const ok: BackendMessage = { kind: "AuthenticationOk" };

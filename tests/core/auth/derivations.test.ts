@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { type ClientAccess, secretForMethod } from "../../../core/auth/access.ts";
 import { hmacSha256, sha256 } from "../../../core/auth/bytes.ts";
 import { loginToBackend } from "../../../core/auth/client.ts";
-import { type AuthExchange, type AuthIo, runExchange } from "../../../core/auth/dialogue.ts";
+import { type AuthExchange, type AuthIo, runExchange } from "../../../core/auth/exchange.ts";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import type { Credential } from "../../../core/auth/password.ts";
 import type { Derivation, ScramKeys } from "../../../core/auth/scram_keys.ts";

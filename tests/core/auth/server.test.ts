@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { createHmac } from "node:crypto";
 import fc from "fast-check";
 import { loginToBackend } from "../../../core/auth/client.ts";
-import { type AuthExchange, type BackendSecret, send } from "../../../core/auth/dialogue.ts";
+import { type AuthExchange, type BackendSecret, send } from "../../../core/auth/exchange.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
 import { type Credential, md5Hash } from "../../../core/auth/password.ts";
 import {
@@ -19,8 +19,8 @@ import { ByteWriter } from "../../../core/wire/bytes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
+import { runAgainst, runExchange, Side } from "./exchange_driver.ts";
 import { deriveScramKeys } from "./passwords.ts";
-import { runAgainst, runExchange, Side } from "./talk.ts";
 
 const clear = (password: string | Uint8Array) =>
   ({

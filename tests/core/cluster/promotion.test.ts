@@ -8,7 +8,7 @@ import type {
   OldPrimary,
   PromotionInput,
   StandbyReport,
-} from "../../../core/cluster/promotion_facts.ts";
+} from "../../../core/cluster/promotion_input.ts";
 import { parseSyncNames, withFormerStandbys } from "../../../core/cluster/synchronous.ts";
 
 const standby = (node: number, changes: Partial<StandbyReport> = {}): StandbyReport => ({

@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { messageOf } from "../conversation.ts";
-import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 
 const shutdownError = encodeBackend({
   kind: "ErrorResponse",

@@ -7,7 +7,7 @@ import fc from "fast-check";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "../../proxy/cache/cache_params.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
-import { check, checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model_play.ts";
+import { check, checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
 import {
   bind,
   block,

@@ -4,7 +4,7 @@
  */
 import { test } from "bun:test";
 import { messageOf } from "../conversation.ts";
-import { check, checkInTurn } from "./model_play.ts";
+import { check, checkInTurn } from "./model_runner.ts";
 
 const turnsOf = (steps: readonly string[]) => steps.map((step) => step.split(" | ").map(messageOf));
 

@@ -5,9 +5,9 @@
 import fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
-import type { Fixture } from "../stage.ts";
-import { isSame, type Report, runDirect, traceOf } from "./model_play.ts";
+import type { Fixture } from "../fixture.ts";
 import { asyncMessages } from "./model_postgres.ts";
+import { isSame, type Report, runDirect, traceOf } from "./model_runner.ts";
 import type { Script } from "./model_scripts.ts";
 
 const isAnswer = (raw: Uint8Array) => !asyncMessages.has(decodeBackend(frameOf(raw)).kind);

@@ -3,10 +3,10 @@
  * these points.
  */
 import fc from "fast-check";
-import { messagesIn } from "../../../proxy/session/forwarding/unbegun.ts";
-import type { Fixture } from "../stage.ts";
-import { FaultInjector } from "./model_fate.ts";
-import { Report, traceOf } from "./model_play.ts";
+import { messagesIn } from "../../../proxy/session/forwarding/deferred_begin.ts";
+import type { Fixture } from "../fixture.ts";
+import { FaultInjector } from "./model_faults.ts";
+import { Report, traceOf } from "./model_runner.ts";
 
 export type Loss = {
   readonly node: number;

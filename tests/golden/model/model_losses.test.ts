@@ -8,9 +8,9 @@ import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { type Frame, FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
-import { concat, Fixture, type FixtureNode } from "../stage.ts";
-import { anyMove, FaultInjector, type Move } from "./model_fate.ts";
-import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_play.ts";
+import { concat, Fixture, type FixtureNode } from "../fixture.ts";
+import { anyMove, FaultInjector, type Move } from "./model_faults.ts";
+import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_runner.ts";
 import { copyDone, query, type Script, steady, sync } from "./model_scripts.ts";
 
 const conclusions = (lines: readonly string[]) =>

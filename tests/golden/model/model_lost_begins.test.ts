@@ -2,9 +2,9 @@
 import { test } from "bun:test";
 import fc from "fast-check";
 import { messageOf } from "../conversation.ts";
-import { concat, Fixture } from "../stage.ts";
+import { concat, Fixture } from "../fixture.ts";
 import { anyLoss, lostAtEachStep } from "./model_loss_steps.ts";
-import { numRuns, seed, timeoutMs } from "./model_play.ts";
+import { numRuns, seed, timeoutMs } from "./model_runner.ts";
 
 const bytesOf = (line: string) => concat(line.split(" | ").map(messageOf));
 const run = (sql: string) => `P "" ${sql} | B "" "" | E ""`;

@@ -8,9 +8,9 @@ import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
-import type { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
-import { concat, Fixture, type FixtureNode } from "../stage.ts";
-import { check, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
+import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import { concat, Fixture, type FixtureNode } from "../fixture.ts";
+import { check, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
 import {
   bind,
   block,

@@ -8,9 +8,9 @@ import type { ClusteringMode } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceFrontend } from "../../core/wire/trace.ts";
-import { concat, Fixture, type FixtureNode } from "../stage.ts";
+import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { likeOneServer, responsesOf } from "./model_loss_errors.ts";
-import { Report, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_play.ts";
+import { Report, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
 import {
   bind,
   closeOf,

@@ -3,10 +3,10 @@ import { test } from "bun:test";
 import fc from "fast-check";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { messageOf } from "../conversation.ts";
-import { concat, Fixture } from "../stage.ts";
+import { concat, Fixture } from "../fixture.ts";
 import { likeOneServer, reportsLoss, responsesOf } from "./model_loss_errors.ts";
 import { anyLoss, type Loss, lostAtEachStep } from "./model_loss_steps.ts";
-import { numRuns, seed, timeoutMs, traceOf } from "./model_play.ts";
+import { numRuns, seed, timeoutMs, traceOf } from "./model_runner.ts";
 import { mixed, mixedWithNames, query, type Script, transactions } from "./model_scripts.ts";
 
 /** These show what has lasted. */

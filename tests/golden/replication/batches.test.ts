@@ -9,8 +9,8 @@ import {
   mayFollow,
   mayFollowLeading,
 } from "../../../proxy/session/replication/extended/batch_rules.ts";
+import type { FixtureNode } from "../fixture.ts";
 import { Cluster, cancelled, clientClosed, insert, read, run } from "../replicating_pair.ts";
-import type { FixtureNode } from "../stage.ts";
 
 test.each([
   [insert(1), "UPDATE t SET n = 1", false],

@@ -4,11 +4,11 @@
  */
 import { describe, expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { parseOf } from "../../../proxy/session/protocol/own_messages.ts";
+import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
 import { messageOf } from "../conversation.ts";
+import { concat } from "../fixture.ts";
 import { Cluster, cancelled, clientClosed, insert, read, run } from "../replicating_pair.ts";
-import { concat } from "../stage.ts";
 
 const write = `${run(insert(1))} | S`;
 const reading = `${run(read)} | S`;

@@ -1,7 +1,7 @@
 /** In replication modes, the last node runs alone what several nodes would run. */
 import { expect, test } from "bun:test";
+import { concat, Fixture } from "../fixture.ts";
 import { query } from "../model/model_scripts.ts";
-import { concat, Fixture } from "../stage.ts";
 
 test.each(["COMMIT; BEGIN", "COMMIT AND CHAIN"])(
   "the isolation level can be set after a query string with a read and %s",

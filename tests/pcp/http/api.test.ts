@@ -4,7 +4,7 @@ import { handleApi } from "../../../pcp/http/api.ts";
 import { sessionsOf } from "../../../pcp/http/overview.ts";
 import { overviewSchema, sessionsSchema } from "../../../pcp/http/schema.ts";
 import { busy, pool, view } from "../../core/admin/views.ts";
-import { Fixture } from "../stage.ts";
+import { Fixture } from "../fixture.ts";
 
 const at = "http://localhost/api/";
 const get = (fixture: Fixture, path: string) =>

@@ -1,7 +1,7 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import type { Changes } from "../../../core/sql/analysis/facts.ts";
-import type { FunctionEffect, RelationTraits } from "../../../proxy/cache/cache_questions.ts";
+import type { Changes } from "../../../core/sql/analysis/analyze.ts";
+import type { FunctionEffect, RelationTraits } from "../../../proxy/cache/cache_lookups.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { FreshReads } from "../../../proxy/cache/fresh_reads.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";

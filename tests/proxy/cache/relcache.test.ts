@@ -3,7 +3,7 @@ import {
   analyzeSql,
   type DdlScope,
   type StatementAnalysis,
-} from "../../../core/sql/analysis/facts.ts";
+} from "../../../core/sql/analysis/analyze.ts";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";

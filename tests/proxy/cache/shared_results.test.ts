@@ -4,8 +4,8 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { VersionedDependency } from "../../../proxy/cache/cached_database.ts";
-import type { SharedStore } from "../../../proxy/cache/shared_memory.ts";
 import { SharedResults } from "../../../proxy/cache/shared_results.ts";
+import type { SharedStore } from "../../../proxy/cache/shared_store.ts";
 import { eventually } from "../../cluster/harness/machine.ts";
 import { collisions } from "../../collisions.ts";
 import { randomOf } from "../../random.ts";

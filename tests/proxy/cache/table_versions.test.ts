@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
-import { analyzeSql, type Changes } from "../../../core/sql/analysis/facts.ts";
-import type { DatabaseInfo } from "../../../proxy/cache/cache_questions.ts";
+import { analyzeSql, type Changes } from "../../../core/sql/analysis/analyze.ts";
+import type { DatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "./cache_params.ts";

@@ -19,14 +19,14 @@ import {
   selectPrimary,
   supersedes,
 } from "../../../core/cluster/primary.ts";
+import { detectPrimaryChange } from "../../../core/cluster/primary_change.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
-import type { Fence } from "../../../core/cluster/promotion_facts.ts";
-import { detectPrimaryChange } from "../../../core/cluster/succession.ts";
+import type { Fence } from "../../../core/cluster/promotion_input.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health_check.ts";
-import { Reattacher } from "../../../proxy/cluster/returns.ts";
+import { Reattacher } from "../../../proxy/cluster/reattacher.ts";
 import { randomOf } from "../../random.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */

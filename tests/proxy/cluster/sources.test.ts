@@ -3,8 +3,8 @@ import { readFileSync } from "node:fs";
 import { loadConfig } from "../../../core/config/load.ts";
 import { dnsSource, type PatroniTls, patroniSource } from "../../../proxy/cluster/sources.ts";
 import { serverCertificate } from "../../cluster/harness/certificate.ts";
+import { dnsServer } from "../../cluster/harness/dns_server.ts";
 import { Scope } from "../../cluster/harness/machine.ts";
-import { dnsServer } from "../../cluster/harness/name_server.ts";
 
 function configOf(lines: Readonly<Record<string, string | number>>) {
   const text = Object.entries(lines)

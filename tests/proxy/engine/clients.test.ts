@@ -3,7 +3,7 @@ import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { EngineClient, engineFixture } from "../engine_stage.ts";
+import { EngineClient, engineFixture } from "../engine_fixture.ts";
 import { ServerConn } from "../server_conn.ts";
 
 test("a disconnected client is not terminated again during the connection reset", async () => {

@@ -5,10 +5,10 @@
 import { expect, test } from "bun:test";
 import { createLog } from "../../../core/log/log.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
+import { parser } from "../../golden/fixture.ts";
 import { ModelStore } from "../../golden/model/model_sql.ts";
 import { SharedServer } from "../../golden/shared_server.ts";
-import { parser } from "../../golden/stage.ts";
-import { EngineClient, loginResponse, MemoryConn } from "../engine_stage.ts";
+import { EngineClient, loginResponse, MemoryConn } from "../engine_fixture.ts";
 import { memoryEngine } from "../memory_engine.ts";
 import { configOf } from "../routing/rules.ts";
 

@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { OtherEngines } from "../../../proxy/frontend/other_engines.ts";
-import { engineFixture } from "../engine_stage.ts";
+import { engineFixture } from "../engine_fixture.ts";
 import type { Settings } from "../routing/rules.ts";
 import { ServerConn } from "../server_conn.ts";
 

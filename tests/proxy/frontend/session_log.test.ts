@@ -1,7 +1,7 @@
 /** Session log messages sent to the client. */
 import { expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
-import { type EngineClient, engineFixture } from "../engine_stage.ts";
+import { type EngineClient, engineFixture } from "../engine_fixture.ts";
 
 const received = async (client: EngineClient, sql: string) =>
   (await client.query(sql)).map((frame) => {

@@ -8,7 +8,7 @@ import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { LookupRoute } from "../../../proxy/routing/routes.ts";
-import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/known_requests.ts";
+import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";

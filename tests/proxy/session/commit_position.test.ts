@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { messageOf } from "../../golden/conversation.ts";
-import { concat, Fixture, type FixtureOptions } from "../../golden/stage.ts";
+import { concat, Fixture, type FixtureOptions } from "../../golden/fixture.ts";
 import { cacheParams } from "../cache/cache_params.ts";
 
 const position = "pg_current_wal_insert_lsn";

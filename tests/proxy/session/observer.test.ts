@@ -1,7 +1,7 @@
 /** An observer sees each message of a session once, for any chunking. */
 import { expect, test } from "bun:test";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
-import { concat, Fixture } from "../../golden/stage.ts";
+import { concat, Fixture } from "../../golden/fixture.ts";
 
 const bind = { parameterFormats: [], parameters: [], resultFormats: [] };
 const executed = (sql: string): FrontendMessage[] => [

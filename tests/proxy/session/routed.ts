@@ -1,5 +1,5 @@
 /** Routes statements for a session, with a catalog that answers immediately. */
-import type { StatementAnalysis } from "../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import type { SessionRouter } from "../../../proxy/session/routing/router.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import type { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
+import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
 import { Meter, Meters } from "../../../proxy/stats/meter.ts";
 import { execute, flush, parse, sync } from "../../cluster/harness/messages.ts";
 

@@ -4,16 +4,16 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
-import { NodeLink } from "../../../proxy/session/protocol/due_response.ts";
+import { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/transaction_pool/client_leases.ts";
 import { CodeSummaries } from "../../../proxy/transaction_pool/code/code_summaries.ts";
-import { ImplicitCode } from "../../../proxy/transaction_pool/code/hidden_code.ts";
+import { ImplicitCode } from "../../../proxy/transaction_pool/code/implicit_code.ts";
 import type { Lease } from "../../../proxy/transaction_pool/lease.ts";
 import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
 import { ServerPool } from "../../../proxy/transaction_pool/server_pool.ts";
 import { noSettings, settingsOf } from "../../../proxy/transaction_pool/session_settings.ts";
 import type { UserPools } from "../../../proxy/transaction_pool/user_pools.ts";
-import { parser } from "../../golden/stage.ts";
+import { parser } from "../../golden/fixture.ts";
 
 /** A database without triggers. */
 function knownCode(): ImplicitCode {

@@ -1,14 +1,6 @@
 /** Tracking of client settings, from startup parameters and statements to the server connection. */
 import { expect, test } from "bun:test";
-import {
-  customSettingsIn,
-  mayChangeState,
-  mayUnpin,
-  namesInCode,
-  parseSessionState,
-  permanentPinReason,
-} from "../../../proxy/transaction_pool/remains.ts";
-import { internParameters } from "../../../proxy/transaction_pool/reported.ts";
+import { internParameters } from "../../../proxy/transaction_pool/reported_parameters.ts";
 import { restorationAfter } from "../../../proxy/transaction_pool/restored_settings.ts";
 import {
   changeSql,
@@ -16,8 +8,16 @@ import {
   literal,
   settingsOf,
 } from "../../../proxy/transaction_pool/session_settings.ts";
+import {
+  customSettingsIn,
+  mayChangeState,
+  mayUnpin,
+  namesInCode,
+  parseSessionState,
+  permanentPinReason,
+} from "../../../proxy/transaction_pool/session_state.ts";
 import { sharedStartup } from "../../../proxy/transaction_pool/startup_settings.ts";
-import { parser } from "../../golden/stage.ts";
+import { parser } from "../../golden/fixture.ts";
 
 const settings = (values: Readonly<Record<string, string>>) =>
   settingsOf(new Map(Object.entries(values)));

@@ -1,8 +1,8 @@
 /** A mock worker with one client, which disconnects when clients are terminated. */
 import { adoptDescriptor } from "../../../proxy/transport/bun.ts";
-import { receiveDescriptor } from "../../../proxy/transport/kernel/passing.ts";
-import { RpcChannel } from "../../../proxy/workers/calls.ts";
-import { descriptors, type MainApi } from "../../../proxy/workers/duties.ts";
+import { receiveDescriptor } from "../../../proxy/transport/kernel/fd_passing.ts";
+import { descriptors, type MainApi } from "../../../proxy/workers/rpc_api.ts";
+import { RpcChannel } from "../../../proxy/workers/rpc_channel.ts";
 
 const left = Promise.withResolvers<void>();
 const duties = {

@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { fstatSync } from "node:fs";
 import type { AcceptedSocket } from "../../../proxy/transport/conn.ts";
 import { closeDescriptor, socketPair } from "../../../proxy/transport/kernel/pair.ts";
-import type { MainApi } from "../../../proxy/workers/duties.ts";
+import type { MainApi } from "../../../proxy/workers/rpc_api.ts";
 import { WorkerProcess } from "../../../proxy/workers/worker_process.ts";
 
 const start = (

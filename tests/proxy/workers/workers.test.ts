@@ -1,9 +1,9 @@
 import { expect, mock, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
-import type { MainApi } from "../../../proxy/workers/duties.ts";
 import { Reports } from "../../../proxy/workers/reports.ts";
+import type { MainApi } from "../../../proxy/workers/rpc_api.ts";
 import { Workers } from "../../../proxy/workers/workers.ts";
-import { engineFixture } from "../engine_stage.ts";
+import { engineFixture } from "../engine_fixture.ts";
 
 const silent: Log = { enabled: () => false, write() {}, as: () => silent };
 

@@ -5,7 +5,7 @@ import { unconfirmedNodes } from "../../../watchdog/election/detachment.ts";
 import {
   type RemoteFailover,
   requestAfterLeaderLoss,
-} from "../../../watchdog/election/leaders_failover.ts";
+} from "../../../watchdog/election/remote_failover.ts";
 import {
   detachmentOf,
   summaryOf,

@@ -4,7 +4,7 @@
  */
 
 import { type BackendsRecord, KEYS } from "../../../watchdog/etcd/store.ts";
-import type { EtcdSimulator } from "./world.ts";
+import type { EtcdSimulator } from "./simulator.ts";
 
 export class Attachments {
   readonly #deps: EtcdSimulator;

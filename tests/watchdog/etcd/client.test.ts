@@ -1,6 +1,6 @@
 /** The etcd client against mock members. */
 import { afterEach, expect, test } from "bun:test";
-import { checkEtcd } from "../../../cmd/server/watchdog/watchdog_links.ts";
+import { checkEtcd } from "../../../cmd/server/watchdog/connections.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
 
 type Call = { readonly path: string; readonly token: string | null; readonly body: unknown };

@@ -2,7 +2,7 @@
 
 import type { Change, StoreResponse } from "../../../watchdog/etcd/store.ts";
 import { VirtualTime } from "../simulation/time.ts";
-import { MockEtcd } from "./played_etcd.ts";
+import { MockEtcd } from "./mock_etcd.ts";
 
 type Operation = {
   readonly request_put?: { readonly key: string; readonly value: string; readonly lease: string };

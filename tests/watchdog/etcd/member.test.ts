@@ -1,19 +1,19 @@
 /** Behavior of a cluster member under unusual etcd failures. */
 import { describe, expect, test } from "bun:test";
+import { createMemberHandover, handoverBlocker } from "../../../watchdog/etcd/handover.ts";
 import {
   initialMember,
   type Member,
   type MemberEffect,
   type MemberEvent,
 } from "../../../watchdog/etcd/member.ts";
-import { createMemberHandover, handoverBlocker } from "../../../watchdog/etcd/moving.ts";
 import { stepMember } from "../../../watchdog/etcd/steps.ts";
 import { KEYS, type StoreRequest, type StoreResponse } from "../../../watchdog/etcd/store.ts";
 import { NO_SECRETS, REQUEST_FLAGS } from "../../../watchdog/protocol/bodies.ts";
 import type { IpcCommand } from "../../../watchdog/protocol/ipc.ts";
 import { VirtualTime } from "../simulation/time.ts";
-import { MockEtcd } from "./played_etcd.ts";
-import { EtcdSimulator, rulesOf } from "./world.ts";
+import { MockEtcd } from "./mock_etcd.ts";
+import { EtcdSimulator, rulesOf } from "./simulator.ts";
 
 const failed = { kind: "failed", why: "etcdserver: permission denied" } as const;
 

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { EtcdService } from "../../../watchdog/etcd/service.ts";
 import { eventually, freePort } from "../../cluster/harness/machine.ts";
 import { mockGateway } from "./gateway.ts";
-import { rulesOf } from "./world.ts";
+import { rulesOf } from "./simulator.ts";
 
 const closing: (() => unknown)[] = [];
 afterEach(async () => {

@@ -4,7 +4,7 @@
  * drift, backends that fail and are recovered. `SIM_SEED=n SIM_RUNS=1000` runs other seeds.
  */
 import { describe, expect, test } from "bun:test";
-import { simulateEtcd } from "./trouble.ts";
+import { simulateEtcd } from "./faults.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
 const SEED = Number(SIM_SEED ?? 1);

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import type { WatchdogResponse } from "../../../watchdog/election/node.ts";
-import { toIpcReply } from "../../../watchdog/host/answers.ts";
+import { toIpcReply } from "../../../watchdog/host/responses.ts";
 import {
   allSeen,
   checkHeartbeats,

@@ -4,7 +4,7 @@
  * it notices. A bound here limits that time.
  */
 
-import { type Simulator, VIP_DOWN_MS } from "./world.ts";
+import { type Simulator, VIP_DOWN_MS } from "./simulator.ts";
 
 /**
  * After this time a node that was suspended has checked the clock, and its command has removed the address.

@@ -7,7 +7,7 @@ import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { STRICT_LEASE } from "../../../watchdog/election/node.ts";
 import { disagreement, Invariants } from "./invariants.ts";
-import { Simulator } from "./world.ts";
+import { Simulator } from "./simulator.ts";
 
 const folder = join(import.meta.dirname, "scenarios");
 const { GOLDEN } = process.env;

@@ -6,7 +6,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { type Lease, STRICT_LEASE } from "../../../watchdog/election/node.ts";
-import { simulate } from "./trouble.ts";
+import { simulate } from "./faults.ts";
 
 const { SIM_SEED, SIM_RUNS } = process.env;
 const SEED = Number(SIM_SEED ?? 1);

@@ -3,7 +3,7 @@
  * hit leaves the session unchanged, so state checks are skipped while `Responses.isSteady` holds.
  * The general path, `CachedResponses`, decodes the messages.
  */
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { CachedResult } from "../../../cache/result_store.ts";
 import type { SessionContext } from "../../handler/ports.ts";
 import type { Prepared } from "../../statements/statements.ts";

@@ -3,21 +3,21 @@
  * PostgreSQL does in an aborted transaction, so the client learns what was lost. The session then
  * moves to another server, unless session state was lost too.
  */
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isRollbackTo } from "../../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../../core/wire/backend.ts";
+import { beginsTransaction, isSavepoint } from "../../protocol/effects.ts";
+import { rolledBack, transactionFailed } from "../../protocol/messages.ts";
 import {
   endsRequest,
   IDLE,
   type NodeLink,
   type PendingResponse,
-} from "../../protocol/due_response.ts";
-import { beginsTransaction, isSavepoint } from "../../protocol/effects.ts";
-import { rolledBack, transactionFailed } from "../../protocol/messages.ts";
+} from "../../protocol/pending_response.ts";
 import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
-import { analysisOfPending } from "../due_statements.ts";
 import { ackOf, EmulatedServer, type EmulationOptions } from "../emulated_server.ts";
-import { isQueryMarker } from "../questions.ts";
+import { isQueryMarker } from "../internal_queries.ts";
+import { analysisOfPending } from "../pending_statements.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(

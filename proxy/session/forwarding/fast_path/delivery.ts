@@ -2,7 +2,7 @@
  * Decides which servers receive a fast-path request. BEGIN and COMMIT involve two nodes, and one
  * may not have started the transaction.
  */
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import {
   beginStateIn,
   isOnBoth,
@@ -11,8 +11,8 @@ import {
   type Role,
   type Stage,
 } from "../../../routing/stage.ts";
-import type { NodeLink } from "../../protocol/due_response.ts";
 import { beginsTransaction } from "../../protocol/effects.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 
 export type DeliveryMode =
   /** One node gets the request. */

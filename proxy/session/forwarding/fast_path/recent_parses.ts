@@ -5,7 +5,7 @@
 import { hasAt } from "../../../../core/wire/compare.ts";
 import { keyOfBytes } from "../../protocol/request_keys.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { CACHED_REQUEST_SIZE_MAX } from "./known_requests.ts";
+import { CACHED_REQUEST_SIZE_MAX } from "./fast_path_cache.ts";
 
 const COUNT_MAX = 16;
 

@@ -6,15 +6,15 @@
 
 import { areEqual } from "../../../../core/wire/compare.ts";
 import type { SessionContext } from "../../handler/ports.ts";
-import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/due_response.ts";
-import { transactionFailed } from "../../protocol/messages.ts";
 import {
   flushMessage,
   sendClose,
   sendDescribe,
   sendFlushOrSync,
   sendSync,
-} from "../../protocol/own_messages.ts";
+} from "../../protocol/internal_messages.ts";
+import { transactionFailed } from "../../protocol/messages.ts";
+import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import {
   areSameColumns,
   type Columns,
@@ -25,8 +25,8 @@ import {
 } from "../../statements/columns.ts";
 import { parametersByName } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { queryMarker } from "../questions.ts";
-import type { Repreparer } from "./repeated_parses.ts";
+import { queryMarker } from "../internal_queries.ts";
+import type { Repreparer } from "./repreparer.ts";
 
 /** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */
 type Comparison = "same" | "wait" | "changed";

@@ -3,13 +3,13 @@
  * Preparing it there could fail, or take a snapshot and so prevent an isolation level change.
  */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
 import type { SessionContext } from "../../handler/ports.ts";
-import type { NodeLink } from "../../protocol/due_response.ts";
 import { isFetch, mayReturnRows } from "../../protocol/effects.ts";
+import { describeOf } from "../../protocol/internal_messages.ts";
 import { noData } from "../../protocol/messages.ts";
-import { describeOf } from "../../protocol/own_messages.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import {
   areSameColumns,
   columnsIn,

@@ -4,11 +4,11 @@
  * SQL PREPARE are described for this purpose.
  */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import type { SessionContext } from "../../handler/ports.ts";
-import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/due_response.ts";
-import { sendClose, sendDescribe, sendFlushOrSync } from "../../protocol/own_messages.ts";
+import { sendClose, sendDescribe, sendFlushOrSync } from "../../protocol/internal_messages.ts";
+import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import {
   areSameColumns,
   type Columns,
@@ -18,7 +18,7 @@ import {
   mayChangeColumns,
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { AWAITED, queryMarker } from "../questions.ts";
+import { AWAITED, queryMarker } from "../internal_queries.ts";
 
 /** A statement whose columns differ on the node that last prepared it. */
 type Changed = {

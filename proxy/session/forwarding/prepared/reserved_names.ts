@@ -2,7 +2,7 @@
  * Reserves statement names on nodes that lack the statement itself, so that they reject a duplicate
  * and accept a DEALLOCATE.
  */
-import { type NodeLink, noLinks } from "../../protocol/due_response.ts";
+
 import {
   bindOf,
   closeOf,
@@ -10,7 +10,8 @@ import {
   parseOf,
   type Sender,
   sendClose,
-} from "../../protocol/own_messages.ts";
+} from "../../protocol/internal_messages.ts";
+import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
 
 const empty: readonly never[] = [];
 

@@ -5,11 +5,11 @@
  * executed.
  */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isSavepoint, maySetTransactionMode } from "../../protocol/effects.ts";
-import { flushMessage } from "../../protocol/own_messages.ts";
+import { flushMessage } from "../../protocol/internal_messages.ts";
 import { Closing } from "../../statements/client_names.ts";
-import type { StatementText } from "../../statements/statement_ahead.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
 import type { Replica } from "../replica.ts";
 import type { Script } from "../scripts.ts";
 import { BatchRequests } from "./batch_requests.ts";

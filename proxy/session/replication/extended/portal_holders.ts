@@ -3,7 +3,7 @@
  * portal exists only where it was bound, whereas cursors from DECLARE or functions exist on all
  * nodes. A function may have reused the name for a cursor, so a node is queried.
  */
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { literal } from "../../../../core/sql/syntax/quoting.ts";
 import { isDeclareCursor } from "../../protocol/effects.ts";
 import type { Names, Portal, Prepared } from "../../statements/statements.ts";

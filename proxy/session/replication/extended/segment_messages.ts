@@ -26,7 +26,7 @@ import {
   INTERNAL_NAME,
   parseOf,
   syncMessage,
-} from "../../protocol/own_messages.ts";
+} from "../../protocol/internal_messages.ts";
 import { int32 } from "../../protocol/server_frames.ts";
 import type { NameChange } from "../../statements/client_names.ts";
 import { type Portal, Prepared } from "../../statements/statements.ts";

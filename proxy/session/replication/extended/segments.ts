@@ -4,11 +4,12 @@
  * segment continues, the batch runs in an internal transaction that ends at the client's Sync. This
  * lets pgpool end every batch with an internal Sync.
  */
-import { isAdminStatement } from "../../../../core/admin/in_text.ts";
+import { isAdminStatement } from "../../../../core/admin/multi_statement.ts";
 import type { RouteReason } from "../../../../core/routing/reasons.ts";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { frameOf } from "../../../../core/wire/frame.ts";
 import { readsCopyData } from "../../protocol/effects.ts";
+import { closeOf, describeOf, syncMessage } from "../../protocol/internal_messages.ts";
 import {
   BUFFERED_SIZE_MAX,
   closeComplete,
@@ -17,7 +18,6 @@ import {
   parseComplete,
   text,
 } from "../../protocol/messages.ts";
-import { closeOf, describeOf, syncMessage } from "../../protocol/own_messages.ts";
 import { isAllowedWhenAborted } from "../../protocol/transaction_ends.ts";
 import {
   areSameColumns,
@@ -25,7 +25,7 @@ import {
   columnsOf,
   mayChangeColumns,
 } from "../../statements/columns.ts";
-import { alreadyPrepared } from "../../statements/own_statements.ts";
+import { alreadyPrepared } from "../../statements/internal_statements.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { Destination } from "../destinations.ts";
 import { Exchange } from "../exchange.ts";

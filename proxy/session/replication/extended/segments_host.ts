@@ -1,16 +1,16 @@
 /** The functions of a session in native replication that `Segments` uses. */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
-import type { InternalResponses } from "../../handler/own_answers.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import type { InternalResponses } from "../../handler/internal_responses.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
-import type { StatementText } from "../../statements/statement_ahead.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import type { CommitCoordinator } from "../commit_coordinator.ts";
 import type { Destinations } from "../destinations.ts";
-import type { CommitCoordinator } from "../group_ends.ts";
 import type { LastCommit } from "../last_commit.ts";
 import type { Replica } from "../replica.ts";
 import type { ReplicaGroup } from "../replica_group.ts";
+import type { RequestExecutor } from "../request_executor.ts";
 import type { ReplicaGroupHost } from "../scripts.ts";
-import type { RequestExecutor } from "../unit_runs.ts";
 import type { ReplicatedStatement } from "./segment_messages.ts";
 
 export interface SegmentsHost extends ReplicaGroupHost {

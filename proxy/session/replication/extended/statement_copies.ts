@@ -4,20 +4,20 @@
  */
 
 import type { NodeId } from "../../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
-import { mayUseDefaults } from "../../../../core/sql/analysis/replicated_facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { mayUseDefaults } from "../../../../core/sql/analysis/replication_analysis.ts";
 import { areSameSql } from "../../../../core/sql/syntax/any_encoding.ts";
 import { statementRanges } from "../../../../core/sql/syntax/query_string.ts";
 import { quoteName } from "../../../../core/sql/syntax/quoting.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
-import { FAILED } from "../../protocol/due_response.ts";
 import { anyWriteSql, mayUseNames } from "../../protocol/effects.ts";
+import { closeInternal, closeOf, parseOf, runInternal } from "../../protocol/internal_messages.ts";
 import { cstringEnd, text } from "../../protocol/messages.ts";
-import { closeInternal, closeOf, parseOf, runInternal } from "../../protocol/own_messages.ts";
-import { needsReprepare } from "../../routing/node_texts.ts";
+import { FAILED } from "../../protocol/pending_response.ts";
+import { needsReprepare } from "../../routing/statement_rewriter.ts";
 import { Closing, type NameChange } from "../../statements/client_names.ts";
 import { namesUsed, type Use } from "../../statements/names_used.ts";
-import type { StatementText } from "../../statements/statement_ahead.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
 import type { Replica } from "../replica.ts";
 import type { MissingStatements, NodeExchange } from "../scripts.ts";
 import { type BatchMessage, ReplicatedStatement } from "./segment_messages.ts";

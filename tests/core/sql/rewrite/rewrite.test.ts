@@ -6,7 +6,7 @@
 
 import { beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { needsRewriting } from "../../../../core/sql/analysis/replicated_facts.ts";
+import { needsRewriting } from "../../../../core/sql/analysis/replication_analysis.ts";
 import {
   originalPosition,
   type RewriteContext,
@@ -23,8 +23,8 @@ import {
 } from "../../../../core/sql/rewrite/table_columns.ts";
 import { qualifiedName, type RelationName } from "../../../../core/sql/syntax/parse_tree.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
-import { loadUncached, type Uncached } from "../afresh.ts";
-import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
+import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
+import { loadUncached, type Uncached } from "../uncached.ts";
 
 let parser: StatementParser;
 let uncached: Uncached;

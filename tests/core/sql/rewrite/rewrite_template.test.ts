@@ -9,7 +9,7 @@ import {
 import { RewritingTemplate } from "../../../../core/sql/rewrite/rewrite_template.ts";
 import { noTable, type TableColumns } from "../../../../core/sql/rewrite/table_columns.ts";
 import { matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
-import { timestampText } from "../../../../core/sql/syntax/time_of_day.ts";
+import { timestampText } from "../../../../core/sql/syntax/time_expressions.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
 

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { bytePatternOf, matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
-import { normalizeQuery } from "../../../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../../../core/sql/syntax/normalize.ts";
 
 function matches(first: string, other: string): boolean {
   const { text, shareable } = normalizeQuery(first);

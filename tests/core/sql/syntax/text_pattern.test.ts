@@ -1,8 +1,8 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { normalizeQuery } from "../../../../core/sql/syntax/shape.ts";
+import { normalizeQuery } from "../../../../core/sql/syntax/normalize.ts";
 import { PatternCache, TextPattern } from "../../../../core/sql/syntax/text_pattern.ts";
-import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
+import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
 
 /** Whether texts have the same shape as this one. */
 function sameAs(text: string): (other: string) => boolean {

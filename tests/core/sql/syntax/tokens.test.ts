@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { TokenizedSql, tokensOf } from "../../../../core/sql/syntax/tokens.ts";
-import { sqlFromTokens, sqlWithConstants } from "../texts.ts";
+import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
 
 const texts = (sql: string): string[] => tokensOf(sql).map(({ from, to }) => sql.slice(from, to));
 

@@ -4,7 +4,7 @@ import { nodeId } from "../../../../core/base/state.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/frontend.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
-import { Fixture, type FixtureOptions } from "../../../golden/stage.ts";
+import { Fixture, type FixtureOptions } from "../../../golden/fixture.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
 
 /** A session with a primary and a standby that has replayed everything. */

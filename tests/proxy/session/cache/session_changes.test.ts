@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import type { RelationName } from "../../../../core/sql/analysis/facts.ts";
+import type { RelationName } from "../../../../core/sql/analysis/analyze.ts";
 import {
   DatabaseCatalog,
   type VersionedDependency,

@@ -5,7 +5,7 @@ import type { Frame } from "../../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import type { Client } from "../../../../proxy/frontend/client.ts";
 import { runIsolated } from "../../../../proxy/session/handler/guarded.ts";
-import { type EngineFixture, engineFixture } from "../../engine_stage.ts";
+import { type EngineFixture, engineFixture } from "../../engine_fixture.ts";
 
 const wordsOf = (frames: readonly Frame[]) =>
   frames.map((frame) => {

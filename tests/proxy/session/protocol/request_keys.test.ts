@@ -3,7 +3,7 @@
  * match.
  */
 import { expect, test } from "bun:test";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/facts.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { RecentParses } from "../../../../proxy/session/forwarding/fast_path/recent_parses.ts";
 import { requestKey } from "../../../../proxy/session/protocol/request_keys.ts";

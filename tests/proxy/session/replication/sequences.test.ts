@@ -1,8 +1,12 @@
 /** Which savepoint a transaction that has failed can go back to. */
 import { expect, test } from "bun:test";
-import { FAILED, IDLE, IN_TRANSACTION } from "../../../../proxy/session/protocol/due_response.ts";
+import {
+  FAILED,
+  IDLE,
+  IN_TRANSACTION,
+} from "../../../../proxy/session/protocol/pending_response.ts";
 import { Savepoints } from "../../../../proxy/session/replication/sequences.ts";
-import { parser } from "../../../golden/stage.ts";
+import { parser } from "../../../golden/fixture.ts";
 
 const rows: readonly (readonly [statements: string[], undo: string | undefined])[] = [
   [["BEGIN"], "ROLLBACK AND CHAIN"],

@@ -1,10 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
-import { NodeLink } from "../../../../proxy/session/protocol/due_response.ts";
+import { NodeLink } from "../../../../proxy/session/protocol/pending_response.ts";
 import { ClientNames } from "../../../../proxy/session/statements/client_names.ts";
 import { StatementRegistry } from "../../../../proxy/session/statements/statement_registry.ts";
 import { Portal, Prepared } from "../../../../proxy/session/statements/statements.ts";
-import { parser } from "../../../golden/stage.ts";
+import { parser } from "../../../golden/fixture.ts";
 
 const link = new NodeLink(nodeId(0), { send: () => true, pause() {}, resume() {} });
 

@@ -1,7 +1,7 @@
 import { describe, expect, spyOn, test } from "bun:test";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
 import { namesUsed } from "../../../../proxy/session/statements/names_used.ts";
-import { Fixture, parser } from "../../../golden/stage.ts";
+import { Fixture, parser } from "../../../golden/fixture.ts";
 
 describe("namesUsed", () => {
   const usesOf = (sql: string) => namesUsed({ analysis: parser.analysis(sql), sql }, []);

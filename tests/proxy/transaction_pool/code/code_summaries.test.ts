@@ -1,8 +1,8 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
 import { CodeSummaries } from "../../../../proxy/transaction_pool/code/code_summaries.ts";
-import { ImplicitCode } from "../../../../proxy/transaction_pool/code/hidden_code.ts";
-import { parser } from "../../../golden/stage.ts";
+import { ImplicitCode } from "../../../../proxy/transaction_pool/code/implicit_code.ts";
+import { parser } from "../../../golden/fixture.ts";
 import { noCode } from "../no_code.ts";
 
 const [primary, standby] = [nodeId(0), nodeId(1)];

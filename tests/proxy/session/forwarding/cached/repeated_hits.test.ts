@@ -2,7 +2,7 @@
 import { expect, test } from "bun:test";
 import { QueryCache } from "../../../../../proxy/cache/query_cache.ts";
 import { messageOf } from "../../../../golden/conversation.ts";
-import { Fixture } from "../../../../golden/stage.ts";
+import { Fixture } from "../../../../golden/fixture.ts";
 import { cacheParams } from "../../../cache/cache_params.ts";
 
 /** A client of a pgpool whose query cache others use, too. */

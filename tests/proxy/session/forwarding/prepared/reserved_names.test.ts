@@ -2,7 +2,10 @@ import { expect, test } from "bun:test";
 import { nodeId } from "../../../../../core/base/state.ts";
 import { frameOf } from "../../../../../core/wire/frame.ts";
 import { ReservedNames } from "../../../../../proxy/session/forwarding/prepared/reserved_names.ts";
-import { NodeLink, PendingResponse } from "../../../../../proxy/session/protocol/due_response.ts";
+import {
+  NodeLink,
+  PendingResponse,
+} from "../../../../../proxy/session/protocol/pending_response.ts";
 import { traceFrontend } from "../../../../core/wire/trace.ts";
 
 const sink = { send: () => true, pause() {}, resume() {} };

@@ -1,0 +1,282 @@
+/** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
+
+import { formatTime } from "../../core/base/time.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { snakeCased } from "../../core/pcp/json.ts";
+import {
+  type Overview,
+  type OverviewCache,
+  type OverviewNode,
+  overviewOf,
+} from "../../core/pcp/overview.ts";
+import { decodeProcessRecord } from "../../core/pcp/records.ts";
+import { nodesOf } from "../../core/pcp/reply_records.ts";
+import { type PcpClient, PcpFailure } from "../../pcp/client.ts";
+import {
+  type Command,
+  defineCommand,
+  type Invocation,
+  usageError,
+  type Values,
+} from "../cli/options.ts";
+import { formatTable } from "../cli/table.ts";
+import {
+  connectionFlags,
+  connectPcp,
+  defaultClientDeps,
+  type PcpClientDeps,
+  portOf,
+  reportFlags,
+} from "./connect.ts";
+import { reportFailure } from "./pcp.ts";
+
+const { json, help } = reportFlags;
+const statusFlags = {
+  ...connectionFlags,
+  watch: { brief: "show it again and again, until interrupted" },
+  interval: { arg: "SECONDS", brief: "between two screens of --watch (default: 2)" },
+  json,
+  help,
+} as const;
+
+type StatusValues = Values<typeof statusFlags>;
+
+/** The terminal and the clock; tests replace them. */
+type Screen = {
+  readonly deps: PcpClientDeps;
+  /** Whether output goes to a terminal, which can be cleared. */
+  readonly terminal: boolean;
+  readonly colors: boolean;
+  readonly now: () => number;
+  /** Waits for the next --watch refresh. Resolves to false to stop. */
+  readonly pause: (ms: number) => Promise<boolean>;
+};
+
+const { NO_COLOR } = process.env;
+const defaultScreen: Screen = {
+  deps: defaultClientDeps,
+  terminal: process.stdout.isTTY === true,
+  colors: process.stdout.isTTY === true && !NO_COLOR,
+  now: Date.now,
+  pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), clampDelay(ms))),
+};
+
+function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
+  const command: Command<typeof statusFlags> = defineCommand({
+    name: "pcp_status",
+    brief: "nodes, sessions, pool and last events on one screen",
+    usage: ["[OPTION]..."],
+    flags: statusFlags,
+    notes: "Works with servers of Pgpool-II as well, which keep no events.\n",
+    help: { to: "stderr", exitCode: 0 },
+    misuse: { show: "hint", to: "stderr", exitCode: 1 },
+    async run(values, operands, call) {
+      const [extra] = operands;
+      if (extra !== undefined) return usageError(command, call, `unexpected argument "${extra}"`);
+      if (portOf(values) === undefined) {
+        return usageError(command, call, `Invalid port number "${values.port}"`);
+      }
+      const seconds = Number(values.interval ?? 2);
+      if (!(seconds >= 0.1 && seconds <= 86_400)) {
+        return usageError(command, call, `invalid interval "${values.interval}"`);
+      }
+      return values.watch
+        ? await watch(values, seconds * 1000, call, screen)
+        : await showOnce(values, call, screen);
+    },
+  });
+  return command;
+}
+
+async function showOnce(values: StatusValues, call: Invocation, screen: Screen): Promise<number> {
+  try {
+    call.out(await renderStatus(values, call, screen));
+    return 0;
+  } catch (error) {
+    if (!(error instanceof PcpFailure)) throw error;
+    return reportFailure(error, values, call, 1);
+  }
+}
+
+const CLEAR = "\x1b[H\x1b[2J";
+
+/** Keeps polling an unreachable server, since it may recover. */
+async function watch(
+  values: StatusValues,
+  intervalMs: number,
+  call: Invocation,
+  screen: Screen,
+): Promise<number> {
+  const begin = screen.terminal && !values.json ? CLEAR : "";
+  do {
+    try {
+      call.out(begin + (await renderStatus(values, call, screen)));
+    } catch (error) {
+      if (!(error instanceof PcpFailure)) throw error;
+      call.out(begin);
+      reportFailure(error, values, call, 1);
+    }
+  } while (await screen.pause(intervalMs));
+  return 0;
+}
+
+async function renderStatus(
+  values: StatusValues,
+  call: Invocation,
+  screen: Screen,
+): Promise<string> {
+  const warn = (line: string) => call.err(`${line}\n`);
+  const client = await connectPcp(values, screen.deps, { warn });
+  try {
+    const overview = await fetchOverview(client);
+    if (values.json) return `${JSON.stringify(snakeCased(overview))}\n`;
+    return screenText(overview, screen);
+  } finally {
+    client.close();
+  }
+}
+
+async function fetchOverview(client: PcpClient): Promise<Overview> {
+  const nodes = nodesOf(await client.request({ kind: "node_info", argument: "-1" }));
+  const { records } = await client.request({ kind: "process_info", argument: "0" });
+  return overviewOf(nodes, records.map(decodeProcessRecord), await fetchStatus(client));
+}
+
+/**
+ * Events, cache statistics and other extensions. Must be the last request, because Pgpool-II closes
+ * the connection on it.
+ */
+async function fetchStatus(client: PcpClient): Promise<readonly string[] | undefined> {
+  try {
+    return (await client.request({ kind: "status" })).texts;
+  } catch (error) {
+    if (error instanceof PcpFailure) return undefined;
+    throw error;
+  }
+}
+
+const EVENTS_SHOWN = 10;
+
+/** Ends with a newline. */
+export function screenText(overview: Overview, screen: Pick<Screen, "now" | "colors">): string {
+  const { server, sessions, pool, shared } = overview;
+  const now = screen.now();
+  const header =
+    server === undefined
+      ? "Pgpool-II"
+      : `pgpool ${server.version}, ${server.mode}, up ${duration(now / 1000 - server.startedAt)}`;
+  const activities = sessions.byActivity.map(
+    ({ activity, count }) => `${count} ${activity.toLowerCase()}`,
+  );
+  const sections = [
+    `${header}    ${formatTime(now)}`,
+    nodeTable(overview.nodes, screen.colors),
+    [
+      `sessions   ${sessions.busy} of ${sessions.places}${listed(activities)}`,
+      ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
+        return `           ${count} ${printable(user)} in ${printable(database)}`;
+      }),
+      `pool       ${pool.used} of ${pool.places} places hold connections, ${pool.inUse} in use`,
+      ...(shared
+        ? [`shared     ${shared.clients} clients, ${shared.waiting} waiting for a connection`]
+        : []),
+      ...(overview.cache === undefined ? [] : [cacheLine(overview.cache)]),
+    ].join("\n"),
+    ...(server === undefined ? [] : [eventLines(overview)]),
+  ];
+  return `${sections.join("\n\n")}\n`;
+}
+
+function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCache): string {
+  const lookups = hits + misses;
+  const ratio = lookups === 0 ? 0 : Math.round((100 * hits) / lookups);
+  const invalidatedCount = Object.values(forgotten).reduce((sum, count) => sum + count, 0);
+  return `cache      ${entries} results in ${bytes(size)}, ${ratio} % of ${lookups} reads, ${invalidatedCount} forgotten`;
+}
+
+/** Prevents terminal escape injection through user and database names. */
+const printable = (name: string): string => name.replace(/\p{Cc}/gu, "?");
+
+const listed = (parts: readonly string[]): string =>
+  parts.length === 0 ? "" : `: ${parts.join(", ")}`;
+
+function eventLines({ events }: Overview): string {
+  if (events.length === 0) return "no events since the start";
+  const latest = events.slice(-EVENTS_SHOWN).reverse();
+  return ["last events", ...latest.map(({ at, text }) => `${formatTime(at * 1000)}  ${text}`)].join(
+    "\n",
+  );
+}
+
+const nodeColumns = [
+  ...["node", "server", "status", "answers", "role", "weight", "delay", "replication"],
+  ...["connections", "since"],
+];
+
+function nodeTable(nodes: readonly OverviewNode[], colors: boolean): string {
+  const text = formatTable({ columns: nodeColumns, rows: nodes.map(nodeCells) });
+  if (!colors) return text;
+  const headLines = 2;
+  const lines = text.split("\n");
+  return lines
+    .map((line, at) => {
+      const node = nodes[at - headLines];
+      return node === undefined ? line : `${colorOf(node)}${line}\x1b[0m`;
+    })
+    .join("\n");
+}
+
+function nodeCells(node: OverviewNode): readonly string[] {
+  const role = node.pgRole === node.role || node.pgRole === "unknown" ? "" : ` (is ${node.pgRole})`;
+  const states = [node.replicationState, node.replicationSyncState].filter((state) => state !== "");
+  return [
+    String(node.id),
+    `${node.hostname}:${node.port}`,
+    node.status,
+    node.pgStatus,
+    node.role + role,
+    node.weight.toFixed(2),
+    delayText(node),
+    states.join(" "),
+    `${node.connectionsInUse} of ${node.pooledConnections} in use`,
+    formatTime(node.lastStatusChange * 1000),
+  ];
+}
+
+function delayText({ delay, delayByTime }: OverviewNode): string {
+  if (delay === Number.POSITIVE_INFINITY) return "unknown";
+  return delayByTime ? `${(delay / 1_000_000).toFixed(3)} s` : bytes(delay);
+}
+
+const green = "\x1b[32m";
+const yellow = "\x1b[33m";
+const red = "\x1b[31m";
+
+/** Green: up, with the expected role. Red: down. Yellow: the rest. */
+function colorOf({ status, pgStatus, role, pgRole }: OverviewNode): string {
+  if (status === "down") return red;
+  const agrees = pgRole === role || pgRole === "unknown";
+  return status === "up" && pgStatus !== "down" && agrees ? green : yellow;
+}
+
+const units = ["B", "kB", "MB", "GB", "TB"] as const;
+
+export function bytes(count: number): string {
+  let value = count;
+  let unit = 0;
+  while (value >= 1024 && unit < units.length - 1) {
+    value /= 1024;
+    unit++;
+  }
+  return `${unit === 0 ? value : value.toFixed(1)} ${units[unit]}`;
+}
+
+/** `3 d 04:05:06`. Zero days are omitted. */
+export function duration(seconds: number): string {
+  const whole = Math.max(0, Math.floor(seconds));
+  const pad2 = (value: number) => String(Math.floor(value)).padStart(2, "0");
+  const time = `${pad2((whole % 86_400) / 3600)}:${pad2((whole % 3600) / 60)}:${pad2(whole % 60)}`;
+  return whole < 86_400 ? time : `${Math.floor(whole / 86_400)} d ${time}`;
+}
+
+export const statusCommand = createStatusCommand(defaultScreen);

@@ -1,0 +1,449 @@
+/**
+ * Catalog lookups of the query cache and their result parsers. Lookups are batched in a one-row
+ * SELECT on the session's connection. As in relcache.ts, names and operators are schema-qualified,
+ * and no name causes an error.
+ */
+
+import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
+import type {
+  FunctionName,
+  RelationName,
+  StatementAnalysis,
+} from "../../core/sql/analysis/analyze.ts";
+import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
+import { isPureBody, pureFunctions } from "../../core/sql/analysis/cache_analysis.ts";
+import { tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
+import { convertNames, fromHex, inHexIf } from "../../core/sql/syntax/any_encoding.ts";
+import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
+import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
+import { UTF8 } from "../../core/wire/encodings.ts";
+import { catalogAccessSql } from "./catalog_access.ts";
+import {
+  catalogOid,
+  EQUALS,
+  functionExists,
+  functionFrom,
+  indexLookup,
+  relationExists,
+} from "./catalog_names.ts";
+import { underlyingRelationsSql } from "./catalog_sql.ts";
+import { ddlNamesSql } from "./ddl_functions.ts";
+
+export type CacheLookup =
+  /** The user and the settings of the session, on the node for the read. */
+  | { readonly kind: "settings" }
+  /** Database-wide metadata. */
+  | { readonly kind: "database" }
+  | { readonly kind: "relation"; readonly relation: RelationName }
+  | { readonly kind: "function"; readonly function: FunctionName }
+  /** Whether the session can read pg_proc, which database and function lookups need. */
+  | { readonly kind: "catalog_access" }
+  /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
+  | { readonly kind: "position" }
+  | { readonly kind: "replayed" }
+  /** Which of these server processes still exist; null for none. */
+  | { readonly kind: "processes"; readonly pids: readonly number[] };
+
+/**
+ * The properties of the relations of this name. For a view or a parent table they include those of all
+ * relations that it reads.
+ */
+export type RelationTraits = {
+  /** Whether it is a system catalog or view, reads one, or is a sequence. */
+  readonly isSystem: boolean;
+  /** Whether it is a foreign table, whose rows may change elsewhere. */
+  readonly isForeign: boolean;
+  /** Whether it has row-level security, so that the result depends on the user. */
+  readonly hasRowSecurity: boolean;
+  /** Whether it is a view that calls users' functions, which may read any table. */
+  readonly callsFunctions: boolean;
+  /** Whether results are cached only if cache_safe_memqcache_table_list has the table. */
+  readonly needsSafeList: boolean;
+  /** The names of all tables that are read, without their schema. */
+  readonly names: readonly string[];
+};
+
+export type FunctionEffect =
+  /**
+   * The result depends only on the arguments, and the function runs no user's code that could read tables.
+   */
+  | "plain"
+  /** A read-only built-in function whose result may change. */
+  | "reads"
+  /** A user's function that is not volatile, but may change settings. */
+  | "runs"
+  /** The function may change anything. */
+  | "writes";
+
+export type DatabaseInfo = {
+  readonly odd: boolean;
+  /**
+   * Tables with triggers or rules, views, foreign tables and the like. A write to one of them may change
+   * any table.
+   */
+  readonly wild: readonly string[];
+  /** Parent and child. */
+  readonly kin: readonly (readonly [string, string])[];
+  /** Pairs of tables where a change of the first also changes the second: by a foreign key, or a trigger. */
+  readonly follows: readonly (readonly [string, string])[];
+  /** Users' functions that take a row, and so can be called like a column: `t.f`. */
+  readonly rowFunctions: readonly string[];
+  /** Functions that run DDL, and tables with such a trigger. */
+  readonly ddlNames?: readonly string[];
+};
+
+// ---------------------------------------------------------------- results
+
+/** Must be applied to each column first: see `inAnyEncoding`. */
+export const decodeColumn = (column: string | null | undefined): string | null | undefined =>
+  fromHex(column) ?? column;
+
+/** The `pids` missing from the result of a `processes` lookup. */
+export function exitedProcesses(
+  pids: readonly number[],
+  result: string | null | undefined,
+): readonly number[] {
+  if (result === undefined) return [];
+  const running = result?.split(",").map(Number) ?? [];
+  return pids.filter((pid) => !running.includes(pid));
+}
+
+/** Undefined for an invalid result, in which case nothing is cached. */
+export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo | undefined {
+  const value = parsed(json);
+  if (typeof value !== "object" || value === null) return undefined;
+  const { odd, wild, kin, follows, triggers, rowFunctions, ddlNames } = value as {
+    readonly [field: string]: unknown;
+  };
+  if (typeof odd !== "boolean") return undefined;
+  const result = {
+    odd,
+    wild: [...namesOf(wild)],
+    kin: pairsOf(kin),
+    follows: [...pairsOf(follows)],
+    rowFunctions: namesOf(rowFunctions),
+    ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
+  };
+  for (const [code, tables] of triggerSourcesOf(triggers)) {
+    // The code may use a user-defined operator or cast.
+    const written = odd ? undefined : tablesWrittenBy(code);
+    if (written === undefined) result.wild.push(...tables);
+    else for (const name of written) for (const table of tables) result.follows.push([table, name]);
+  }
+  const names = [...result.wild, ...result.kin.flat(), ...result.follows.flat()];
+  return names.every(isComparableName) ? result : undefined;
+}
+
+function parsed(json: string | null | undefined): unknown {
+  try {
+    return typeof json === "string" ? JSON.parse(json) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+const namesOf = (value: unknown): readonly string[] =>
+  Array.isArray(value) ? value.filter((item) => typeof item === "string") : [];
+
+function pairsOf(value: unknown): readonly (readonly [string, string])[] {
+  if (!Array.isArray(value)) return [];
+  return value.flatMap((item): [string, string][] => {
+    const [from, to] = namesOf(item);
+    return from !== undefined && to !== undefined ? [[from, to]] : [];
+  });
+}
+
+/** Each trigger source with its tables. */
+function triggerSourcesOf(value: unknown): readonly (readonly [string, readonly string[]])[] {
+  if (!Array.isArray(value)) return [];
+  return value.flatMap((item): [string, readonly string[]][] => {
+    const [code, tables] = Array.isArray(item) ? item : [];
+    return typeof code === "string" ? [[code, namesOf(tables)]] : [];
+  });
+}
+
+/**
+ * Parses flags, a space, and a JSON array of names. A missing result or incomparable names make the
+ * relation uncacheable.
+ */
+export function parseRelationTraits(result: string | null | undefined): RelationTraits {
+  const [flags = "", ...rest] = (result ?? "").split(" ");
+  const names = namesOf(parsed(rest.join(" ")));
+  const isUnknown = result === null || result === undefined || !names.every(isComparableName);
+  return {
+    isSystem: isUnknown || /[sq]/.test(flags),
+    isForeign: flags.includes("f"),
+    hasRowSecurity: flags.includes("r"),
+    callsFunctions: flags.includes("c"),
+    needsSafeList: /[vmu]/.test(flags),
+    names,
+  };
+}
+
+/** `analyze` determines what the body of an immutable SQL function reads. */
+export function parseFunctionEffect(
+  result: string | null | undefined,
+  analyze: (sql: string) => StatementAnalysis,
+): FunctionEffect {
+  if (result === "p") return "plain";
+  if (result?.startsWith("i")) {
+    const body = bodyOf(result.slice(1));
+    return isPureBody(body, analyze(body).cache) ? "plain" : "runs";
+  }
+  if (result === "u") return "runs";
+  return result === "r" ? "reads" : "writes";
+}
+
+/** For an SQL-standard body the lookup returns the whole definition. */
+function bodyOf(source: string): string {
+  const [, returned, block] =
+    /^CREATE OR REPLACE FUNCTION .*?\n(?:RETURN (.*)|BEGIN ATOMIC\n(.*)\nEND)\s*$/s.exec(source) ??
+    [];
+  return block ?? (returned === undefined ? source : `SELECT ${returned}`);
+}
+
+/**
+ * The part of the cache key for the session's user and settings; undefined when its results cannot be
+ * cached.
+ */
+export function settingsKey(result: string | null | undefined): string | undefined {
+  const [encoding, key] = (result ?? "").split(" ");
+  // With another encoding names could not be compared.
+  return encoding === "UTF8" && key !== undefined && key.length > 0 ? key : undefined;
+}
+
+/** Whether the database lookup is likely to succeed with these settings. */
+export const mayReadDatabase = (result: string | null | undefined): boolean =>
+  result?.split(" ")[2] !== "f";
+
+// ---------------------------------------------------------------- SQL
+
+/** A SELECT with one column per lookup, in order. */
+export function cacheSql(lookups: readonly CacheLookup[], encoding = UTF8): string {
+  const columns = lookups.map(expressionOf);
+  const encoded = encoding === UTF8 ? columns : columns.map(inAnyEncoding);
+  const readsCatalogs = lookups.some(
+    ({ kind }) => kind === "database" || kind === "relation" || kind === "function",
+  );
+  const sql = readsCatalogs ? selectWithoutJit(encoded) : `SELECT ${encoded.join(", ")}`;
+  return convertNames(encoding, sql);
+}
+
+/**
+ * Returns hex-encoded UTF-8, since results are shared and the client encoding may lack some
+ * characters.
+ */
+const inAnyEncoding = (expression: string): string =>
+  inHexIf("OPERATOR(pg_catalog.<>) ALL ('{SQL_ASCII,MULE_INTERNAL}')", expression);
+
+function expressionOf(lookup: CacheLookup): string {
+  switch (lookup.kind) {
+    case "settings":
+      return settingsSql;
+    case "database":
+      return databaseSql;
+    case "relation":
+      return relationSql(lookup.relation);
+    case "function":
+      return functionSql(lookup.function);
+    case "catalog_access":
+      return catalogAccessSql;
+    case "position":
+      return (
+        "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +
+        `ELSE pg_catalog.concat(pg_catalog.pg_current_wal_insert_lsn(), ' ', ${primaryTimelineSql}) END`
+      );
+    case "replayed":
+      return `pg_catalog.concat(pg_catalog.pg_last_wal_replay_lsn(), ' ', ${standbyTimelineSql})`;
+    case "processes":
+      // A transaction keeps its first view of pg_stat_activity, which lacks later processes.
+      return (
+        "CASE WHEN pg_catalog.pg_stat_clear_snapshot() IS NOT NULL THEN " +
+        "(SELECT pg_catalog.string_agg(a.pid::pg_catalog.text, ',') " +
+        "FROM pg_catalog.pg_stat_activity AS a WHERE a.pid " +
+        `OPERATOR(pg_catalog.=) ANY ('{${lookup.pids.join()}}'::pg_catalog.int4[])) END`
+      );
+  }
+}
+
+/** Settings that do not affect results, such as timeouts. */
+const ignoredSettings = [
+  ...["application_name", "client_min_messages", "statement_timeout", "lock_timeout"],
+  ...["idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"],
+  ...["transaction_isolation", "transaction_read_only", "transaction_deferrable"],
+  ...["default_transaction_isolation", "default_transaction_read_only", "track_activities"],
+];
+
+/** The catalogs that `databaseSql` reads. */
+const databaseCatalogs =
+  "aggregate attrdef cast class constraint depend inherits language namespace operator proc rewrite trigger".split(
+    " ",
+  );
+
+/** The session has the privileges for `databaseSql`, and statement_timeout is in whole seconds. */
+const mayReadDatabaseSql = [
+  ...databaseCatalogs.map(
+    (name) => `pg_catalog.has_table_privilege('pg_catalog.pg_${name}', 'SELECT')`,
+  ),
+  "pg_catalog.current_setting('statement_timeout') OPERATOR(pg_catalog.!~~) '%ms'",
+].join(" AND ");
+
+/** All settings of the session that differ from PostgreSQL's defaults. Some users may not read the view pg_settings. */
+const settingsSql =
+  "(SELECT pg_catalog.concat(pg_catalog.pg_client_encoding(), ' ', pg_catalog.md5(" +
+  "pg_catalog.concat_ws(pg_catalog.chr(1), CURRENT_USER, SESSION_USER, " +
+  "pg_catalog.string_agg(pg_catalog.concat(s.name, '=', s.setting), pg_catalog.chr(1) ORDER BY s.name))), " +
+  `' ', ${mayReadDatabaseSql}) ` +
+  `FROM pg_catalog.pg_show_all_settings() AS s WHERE s.context ${EQUALS} ANY ('{user,superuser}'::pg_catalog.text[]) ` +
+  "AND s.source OPERATOR(pg_catalog.<>) 'default' " +
+  `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${ignoredSettings.join()}}'::pg_catalog.text[]))`;
+
+const FIRST_USER_OID = "16384";
+/** In characters. Longer trigger sources are not analyzed. */
+const CODE_MAX = "10000";
+const isUserDefined = (alias: string): string =>
+  `${alias}.oid OPERATOR(pg_catalog.>=) ${FIRST_USER_OID}::pg_catalog.oid`;
+/** Whether the function is compiled (languages `internal` and `c`), and so runs no users' SQL. */
+const compiled = (alias: string): string =>
+  `${alias}.prolang ${EQUALS} ANY ('{12,13}'::pg_catalog.oid[])`;
+
+/** Whether it is an aggregate with a support function that matches the condition. */
+const aggregateCalls = (alias: string, what = ""): string =>
+  "EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS f WHERE f.oid OPERATOR(pg_catalog.=) ANY ((SELECT " +
+  "ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[] " +
+  `FROM pg_catalog.pg_aggregate AS a WHERE a.aggfnoid::pg_catalog.oid ${EQUALS} ${alias}.oid)::pg_catalog.oid[])${what} OFFSET 0)`;
+
+const overridesBuiltinsSql =
+  "EXISTS (SELECT 1 FROM pg_catalog.pg_operator AS o JOIN pg_catalog.pg_proc AS p " +
+  `ON p.oid ${EQUALS} o.oprcode::pg_catalog.oid WHERE ${isUserDefined("o")} ` +
+  `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
+  "OR EXISTS (SELECT 1 FROM pg_catalog.pg_cast AS k JOIN pg_catalog.pg_proc AS p " +
+  `ON p.oid ${EQUALS} k.castfunc WHERE ${isUserDefined("k")} ` +
+  `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
+  `OR EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS p WHERE ${isUserDefined("p")} ` +
+  `AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef OR NOT ${compiled("p")} ` +
+  `OR ${aggregateCalls("p")}) ` +
+  `AND p.proname ${EQUALS} ANY ('{${[...pureFunctions].join()}}'::pg_catalog.name[]))`;
+
+const userRelations =
+  "pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON " +
+  `n.oid ${EQUALS} c.relnamespace AND n.nspname OPERATOR(pg_catalog.<>) ALL ` +
+  "('{pg_catalog,information_schema,pg_toast}'::pg_catalog.name[])";
+
+/** pg_depend omits built-in functions. */
+const callsFunction = (catalog: string, owner: string): string =>
+  `EXISTS (SELECT 1 FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_depend AS d ` +
+  `ON d.classid ${EQUALS} ${catalogOid(catalog)} AND d.objid ${EQUALS} x.oid ` +
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid)`;
+
+/** Analyzable triggers: PL/pgSQL, with no user function in the WHEN condition. */
+const readableTrigger =
+  `(EXISTS (SELECT 1 FROM pg_catalog.pg_language AS l WHERE l.oid ${EQUALS} p.prolang ` +
+  `AND l.lanname ${EQUALS} 'plpgsql') ` +
+  `AND pg_catalog.length(p.prosrc) OPERATOR(pg_catalog.<) ${CODE_MAX} AND NOT EXISTS ` +
+  `(SELECT 1 FROM pg_catalog.pg_depend AS d WHERE d.classid ${EQUALS} ${catalogOid("pg_trigger")} ` +
+  `AND d.objid ${EQUALS} t.oid AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} ` +
+  "AND d.refobjid OPERATOR(pg_catalog.<>) t.tgfoid))";
+
+/** Grouped by source, since one function may serve all tables. */
+const triggersSql =
+  "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(known.code, known.tables)) FROM (SELECT " +
+  "p.prosrc AS code, pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) AS tables " +
+  "FROM pg_catalog.pg_trigger AS t " +
+  `JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} t.tgrelid JOIN pg_catalog.pg_proc AS p ` +
+  `ON p.oid ${EQUALS} t.tgfoid WHERE NOT t.tgisinternal AND ${readableTrigger} GROUP BY p.prosrc) AS known`;
+
+const opaqueTablesSql =
+  `SELECT pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) FROM ${userRelations} ` +
+  `WHERE c.relkind ${EQUALS} ANY ('{v,f}'::pg_catalog."char"[]) ` +
+  "OR EXISTS (SELECT 1 FROM pg_catalog.pg_trigger AS t JOIN pg_catalog.pg_proc AS p " +
+  `ON p.oid ${EQUALS} t.tgfoid WHERE t.tgrelid ${EQUALS} c.oid AND NOT t.tgisinternal ` +
+  `AND NOT ${readableTrigger}) ` +
+  `OR EXISTS (SELECT 1 FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid ` +
+  "AND r.ev_type OPERATOR(pg_catalog.<>) '1') " +
+  `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
+
+/**
+ * The OIDs are record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. OR
+ * instead of UNION would be quadratic once the relations exceed work_mem.
+ */
+const rowFunctionsSql =
+  "SELECT pg_catalog.json_agg(DISTINCT p.proname::pg_catalog.text) FROM pg_catalog.pg_proc AS p " +
+  `WHERE ${isUserDefined("p")} AND p.proargtypes[0] ${EQUALS} ANY (SELECT c.reltype FROM pg_catalog.pg_class AS c ` +
+  "UNION ALL SELECT pg_catalog.unnest('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]))";
+
+const pairSql =
+  "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(a.relname::pg_catalog.text, b.relname::pg_catalog.text))";
+const pairFrom = (catalog: string, from: string, to: string): string =>
+  `FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_class AS a ON a.oid ${EQUALS} x.${from} ` +
+  `JOIN pg_catalog.pg_class AS b ON b.oid ${EQUALS} x.${to}`;
+const hasReferentialAction = (column: string): string =>
+  `x.${column} ${EQUALS} ANY ('{c,n,d}'::pg_catalog."char"[])`;
+
+const databaseSql =
+  `pg_catalog.json_build_object('odd', ${overridesBuiltinsSql}, 'wild', (${opaqueTablesSql}), ` +
+  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
+  `'kin', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
+  `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
+  `WHERE x.contype ${EQUALS} 'f' AND (${hasReferentialAction("confdeltype")} OR ${hasReferentialAction("confupdtype")})))`;
+
+/**
+ * Whether the view `c` calls current_setting(), whose two OIDs are the same in all versions, or a user's function with that in its
+ * name. pg_get_viewdef() would run the operators of the client's search_path.
+ */
+const readsSetting =
+  "(SELECT pg_catalog.bool_or(r.ev_action::pg_catalog.text OPERATOR(pg_catalog.~) ':funcid (2077|3294) ' OR " +
+  "(SELECT pg_catalog.bool_or(d.refobjid::pg_catalog.regproc::pg_catalog.text OPERATOR(pg_catalog.~) 'current_setting') " +
+  `FROM pg_catalog.pg_depend AS d WHERE d.classid ${EQUALS} ${catalogOid("pg_rewrite")} AND d.objid ${EQUALS} r.oid ` +
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")})) FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid)`;
+
+function relationSql({ schema, name }: RelationName): string {
+  const isSystem =
+    `${relationExists(name)} AND n.nspname ${EQUALS} ANY ` +
+    "('{pg_catalog,information_schema}'::pg_catalog.name[]))";
+  const found = (condition: string, flag: string): string =>
+    `(SELECT '${flag}' FROM whole WHERE ${condition} LIMIT 1)`;
+  const kind = (flags: string): string =>
+    `relkind ${EQUALS} ANY ('{${flags}}'::pg_catalog."char"[])`;
+  return (
+    `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema)}, ` +
+    "whole AS (SELECT b.relkind, b.relpersistence, c.relname, n.nspname, " +
+    // pg_settings omits custom settings, such as a web application's user id.
+    `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
+    `(c.relkind ${EQUALS} 'v' AND ${callsFunction("pg_rewrite", "ev_class")}) AS calls ` +
+    `FROM below AS b, ${indexLookup("pg_class", "oid", "b.oid")} AS c, ` +
+    `${indexLookup("pg_namespace", "oid", "c.relnamespace")} AS n) ` +
+    "SELECT pg_catalog.concat(" +
+    `${found(`nspname ${EQUALS} ANY ('{pg_catalog,information_schema}'::pg_catalog.name[])`, "s")}, ` +
+    `${found(kind("S"), "q")}, ${found(kind("f"), "f")}, ${found(kind("v,m"), "v")}, ` +
+    `${found(`relpersistence ${EQUALS} 'u'`, "u")}, ${found("relrowsecurity", "r")}, ${found("calls", "c")}, ' ', ` +
+    "(SELECT pg_catalog.json_agg(DISTINCT relname::pg_catalog.text) FROM whole))) END"
+  );
+}
+
+/** An immutable SQL function (language 14) with the caller's privileges and settings, whose defaults are constants. */
+const immutableSql =
+  `${isUserDefined("p")} AND p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
+  "AND NOT p.prosecdef AND p.proconfig IS NULL " +
+  "AND (p.proargdefaults::pg_catalog.text OPERATOR(pg_catalog.~) '[{](?!CONST )') IS NOT TRUE";
+
+function functionSql(called: FunctionName): string {
+  if (called.schema === "pg_temp") return "'w'"; // a temporary function, about which nothing is known
+  const found = functionExists(called);
+  const harmless =
+    `(NOT ${isUserDefined("p")} AND p.proname OPERATOR(pg_catalog.<>) ` +
+    `ALL ('{${writingFunctions.join()}}'::pg_catalog.name[]))`;
+  const body =
+    `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql}) ` +
+    "THEN pg_catalog.max(pg_catalog.concat('i', CASE WHEN p.prosrc OPERATOR(pg_catalog.=) '' " +
+    `THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END)) END ${functionFrom(called)})`;
+  return (
+    `COALESCE(${body}, CASE WHEN NOT ${found}) THEN 'w' ` +
+    `WHEN ${found} AND (p.provolatile ${EQUALS} 'v' OR ${isUserDefined("p")} ` +
+    `AND ${aggregateCalls("p", ` AND f.provolatile ${EQUALS} 'v'`)}) AND NOT ${harmless}) THEN 'w' ` +
+    `WHEN ${found} AND ${isUserDefined("p")} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef ` +
+    `OR NOT ${compiled("p")} OR ${aggregateCalls("p", ` AND NOT ${compiled("f")}`)})) THEN 'u' ` +
+    `WHEN ${found} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef)) ` +
+    "THEN 'r' ELSE 'p' END)"
+  );
+}

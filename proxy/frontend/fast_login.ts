@@ -1,0 +1,81 @@
+/**
+ * Login fast path: the startup packet is cached, a matching connection is pooled, and
+ * authentication is trust. Other logins take the general path in `ClientLogin`, with the same
+ * result.
+ */
+import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
+import { poolModeOf } from "../../core/config/schema.ts";
+import { cachedRule, hbaClientOf } from "../auth/rule_cache.ts";
+import type { LoginDeps, StartupRequest } from "../auth/startup.ts";
+import type { BackendSet } from "../pool/pool.ts";
+import type { Slot } from "../pool/slots.ts";
+import type { SharedAccess } from "../transaction_pool/client_leases.ts";
+import { sharedStartup } from "../transaction_pool/startup_settings.ts";
+import type { Conn } from "../transport/conn.ts";
+import { isForConsole } from "./console.ts";
+import type { LoginServices } from "./engine_services.ts";
+import { originOf } from "./login_delays.ts";
+
+/** The resources acquired for the session. */
+export type FastLogin = {
+  readonly request: StartupRequest;
+  readonly slot: Slot;
+  readonly set: BackendSet;
+  /** If false, `AccessValidator` must check with the server first. */
+  readonly isCurrent: boolean;
+};
+
+/** Acquires a slot and connections, or returns undefined without side effects. */
+export function tryFastLogin(
+  client: { readonly conn: Conn },
+  request: StartupRequest,
+  engine: LoginServices,
+): FastLogin | undefined {
+  const { config, pool, slots, accessValidator } = engine;
+  if (config.reserved_connections > 0 || poolModeOf(config, request) !== "session")
+    return undefined;
+  if (!mayAdmit(request, client.conn, engine)) return undefined;
+  const next = pool.peek(request.key);
+  if (next === undefined || next.authMethod !== "trust") return undefined;
+  if (next.needsCheck || !engine.isUsable(next)) return undefined;
+  const slot = slots.tryAcquire(client);
+  const set = slot && pool.acquire(request.key, slot.index, engine.clock());
+  if (slot === undefined || set === undefined) return undefined;
+  return { request, slot, set, isCurrent: accessValidator.isCachedAsCurrent(set) };
+}
+
+/**
+ * The fast path for transaction pooling. The caller must count the client in max_client_conn and
+ * its pools.
+ */
+export function sharedAccessFor(
+  conn: Conn,
+  request: StartupRequest,
+  engine: LoginServices,
+): SharedAccess | undefined {
+  const mode = poolModeOf(engine.config, request);
+  if (mode === "session" || request.replication || engine.slots.isBlocked) return undefined;
+  const node = settledPrimaryOrMain(engine.state);
+  if (node === undefined || !mayAdmit(request, conn, engine)) return undefined;
+  const startup = sharedStartup(request);
+  const pools = engine.sharedPools.find(startup);
+  const login = pools?.tryFastLogin(startup.settings, node);
+  return pools && login && { mode, pools, login };
+}
+
+/** Whether the client can be admitted without waiting or authentication. */
+function mayAdmit(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
+  const { gate, login, loginDelays, state } = engine;
+  if (!isTrusted(request, conn, login)) return false;
+  if (loginDelays.isDelayed(originOf(request.user, conn.peer))) return false;
+  if (gate.isAnyPaused || gate.isDisabled(request.database) || isForConsole(request, engine))
+    return false;
+  return settledPrimaryOrMain(state) !== undefined && mainNode(state) !== undefined;
+}
+
+/** Whether pool_hba.conf resolves to trust without a lookup. */
+function isTrusted(request: StartupRequest, conn: Conn, login: LoginDeps): boolean {
+  if (login.hba === undefined) return true;
+  const rule = cachedRule(login, hbaClientOf(login, request, conn));
+  return rule?.method === "trust" && rule.options.size === 0; // an option may demand a certificate
+}

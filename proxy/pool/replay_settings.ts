@@ -1,0 +1,70 @@
+/** Replays a session's settings on a replacement connection. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { functionSql, parseFunctionInfo } from "../cache/function_lookup.ts";
+import {
+  endFunctionEffects,
+  functionEffects,
+  type PrimaryOnlyState,
+} from "../routing/executed_functions.ts";
+
+const QUERY_TIMEOUT_MS = 5000;
+const setParserSettings = "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
+const resetParserSettings = "RESET client_encoding; RESET standard_conforming_strings";
+
+/** Terminates a session whose settings cannot be restored. */
+export class SettingsLost extends BackendUnavailable {
+  constructor(detail: string) {
+    const fields = { sqlstate: "57P01", detail, hint: "Connect again." };
+    super("the settings of this session were lost with its connection", fields);
+  }
+}
+
+/** Closes the connection when it rejects. Another attempt may succeed, unless the error is `SettingsLost`. */
+export async function replaySettings(
+  backend: Backend,
+  statements: readonly string[],
+  made: PrimaryOnlyState,
+  signal: AbortSignal,
+): Promise<void> {
+  const close = () => backend.close();
+  signal.addEventListener("abort", close);
+  try {
+    if (await mayHaveSetInFunctions(backend, made))
+      throw new SettingsLost("A function or DO block that it has run may have changed them.");
+    if (statements.length === 0) return;
+    // The server parses a whole query string with the settings in effect at its start.
+    await queryRows(backend, setParserSettings, QUERY_TIMEOUT_MS);
+    // A statement may end with a comment.
+    await queryRows(backend, [resetParserSettings, ...statements].join("\n;"), QUERY_TIMEOUT_MS);
+  } catch (error) {
+    close();
+    if (!(error instanceof BackendRefused) || error.isTemporary) throw error;
+    throw new SettingsLost(`DB node ${backend.node} has refused them: ${error.detail}`);
+  } finally {
+    signal.removeEventListener("abort", close);
+  }
+}
+
+/**
+ * A session that read only on the primary has not looked these functions up yet. Dropped or
+ * unreadable functions count as stateless.
+ */
+async function mayHaveSetInFunctions(backend: Backend, made: PrimaryOnlyState): Promise<boolean> {
+  endFunctionEffects(made); // their transaction may have ended by an error
+  if (made.executedFunctions.size === 0) return false;
+  const calls = [...made.executedFunctions.values()].flatMap(({ called, info }) =>
+    info ? [] : [called],
+  );
+  const query = `SELECT ${calls.map(functionSql).join(", ")}`;
+  const [row = []] = await queryRows(backend, query, QUERY_TIMEOUT_MS).catch(noneIfForbidden);
+  const results = new Map(calls.map(({ key }, at) => [key, parseFunctionInfo(row[at] ?? "")]));
+  return functionEffects(made, { function: ({ key }) => results.get(key) }) === "settings";
+}
+
+function noneIfForbidden(error: unknown): readonly never[] {
+  if (error instanceof BackendRefused && error.code === "42501") return [];
+  throw error;
+}

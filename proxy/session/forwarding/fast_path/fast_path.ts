@@ -1,0 +1,475 @@
+/**
+ * Forwards cached requests and their success responses, bypassing the rest of the session. A
+ * repeated stateless statement, or a transaction of them, changes only the unnamed statement.
+ * Before doing anything else, the session calls `catchUp` to apply the unnamed statement, the open
+ * transaction's statements and the in-flight request.
+ *
+ * CPU cache misses dominate the cost of a query, since other processes evict the cache between
+ * queries. This path touches about five per-client objects, the general path thirty.
+ */
+import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
+import {
+  type ByteSink,
+  IDLE,
+  IN_TRANSACTION,
+  type NodeLink,
+} from "../../protocol/pending_response.ts";
+import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_response.ts";
+import { areCurrent } from "../../routing/route_cache.ts";
+import type { DeliveryMode } from "./delivery.ts";
+import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
+import type { FastPathHost } from "./fast_path_host.ts";
+import type { FastPathRoute, FastPathRoutes } from "./fast_path_routes.ts";
+import { FastPathTransaction, FirstResponse } from "./fast_path_transaction.ts";
+import { PipelinedBeginResponses } from "./pipelined_begin.ts";
+import type { TransactionBoundary } from "./transaction_boundary.ts";
+
+type HiddenCode = { readonly readsChangeState: boolean };
+
+type PendingBegin = { readonly begin: FastPathRoute; readonly responses: PipelinedBeginResponses };
+
+type State =
+  /** The session may have changed, so the next request must be revalidated. */
+  | "unchecked"
+  | "idle"
+  /** The request is waiting for a pooled connection. */
+  | "waiting"
+  | "sent";
+
+export class FastPath {
+  #state: State = "unchecked";
+  /**
+   * Identifies one run of requests that bypass the session. Each run starts outside a transaction.
+   */
+  #epoch = 0;
+  /** The stage after the last response. */
+  #stage: Stage = NO_TRANSACTION;
+  /** The route of the last request received. */
+  #last: FastPathRoute | undefined;
+  /** Copied from the last route to save a memory load per response. */
+  #link: NodeLink | undefined;
+  #mode: DeliveryMode = "alone";
+  #next: Stage = NO_TRANSACTION;
+  /** The last route used in this epoch, and the last one to a different node. */
+  #sent: FastPathRoute | undefined;
+  #sentElsewhere: FastPathRoute | undefined;
+  /** The last request in this epoch that replaced the unnamed statement, and its route. */
+  #unnamed: FastPathRequest | undefined;
+  #unnamedRoute: FastPathRoute | undefined;
+  /** Created lazily. */
+  #transaction: FastPathTransaction | undefined;
+  #firstResponse: FirstResponse | undefined;
+  /** Set if the request follows a pipelined BEGIN. */
+  #pendingBegin: PendingBegin | undefined;
+  readonly #client: ByteSink;
+  /** Set only under transaction pooling. */
+  readonly #hiddenCode: HiddenCode | undefined;
+  /** The session tracks what its client has read, so it must see every read and response. */
+  readonly #reportsEachRead: boolean;
+  readonly #host: FastPathHost;
+  readonly routes: FastPathRoutes;
+
+  constructor(options: {
+    readonly host: FastPathHost;
+    readonly routes: FastPathRoutes;
+    readonly client: ByteSink;
+    readonly hiddenCode: HiddenCode | undefined;
+    readonly reportsEachRead: boolean;
+  }) {
+    this.#host = options.host;
+    this.routes = options.routes;
+    this.#client = options.client;
+    this.#hiddenCode = options.hiddenCode;
+    this.#reportsEachRead = options.reportsEachRead;
+  }
+
+  /** Whether only fast-path requests have run since the last validation. */
+  get bypassesSession(): boolean {
+    return this.#state !== "unchecked";
+  }
+
+  /** Whether the last request has completed and nothing else has happened. */
+  get isIdle(): boolean {
+    return this.#state === "idle";
+  }
+
+  /** Whether a transaction is open that the session has not recorded. */
+  get inTransaction(): boolean {
+    return this.#stage !== NO_TRANSACTION;
+  }
+
+  /** Whether the BEGIN is still deferred on all nodes and no statement is waiting. */
+  get hasOnlyBegun(): boolean {
+    return this.isIdle && isOnNeither(this.#stage);
+  }
+
+  /** Whether two servers have that transaction, or will have it after the present request. */
+  get isOnBoth(): boolean {
+    return isOnBoth(this.#stage) || (this.#last !== undefined && isOnBoth(this.#last.next));
+  }
+
+  /** Whether the last request has gone to two nodes. */
+  get wasSentToBoth(): boolean {
+    return this.#mode === "both";
+  }
+
+  /** Returns false to fall back to the general path. */
+  fromClient(bytes: Uint8Array): boolean {
+    const state = this.#state;
+    if (state === "waiting" || state === "sent" || bytes.length > CACHED_REQUEST_SIZE_MAX)
+      return false;
+    const last = this.#last;
+    const expected = last?.successor;
+    const isExpected = expected?.stage === this.#stage && expected.cached.matches(bytes);
+    const cached = isExpected ? expected.cached : this.routes.find(bytes);
+    if (cached === undefined)
+      return this.#stage === NO_TRANSACTION && this.#forwardWithBegin(bytes);
+    let route = isExpected ? expected : this.routes.of(cached, this.#stage);
+    if (route === undefined || !this.#isValid(cached, route)) route = this.#newRoute(cached, bytes);
+    if (route === undefined || !this.#forward(cached, route, bytes)) return false;
+    if (last !== undefined) last.successor = route;
+    return true;
+  }
+
+  /** Forwards a BEGIN together with the transaction's first statement. */
+  #forwardWithBegin(bytes: Uint8Array): boolean {
+    const { routes } = this;
+    const pipelined = routes.findPipelinedBegin(bytes);
+    const begin = pipelined && routes.of(pipelined.cached, NO_TRANSACTION);
+    if (pipelined === undefined || begin === undefined) return false;
+    const request = bytes.subarray(pipelined.messages.length);
+    const cached = routes.find(request);
+    const route = cached?.messages && routes.of(cached, begin.next);
+    if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
+    if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
+    const isDeferred = begin.mode === "nowhere";
+    if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;
+    const responses = new PipelinedBeginResponses(
+      pipelined,
+      route.link,
+      isDeferred ? [] : begin.links,
+    );
+    this.#pendingBegin = { begin, responses };
+    if (this.#forward(cached, route, request)) return true;
+    this.#pendingBegin = undefined;
+    return false;
+  }
+
+  #newRoute(cached: FastPathRequest, bytes: Uint8Array): FastPathRoute | undefined {
+    if (!cached.isRead || this.#stage !== NO_TRANSACTION) return undefined;
+    const route = this.#host.routeRead(cached, bytes);
+    return route !== undefined && this.#isValid(cached, route) ? route : undefined;
+  }
+
+  #forward(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): boolean {
+    const { mode } = route;
+    if (mode !== "alone" && mode !== "behind_begin") {
+      const boundary = cached.boundaryOf(bytes);
+      if (boundary === undefined) return false;
+      if (mode === "nowhere") return this.#deferBegin(cached, route, boundary);
+    }
+    const isAcquired = this.#hiddenCode === undefined || this.#acquire(route);
+    if (isAcquired && !this.#hasStatements(cached, route)) return false;
+    const pendingBegin = this.#pendingBegin;
+    if (pendingBegin?.responses.isDeferred === true) {
+      const { cached: begin, boundary } = pendingBegin.responses.pipelined;
+      this.#onDeferredBegin(begin, pendingBegin.begin, boundary, true);
+    }
+    this.#store(cached, route, bytes);
+    if (isAcquired) this.#send(route, bytes);
+    else this.#state = "waiting";
+    if (pendingBegin !== undefined) this.#ackBeginIfReady();
+    if (this.#reportsEachRead) this.catchUp();
+    return true;
+  }
+
+  #deferBegin(cached: FastPathRequest, route: FastPathRoute, begin: TransactionBoundary): boolean {
+    if (!this.#host.mayDeferBegin(route)) return false;
+    this.#last = route;
+    this.#onDeferredBegin(cached, route, begin, false);
+    this.#respond(begin.response);
+    return true;
+  }
+
+  #onDeferredBegin(
+    cached: FastPathRequest,
+    route: FastPathRoute,
+    begin: TransactionBoundary,
+    isFollowed: boolean,
+  ) {
+    this.#host.onDeferredBegin(begin, isFollowed);
+    route.cached = cached;
+    this.#recordRequest(route);
+    this.#recordTransaction(route).deferredBegin = begin;
+  }
+
+  #store(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): void {
+    this.#last = route;
+    route.cached = cached;
+    route.store(bytes, cached);
+  }
+
+  /** Queues a routed read until a pooled connection is acquired. */
+  queue(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): void {
+    this.#markChecked(route);
+    this.#store(cached, route, bytes);
+    this.#state = "waiting";
+  }
+
+  /** Whether the session would send such a request to the same node again. */
+  #isValid(cached: FastPathRequest, route: FastPathRoute): boolean {
+    if (route.epoch !== this.#epoch || !areCurrent(route.dependencies)) {
+      if (!this.#host.isRouteValid(cached, route)) return false;
+      this.#markChecked(route);
+    }
+    return cached.named === undefined || this.#mayBind(cached, route);
+  }
+
+  /** Whether the name in the Bind still stands for the same statement, which the nodes may have. */
+  #mayBind(cached: FastPathRequest, { links }: FastPathRoute): boolean {
+    if (cached.epoch !== this.#epoch) {
+      if (!this.#host.isNameCurrent(cached)) return false;
+      cached.epoch = this.#epoch;
+      cached.checkedOn = undefined;
+    }
+    if (cached.checkedOn === links || cached.renaming !== undefined) return true;
+    if (cached.named?.isOnAll(links) !== true) return false;
+    cached.checkedOn = links;
+    return true;
+  }
+
+  #markChecked(route: FastPathRoute): void {
+    route.epoch = this.#epoch;
+    route.counter = undefined;
+    route.node = route.link.sink;
+  }
+
+  /**
+   * The first request of an epoch cancels waits for other nodes, so later ones can use their lease
+   * directly.
+   */
+  #acquire(route: FastPathRoute): boolean {
+    const { node } = route;
+    return this.#state === "idle" && node.acquire !== undefined
+      ? node.acquire()
+      : this.#host.acquire(route);
+  }
+
+  /** Called when the connection is acquired. Returns whether a queued request was sent. */
+  sendWaiting(node: ByteSink): boolean {
+    const last = this.#last;
+    if (this.#state !== "waiting" || last?.node !== node) return false;
+    if (!this.#isValid(last.cached, last) || !this.#hasStatements(last.cached, last)) return false;
+    this.#send(last, last.request);
+    return true;
+  }
+
+  /** Whether the pooled connections have the request's prepared statements. */
+  #hasStatements(cached: FastPathRequest, { link, other }: FastPathRoute): boolean {
+    const responses = this.#pendingBegin?.responses;
+    if (responses?.isDeferred === false && !this.#has(responses.pipelined.cached, link))
+      return false;
+    return this.#has(cached, link) && (other === undefined || this.#has(cached, other));
+  }
+
+  #has(cached: FastPathRequest, link: NodeLink): boolean {
+    return cached.renaming === undefined || this.#host.hasShared(cached, link);
+  }
+
+  #send(route: FastPathRoute, request: Uint8Array): void {
+    const pendingBegin = this.#pendingBegin;
+    const isBeginWritable =
+      pendingBegin === undefined ||
+      pendingBegin.responses.isDeferred ||
+      this.#sendBegin(pendingBegin, route);
+    this.#onSent(route, request);
+    const bytes = route.cached.renaming?.of(request) ?? request;
+    const isWritable =
+      route.mode === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
+    if (isWritable && isBeginWritable) return;
+    this.catchUp();
+    this.#host.applyBackpressure("node");
+  }
+
+  /** Sends the BEGIN that precedes the route's last request. Returns false on backpressure. */
+  #sendBegin({ begin, responses }: PendingBegin, route: FastPathRoute): boolean {
+    const { pipelined, other } = responses;
+    const { cached, request } = pipelined;
+    begin.cached = cached;
+    begin.store(request, cached);
+    this.#onSent(begin, request);
+    const otherRole = route.role === "primary" ? "reader" : "primary";
+    const isWritable = other?.sink.send(pipelined.messagesFor(otherRole, false)) !== false;
+    return route.node.send(pipelined.messagesFor(route.role, true)) && isWritable;
+  }
+
+  #onSent(route: FastPathRoute, request: Uint8Array): void {
+    const { cached, counter, link } = route;
+    if (counter === undefined) route.counter = this.#host.record(route, request, this.#transaction);
+    else {
+      counter.add();
+      // A newly discovered trigger or view may leave state on a pooled connection.
+      const hidden = this.#hiddenCode;
+      if (hidden && (!cached.isRead || hidden.readsChangeState))
+        this.#host.recordOnLease(route, request);
+    }
+    if (link !== this.#link || this.#mode === "both") this.#sentElsewhere = this.#sent;
+    this.#recordRequest(route);
+    this.#sent = route;
+    this.#link = link;
+    this.#mode = route.mode;
+    this.#state = "sent";
+  }
+
+  #recordRequest(route: FastPathRoute): void {
+    this.#next = route.next;
+    if (route.cached.named !== undefined) return;
+    this.#unnamed = route.cached;
+    this.#unnamedRoute = route;
+  }
+
+  /** Sends `bytes` for the client's `request`. Returns false on backpressure. */
+  #deliver(route: FastPathRoute, request: Uint8Array, bytes: Uint8Array): boolean {
+    const { cached, node, other, role, mode } = route;
+    const begin = mode === "behind_begin" ? this.#transaction?.deferredBegin : undefined;
+    let isWritable = begin === undefined || node.send(begin.withoutSync(role));
+    if (!node.send(bytes)) isWritable = false;
+    if (other === undefined) return isWritable;
+    return other.sink.send(cached.boundaryOf(request)?.forStandby ?? bytes) && isWritable;
+  }
+
+  /** Returns false to fall back to the general path. */
+  fromNode(link: NodeLink, bytes: Uint8Array): boolean {
+    if (this.#state !== "sent") return false;
+    if (this.#pendingBegin !== undefined)
+      return this.#receiveAfterBegin(this.#pendingBegin, link, bytes);
+    const isOpen = this.#next !== NO_TRANSACTION;
+    if (!isSuccessResponse(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
+    if (this.#mode === "both") return this.#fromOneOfBoth(link, bytes);
+    const response = this.#mode === "behind_begin" ? stripDeferredBegin(bytes) : bytes;
+    if (link !== this.#link || response === undefined) return false;
+    if (isOpen || this.#stage !== NO_TRANSACTION)
+      this.#recordTransaction(this.#last as FastPathRoute);
+    this.#respond(response);
+    return true;
+  }
+
+  /** Forwards the response once both nodes have sent it. */
+  #fromOneOfBoth(link: NodeLink, response: Uint8Array): boolean {
+    const last = this.#last as FastPathRoute;
+    if (link !== last.link && link !== last.other) return false;
+    this.#firstResponse ??= new FirstResponse();
+    if (this.#firstResponse.from === undefined) return this.#firstResponse.store(link, response);
+    if (!this.#firstResponse.isConfirmedBy(link, response)) return false;
+    this.#recordTransaction(last);
+    this.#respond(response);
+    return true;
+  }
+
+  #receiveAfterBegin(
+    { begin, responses }: PendingBegin,
+    link: NodeLink,
+    bytes: Uint8Array,
+  ): boolean {
+    const response = responses.receive(link, bytes);
+    if (response === "incomplete") this.#ackBeginIfReady();
+    if (typeof response === "string") return response === "incomplete";
+    this.#pendingBegin = undefined;
+    if (!responses.isDeferred) this.#recordTransaction(begin);
+    this.#recordTransaction(this.#last as FastPathRoute);
+    this.#client.send(responses.pipelined.response); // the next send detects backpressure
+    this.#respond(response);
+    return true;
+  }
+
+  /**
+   * The statement may run for long, and Npgsql cannot cancel it until it has the BEGIN's response.
+   */
+  #ackBeginIfReady(): void {
+    const pendingBegin = this.#pendingBegin;
+    if (pendingBegin?.responses.canAckBegin !== true) return;
+    this.#pendingBegin = undefined;
+    if (!pendingBegin.responses.isDeferred) this.#recordTransaction(pendingBegin.begin);
+    if (this.#client.send(pendingBegin.responses.pipelined.response)) return;
+    this.catchUp();
+    this.#host.applyBackpressure("client");
+  }
+
+  /** The last request of this route has begun, continued or ended a transaction. */
+  #recordTransaction(route: FastPathRoute): FastPathTransaction {
+    const { stage, next } = route;
+    if (stage === NO_TRANSACTION || next === NO_TRANSACTION)
+      for (const link of route.links) link.status = next === NO_TRANSACTION ? IDLE : IN_TRANSACTION;
+    this.#stage = next;
+    this.#transaction ??= new FastPathTransaction();
+    this.#transaction.succeeded(route);
+    return this.#transaction;
+  }
+
+  #respond(response: Uint8Array): void {
+    this.#state = "idle";
+    if (this.#client.send(response)) return;
+    this.catchUp();
+    this.#host.applyBackpressure("client");
+  }
+
+  /** Brings the session to the state that it would have if it had handled the requests itself. */
+  catchUp(): void {
+    const state = this.#state;
+    const last = this.#last;
+    this.#epoch++; // a request may have been checked and not sent
+    if (state === "unchecked" || last === undefined) return;
+    this.#state = "unchecked";
+    this.#replayCompleted(state === "sent" ? last.cached : undefined);
+    this.#reportLast(this.#sentElsewhere);
+    // The queued request has overwritten the sent one in the route.
+    if (state !== "waiting" || this.#sent !== last) this.#reportLast(this.#sent);
+    this.#sentElsewhere = this.#sent = undefined;
+    const pendingBegin = this.#pendingBegin;
+    this.#pendingBegin = undefined;
+    if (pendingBegin?.responses.isDeferred === false)
+      this.#replayPendingBegin(pendingBegin, last, state);
+    else this.#replayRequest(last, state);
+    if (
+      pendingBegin?.responses.isDeferred &&
+      !this.#client.send(pendingBegin.responses.pipelined.response)
+    )
+      this.#host.applyBackpressure("client");
+  }
+
+  /** Applies the queued or in-flight request and its responses so far. */
+  #replayRequest(last: FastPathRoute, state: State): void {
+    const host = this.#host;
+    if (state === "waiting") host.stall(last.request);
+    if (state === "sent") host.expect(last);
+    const first = this.#firstResponse;
+    if (first?.from !== undefined) host.receive(first.from, first.take());
+  }
+
+  /** Like `#replayRequest`, with a BEGIN that is not deferred. */
+  #replayPendingBegin({ begin, responses }: PendingBegin, last: FastPathRoute, state: State): void {
+    const host = this.#host;
+    if (state === "waiting")
+      host.stall(Buffer.concat([responses.pipelined.messages, last.request]));
+    else host.expectAfterBegin(begin, last);
+    responses.replay((link, response) => host.receive(link, response));
+  }
+
+  /** Applies the open transaction and the unnamed statement. `running` is still pending. */
+  #replayCompleted(running: FastPathRequest | undefined): void {
+    const host = this.#host;
+    const transaction = this.inTransaction ? this.#transaction : undefined;
+    const [stage, unnamed] = [this.#stage, this.#unnamed];
+    this.#stage = NO_TRANSACTION;
+    this.#unnamed = undefined;
+    if (transaction !== undefined) host.restoreDeferred(transaction, stage);
+    transaction?.replay((cached, route) => host.recordRun(cached, route));
+    if (unnamed === undefined) return;
+    const isOpen = unnamed === running || transaction?.has(unnamed) === true;
+    host.replaceUnnamed(unnamed, this.#unnamedRoute as FastPathRoute, !isOpen);
+  }
+
+  #reportLast(route: FastPathRoute | undefined): void {
+    if (route?.counter !== undefined) this.#host.recordLast(route);
+  }
+}

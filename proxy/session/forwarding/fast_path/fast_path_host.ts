@@ -1,0 +1,63 @@
+/** The interface from `FastPath` to the rest of the session. */
+import type { Stage } from "../../../routing/stage.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import type { FastPathRequest } from "./fast_path_cache.ts";
+import type { FastPathRoute, StatementCounter } from "./fast_path_routes.ts";
+import type { FastPathTransaction } from "./fast_path_transaction.ts";
+import type { TransactionBoundary } from "./transaction_boundary.ts";
+
+export interface FastPathHost {
+  // ---------------------------------------------------------------- before a request is sent
+
+  /** Routes a read outside a transaction. Returns undefined to fall back to the general path. */
+  routeRead(cached: FastPathRequest, request: Uint8Array): FastPathRoute | undefined;
+  /** Whether the session would still choose this route for `cached`. */
+  isRouteValid(cached: FastPathRequest, route: FastPathRoute): boolean;
+  /** Whether the name in this Bind still stands for the same statement. */
+  isNameCurrent(cached: FastPathRequest): boolean;
+  /** Acquires a connection to the node. Returns false if the session must wait for one. */
+  acquire(route: FastPathRoute): boolean;
+  /** Whether the current connection has the shared statement, with the same columns. */
+  hasShared(cached: FastPathRequest, link: NodeLink): boolean;
+  mayDeferBegin(route: FastPathRoute): boolean;
+  /** Records a deferred BEGIN. `isFollowed`: its first statement is sent immediately. */
+  onDeferredBegin(begin: TransactionBoundary, isFollowed: boolean): void;
+  /**
+   * Records the route's last request before it is sent. Returns a counter for later requests, or
+   * undefined if each must be recorded.
+   */
+  record(
+    route: FastPathRoute,
+    request: Uint8Array,
+    transaction: FastPathTransaction | undefined,
+  ): StatementCounter | undefined;
+  /**
+   * Called before sending a request that is only counted but may leave state on a pooled
+   * connection.
+   */
+  recordOnLease(route: FastPathRoute, request: Uint8Array): void;
+  /** The node or client is reading too slowly. */
+  applyBackpressure(who: "node" | "client"): void;
+
+  // ---------------------------------------------------------------- catching up
+
+  /** Registers the nodes whose BEGIN is still deferred at this stage. */
+  restoreDeferred(transaction: FastPathTransaction, stage: Stage): void;
+  /** Such a request has succeeded in the open transaction, on the nodes of this route. */
+  recordRun(cached: FastPathRequest, route: FastPathRoute): void;
+  /**
+   * This request was the last to replace the unnamed statement. `hasEnded`: its transaction is
+   * over.
+   */
+  replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void;
+  /** Records the route's last request, so far only counted, as its nodes' last statement. */
+  recordLast(route: FastPathRoute): void;
+  /** Requeues a request that is waiting for a connection. */
+  stall(request: Uint8Array): void;
+  /** Queues the pending response for the route's last request. */
+  expect(route: FastPathRoute): void;
+  /** Like `expect`, for a request pipelined after the BEGIN of `begin`. */
+  expectAfterBegin(begin: FastPathRoute, route: FastPathRoute): void;
+  /** Delivers the part of those responses already received. */
+  receive(link: NodeLink, response: Uint8Array): void;
+}

@@ -1,0 +1,200 @@
+/**
+ * A client's fast-path routes, valid until their cache dependencies change. An application has
+ * hundreds of statements but few routes, so each statement costs only a map entry.
+ */
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import type { RouteReason } from "../../../routing/routes.ts";
+import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts";
+import { takesDefaultIsolation } from "../../protocol/effects.ts";
+import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
+import type { RouteDependencies } from "../../routing/route_cache.ts";
+import {
+  type Delivery,
+  type DeliveryMode,
+  deliveryOf,
+  type Nodes,
+  type Routed,
+} from "./delivery.ts";
+import { FastPathCache, type FastPathRequest } from "./fast_path_cache.ts";
+import type { PipelinedBegin } from "./pipelined_begin.ts";
+import { LastRequest } from "./request_pattern.ts";
+
+/** Maximum routed requests per stage. */
+const COUNT_MAX = 512;
+/**
+ * Size limit of the Bind cache, in bytes. Entries retain their statements even after the client
+ * closes them.
+ */
+const BINDS_SIZE_MAX = 512 * 1024;
+
+/** Applications use few distinct BEGIN statements. */
+const PIPELINED_BEGINS_MAX = 4;
+
+export interface StatementCounter {
+  add(): void;
+}
+
+/** Counts a request that sends two statements to one node, or one statement to two nodes. */
+export class CounterPair implements StatementCounter {
+  readonly #one: StatementCounter;
+  readonly #other: StatementCounter;
+
+  constructor(one: StatementCounter, other: StatementCounter) {
+    this.#one = one;
+    this.#other = other;
+  }
+
+  add(): void {
+    this.#one.add();
+    this.#other.add();
+  }
+}
+
+/** A routing decision. */
+export type Decision = Routed & {
+  readonly reason: RouteReason;
+  readonly dependencies: RouteDependencies;
+};
+
+/** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
+export class FastPathRoute extends LastRequest implements Decision, Delivery {
+  cached: FastPathRequest;
+  readonly mode: DeliveryMode;
+  readonly link: NodeLink;
+  readonly role: Role;
+  readonly other: NodeLink | undefined;
+  readonly links: readonly NodeLink[];
+  readonly reason: RouteReason;
+  readonly stage: Stage;
+  readonly next: Stage;
+  readonly dependencies: RouteDependencies;
+  /** The request for which the route was made. */
+  readonly #first: FastPathRequest;
+  /**
+   * The fast-path epoch of the last validation. The next two fields are valid only in that epoch.
+   */
+  epoch = -1;
+  node: ByteSink = nullSink;
+  counter: StatementCounter | undefined;
+  /** Predicts the next route: its last request is compared first. */
+  successor: FastPathRoute | undefined;
+
+  constructor(cached: FastPathRequest, decision: Decision, { mode, link, role, other }: Delivery) {
+    super();
+    const { links, reason, stage, next, dependencies } = decision;
+    this.cached = cached;
+    this.mode = mode;
+    this.link = link;
+    this.role = role;
+    this.other = other;
+    this.links = links;
+    this.reason = reason;
+    this.stage = stage;
+    this.next = next;
+    this.dependencies = dependencies;
+    this.#first = cached;
+  }
+
+  isFor(cached: FastPathRequest, { links, reason, stage, next }: Decision): boolean {
+    if (stage !== this.stage || next !== this.next || reason !== this.reason) return false;
+    const isSame =
+      links.length === this.links.length && links.every((link, at) => link === this.links[at]);
+    return isSame && areEquivalent(cached, this.#first);
+  }
+}
+
+/**
+ * Whether both requests need the same checks and counter, so that only the first must be recorded.
+ * Only statements with tables refresh the view metadata (`HiddenCode`).
+ */
+const areEquivalent = (one: FastPathRequest, other: FastPathRequest): boolean =>
+  one.analysis.counter === other.analysis.counter &&
+  (one.analysis.readTables.length === 0) === (other.analysis.readTables.length === 0) &&
+  one.mayNameStatements === other.mayNameStatements &&
+  takesDefaultIsolation(one.analysis) === takesDefaultIsolation(other.analysis);
+
+const noPipelinedBegins: readonly PipelinedBegin[] = [];
+
+export class FastPathRoutes {
+  readonly #shared: FastPathCache;
+  readonly #nodes: Nodes;
+  /** Created lazily. */
+  #binds: FastPathCache | undefined;
+  #pipelinedBegins: readonly PipelinedBegin[] = noPipelinedBegins;
+  /** All routes have the same cache dependencies. */
+  #routes: FastPathRoute[] = [];
+  #byStage: (Map<FastPathRequest, FastPathRoute> | undefined)[] = [];
+
+  constructor(shared: FastPathCache, nodes: Nodes) {
+    this.#shared = shared;
+    this.#nodes = nodes;
+  }
+
+  find(bytes: Uint8Array): FastPathRequest | undefined {
+    return (bytes[0] === FRONTEND.Bind ? this.#binds : this.#shared)?.find(bytes);
+  }
+
+  /** `cached` was built from `bytes`, which start with a Bind. */
+  addBind(cached: FastPathRequest, bytes: Uint8Array): void {
+    this.#binds ??= new FastPathCache(BINDS_SIZE_MAX);
+    if (!this.#binds.hasRoom(cached, bytes)) this.#clearBindRoutes();
+    this.#binds.add(cached, bytes);
+  }
+
+  /** The cached BEGIN that these bytes start with, if more messages follow it. */
+  findPipelinedBegin(bytes: Uint8Array): PipelinedBegin | undefined {
+    for (const pipelined of this.#pipelinedBegins)
+      if (pipelined.isPrefixOf(bytes)) return pipelined;
+    return undefined;
+  }
+
+  /** Replaces the entry that matches `bytes`, or evicts the oldest. */
+  addPipelinedBegin(pipelined: PipelinedBegin, bytes: Uint8Array): void {
+    const others = this.#pipelinedBegins.filter((each) => !each.isPrefixOf(bytes));
+    const kept = [pipelined, ...others.slice(0, PIPELINED_BEGINS_MAX - 1)];
+    for (const each of this.#pipelinedBegins)
+      if (!kept.includes(each)) this.#byStage[NO_TRANSACTION]?.delete(each.cached);
+    this.#pipelinedBegins = kept;
+  }
+
+  #clearBindRoutes(): void {
+    for (const stageRoutes of this.#byStage) {
+      for (const cached of stageRoutes?.keys() ?? []) if (cached.named) stageRoutes?.delete(cached);
+    }
+  }
+
+  of(cached: FastPathRequest, stage: Stage): FastPathRoute | undefined {
+    return this.#byStage[stage]?.get(cached);
+  }
+
+  /** Whether a request with a route begins a transaction. */
+  get hasBegin(): boolean {
+    return this.#routes.some(
+      ({ stage, next }) => stage === NO_TRANSACTION && next !== NO_TRANSACTION,
+    );
+  }
+
+  /**
+   * Returns undefined if the cache is full or the request cannot use the fast path. Evicts routes
+   * with different dependencies.
+   */
+  store(cached: FastPathRequest, decision: Decision): FastPathRoute | undefined {
+    // Another route may match the same bytes, since the client can reuse a statement name.
+    for (const route of this.#routes) route.successor = undefined;
+    if (this.#routes[0]?.dependencies !== decision.dependencies) {
+      this.#routes = [];
+      this.#byStage = [];
+    }
+    const stageRoutes = this.#byStage[decision.stage] ?? new Map<FastPathRequest, FastPathRoute>();
+    if (stageRoutes.size >= COUNT_MAX) return undefined;
+    let route = this.#routes.find((each) => each.isFor(cached, decision));
+    if (route === undefined) {
+      const delivery = deliveryOf(cached.analysis, decision, this.#nodes);
+      if (delivery === undefined) return undefined;
+      route = new FastPathRoute(cached, decision, delivery);
+      this.#routes.push(route);
+    }
+    this.#byStage[decision.stage] = stageRoutes.set(cached, route);
+    return route;
+  }
+}

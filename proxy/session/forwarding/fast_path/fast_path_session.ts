@@ -1,0 +1,247 @@
+/** Gives `FastPath` access to the session, and applies fast-path state to it. */
+import type { RouteReason } from "../../../routing/routes.ts";
+import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
+import type { NodeStatementLabel, SessionContext } from "../../handler/ports.ts";
+import { text } from "../../protocol/messages.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import { isBoundAsText } from "../../statements/parameters.ts";
+import { deferredBeginsOf } from "../deferred_begins.ts";
+import { compareCachedColumns } from "../prepared/column_check.ts";
+import type { FastPathRequest } from "./fast_path_cache.ts";
+import type { FastPathHost } from "./fast_path_host.ts";
+import {
+  CounterPair,
+  type FastPathRoute,
+  type FastPathRoutes,
+  type StatementCounter,
+} from "./fast_path_routes.ts";
+import type { FastPathTransaction } from "./fast_path_transaction.ts";
+import {
+  expectFastPath,
+  expectPipelinedBegin,
+  recordFastPathRun,
+  replaceUnnamed,
+} from "./request_effects.ts";
+import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
+import type { TransactionBoundary } from "./transaction_boundary.ts";
+
+/** Whether the query cache or the log needs each request. */
+export const needsEachRequest = ({ cache, ports }: SessionContext): boolean =>
+  cache?.mustSeeReads === true || ports.recorder.areLogged === true;
+
+export class FastPathSession implements FastPathHost {
+  readonly #session: SessionContext;
+  readonly #sender: RequestSender;
+  readonly #routes: FastPathRoutes;
+
+  constructor(sender: RequestSender, routes: FastPathRoutes) {
+    this.#session = sender.session;
+    this.#sender = sender;
+    this.#routes = routes;
+  }
+
+  routeRead(cached: FastPathRequest, bytes: Uint8Array): FastPathRoute | undefined {
+    const { cache, ports, responses, router } = this.#session;
+    const { analysis, parse } = cached;
+    if (
+      cache !== undefined ||
+      !this.#isQuiescent ||
+      !this.#sender.mayRepeat(analysis, NO_TRANSACTION)
+    )
+      return undefined;
+    if (!cached.matchesEncoding(router.encoding)) return undefined;
+    // `ClientParses` may need to look up the parameter types.
+    if (parse && ports.statements && !isBoundAsText(bytes, 0, parse.length)) return undefined;
+    const route = router.stateless.decideAndCache(
+      analysis,
+      cached.messages ? "extended" : "simple",
+    );
+    const link = route?.nodes.length === 1 ? responses.links[route.main] : undefined;
+    const dependencies = link && router.stateless.dependenciesOf(analysis, link.id);
+    if (route === undefined || link === undefined || dependencies === undefined) return undefined;
+    const decision = {
+      links: link.asList,
+      reason: route.why,
+      stage: NO_TRANSACTION,
+      next: NO_TRANSACTION,
+      dependencies,
+    };
+    return this.#routes.store(cached, decision);
+  }
+
+  get #isQuiescent(): boolean {
+    const { responses, stream } = this.#session;
+    return responses.isSteady && stream.isQuiescent && !needsEachRequest(this.#session);
+  }
+
+  isRouteValid(
+    cached: FastPathRequest,
+    { links, link, stage, next, dependencies }: FastPathRoute,
+  ): boolean {
+    const { responses, router } = this.#session;
+    const { analysis } = cached;
+    if (!this.#isQuiescent || (cached.mayNameStatements && router.statements.hasNamed))
+      return false;
+    for (const each of links)
+      if (responses.links[each.id] !== each || each.connection !== "sound") return false;
+    if (!this.#sender.mayRepeat(analysis, stage)) return false;
+    // The rest was checked at the BEGIN, or is part of the stage.
+    if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;
+    if (!router.stateless.mayReuseRoute(analysis, link.id, dependencies)) return false;
+    return next === NO_TRANSACTION || router.stateless.mayReuseBegin(analysis, next, dependencies);
+  }
+
+  isNameCurrent({ named, messages }: FastPathRequest): boolean {
+    return named !== undefined && this.#sender.isNameCurrent(named, messages?.describes === true);
+  }
+
+  acquire({ link }: FastPathRoute): boolean {
+    return this.#session.ports.leases?.acquire(link.asList) ?? true;
+  }
+
+  hasShared({ named }: FastPathRequest, link: NodeLink): boolean {
+    return named !== undefined && compareCachedColumns(this.#session, named, link) === "same";
+  }
+
+  mayDeferBegin({ links }: FastPathRoute): boolean {
+    const { leases } = this.#session.ports;
+    for (const link of links) if (leases?.canDeferBegin(link.id) !== true) return false;
+    return true;
+  }
+
+  onDeferredBegin({ sql }: TransactionBoundary, isFollowed: boolean): void {
+    this.#session.ports.recorder.statement(sql);
+    if (!isFollowed) deferredBeginsOf(this.#session).onBegin();
+  }
+
+  record(
+    route: FastPathRoute,
+    bytes: Uint8Array,
+    transaction: FastPathTransaction | undefined,
+  ): StatementCounter | undefined {
+    const { cache, ports } = this.#session;
+    const { cached, link, other, reason, mode } = route;
+    const sql = sqlOf(cached, bytes);
+    cache?.onSent(cached.analysis, link.asList);
+    const beginCounter =
+      mode === "behind_begin" && transaction && this.#countBegin(transaction, link);
+    ports.recorder.statement(sql);
+    const counter = this.#onSent(link, cached, sql, reason, false);
+    const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true));
+    if (cache !== undefined || counter === undefined) return undefined;
+    return extra === undefined ? counter : new CounterPair(counter, extra);
+  }
+
+  #countBegin({ begin, deferredBegin }: FastPathTransaction, link: NodeLink) {
+    return this.#onSent(link, begin.cached, deferredBegin?.sql ?? "", begin.reason, true);
+  }
+
+  #onSent(
+    link: NodeLink,
+    cached: FastPathRequest,
+    sql: string,
+    reason: RouteReason,
+    isExtra: boolean,
+  ) {
+    const { recorder } = this.#session.ports;
+    link.dirty = true;
+    recorder.sent(link, labelOf(cached), sql, cached.analysis, reason);
+    return recorder.counterOf?.(link, cached.analysis, reason, isExtra);
+  }
+
+  recordOnLease({ cached, link }: FastPathRoute, request: Uint8Array): void {
+    const { analysis } = cached;
+    const sql = analysis.isStateless ? cached.sql : sqlOf(cached, request); // the arguments of a function may name settings
+    this.#session.ports.leases?.recordStatement(link.id, labelOf(cached), sql, analysis);
+  }
+
+  recordLast({ cached, link, other, request }: FastPathRoute): void {
+    const { recorder } = this.#session.ports;
+    recorder.setLastStatement?.(link, sqlOf(cached, request));
+    if (other !== undefined) recorder.setLastStatement?.(other, sqlOf(cached, request));
+  }
+
+  restoreDeferred({ begin, deferredBegin }: FastPathTransaction, stage: Stage): void {
+    if (deferredBegin === undefined) return;
+    const { cached, links, reason } = begin;
+    const record = (link: NodeLink) =>
+      void this.#onSent(link, cached, deferredBegin.sql, reason, true);
+    for (const link of links) {
+      const role = link === this.#session.primaryLink ? "primary" : "reader";
+      if (beginStateIn(stage, role) === "unbegun")
+        deferredBeginsOf(this.#session).addFromFastPath(
+          link,
+          deferredBegin.standalone(role),
+          record,
+        );
+    }
+  }
+
+  replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void {
+    const request = this.#requestOf(cached, route);
+    replaceUnnamed(this.#sender, request);
+    // The connection may have been released without notifying the session, so the next Bind must
+    // re-prepare.
+    if (!hasEnded || !this.#session.nodes.isPooled) return;
+    for (const link of request.links) request.batch?.statement.evictFrom(link);
+  }
+
+  recordRun(cached: FastPathRequest, route: FastPathRoute): void {
+    recordFastPathRun(this.#sender, this.#requestOf(cached, route));
+  }
+
+  stall(bytes: Uint8Array): void {
+    this.#session.stream.unshift(bytes);
+  }
+
+  expect(route: FastPathRoute): void {
+    const { nodes, responses, retryBuffer } = this.#session;
+    const { cached, links, link, request: bytes, mode } = route;
+    const request = this.#requestOf(cached, route);
+    if (mode === "behind_begin") nodes.deferred?.joinedByFastPath(link);
+    if (mode === "alone") this.#sender.expect(request);
+    else expectFastPath(this.#sender, request);
+    responses.isMidRequest = false;
+    retryBuffer.begin(true);
+    if (request.link !== responses.primaryLink) retryBuffer.add(bytes, 0, bytes.length);
+    const deferred = mode === "one_of_two" ? links.find((each) => each !== link) : undefined;
+    if (deferred) nodes.deferred?.endedByFastPath(deferred, cached.renaming?.of(bytes) ?? bytes);
+  }
+
+  expectAfterBegin(begin: FastPathRoute, route: FastPathRoute): void {
+    const { responses, retryBuffer } = this.#session;
+    const first = this.#requestOf(begin.cached, begin);
+    expectPipelinedBegin(this.#sender, first, this.#requestOf(route.cached, route));
+    responses.isMidRequest = false;
+    retryBuffer.begin(true);
+  }
+
+  receive(link: NodeLink, response: Uint8Array): void {
+    this.#session.responses.receive(link, response);
+  }
+
+  applyBackpressure(who: "node" | "client"): void {
+    if (who === "node") this.#session.stream.pauseForNodes();
+    else this.#session.responses.pauseForClient();
+  }
+
+  /** Builds the request as the general path would. */
+  #requestOf(
+    cached: FastPathRequest,
+    { links, reason, stage, next, dependencies }: FastPathRoute,
+  ): StatelessRequest {
+    const link = this.#session.nodes.mainOf(links);
+    const { sql, analysis, named, messages, parse } = cached;
+    const statement = parse
+      ? this.#sender.statementOf(cached, parse, dependencies.generation)
+      : named;
+    const batch = messages && statement && { request: messages, statement };
+    return { sql, analysis, links, link, reason, batch, stage, next, dependencies };
+  }
+}
+
+const labelOf = ({ messages }: FastPathRequest): NodeStatementLabel =>
+  messages === undefined ? "" : "Execute";
+
+const sqlOf = ({ sql, messages }: FastPathRequest, bytes: Uint8Array): string =>
+  messages === undefined ? text(bytes, 5, bytes.length - 1) : sql;

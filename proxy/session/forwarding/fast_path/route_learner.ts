@@ -1,0 +1,247 @@
+/** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
+import type { SessionContext } from "../../handler/ports.ts";
+import { syncMessage } from "../../protocol/internal_messages.ts";
+import type { RouteDependencies } from "../../routing/route_cache.ts";
+import type { Prepared } from "../../statements/statements.ts";
+import { FastPath } from "./fast_path.ts";
+import { CACHED_REQUEST_SIZE_MAX, FastPathRequest } from "./fast_path_cache.ts";
+import { FastPathRoutes } from "./fast_path_routes.ts";
+import { FastPathSession, needsEachRequest } from "./fast_path_session.ts";
+import { PipelinedBegin } from "./pipelined_begin.ts";
+import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
+
+/** `chunkCount` is that of the client's stream when the request was read. */
+type PendingRequest = {
+  readonly request: StatelessRequest;
+  readonly dependencies: RouteDependencies;
+  readonly chunkCount: number;
+};
+
+/** A BEGIN in the first `size` bytes, followed by one request. */
+type PendingBegin = PendingRequest & { readonly bytes: Uint8Array; readonly size: number };
+
+export class RouteLearner {
+  readonly #session: SessionContext;
+  readonly #sender: RequestSender;
+  #fastPath: FastPath | undefined;
+  /** The fast path is created on the second request, since many clients send only one. */
+  #hasSent = false;
+  /** The last request sent, if its route depends on the response. */
+  #pending: (PendingRequest & { readonly cached: FastPathRequest }) | undefined;
+  #pipelined: PendingBegin | undefined;
+
+  constructor(session: SessionContext, sender: RequestSender) {
+    this.#session = session;
+    this.#sender = sender;
+  }
+
+  /** Called for a request sent on the general path. `bytes` are the client's original messages. */
+  sent(request: StatelessRequest, bytes: Uint8Array): void {
+    const session = this.#session;
+    const { analysis, links, link, reason, stage, next } = request;
+    const { chunkCount, isReadingLast } = session.stream;
+    const isFirst = !this.#hasSent;
+    this.#hasSent = true;
+    const entry = this.#sharedOf(request, bytes);
+    if (isFirst || needsEachRequest(session)) return;
+    // The fast path handles only whole transactions, so the BEGIN must be cached.
+    if (stage !== NO_TRANSACTION && this.#fastPath?.routes.hasBegin !== true) return;
+    const dependencies =
+      stage === NO_TRANSACTION
+        ? session.router.stateless.dependenciesOf(analysis, link.id)
+        : request.dependencies;
+    const cached = dependencies && (entry ?? this.#bindOf(request, bytes));
+    if (dependencies !== undefined && cached !== undefined) {
+      if (next !== undefined)
+        this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+      else if (isReadingLast) this.#pending = { request, cached, dependencies, chunkCount };
+    }
+    this.resume();
+  }
+
+  /**
+   * Called when the general path sends a BEGIN (the first `size` bytes) followed by one request.
+   */
+  onPipelinedBegin(request: StatelessRequest, bytes: Uint8Array, size: number): void {
+    const { router, stream } = this.#session;
+    const dependencies = router.stateless.dependenciesOf(request.analysis, request.link.id);
+    const isFirst = !this.#hasSent;
+    this.#hasSent = true;
+    if (isFirst || dependencies === undefined || !stream.isReadingLast) return;
+    if (needsEachRequest(this.#session)) return;
+    const { chunkCount } = stream;
+    this.#pipelined = { request, dependencies, chunkCount, bytes: new Uint8Array(bytes), size };
+  }
+
+  /** Whether a route still needs the stage after its response. */
+  get awaitsResponse(): boolean {
+    return this.#pending !== undefined || this.#pipelined !== undefined;
+  }
+
+  /**
+   * Completes the pending route with stage `next`. Returns false if anything else happened since
+   * the request was read.
+   */
+  onResponse(next: Stage): boolean {
+    const [pending, pipelined] = [this.#pending, this.#pipelined];
+    this.#pending = this.#pipelined = undefined;
+    if (pipelined !== undefined && this.#isLast(pipelined))
+      this.#learnPipelinedBegin(pipelined, next);
+    else if (pending !== undefined && this.#isLast(pending)) {
+      const { request, cached, dependencies } = pending;
+      const { links, reason, stage } = request;
+      this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+    } else return false;
+    return true;
+  }
+
+  /** Enables the fast path for the next request. */
+  resume(): void {
+    if (this.#fastPath !== undefined) this.#session.useFastPath(this.#fastPath);
+  }
+
+  /** Whether no other request followed. An error or session change invalidates the dependencies. */
+  #isLast({ chunkCount, dependencies }: PendingRequest): boolean {
+    const { router, stream } = this.#session;
+    return (
+      chunkCount === stream.chunkCount && dependencies === router.stateless.currentDependencies
+    );
+  }
+
+  /** Caches routes for the BEGIN and the statement after it. */
+  #learnPipelinedBegin(
+    { request: begin, bytes, size, dependencies }: PendingBegin,
+    next: Stage,
+  ): void {
+    if (next === NO_TRANSACTION) return;
+    const { nodes, primaryLink, router } = this.#session;
+    const presence = nodes.isPooled && begin.links.length > 1 ? "unbegun" : "begun";
+    const stage = stageAfterBegin(router.session, primaryLink.id, presence, begin.links.length);
+    const rest = bytes.subarray(size);
+    const request = this.#sender.lastRun(rest, stage);
+    if (request?.dependencies !== dependencies) return;
+    const { links, reason } = request;
+    const cached = this.#sharedOf(request, rest) ?? this.#bindOf(request, rest);
+    const pipelined = this.#pipelinedBeginOf(begin, bytes, size);
+    const { routes } = this.#lazyFastPath;
+    if (
+      !cached ||
+      !pipelined ||
+      !routes.store(cached, { links, reason, stage, next, dependencies })
+    )
+      return;
+    routes.store(pipelined.cached, {
+      links: begin.links,
+      reason: begin.reason,
+      stage: NO_TRANSACTION,
+      next: stage,
+      dependencies,
+    });
+  }
+
+  /** Finds or creates the entry for the BEGIN in the first `size` bytes. */
+  #pipelinedBeginOf({ sql, analysis, batch }: StatelessRequest, bytes: Uint8Array, size: number) {
+    const { router } = this.#session;
+    const { routes } = this.#lazyFastPath;
+    const named = batch?.request.parse === undefined ? batch?.statement : undefined;
+    const found = routes.findPipelinedBegin(bytes);
+    if (found !== undefined && found.cached.named === named) return found;
+    const form = batch ?? router.patternOf(sql);
+    if (form === undefined || (named !== undefined && this.#mayBeLost(named))) return undefined;
+    const request = Buffer.concat([bytes.subarray(0, size), ...(batch ? [syncMessage] : [])]);
+    const cached = new FastPathRequest(request, analysis, form, router.encoding);
+    const boundary = cached.boundaryOf(request);
+    const pipelined = boundary && new PipelinedBegin(cached, boundary, request, size);
+    if (pipelined !== undefined) routes.addPipelinedBegin(pipelined, bytes);
+    return pipelined;
+  }
+
+  /**
+   * Tries to queue the request on the fast path until a connection is acquired, which is cheaper
+   * than reading it again.
+   */
+  tryQueue(request: StatelessRequest, bytes: Uint8Array): boolean {
+    const { cache, nodes, responses, router, stream } = this.#session;
+    const { analysis, links, link, reason, stage, next } = request;
+    if (!nodes.isPooled || link.connection !== "sound" || !stream.isReadingLast) return false;
+    if (stage !== NO_TRANSACTION || next !== NO_TRANSACTION) return false;
+    if (cache !== undefined || needsEachRequest(this.#session)) return false;
+    const dependencies = router.stateless.dependenciesOf(analysis, link.id);
+    const cached = dependencies && (this.#sharedOf(request, bytes) ?? this.#bindOf(request, bytes));
+    if (dependencies === undefined || cached === undefined) return false;
+    const fastPath = this.#lazyFastPath;
+    const route = fastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+    if (route === undefined) return false;
+    fastPath.queue(cached, route, bytes);
+    responses.isSteady = true;
+    this.#session.useFastPath(fastPath);
+    return true;
+  }
+
+  /** Frees the learned routes. The fast path must not be active. */
+  clear(): void {
+    this.#fastPath = this.#pending = this.#pipelined = undefined;
+    this.#hasSent = false;
+  }
+
+  get #lazyFastPath(): FastPath {
+    const { cache, nodes, ports, router } = this.#session;
+    if (this.#fastPath !== undefined) return this.#fastPath;
+    const routes = new FastPathRoutes(router.commonRequests, nodes);
+    this.#fastPath = new FastPath({
+      host: new FastPathSession(this.#sender, routes),
+      routes,
+      client: ports.client,
+      hiddenCode: ports.leases?.hiddenCode,
+      reportsEachRead: cache !== undefined,
+    });
+    return this.#fastPath;
+  }
+
+  /** Finds or creates the pattern of a Query, or of a request with a Parse. */
+  #sharedOf(
+    { sql, analysis, batch }: StatelessRequest,
+    bytes: Uint8Array,
+  ): FastPathRequest | undefined {
+    if (bytes[0] === FRONTEND.Bind || bytes.length > CACHED_REQUEST_SIZE_MAX) return undefined;
+    const { router } = this.#session;
+    const { commonRequests: entry, encoding } = router;
+    const found = entry.find(bytes);
+    if (found !== undefined) return found.matchesEncoding(encoding) ? found : undefined;
+    const form = entry.shouldAdd(bytes, sql) ? (batch ?? router.patternOf(sql)) : undefined;
+    if (form === undefined) return undefined;
+    const cached = new FastPathRequest(bytes, analysis, form, encoding);
+    entry.add(cached, bytes);
+    // A literal with a backslash does not match its own placeholder.
+    return cached.matches(bytes) ? cached : undefined;
+  }
+
+  /** Finds or creates the pattern of a request that starts with a Bind. */
+  #bindOf({ batch }: StatelessRequest, bytes: Uint8Array): FastPathRequest | undefined {
+    if (batch === undefined || batch.request.parse || bytes.length > CACHED_REQUEST_SIZE_MAX)
+      return undefined;
+    const { statement } = batch;
+    if (this.#mayBeLost(statement)) return undefined;
+    const { routes } = this.#lazyFastPath;
+    const found = routes.find(bytes);
+    if (found?.named === statement) return found;
+    const cached = new FastPathRequest(
+      bytes,
+      statement.analysis,
+      batch,
+      this.#session.router.encoding,
+    );
+    routes.addBind(cached, bytes);
+    return cached;
+  }
+
+  /**
+   * Other fast-path requests replace the unnamed statement, and pooled connections retain only
+   * shared statements.
+   */
+  #mayBeLost({ name, shared }: Prepared): boolean {
+    return shared === undefined && (name === "" || this.#session.nodes.isPooled);
+  }
+}

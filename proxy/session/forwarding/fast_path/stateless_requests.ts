@@ -1,0 +1,475 @@
+/**
+ * Sends stateless statements as whole requests when no response is pending. They change only the
+ * transaction state, so each needs one routing decision, one write and one `PendingResponse`.
+ * `Responses` forwards a success response whole. Any other response falls back to per-message
+ * handling.
+ */
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
+import type { RouteReason } from "../../../routing/routes.ts";
+import { type BeginState, NO_TRANSACTION, type Stage, stageOf } from "../../../routing/stage.ts";
+import type { SessionContext } from "../../handler/ports.ts";
+import {
+  beginsTransaction,
+  looksStateless,
+  mayUseNames,
+  setsLocally,
+} from "../../protocol/effects.ts";
+import { cstringEnd, text } from "../../protocol/messages.ts";
+import { FAILED, IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/pending_response.ts";
+import {
+  executionAt,
+  type StatementRequest,
+  statementRequestAt,
+} from "../../protocol/statement_request.ts";
+import { endsTransaction } from "../../protocol/transaction_ends.ts";
+import type { ClientNames } from "../../statements/client_names.ts";
+import { isBoundAsText } from "../../statements/parameters.ts";
+import { renamed } from "../../statements/shared_statements.ts";
+import { Prepared } from "../../statements/statements.ts";
+import type { InternalQueries } from "../internal_queries.ts";
+import { compareCachedColumns } from "../prepared/column_check.ts";
+import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
+import { RecentParses } from "./recent_parses.ts";
+import {
+  expectMessages,
+  recordRunning,
+  recordSuccess,
+  recordUse,
+  replaceUnnamed,
+} from "./request_effects.ts";
+import { RouteLearner } from "./route_learner.ts";
+import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
+
+/**
+ * `onSent`: sent, or queued on the fast path. `tryQueue`: must wait. `asks`: retried after an internal
+ * query. `usual`: handled message by message.
+ */
+export type Outcome = "sent" | "waits" | "asks" | "usual";
+
+export class StatelessRequests implements RequestSender {
+  readonly session: SessionContext;
+  readonly names: ClientNames;
+  readonly #internalQueries: InternalQueries;
+  readonly #recent = new RecentParses();
+  /** The last request, unless it was a Query with no effect on the session. */
+  #sent: StatelessRequest | undefined;
+  /** The reason of the last decision. */
+  #reason: RouteReason = "read";
+  /** Offset after the last batch's Sync. */
+  end = 0;
+  readonly learner: RouteLearner;
+
+  constructor(session: SessionContext, names: ClientNames, internalQueries: InternalQueries) {
+    this.session = session;
+    this.names = names;
+    this.#internalQueries = internalQueries;
+    this.learner = new RouteLearner(session, this);
+  }
+
+  /** False if an observer or the query cache needs each message. */
+  get #isEligible(): boolean {
+    const { observer, cache } = this.session;
+    return observer === undefined && cache?.cachesResults !== true && this.#isQuiescent;
+  }
+
+  /** Whether no response is pending and nothing is open that could affect a read. */
+  get isIdle(): boolean {
+    return !this.session.transaction.isOpen && this.#isQuiescent;
+  }
+
+  /** Like `isIdle`, but allows an open transaction that has not failed. */
+  get #isQuiescent(): boolean {
+    const { responses, router, segment, copyIn, transaction } = this.session;
+    const inTransaction = transaction.isOpen;
+    if (
+      !responses.empty ||
+      segment.discarding ||
+      (inTransaction && !router.isInStatelessTransaction)
+    )
+      return false;
+    if (router.lookups.areActive || !router.standardStrings || this.names.statements.hasBySql)
+      return false;
+    if (copyIn.mayRead || this.names.internal !== undefined) return false;
+    for (const link of responses.links) {
+      if (link === undefined) continue;
+      if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
+      if (inTransaction && (link.status === FAILED || link.connection !== "sound")) return false;
+    }
+    return true;
+  }
+
+  isStatelessRead({ isStatelessRead, calledFunctions }: StatementAnalysis): boolean {
+    return isStatelessRead && (calledFunctions.length === 0 || !this.session.router.tracksCalls);
+  }
+
+  /** Whether the statement can be sent as a whole in this stage. */
+  #isStateless(analysis: StatementAnalysis, stage: Stage): boolean {
+    if (changesNothing(analysis, stage)) return this.isStatelessRead(analysis);
+    const { cache, ports, router } = this.session;
+    if (cache !== undefined || router.writesAffectRouting) return false;
+    if (!analysis.isStateless) {
+      if (!looksStateless(analysis) || (stage === NO_TRANSACTION && setsLocally(analysis)))
+        return false;
+      return router.stateless.areStateless(analysis.userFunctions);
+    }
+    if (beginsTransaction(analysis))
+      return stage === NO_TRANSACTION && ports.leases?.rejectsBlocks !== true;
+    return stage !== NO_TRANSACTION || !endsTransaction(analysis);
+  }
+
+  get #stage(): Stage {
+    const { primaryLink, responses, router, transaction } = this.session;
+    if (!transaction.isOpen) return NO_TRANSACTION;
+    const reader = responses.links[router.loadBalanceNode ?? primaryLink.id];
+    const onReader = reader === primaryLink ? "none" : this.#presenceOn(reader);
+    return stageOf(router.session, primaryLink.id, this.#presenceOn(primaryLink), onReader);
+  }
+
+  #presenceOn(link: NodeLink | undefined): BeginState {
+    if (link === undefined || link.status === IDLE) return "none";
+    return this.session.nodes.deferred?.has(link) === true ? "unbegun" : "begun";
+  }
+
+  /** Looks up the request in the shared cache if it fills `bytes`. A hit avoids SQL analysis. */
+  cachedAt(bytes: Uint8Array, at: number, end: number): FastPathRequest | undefined {
+    const { cache, router } = this.session;
+    if (at > 0 || end < bytes.length || cache?.cachesResults === true) return undefined;
+    const cached = router.standardStrings ? router.commonRequests.find(bytes) : undefined;
+    return cached?.matchesEncoding(router.encoding) ? cached : undefined;
+  }
+
+  /** Handles a Query. */
+  query(
+    sql: string,
+    analysis: StatementAnalysis,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): Outcome {
+    if (!this.#isEligible) return "usual";
+    const stage = this.#stage;
+    if (!this.#isStateless(analysis, stage)) return "usual";
+    const links = this.#decide(analysis, sql, "simple");
+    if (typeof links === "string") return links;
+    const request = this.#requestOf(sql, analysis, links, stage, undefined);
+    if (at === 0 && beginsTransaction(analysis) && isLastRequest(bytes, end))
+      this.learner.onPipelinedBegin(request, bytes, end);
+    if (!this.#isSingleNode(request)) return this.#learnOnly(request, bytes, at, end);
+    return this.#send(request, bytes, at, end);
+  }
+
+  /**
+   * Handles a Parse or Bind at `at` with the following messages up to Sync. `end` is then the end of the
+   * Sync.
+   */
+  batch(bytes: Uint8Array, at: number): Outcome {
+    if (!this.#isEligible) return "usual";
+    const request = statementRequestAt(bytes, at);
+    if (request === undefined && at === 0) this.#detectPipelinedBegin(bytes);
+    const statement = request && this.#statementOf(request, bytes);
+    if (request === undefined || statement === undefined) return "usual";
+    const { sql, analysis } = statement;
+    const stage = this.#stage;
+    if (statement === this.#toPrepare || !this.#isStateless(analysis, stage)) return "usual";
+    const links = this.#decide(analysis, sql, "extended");
+    if (typeof links === "string") return links;
+    const stateless = this.#requestOf(sql, analysis, links, stage, { request, statement });
+    if (!this.#isSingleNode(stateless)) return this.#learnOnly(stateless, bytes, at, request.end);
+    const { link } = stateless;
+    this.end = request.end;
+    if (request.parse === undefined && !statement.on.includes(link)) {
+      const { nodes } = this.session;
+      // Whether the statement is prepared is known only after acquiring a connection.
+      if (statement.shared !== undefined && !nodes.mayFollow(link.asList, link))
+        return this.#wait(stateless, bytes, at, request.end);
+      if (compareCachedColumns(this.session, statement, link) !== "same") {
+        this.#toPrepare = statement;
+        return "usual";
+      }
+    }
+    return this.#send(stateless, bytes, at, request.end);
+  }
+
+  /** The bytes may be a BEGIN without a Sync, and one request. */
+  #detectPipelinedBegin(bytes: Uint8Array): void {
+    const request = this.session.transaction.isOpen ? undefined : executionAt(bytes, 0);
+    if (request === undefined || !isLastRequest(bytes, request.end)) return;
+    const statement = this.#statementOf(request, bytes);
+    if (statement === undefined) return;
+    const { sql, analysis } = statement;
+    if (!beginsTransaction(analysis) || !this.#isStateless(analysis, NO_TRANSACTION)) return;
+    const links = this.#decide(analysis, sql, "extended");
+    if (typeof links === "string") return;
+    const begin = this.#requestOf(sql, analysis, links, NO_TRANSACTION, { request, statement });
+    this.learner.onPipelinedBegin(begin, bytes, request.end);
+  }
+
+  lastRun(bytes: Uint8Array, stage: Stage): StatelessRequest | undefined {
+    const request = statementRequestAt(bytes, 0);
+    const statement = request && this.#statementOf(request, bytes);
+    const portal = this.names.portals.get("");
+    if (!request || !statement || portal?.statement !== statement) return undefined;
+    const { sql, analysis } = statement;
+    if (analysis.statement.kind === "transaction" || !this.#isStateless(analysis, stage))
+      return undefined;
+    this.session.router.stateless.onDecided();
+    this.#reason = portal.why;
+    return this.#requestOf(sql, analysis, portal.links, stage, { request, statement });
+  }
+
+  #requestOf(
+    sql: string,
+    analysis: StatementAnalysis,
+    links: readonly NodeLink[],
+    stage: Stage,
+    batch: StatelessRequest["batch"],
+  ): StatelessRequest {
+    const { nodes, primaryLink, router } = this.session;
+    const link = nodes.mainOf(links);
+    // Routing may have created new cache dependencies, which must expire with these functions'
+    // metadata.
+    router.stateless.areStateless(analysis.userFunctions);
+    const next = changesNothing(analysis, stage) ? NO_TRANSACTION : undefined;
+    const dependencies =
+      stage === NO_TRANSACTION
+        ? undefined
+        : router.stateless.dependenciesInTransaction(analysis, link !== primaryLink);
+    return { sql, analysis, links, link, reason: this.#reason, batch, stage, next, dependencies };
+  }
+
+  /** Whether one server gets the request, and nothing else. */
+  #isSingleNode({ links, link }: StatelessRequest): boolean {
+    return links.length === 1 && this.session.nodes.deferred?.has(link) !== true;
+  }
+
+  /**
+   * Uses the general path, but learns the route so that the next such request can use the fast
+   * path.
+   */
+  #learnOnly(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
+    return "usual";
+  }
+
+  #send(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    const { cache, nodes, out, ports } = this.session;
+    const { sql, analysis, link, reason, batch } = request;
+    if (end < bytes.length && endsTransaction(analysis)) return "usual"; // more may follow it at once (`Pipeline`)
+    if (cache?.maySend(analysis) === false) return "asks";
+    if (!nodes.mayFollow(link.asList, link)) return this.#wait(request, bytes, at, end);
+    replaceUnnamed(this, request);
+    cache?.onSent(analysis, link.asList);
+    ports.recorder.statement(sql);
+    if (batch?.request.parse) ports.recorder.sent(link, "Parse", sql, analysis, reason);
+    if (batch !== undefined) ports.recorder.sent(link, "Bind", sql, analysis, reason);
+    ports.recorder.sent(link, batch === undefined ? "" : "Execute", sql, analysis, reason);
+    this.expect(request);
+    if (batch?.statement.shared === undefined) out.forward(link, at, end);
+    else {
+      const { nameAt } = batch.request;
+      const { serverName } = batch.statement;
+      out.substitute(link.asList, renamed(bytes.subarray(at, end), nameAt - at, serverName), end);
+    }
+    if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
+    return "sent";
+  }
+
+  #wait(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
+    const isAlone = at === 0 && end === bytes.length;
+    return isAlone && this.learner.tryQueue(request, bytes) ? "sent" : "waits";
+  }
+
+  expect(request: StatelessRequest): void {
+    const { responses } = this.session;
+    const { analysis, links, link, stage, batch } = request;
+    if (batch === undefined) responses.expect("Query", link, links, analysis).form = "plain";
+    else responses.expect("Sync", link, links, undefined).form = "unit";
+    recordUse(request);
+    if (changesNothing(analysis, stage)) {
+      this.#sent = batch === undefined ? undefined : request;
+      responses.expectedStatus = IDLE;
+      return;
+    }
+    this.#sent = request;
+    const staysOpen = stage !== NO_TRANSACTION && !endsTransaction(analysis);
+    responses.expectedStatus = beginsTransaction(analysis) || staysOpen ? IN_TRANSACTION : IDLE;
+    recordRunning(this, request);
+  }
+
+  /** Called when the last request has succeeded. */
+  onResponse(): void {
+    const { router, cache } = this.session;
+    const request = this.#sent;
+    if (request === undefined || changesNothing(request.analysis, request.stage)) {
+      router.onReady("I");
+      cache?.recordSelect();
+      return;
+    }
+    if (request.batch === undefined) this.#sent = undefined; // its text may be long
+    recordSuccess(this, request);
+  }
+
+  /** Completes the route of a stateless request, unless more of the request is waiting. */
+  onDrained(): void {
+    if (!this.learner.awaitsResponse || !this.session.stream.isQuiescent || !this.#isQuiescent)
+      return;
+    if (this.learner.onResponse(this.#stage)) this.markSteady();
+  }
+
+  /** The last request was effectively stateless, so the next may use the fast path. */
+  markSteady(): void {
+    const { responses } = this.session;
+    responses.isSteady = responses.links.every((link) => link?.hasReadAll !== false);
+    this.learner.resume();
+  }
+
+  /** In a transaction the state of the session was checked at the BEGIN. */
+  mayRepeat(analysis: StatementAnalysis, stage: Stage): boolean {
+    if (stage === NO_TRANSACTION && (this.session.transaction.isOpen || !this.#isEligible))
+      return false;
+    return this.#isStateless(analysis, stage);
+  }
+
+  isNameCurrent(statement: Prepared, isDescribed: boolean): boolean {
+    return this.#named(statement.name, isDescribed) === statement;
+  }
+
+  /**
+   * A statement that must be re-prepared on another node. Its Bind stays on the general path across
+   * retries: with `strict`, each routing decision runs a query, so routing one Bind twice would
+   * loop forever.
+   */
+  #toPrepare: Prepared | undefined;
+
+  /** Frees the cached requests. Requires that no response is pending. */
+  clear(): void {
+    this.#sent = undefined;
+    this.#recent.clear();
+    this.learner.clear();
+  }
+
+  /** Cached Parse messages may now decode differently. */
+  encodingChanged(): void {
+    this.#recent.clear();
+  }
+
+  /** Called after a Bind on the general path. */
+  bound(): void {
+    this.#toPrepare = undefined;
+  }
+
+  /**
+   * Caches an unnamed Parse from the general path, so that an identical one can be sent as a batch.
+   */
+  parsed(statement: Prepared): void {
+    const { analysis } = statement;
+    if (analysis.isStateless || looksStateless(analysis)) this.#recent.add(statement);
+  }
+
+  #statementOf(
+    { parse, nameAt, valuesAt, describes, end }: StatementRequest,
+    bytes: Uint8Array,
+  ): Prepared | undefined {
+    if (parse === undefined)
+      return this.#named(
+        nameAt + 1 === valuesAt ? "" : text(bytes, nameAt, valuesAt - 1),
+        describes,
+      );
+    const recent = this.#recent.find(bytes, parse.at, parse.end);
+    return (
+      recent ?? this.#firstParse(bytes, parse.at, parse.end, this.cachedAt(bytes, parse.at, end))
+    );
+  }
+
+  /** The statement of an uncached unnamed Parse, if it is stateless. */
+  #firstParse(
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+    cached: FastPathRequest | undefined,
+  ): Prepared | undefined {
+    const { cache, ports, router } = this.session;
+    const sqlEnd = cstringEnd(bytes, at + 6, end);
+    if (sqlEnd < 0 || end - at > CACHED_REQUEST_SIZE_MAX || cache !== undefined) return undefined;
+    // `ClientParses` may need to look up the parameter types.
+    if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
+    const sql = cached?.sql ?? router.decodeSql(bytes, at + 6, sqlEnd);
+    const analysis = cached?.analysis ?? router.analysis(sql);
+    if (!this.#isStateless(analysis, this.#stage) || otherNodesSql(analysis) !== undefined)
+      return undefined;
+    const message = cached?.parse ?? bytes.slice(at, end);
+    return this.#addRecent(sql, analysis, message, router.catalog.generation);
+  }
+
+  statementOf({ sql, analysis }: FastPathRequest, parse: Uint8Array, generation: number): Prepared {
+    return (
+      this.#recent.find(parse, 0, parse.length) ?? this.#addRecent(sql, analysis, parse, generation)
+    );
+  }
+
+  #addRecent(sql: string, analysis: StatementAnalysis, message: Uint8Array, generation: number) {
+    const serial = this.names.nextSerial();
+    const statement = new Prepared({
+      name: "",
+      sql,
+      analysis,
+      message,
+      links: [],
+      why: "read",
+      serial,
+    });
+    statement.generation = generation;
+    this.#recent.add(statement);
+    return statement;
+  }
+
+  /** The named statement, if it is confirmed and its Bind needs no internal query. */
+  #named(name: string, isDescribed: boolean): Prepared | undefined {
+    const statement = this.names.statements.parsed(name);
+    if (statement === undefined) return undefined;
+    const isKnown = statement.state === "confirmed" && statement.origin === "parse";
+    // A client that describes a named statement must get the same columns as before.
+    const lacksColumns = isDescribed && name !== "" && statement.columns === undefined;
+    return isKnown && !lacksColumns ? statement : undefined;
+  }
+
+  /** The nodes for the statement; "usual" when one of them lacks the transaction, or when further nodes have it. */
+  #decide(
+    analysis: StatementAnalysis,
+    sql: string,
+    protocol: Protocol,
+  ): readonly NodeLink[] | "asks" | "usual" {
+    const { router, nodes, nodeTransactions, primaryLink } = this.session;
+    // The arguments of a function may name prepared statements, which the node would need.
+    if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "usual";
+    const route = router.stateless.decide(analysis, sql, protocol);
+    if (route.kind === "ask") {
+      // Routing again would treat the lookup as already sent.
+      this.#internalQueries.resolveRoute(route, protocol, true);
+      return "asks";
+    }
+    if (route.kind !== "nodes" || route.nodes.length > 2) return "usual";
+    this.#reason = route.why;
+    const chosen = nodes.linksOf(route.nodes);
+    const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
+    if (links !== chosen || links.length !== route.nodes.length) return "usual";
+    if (links.length > 1 && !links.includes(primaryLink)) return "usual";
+    for (const link of links) if (link.status !== primaryLink.status) return "usual";
+    return links;
+  }
+
+  onBatchSplit(): void {
+    if (this.#sent?.batch !== undefined) expectMessages(this, this.#sent);
+  }
+}
+
+/**
+ * Whether exactly one extended-protocol statement follows `at`, within the fast path's size limit.
+ */
+const isLastRequest = (bytes: Uint8Array, at: number): boolean =>
+  bytes.length <= CACHED_REQUEST_SIZE_MAX && statementRequestAt(bytes, at)?.end === bytes.length;
+
+/** Whether the session need not record the statement. */
+const changesNothing = ({ isStatelessRead }: StatementAnalysis, stage: Stage): boolean =>
+  isStatelessRead && stage === NO_TRANSACTION;

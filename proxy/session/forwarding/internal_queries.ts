@@ -1,0 +1,302 @@
+/**
+ * Runs internal queries on the session's connections, in order with the client's. After an error
+ * the session recovers and takes a safe route. If it cannot, the client's statement gets the error.
+ */
+
+import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { LookupRoute } from "../../routing/routes.ts";
+import type { SessionContext } from "../handler/ports.ts";
+import {
+  closeInternal,
+  flushMessage,
+  runInternal,
+  runKinds,
+  syncMessage,
+} from "../protocol/internal_messages.ts";
+import { FAILED, type NodeLink, type PendingResponse } from "../protocol/pending_response.ts";
+import { fieldOf } from "../protocol/server_frames.ts";
+import type { SessionRouter } from "../routing/router.ts";
+import {
+  QueryRecovery,
+  type RecoveryMethod,
+  recoveryMethod,
+  releaseSql,
+  savepointSql,
+} from "./query_recovery.ts";
+
+/**
+ * Marks the last response that a simple query waits for. An earlier error becomes the query's
+ * response.
+ */
+export const AWAITED = "awaited";
+
+/** Marks responses to an internal query. */
+export type QueryMarker = {
+  readonly kind: "ask";
+  readonly protocol?: Protocol;
+  failed(): void;
+  onResult(): void;
+};
+
+/** Marks an internal query whose error becomes the response to the client's message. */
+export const queryMarker = (
+  { segment }: SessionContext,
+  protocol: Protocol,
+  onResult = () => {},
+): QueryMarker => ({
+  kind: "ask",
+  protocol,
+  failed: () => {
+    if (protocol === "extended") segment.discarding = true;
+  },
+  onResult,
+});
+
+export const isQueryMarker = (subject: unknown): subject is QueryMarker =>
+  typeof subject === "object" && subject !== null && "kind" in subject && subject.kind === "ask";
+
+export class InternalQueries {
+  readonly #session: SessionContext;
+  /** Nodes where a failed internal statement may still be prepared. */
+  #leftovers: Set<NodeLink> = emptySet;
+  /**
+   * Whether a client message is waiting for an internal query. `cancelled`: a cancel request
+   * arrived meanwhile.
+   */
+  #state: "none" | "asked" | "cancelled" = "none";
+  /** How to handle an error of the pending query. */
+  #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /**
+   * Runs catalog lookups on the session's connection, which sees uncommitted objects. Always stalls
+   * the statement, which is retried after the response.
+   */
+  catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
+    const { nodes, primaryLink } = this.#session;
+    if (nodes.deferred?.has(primaryLink) === true) return this.#lookupOnReader(lookups, protocol);
+    return this.#lookup(this.#lookupLink(lookups), lookups, protocol, mayTakeSnapshot);
+  }
+
+  #lookup(
+    link: NodeLink,
+    lookups: readonly CatalogLookup[],
+    protocol: Protocol,
+    mayTakeSnapshot: boolean,
+  ): false {
+    const { router } = this.#session;
+    if (!this.#isFree(link)) return this.#session.waitDrained();
+    // The isolation level has no safe default, and reading it needs no privilege or lock.
+    const readsCatalogs = lookups.some(({ kind }) => kind !== "isolation");
+    return this.row(
+      link,
+      router.lookups.sqlOf(lookups, mayTakeSnapshot),
+      protocol,
+      (values) => router.lookups.onResult(lookups, values, link.id),
+      readsCatalogs ? () => router.lookups.suspend() : undefined,
+    );
+  }
+
+  /**
+   * Queries the statement's likely node while the primary's BEGIN is deferred. A standby that
+   * defaults to serializable accepts only SHOW.
+   */
+  #lookupOnReader(lookups: readonly CatalogLookup[], protocol: Protocol): false {
+    const { router, primaryLink, ports } = this.#session;
+    const isolation = lookups.filter(({ kind }) => kind === "isolation");
+    const node = router.loadBalanceNode;
+    const reader = node === undefined ? undefined : this.#session.responses.links[node];
+    if (isolation.length === 0) return this.#lookup(reader ?? primaryLink, lookups, protocol, true);
+    const link = ports.leases?.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
+    return this.#lookup(link, isolation, protocol, false);
+  }
+
+  /** Runs the lookups that a routing decision depends on. */
+  resolveRoute(
+    { lookups, freshness }: LookupRoute,
+    protocol: Protocol,
+    mayTakeSnapshot: boolean,
+  ): false {
+    const { cache } = this.#session;
+    if (freshness === undefined || cache === undefined)
+      return this.catalog(lookups, protocol, mayTakeSnapshot);
+    cache.queryFreshness(freshness, protocol);
+    return false;
+  }
+
+  /**
+   * Queries one row and passes its columns to `onResult`. On error calls `fallback`, which must let
+   * the waiting statement be routed without this query.
+   */
+  row(
+    link: NodeLink,
+    sql: string,
+    protocol: Protocol,
+    onResult: (values: readonly (string | null)[] | undefined) => void,
+    fallback?: () => void,
+  ): false {
+    const session = this.#session;
+    if (!this.#isFree(link)) return session.waitDrained();
+    const { waits } = session.ports.recorder;
+    waits.begin();
+    this.#state = "asked";
+    const rows: Uint8Array[] = [];
+    const marker = queryMarker(session, protocol, () => {
+      waits.end();
+      onResult(session.router.decodeRow(rows[0]));
+    });
+    session.observer?.toNode(link.id, sql);
+    this.#onError = fallback && { method: recoveryMethod(session, link), fallback };
+    const statements =
+      this.#onError?.method === "savepoint" ? [savepointSql, sql, releaseSql] : [sql];
+    for (const statement of statements) {
+      if (statement === sql) this.#expect(link, marker).collect = (row) => rows.push(row.slice());
+      else this.#expect(link, queryMarker(session, protocol));
+    }
+    const messages = statements.map(runInternal);
+    if (link.inSegment) messages.push(flushMessage);
+    else {
+      const subject = protocol === "simple" ? AWAITED : marker;
+      session.responses.expectInternal("Sync", link, subject);
+      messages.push(syncMessage);
+    }
+    session.out.send(link, Buffer.concat(messages));
+    return false;
+  }
+
+  /** An internal query has returned this error. Returns whether `link.filter` now hides it from the session. */
+  recover(link: NodeLink, error: Uint8Array): boolean {
+    const onError = this.#onError;
+    this.#onError = undefined;
+    if (onError === undefined || this.#state !== "asked" || link.lost || link.hasFailed)
+      return false;
+    // pg_cancel_backend() is meant for the client's statement. Only the text distinguishes it from a timeout.
+    if (fieldOf(error, "M")?.endsWith("due to user request")) return false;
+    const { ports, out } = this.#session;
+    ports.recorder.internalQueryFailed?.(link, error);
+    onError.fallback();
+    if (onError.method === "none") return false;
+    const recovery = new QueryRecovery(link, onError.method);
+    link.filter = recovery;
+    out.send(link, recovery.request);
+    return true;
+  }
+
+  /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
+  run(link: NodeLink, sql: string, done: () => void): void {
+    this.#session.observer?.toNode(link.id, sql);
+    this.#expect(link, { kind: "ask", failed: () => {}, onResult: done });
+    this.#session.out.send(link, runInternal(sql));
+  }
+
+  /**
+   * Sends a query in the same write as the client message that ends at `end`. Nothing waits for the
+   * response. Call `markLeftover` after an error.
+   */
+  piggyback(
+    link: NodeLink,
+    sql: string,
+    end: number,
+    onResult: (values: readonly (string | null)[] | undefined) => void,
+  ): void {
+    const { observer, responses, out } = this.#session;
+    observer?.toNode(link.id, sql);
+    this.#clear(link);
+    for (const kind of [...runKinds, "Sync"] as const) {
+      const pending = responses.expectInternal(kind, link);
+      if (kind === "Execute")
+        pending.collect = (row) => onResult(this.#session.router.decodeRow(row));
+    }
+    out.substitute([link], Buffer.concat([runInternal(sql), syncMessage]), end);
+  }
+
+  /** A failed internal statement may still be prepared on this node. */
+  markLeftover(link: NodeLink): void {
+    this.#leftovers = writableSet(this.#leftovers);
+    this.#leftovers.add(link);
+  }
+
+  /** Called on connection release. Returns whether an internal statement may still exist there. */
+  released(link: NodeLink): boolean {
+    return this.#leftovers.size > 0 && this.#leftovers.delete(link);
+  }
+
+  /** Returns whether the cancelled message is waiting for an internal query. */
+  onCancel(): boolean {
+    if (this.#state === "asked") this.#state = "cancelled";
+    return this.#state === "cancelled";
+  }
+
+  /**
+   * Call when no responses are pending. Returns whether a cancel request missed the internal query
+   * and must fail the waiting message.
+   */
+  takeCancelled(): boolean {
+    const isCancelled = this.#state === "cancelled";
+    this.#state = "none";
+    return isCancelled;
+  }
+
+  failed(link: NodeLink, marker: QueryMarker): void {
+    this.#state = "none";
+    this.markLeftover(link);
+    this.#session.ports.recorder.waits.clear();
+    this.#session.cache?.onLookupFailed();
+    marker.failed();
+  }
+
+  #isFree(link: NodeLink): boolean {
+    const session = this.#session;
+    return session.responses.empty && session.nodes.mayFollow(link.asList, link);
+  }
+
+  /** Queues the responses to `runInternal`. Returns the Execute's. */
+  #expect(link: NodeLink, marker: QueryMarker): PendingResponse {
+    const { responses } = this.#session;
+    this.#clear(link);
+    const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") => {
+      const pending = responses.expectInternal(kind, link, marker);
+      pending.visibility = "errors";
+      return pending;
+    };
+    expect("Parse");
+    expect("Bind");
+    const response = expect("Execute");
+    // In a transaction the portal would outlive its statement and block reuse of the name.
+    expect("Close");
+    expect("Close");
+    return response;
+  }
+
+  #clear(link: NodeLink): void {
+    if (!this.#leftovers.delete(link)) return;
+    const { responses, out } = this.#session;
+    for (let i = 0; i < 2; i++) responses.expectInternal("Close", link);
+    out.send(link, closeInternal);
+  }
+
+  #lookupLink(lookups: readonly CatalogLookup[]): NodeLink {
+    const { router, responses, primaryLink } = this.#session;
+    const node = lookupNode(router, lookups);
+    const link = node === undefined ? undefined : responses.links[node];
+    return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
+  }
+}
+
+/**
+ * The node for catalog lookups (relcache_query_target); undefined for the primary. Only the primary
+ * sees uncommitted changes and temporary tables.
+ */
+function lookupNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId | undefined {
+  if (!router.rules.looksUpOnReadNode || !router.catalog.canUseStandby) return undefined;
+  // The lookup would take the transaction's snapshot before the standby is known to be up to date.
+  if (router.freshness !== undefined && router.lookups.snapshotIsOld) return undefined;
+  const needsPrimary = lookups.some(({ kind }) => kind !== "relation" && kind !== "function");
+  return needsPrimary ? undefined : router.loadBalanceNode;
+}

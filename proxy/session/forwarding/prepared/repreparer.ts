@@ -1,0 +1,134 @@
+/**
+ * Re-prepares a statement on a node by replaying the client's Parse. The client sees only errors.
+ * Under transaction pooling, another client may already have prepared it there.
+ */
+
+import type { SessionContext } from "../../handler/ports.ts";
+import { sendClose } from "../../protocol/internal_messages.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { ClientNames } from "../../statements/client_names.ts";
+import type { SqlStatement } from "../../statements/confirmed_statements.ts";
+import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
+import type { SharedStatement } from "../../statements/shared_statements.ts";
+import type { Prepared } from "../../statements/statements.ts";
+import type { ReservedNames } from "./reserved_names.ts";
+
+/** Marks an internal Parse under the client's statement name, which SQL can refer to. */
+export class ClientNameParse {
+  /** `hasFailed`: the Parse failed or was skipped after an error. */
+  readonly onComplete: (hasFailed: boolean) => void;
+
+  constructor(onComplete: ClientNameParse["onComplete"]) {
+    this.onComplete = onComplete;
+  }
+}
+
+export class Repreparer {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #reserved: ReservedNames;
+  /** For each shared statement with a pending Parse, the client statement that last sent one. */
+  #pendingParses: Map<SharedStatement, Prepared> | undefined;
+
+  constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
+    this.#session = session;
+    this.#names = names;
+    this.#reserved = reserved;
+  }
+
+  prepareOn(link: NodeLink, statement: Prepared): void {
+    const session = this.#session;
+    const { shared } = statement;
+    if (shared && session.ports.statements?.find(link, shared)) {
+      statement.addLink(link);
+      return;
+    }
+    if (shared === undefined) this.#reserved.free(link, statement.name);
+    else this.makeRoom(link, shared, statement);
+    const message = typedParse(statement, session.router.replaysWal);
+    const { standbyMessage = message } = statement;
+    const forNode = link === session.nodes.primaryLink ? message : standbyMessage;
+    this.#parseOn(link, statement, shared?.messagesOf(message) ?? forNode, statement);
+    statement.addLink(link);
+    if (statement.state === "confirmed") statement.state = "repeated";
+    statement.parsedIn = session.segment.number;
+  }
+
+  /** Like `prepareOn`, but under the client's own name, so that SQL or another Parse finds it. */
+  nameOn(link: NodeLink, statement: Prepared): void {
+    if (statement.shared === undefined) {
+      this.prepareOn(link, statement);
+      return;
+    }
+    this.#reserved.free(link, statement.name);
+    const message = typedParse(statement, this.#session.router.replaysWal);
+    const named = new ClientNameParse((hasFailed) => {
+      if (hasFailed) statement.removeAlias(link);
+    });
+    this.#parseOn(link, statement, message, named);
+    statement.addAlias(link);
+  }
+
+  /**
+   * Recreates a SQL PREPARE statement on a pooled connection with the originally inferred types.
+   * Returns false if the PREPARE itself must be replayed.
+   */
+  parseTyped(link: NodeLink, statement: SqlStatement): boolean {
+    const { nodes, router } = this.#session;
+    const message = nodes.isPooled ? typedParseOfSql(statement, router.replaysWal) : undefined;
+    if (message === undefined) return false;
+    const named = new ClientNameParse((hasFailed) => {
+      if (!hasFailed) statement.addNode(link.id);
+    });
+    this.#parseOn(link, statement, message, named);
+    return true;
+  }
+
+  #parseOn(
+    link: NodeLink,
+    { sql }: Prepared | SqlStatement,
+    message: Uint8Array,
+    subject: Prepared | ClientNameParse,
+  ): void {
+    const { responses, observer, out } = this.#session;
+    responses.expect("Parse", link, link.asList, subject).visibility = "errors";
+    observer?.toNode(link.id, `Parse: ${sql}`);
+    out.send(link, message);
+  }
+
+  /** Call before sending the Close and Parse of a shared statement. May evict the oldest one. */
+  makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
+    const { ports, responses } = this.#session;
+    this.#pendingParses ??= new Map();
+    this.#pendingParses.set(shared, statement);
+    const oldest = ports.statements?.reprepare(link, shared);
+    if (oldest !== undefined) {
+      this.#names.statements.evictShared(link, oldest);
+      sendClose(this.#session, link, oldest.name);
+    }
+    responses.expectInternal("Close", link);
+  }
+
+  /**
+   * The statement whose Parse determines whether the server has this one. Identical queries share a
+   * server-side name.
+   */
+  lastParsedOf(statement: Prepared): Prepared {
+    return (statement.shared && this.#pendingParses?.get(statement.shared)) ?? statement;
+  }
+
+  /** Called when the statement's Parse completes. */
+  onComplete(statement: Prepared, { links, failed, outcome }: PendingResponse): void {
+    const { shared } = statement;
+    const { statements } = this.#session.ports;
+    if (shared === undefined || statements === undefined) return;
+    if (this.#pendingParses?.get(shared) === statement) this.#pendingParses.delete(shared);
+    if (this.#pendingParses?.size === 0) this.#pendingParses = undefined;
+    let isShareable = !this.#session.router.catalog.mayHaveChanged(statement.generation);
+    for (const link of links) if (!statements.parsed(link, shared, failed)) isShareable = false;
+    statement.isDescriptionValid ??= isShareable;
+    if (outcome !== "failed") return;
+    // The Close before the failed Parse also removed the client's other statements with this query.
+    for (const link of links) this.#names.statements.evictShared(link, shared, statement);
+  }
+}

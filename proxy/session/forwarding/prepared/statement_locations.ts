@@ -1,0 +1,350 @@
+/**
+ * Tracks which nodes have which prepared statement, made by Parse or by SQL's PREPARE. Prepares a statement
+ * on the primary before that executes it, and removes one from the other nodes when it was removed on one.
+ */
+import type { NodeId } from "../../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
+import type { Protocol } from "../../../routing/route.ts";
+import type { SessionContext } from "../../handler/ports.ts";
+import { mayUseNames } from "../../protocol/effects.ts";
+import {
+  BEFORE_QUERY,
+  INTERNAL_NAME,
+  sendClose,
+  sendFlushOrSync,
+  sendSync,
+} from "../../protocol/internal_messages.ts";
+import { transactionFailed } from "../../protocol/messages.ts";
+import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pending_response.ts";
+import type { ClientNames } from "../../statements/client_names.ts";
+import { namesUsed } from "../../statements/names_used.ts";
+import type { StatementRegistry } from "../../statements/statement_registry.ts";
+import type { Prepared } from "../../statements/statements.ts";
+import { AWAITED, type InternalQueries } from "../internal_queries.ts";
+import { rejectChangedColumns } from "./column_check.ts";
+import { PreparedColumns } from "./prepared_columns.ts";
+import type { Repreparer } from "./repreparer.ts";
+import type { ReservedNames } from "./reserved_names.ts";
+
+export class StatementLocations {
+  readonly #session: SessionContext;
+  readonly #names: ClientNames;
+  readonly #internalQueries: InternalQueries;
+  readonly #repreparer: Repreparer;
+  readonly #reserved: ReservedNames;
+  get #statements(): StatementRegistry {
+    return this.#names.statements;
+  }
+  /** Created lazily, since few sessions use PREPARE. */
+  get #columns(): PreparedColumns {
+    this.#lazyColumns ??= new PreparedColumns(this.#session);
+    return this.#lazyColumns;
+  }
+  #lazyColumns: PreparedColumns | undefined;
+
+  constructor(
+    session: SessionContext,
+    names: ClientNames,
+    internalQueries: InternalQueries,
+    repreparer: Repreparer,
+    reserved: ReservedNames,
+  ) {
+    this.#session = session;
+    this.#names = names;
+    this.#internalQueries = internalQueries;
+    this.#repreparer = repreparer;
+    this.#reserved = reserved;
+  }
+
+  /** Records the statements that a successful query prepared. */
+  onSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    if (analysis.prepares.length > 0) this.#columns.onPrepare(analysis, links[0]);
+  }
+
+  /** Records the statements that a query prepared before it failed. */
+  onFailure(analysis: StatementAnalysis, { completed, main }: PendingResponse): void {
+    if (analysis.prepares.length === 0 || completed === 0 || main === undefined) return;
+    const { ports, router } = this.#session;
+    this.#statements.prepared(
+      analysis,
+      stillPrepared(analysis, completed),
+      [main.id],
+      router.catalog,
+    );
+    this.onSuccess(analysis, main.asList);
+    // A final PREPARE gets no CommandComplete if the commit fails. It must not leak to the next
+    // client.
+    ports.leases?.ranUnknown(main.id);
+  }
+
+  /**
+   * The name of the executed statement, if its columns have changed. Only the first statement of a
+   * query string counts, since PostgreSQL runs those before a rejected one.
+   */
+  changedFor(analysis: StatementAnalysis): string | undefined {
+    if (this.#lazyColumns?.anyChanged !== true) return undefined;
+    const executing = [
+      analysis,
+      ...this.#statements.executedBy(analysis).map((executed) => executed.analysis),
+    ];
+    return executing.map(nameExecuted).find((name) => this.hasChanged(name));
+  }
+
+  hasChanged(name = ""): boolean {
+    if (name === "" || this.#lazyColumns?.anyChanged !== true) return false;
+    return this.#lazyColumns.haveChanged(name, this.#statements.parsed(name));
+  }
+
+  /** SQL's PREPARE must be repeated on the primary first, which a failed transaction does not allow. */
+  waitToPrepare(): boolean {
+    const { transaction, responses, segment } = this.#session;
+    if (!transaction.failed || !responses.empty) return this.#session.waitDrained();
+    return segment.reject(transactionFailed);
+  }
+
+  /**
+   * Rejects an extended-protocol message that uses a statement whose columns have changed.
+   * `described`: the target of a Describe.
+   */
+  rejectChanged(name: string, described?: string): boolean {
+    if (!this.#session.responses.empty) return this.#session.waitDrained();
+    this.closeChanged(name);
+    return rejectChangedColumns(this.#session, described);
+  }
+
+  closeChanged(name: string): void {
+    this.#lazyColumns?.closeChanged(name);
+  }
+
+  /** The nodes on which SQL finds a statement of Parse; undefined when no node was sent its Parse. */
+  nodesOf({ on, named }: Prepared): readonly NodeId[] | undefined {
+    if (on.length === 0) return undefined;
+    const { links } = this.#session.responses;
+    const known = named.filter((link) => links[link.id] === link);
+    return known.map(({ id }) => id).sort((a, b) => a - b);
+  }
+
+  /**
+   * Prepares the statement of SQL's PREPARE on the primary, where it is bound. Returns false when that is
+   * not possible yet.
+   */
+  prepareForBind(name: string): boolean {
+    const { transaction, responses, primaryLink } = this.#session;
+    if (this.#statements.parsed(name) !== undefined) return true;
+    const known = this.#statements.bySql(name);
+    if (known === undefined || known.isOn(primaryLink)) return true;
+    if (transaction.failed || !responses.empty) return false;
+    if (!this.#session.nodes.mayFollow(this.#session.nodes.primaryOnly, primaryLink)) return false;
+    if (this.#columns.describeOnHolder(name, primaryLink, "extended")) return false;
+    this.#prepareBySql(primaryLink, name);
+    primaryLink.inSegment = true;
+    return !this.#columns.compare(primaryLink, name);
+  }
+
+  /** Whether a SQL PREPARE statement exists only on lost or released connections. */
+  isOnNoNode(name: string): boolean {
+    const nodes = this.#statements.bySql(name)?.nodes;
+    return nodes?.every((id) => this.#session.responses.links[id] === undefined) === true;
+  }
+
+  /** The nodes on which SQL's PREPARE has made a statement of this name. */
+  preparedBySql(name: string): readonly NodeLink[] | undefined {
+    const nodes = this.#statements.bySql(name)?.nodes;
+    return nodes && this.#session.nodes.linksOf(nodes);
+  }
+
+  /**
+   * Prepares the statements that this one executes. Returns false if it must wait for responses.
+   */
+  prepareUsed(
+    analysis: StatementAnalysis,
+    sql: string,
+    protocol: Protocol,
+    links: readonly NodeLink[],
+  ): boolean {
+    const { primaryLink } = this.#session;
+    this.#toReserve = undefined;
+    // A standby may lack the statement that it executes when it has the transaction's snapshot.
+    const executes = analysis.statement.kind === "execute" || analysis.executes !== undefined;
+    return links.every(
+      (link) =>
+        (link !== primaryLink && !executes) || this.#prepareUsedOn(link, analysis, sql, protocol),
+    );
+  }
+
+  #prepareUsedOn(
+    to: NodeLink,
+    analysis: StatementAnalysis,
+    sql: string,
+    protocol: Protocol,
+  ): boolean {
+    const { responses, transaction } = this.#session;
+    if (!mayUseNames(analysis, sql)) return true;
+    const uses = namesUsed({ analysis, sql }, this.#statements.executedBy(analysis));
+    if (!responses.empty && [...uses.keys()].some((name) => this.#isUnconfirmed(name)))
+      return false;
+    const missing = [...uses.keys()].filter((name) => this.#statements.isMissingOn(to, name));
+    if (missing.length === 0) return true;
+    // Only then is it known whether the transaction has failed: it may have ended before an error.
+    if (!responses.empty) return false;
+    const isNeeded = (name: string) => uses.get(name) === "statement";
+    const executed = transaction.failed ? [] : missing.filter(isNeeded);
+    const nameOnly = missing.filter((name) => !isNeeded(name));
+    if (executed.length + nameOnly.length === 0) return true;
+    if (!this.#session.nodes.mayFollow(to.asList, to)) return false;
+    if (executed.some((name) => this.#describeOnHolder(name, to, protocol))) return false;
+    if (executed.length > 0) {
+      const inSegment = protocol === "extended" || to.inSegment;
+      const compared = executed.filter((name) => this.#prepareOn(to, name));
+      if (!inSegment) sendSync(this.#session, to, AWAITED);
+      // After an error in the segment, the server would skip the Query and send no ReadyForQuery.
+      else if (protocol === "simple") sendClose(this.#session, to, INTERNAL_NAME, BEFORE_QUERY);
+      to.inSegment = inSegment;
+      if (protocol === "simple" || compared.length > 0) return false;
+    }
+    if (nameOnly.length > 0) this.#toReserve = { link: to, names: nameOnly, protocol };
+    return true;
+  }
+
+  /** Whether an error may still skip the client's Close of this name, or pgpool's Parse of it in an earlier segment. */
+  #isUnconfirmed(name: string): boolean {
+    const { state, parsedIn } = this.#statements.parsed(name) ?? {};
+    const isRepeated = state === "repeated" && parsedIn !== this.#session.segment.number;
+    return isRepeated || this.#names.isClosing(name);
+  }
+
+  /** The names that the present message needs on a node that lacks their statements. */
+  #toReserve:
+    | { readonly link: NodeLink; readonly names: readonly string[]; readonly protocol: Protocol }
+    | undefined;
+
+  /**
+   * Call only once the message can no longer stall, since a retry would reserve the names again.
+   */
+  reserveNames(): void {
+    if (this.#toReserve === undefined) return;
+    const { link, names, protocol } = this.#toReserve;
+    this.#toReserve = undefined;
+    const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
+    for (const name of missing) this.#reserved.reserve(link, name);
+    if (protocol === "extended" || link.inSegment) link.inSegment = true;
+    else if (missing.length > 0) sendSync(this.#session, link);
+  }
+
+  /**
+   * Reserves the internal statement names that the next statement uses, so that the server rejects
+   * a PREPARE and accepts a DEALLOCATE.
+   */
+  reserveInternalNames(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    const names = this.#statements.internalNamesIn(analysis);
+    if (names.length === 0) return;
+    this.#internalNames ??= new Set();
+    for (const name of names) this.#internalNames.add(name);
+    for (const link of this.#session.nodes.begun(links)) {
+      for (const name of names) this.#reserved.reserve(link, name);
+      if (!link.inSegment) sendSync(this.#session, link);
+    }
+  }
+  #internalNames: Set<string> | undefined;
+
+  /**
+   * Frees the reserved internal names, since a client's Close of one reaches no server. A name that
+   * is no longer internal was deallocated by the server.
+   */
+  onDrained(): void {
+    this.#lazyColumns?.onDrained();
+    const names = this.#internalNames;
+    if (names === undefined) return;
+    // A server that skips messages until the Sync would skip the Close, too.
+    if (this.#session.responses.links.some((link) => link?.skipping)) return;
+    this.#internalNames = undefined;
+    for (const name of names) {
+      if (!this.#statements.isInternal(name)) continue;
+      const links = this.#linksWith(name, this.#reserved.linksOf(name));
+      for (const link of links) this.#closeOn(link, name);
+    }
+  }
+
+  /**
+   * Describes the statement on a node that has it, if needed. Returns whether a Describe was sent.
+   */
+  #describeOnHolder(name: string, to: NodeLink, protocol: Protocol): boolean {
+    const statement = this.#statements.parsed(name);
+    return statement === undefined
+      ? this.#columns.describeOnHolder(name, to, protocol)
+      : this.#columns.describeParsedOnHolder(statement, to, protocol);
+  }
+
+  /** Returns whether to wait for the column comparison. */
+  #prepareOn(link: NodeLink, name: string): boolean {
+    const statement = this.#statements.parsed(name);
+    if (statement !== undefined) {
+      this.#repreparer.nameOn(link, statement);
+      return this.#columns.compareParsed(link, statement);
+    }
+    this.#prepareBySql(link, name);
+    return this.#columns.compare(link, name);
+  }
+
+  /** Repeats a PREPARE of the client on another node. */
+  #prepareBySql(link: NodeLink, name: string): void {
+    const statement = this.#statements.bySql(name);
+    this.#reserved.free(link, name);
+    if (statement === undefined || this.#repreparer.parseTyped(link, statement)) return;
+    this.#internalQueries.run(link, statement.sql, () => statement.addNode(link.id));
+  }
+
+  /**
+   * DEALLOCATE has removed statements on the nodes that ran it: they are closed on the other nodes, too.
+   */
+  onDeallocate(analysis: StatementAnalysis, { completed, links, main }: PendingResponse): void {
+    const { statement, multiStatement, deallocates, deallocatesAfter } = analysis;
+    if (statement.kind === "deallocate" && !multiStatement) {
+      if (completed === 0) return;
+      this.#deallocate(statement.name ?? "", links);
+      if (main && statement.name) this.#reserved.deallocated(main, statement.name);
+      return;
+    }
+    for (const [index, name] of deallocates.entries()) {
+      if (completed < (deallocatesAfter[index] ?? 0)) this.#undoReservation(name);
+      else this.#deallocate(name, links);
+    }
+  }
+
+  /** The query failed before its DEALLOCATE ran. */
+  #undoReservation(name: string): void {
+    const { primaryLink } = this.#session;
+    const on = this.#linksWith(name);
+    const isKnown = on.length > 0 || this.#statements.parsed(name)?.shared !== undefined;
+    if (isKnown && !on.includes(primaryLink)) this.#closeOn(primaryLink, name);
+  }
+
+  /** An empty `name` means all statements. `done`: nodes that have removed them already. */
+  #deallocate(name: string, done: readonly NodeLink[]): void {
+    for (const each of name === "" ? this.#statements.names : [name]) {
+      for (const link of this.#linksWith(each, this.#reserved.linksOf(each))) {
+        if (!done.includes(link)) this.#closeOn(link, each);
+      }
+      this.#statements.delete(each);
+    }
+  }
+
+  /** The nodes with this statement, and those of `reserved`, where only its name is taken. */
+  #linksWith(name: string, reserved = noLinks): readonly NodeLink[] {
+    const { links } = this.#session.responses;
+    return links.filter(
+      (link) => link && (this.#statements.isOn(link, name) || reserved.includes(link)),
+    ) as NodeLink[];
+  }
+
+  #closeOn(link: NodeLink, name: string): void {
+    sendClose(this.#session, link, name);
+    // The client's next message may wait for this response, which the server would otherwise
+    // buffer.
+    sendFlushOrSync(this.#session, link);
+  }
+}
+
+const nameExecuted = ({ statement, executes }: StatementAnalysis): string | undefined =>
+  statement.kind === "execute" ? statement.name : executes?.name;

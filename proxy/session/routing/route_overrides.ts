@@ -1,0 +1,43 @@
+/**
+ * Routes for statements about objects that exist only on certain nodes. They override all other
+ * rules.
+ */
+import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { Protocol } from "../../routing/route.ts";
+import type { Route, RouteTable } from "../../routing/routes.ts";
+import type { StatementRegistry } from "../statements/statement_registry.ts";
+
+/** pg_terminate_backend() and pg_cancel_backend() go to the node on which that server process serves a client of pgpool. */
+export function routeOfPid(
+  { signalledPid, multiStatement }: StatementAnalysis,
+  protocol: Protocol,
+  engine: { nodeOfPid(pid: number): NodeId | undefined },
+  routes: RouteTable,
+): Route | undefined {
+  if (signalledPid === undefined || protocol === "extended" || multiStatement) return undefined;
+  const node = engine.nodeOfPid(signalledPid);
+  return node === undefined ? undefined : routes.one(node, "backend_pid");
+}
+
+/**
+ * A PREPARE with a duplicate name goes to a node that has it, so that PostgreSQL reports the error.
+ * If no node does, the name is reserved on the primary.
+ */
+export function routeOfDuplicateName(
+  { statement }: StatementAnalysis,
+  statements: StatementRegistry,
+  cluster: ClusterState,
+  routes: RouteTable,
+): Route | undefined {
+  if (statement.kind !== "prepare") return undefined;
+  const { name } = statement;
+  const nodes = statements.isInternal(name) ? [] : statements.infoOf(name)?.nodes;
+  if (nodes === undefined) return undefined;
+  const primary = primaryOrMain(cluster);
+  const first = nodes[0] ?? primary;
+  if (first === undefined) return undefined;
+  if (nodes.length === 0) return routes.one(first, "prepared_statement");
+  const main = primary !== undefined && nodes.includes(primary) ? primary : first;
+  return routes.several(nodes, main, "prepared_statement");
+}

@@ -1,0 +1,37 @@
+/** Peeks at the statement of a message that was received but not yet handled. */
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
+import { int32 } from "../protocol/server_frames.ts";
+import type { SessionRouter } from "../routing/router.ts";
+
+export type StatementText = { readonly analysis: StatementAnalysis; readonly sql: string };
+
+/** The session has not checked the length yet. */
+export const endOfMessage = (bytes: Uint8Array, at: number): number =>
+  at + 1 + Math.max(4, int32(bytes, at + 1));
+
+/**
+ * The statement of the Query, Parse or Bind at `at`. SQL whose first two characters match `ignored`
+ * is not analyzed.
+ */
+export function peekStatement(
+  router: SessionRouter,
+  bytes: Uint8Array,
+  at: number,
+  ignored?: RegExp,
+): StatementText | undefined {
+  const type = bytes[at];
+  const end = endOfMessage(bytes, at);
+  // Parse starts with the statement name, and Bind with the portal name.
+  const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
+  if (!hasName && type !== FRONTEND.Query) return undefined;
+  const from = hasName ? cstringEnd(bytes, at + HEADER_SIZE, end) + 1 : at + HEADER_SIZE;
+  const to = cstringEnd(bytes, from, end);
+  if (to < 0 || end - at > BUFFERED_SIZE_MAX) return undefined;
+  if (type === FRONTEND.Bind) return router.statements.parsed(text(bytes, from, to));
+  if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
+  const sql = router.decodeSql(bytes, from, to);
+  return { sql, analysis: router.analysis(sql) };
+}

@@ -1,0 +1,135 @@
+/**
+ * Triggers, rules, defaults, views and policies run code implicitly. It may change session state,
+ * such as a row security tenant, which must not leak to the next client. The database is checked
+ * periodically for such code.
+ */
+
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
+import type { CodeSummaries } from "./code_summaries.ts";
+import { FunctionCache } from "./function_cache.ts";
+import {
+  isInCatalogs,
+  isUserOid,
+  settingPattern,
+  sourceWithoutComments,
+} from "./source_patterns.ts";
+
+/** Results expire because triggers can be created directly on the server. */
+const TTL_MS = 60_000;
+
+export class ImplicitCode {
+  readonly #clock: () => number;
+  readonly summaries: CodeSummaries;
+  #mayChangeState = true;
+  #validUntil = Number.NEGATIVE_INFINITY;
+  /** Whether reads may run such code too. Does not expire. */
+  isInReads = false;
+  /** By node id, as a standby may have older functions. */
+  readonly #functions: (FunctionCache | undefined)[] = [];
+  /** Incremented on possible DDL. */
+  generation = 0;
+
+  constructor(clock: () => number, summaries: CodeSummaries) {
+    this.summaries = summaries;
+    this.#clock = clock;
+  }
+
+  get isKnown(): boolean {
+    return this.#clock() < this.#validUntil;
+  }
+
+  functionsOn(node: NodeId): FunctionCache {
+    this.#functions[node] ??= new FunctionCache(this.#clock);
+    return this.#functions[node];
+  }
+
+  /**
+   * Whether the statement's functions and all code that they reach are known to be stateless on
+   * this node. If `isPinned`, any user-defined code counts, since it may remove the pin reason.
+   */
+  areCallsStateless(
+    node: NodeId,
+    { userFunctions }: StatementAnalysis,
+    isPinned: boolean,
+  ): boolean {
+    if (userFunctions.some(({ schema }) => schema === "pg_temp")) return false;
+    const functions = this.functionsOn(node);
+    const effect = functions.effectOf(userFunctions.map(({ name }) => name));
+    if (effect === "leaves" || functions.claimRefresh()) return false;
+    if (effect === "nothing") return true;
+    if (isPinned || this.readsChangeState || functions.implicitCallsChangeState) return false;
+    return effect === "reads" || !this.#writesChangeState(node);
+  }
+
+  get readsChangeState(): boolean {
+    return this.isInReads || this.summaries.isInReads;
+  }
+
+  #writesChangeState(node: NodeId): boolean {
+    return this.#mayChangeState || !this.isKnown || this.functionsOn(node).writesChangeState;
+  }
+
+  /** Whether the statement may change session state implicitly. */
+  mayChangeState(node: NodeId, analysis: StatementAnalysis): boolean {
+    if (this.readsChangeState && mayUseTables(analysis)) return true;
+    return writes(analysis) && this.#writesChangeState(node);
+  }
+
+  /**
+   * Whether to inspect after this statement, so that read-only workloads also refresh the cache.
+   */
+  claimRefresh(node: NodeId, analysis: StatementAnalysis): boolean {
+    if (!mayUseTables(analysis)) return false;
+    const functions = this.functionsOn(node);
+    return !functions.isValid && functions.state !== "reading" && functions.claimRefresh();
+  }
+
+  /** Called on possible DDL. */
+  invalidate(ofFunctions = true): void {
+    if (ofFunctions) for (const functions of this.#functions) functions?.invalidate();
+    this.generation++;
+    this.#validUntil = Number.NEGATIVE_INFINITY;
+  }
+
+  /** Ignores the result if it was invalidated since the query started at `generation`. */
+  update(mayChangeState: boolean, generation: number): void {
+    if (generation !== this.generation) return;
+    this.#mayChangeState = mayChangeState;
+    this.#validUntil = this.#clock() + TTL_MS;
+  }
+}
+
+const writes = ({ statement: { kind }, changedTables }: StatementAnalysis): boolean =>
+  kind === "write" || kind === "copy" || kind === "execute" || changedTables.length > 0;
+
+/**
+ * The analysis lists only the first statement's tables, and none for a cursor. The fast path
+ * reports only one of several table reads, so all must be treated alike (see `areAlike`).
+ */
+function mayUseTables(analysis: StatementAnalysis): boolean {
+  const { statement, multiStatement, onlySettings, readTables } = analysis;
+  if (multiStatement) return !onlySettings;
+  return (
+    readTables.length > 0 ||
+    writes(analysis) ||
+    statement.kind === "other" ||
+    statement.kind === "explain"
+  );
+}
+
+/** Whether an object of these catalogs calls a function with such code. Without the OFFSET the server may search all functions first. */
+const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
+  SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid ${EQUALS} ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
+    WHERE ${isInCatalogs(catalogs)} AND refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUserOid("objid")})) OFFSET 0) AS called
+  WHERE ${sourceWithoutComments} OPERATOR(pg_catalog.~*) $pgpool$${settingPattern}$pgpool$)`;
+
+/**
+ * An SQL expression: whether a view or policy calls a function that changes session state. Only
+ * likely cases count, since every read then needs an inspection.
+ */
+export const implicitInReadsSql = isCalledBy("pg_rewrite", "pg_policy");
+
+/** The same for defaults and constraints. */
+export const implicitInWritesSql = isCalledBy("pg_attrdef", "pg_constraint");

@@ -1,0 +1,121 @@
+/** RPC interfaces between the main process and workers. */
+
+import type { DatabaseAction } from "../../core/admin/console_command.ts";
+import type { WorkerReport } from "../../core/admin/merged_view.ts";
+import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
+import type { PoolKey } from "../../core/auth/pool_key.ts";
+import type { LogSeverity } from "../../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import type { NodeHealth } from "../../core/cluster/health.ts";
+import type { Config } from "../../core/config/schema.ts";
+import type { WorkerShare } from "../../core/config/workers.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import type { CancelKey } from "../backend/cancel_keys.ts";
+import type { EngineControl } from "../backend/engine_control.ts";
+import type { Operator } from "../frontend/console.ts";
+import type { SlotRecord } from "../pool/slots.ts";
+import type { DdlDatabases } from "./ddl_notifier.ts";
+import type { LoadedFiles } from "./loaded_files.ts";
+import type { ReportDetail } from "./report.ts";
+
+/** The data that a worker needs before it serves clients. */
+export type WorkerSetup = {
+  readonly part: WorkerShare;
+  readonly config: Config;
+  readonly files: LoadedFiles;
+  readonly state: ClusterState;
+  readonly slots: readonly SlotRecord[];
+  /** max_client_conn slots borrowed from other workers; negative if lent to them. */
+  readonly borrowedClientSlots: number;
+  /** Wall clock minus the main engine's clock. */
+  readonly clockOffsetMs: number;
+  /** The first id for clients without a slot. */
+  readonly firstNumber: number;
+  /** The same in all workers, so that unknown users look the same in each of them. */
+  readonly processSecret: Uint8Array;
+  /** The key that the main process has read. Its file may have changed since. */
+  readonly poolKey: PoolKey | undefined;
+  /** pool_passwd entries from a connection URL. */
+  readonly builtInPasswords?: string | undefined;
+};
+
+export type WorkerLoad = {
+  readonly clients: number;
+  readonly busy: number;
+  readonly freeSlots: number;
+  /** The number of clients that wait for a slot. */
+  readonly waiting: number;
+  /** When the first of them began to wait; infinite when none waits. */
+  readonly waitingSince: number;
+  /** The number of clients that it has received since its start. */
+  readonly received: number;
+};
+
+/** A drain or quiesce, ended by calling `release` with this id. */
+export type DrainHandle = { readonly id: number; readonly empty: boolean };
+
+export interface WorkerApi {
+  begin(setup: WorkerSetup): Promise<WorkerLoad>;
+  /** Liveness ping. */
+  isThere(): void;
+  /** False when the client is not here. */
+  cancel(key: CancelKey): Promise<boolean>;
+  publish(state: ClusterState): void;
+  reconfigure(config: Config, files: LoadedFiles): void;
+  drain(nodes: readonly NodeId[], timeoutMs: number): Promise<DrainHandle>;
+  quiesce(timeoutMs: number, signal: AbortSignal): Promise<DrainHandle>;
+  release(id: number): void;
+  act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
+  killClient(pid: number): boolean;
+  report(detail: ReportDetail): WorkerReport;
+  giveSlots(count: number): readonly SlotRecord[];
+  /** Resolves with a free slot once this worker's earlier waiters are served. */
+  giveSlotInTurn(): Promise<SlotRecord>;
+  takeSlots(slots: readonly SlotRecord[]): void;
+  areSlotsHeldForGood(): boolean;
+  /** False if it has no spare max_client_conn slot. */
+  giveSharedPlace(): boolean;
+  keptConcerned(effects: PoolEffects): void;
+  redefined(databases: DdlDatabases): void;
+  loginEnded(origin: LoginOrigin, succeeded: boolean): void;
+  startCold(): void;
+  turnAway(): void;
+  terminateAll(): void;
+  untilEmpty(): Promise<void>;
+}
+
+export interface MainApi extends Omit<EngineControl, "healthOf"> {
+  loadChanged(load: WorkerLoad): void;
+  /** Sent once a second while counters change. */
+  counted(counts: WorkerReport): void;
+  log(lines: string, severity: LogSeverity): void;
+  cancel(key: CancelKey): Promise<boolean>;
+  /** Resolves to the messages for the operator, also after an error. */
+  console(
+    text: string,
+    operator: Omit<Operator, "signal">,
+    signal: AbortSignal,
+  ): Promise<Uint8Array>;
+  keptConcerned(effects: PoolEffects): void;
+  redefined(databases: DdlDatabases): void;
+  loginEnded(origin: LoginOrigin, succeeded: boolean): void;
+  findSlot(): Promise<boolean>;
+  findSharedPlace(): Promise<boolean>;
+  areSlotsHeldForGood(): Promise<boolean>;
+}
+
+/** A blocking request for all workers' reports. `report` is the requester's. */
+export type ReportRequest = {
+  readonly report: WorkerReport;
+  readonly detail: ReportDetail;
+  readonly user: string;
+};
+export type AllReports = {
+  readonly reports: readonly WorkerReport[];
+  /** By node id. */
+  readonly health: readonly NodeHealth[];
+  readonly readsAllStats: boolean;
+};
+
+/** A worker's file descriptors in addition to stdio. */
+export const descriptors = { calls: 3, clients: 4, requests: 5 } as const;

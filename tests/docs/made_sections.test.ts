@@ -1,9 +1,0 @@
-import { expect, test } from "bun:test";
-import { regenerated, sections } from "./made_sections.ts";
-
-for (const section of sections) {
-  test(`${section.page}: "${section.name}" is up to date; otherwise run npm run docs`, () => {
-    const { is, ought } = regenerated(section);
-    expect(is).toBe(ought);
-  });
-}

@@ -1,0 +1,135 @@
+/** Routes are cached per client, while requests are cached across clients. */
+import { expect, test } from "bun:test";
+import { encodeBackend } from "../../../core/wire/backend.ts";
+import { QueryCache } from "../../../proxy/cache/query_cache.ts";
+import { NO_TRANSACTION } from "../../../proxy/routing/stage.ts";
+import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
+import { cacheParams } from "../../proxy/cache/cache_params.ts";
+import { concat, Fixture } from "../fixture.ts";
+import { bind, closeOf, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
+
+function run(fixture: Fixture, request: Uint8Array, times = 1): void {
+  for (let time = 0; time < times; time++) {
+    fixture.send(request);
+    fixture.settle();
+  }
+}
+
+test("a connection that has had only fast-path reads is reset for the next client", () => {
+  const commonRequests = new SharedFastPathCache();
+  run(new Fixture({ nodes: 2, commonRequests }), query("SELECT 1"), 2);
+  const fixture = new Fixture({ nodes: 2, commonRequests });
+  run(fixture, query("INSERT INTO t VALUES (1)"), 3);
+  expect(fixture.nodes[1]?.link.dirty).toBe(false);
+  run(fixture, query("SELECT 1"));
+  expect(fixture.session.fastPath?.isIdle).toBe(true);
+  expect(fixture.session.links[1]?.dirty).toBe(true);
+});
+
+test("a read returns from another standby when its own one has caught up", () => {
+  let now = 0;
+  const params = {
+    ...cacheParams,
+    memory_cache_enabled: false,
+    read_consistency: "global" as const,
+  };
+  const cache = new QueryCache({ params, clock: () => now });
+  const fixture = new Fixture({ nodes: 3, cache, readConsistency: "global", random: () => 0 });
+  const read = () => {
+    run(fixture, query("SELECT n FROM t"));
+    return fixture.statements.at(-1);
+  };
+  for (let time = 0; time < 4; time++) expect(read()).toMatch(/^node 1.*load_balanced/);
+
+  // Another client writes, and only the other standby replays that.
+  const { versions, standbys } = cache;
+  const database = versions.database("db");
+  versions.endCommit(database, versions.beginCommit(database, { kind: "tables", names: ["t"] }));
+  standbys.recordPosition(versions.now, { lsn: 0x10n, timeline: 1 });
+  standbys.recordReplayed("server 2", { lsn: 0x10n, timeline: 1 });
+  expect(read()).toMatch(/^node 2.*other_standby/);
+
+  now += 100;
+  expect(read()).toMatch(/^node 1.*load_balanced/);
+});
+
+test("a Parse is decoded in each client's current encoding", () => {
+  const commonRequests = new SharedFastPathCache();
+  const fixture = new Fixture({ nodes: 1, commonRequests });
+  const report = (value: string) => {
+    fixture.nodes[0]?.put(
+      encodeBackend({ kind: "ParameterStatus", name: "client_encoding", value }),
+    );
+    fixture.settle();
+  };
+  const sql = "SELECT 'é'";
+  const request = concat([parse("", sql), bind("", ""), execute(""), sync]);
+  report("LATIN1");
+  run(fixture, request);
+  report("UTF8");
+  run(fixture, request, 2);
+  const other = new Fixture({ nodes: 1, commonRequests });
+  run(other, request);
+  expect(other.statements[0]).toBe(sql);
+});
+
+test("the routes do not keep many long statements that the client has closed", () => {
+  const fixture = new Fixture({ nodes: 1 });
+  const request = concat([bind("", "s"), execute(""), sync]);
+  const known = Array.from({ length: 10 }, () => {
+    run(fixture, concat([parse("s", "SELECT 1".padEnd(100_000)), describeOf("S", "s"), sync]));
+    run(fixture, request, 2);
+    const found = fixture.session.fastPath?.routes.find(request);
+    run(fixture, concat([closeOf("S", "s"), sync]));
+    return found;
+  });
+  run(fixture, query("SELECT 1"), 3);
+  const { fastPath } = fixture.session;
+  expect(fastPath?.isIdle).toBe(true);
+  expect(known).not.toContain(undefined);
+  expect(
+    known.filter((each) => each && fastPath?.routes.of(each, NO_TRANSACTION)).length,
+  ).toBeLessThan(3);
+});
+
+test("the pool is notified of each fast-path read once a view may change settings", () => {
+  const fixture = new Fixture({ nodes: 1, shares: true });
+  const { session, mockLeases } = fixture;
+  if (mockLeases === undefined) throw new Error("the connections are not shared");
+  session.ports.recorder.counterOf = () => ({ add() {} });
+  mockLeases.onReceived = () => {}; // a real lease ends without a word to the session
+  const read = (count: number) => {
+    for (let value = 0; value < count; value++) {
+      fixture.send(query(`SELECT ${value}`));
+      fixture.settle();
+    }
+  };
+  read(10);
+  expect(mockLeases.noted).toHaveLength(0);
+  mockLeases.hiddenCode.readsChangeState = true;
+  read(3);
+  expect(mockLeases.noted).toHaveLength(3);
+});
+
+test("the default isolation level is queried again after ten seconds, also after a BEGIN that names one", () => {
+  let now = 0;
+  let lookups = 0;
+  const onNode = (_: number, bytes: Uint8Array) => {
+    if (Buffer.from(bytes).includes("transaction_isolation")) lookups++;
+  };
+  const fixture = new Fixture({ nodes: 2, clock: () => now, onNode });
+  const [usual, naming] = ["BEGIN", "BEGIN ISOLATION LEVEL READ COMMITTED"];
+  const read = (...begins: string[]) => {
+    for (const begin of begins)
+      for (const sql of [begin, "SELECT n FROM t", "COMMIT"]) run(fixture, query(sql));
+  };
+  read(usual, naming, usual, naming, usual, naming);
+  now = 9000;
+  fixture.setStatus(0, "up"); // the routes are learned anew, for the next ten seconds
+  read(naming, usual, naming, naming);
+  expect(fixture.session.fastPath?.isIdle).toBe(true);
+  expect(lookups).toBe(1);
+  now = 18_000;
+  read(usual);
+  expect(lookups).toBe(2);
+});

@@ -1,0 +1,143 @@
+/**
+ * Mock transaction pool: leases the fixture's connections to its session for one transaction or
+ * statement. Only pgpool's named statements survive a release.
+ */
+
+import { DeferredBegin } from "../../proxy/session/forwarding/deferred_begin.ts";
+import type { PooledConnections } from "../../proxy/session/handler/ports.ts";
+import { IDLE, type NodeLink } from "../../proxy/session/protocol/pending_response.ts";
+import type { Session } from "../../proxy/session/session.ts";
+import {
+  SharedStatements,
+  type StatementCache,
+  type StatementSharing,
+} from "../../proxy/session/statements/shared_statements.ts";
+import type { ModelPostgres } from "./model/model_postgres.ts";
+
+export class MockLeases {
+  readonly #servers: ModelPostgres[];
+  readonly #lost = new Set<number>();
+  readonly #lent = new Map<number, ReadonlyMap<string, string>>();
+  #settings: ReadonlyMap<string, string> | undefined;
+  /** The nodes that were lent since somebody asked. */
+  readonly taken = new Set<number>();
+  readonly hiddenCode = { readsChangeState: false };
+  /** The statements of which the relay has told beside counting them. */
+  readonly noted: unknown[] = [];
+
+  constructor(servers: readonly ModelPostgres[]) {
+    this.#servers = [...servers];
+  }
+
+  /** Other clients take all connections, or give them back. */
+  setFull(isFull: boolean, session: Session): void {
+    this.#isFull = isFull;
+    if (isFull) return;
+    const awaited = this.#awaited;
+    this.#awaited = undefined;
+    if (awaited !== undefined && session.fastPath?.bypassesSession && session.busy) {
+      this.#acquire(awaited.id);
+      if (session.fastPath.sendWaiting(awaited.sink)) return;
+    }
+    session.nodesChanged();
+  }
+  #isFull = false;
+  #awaited: NodeLink | undefined;
+
+  lost(id: number): void {
+    this.#lost.add(id);
+    this.#lent.delete(id);
+  }
+
+  renewed(id: number, server: ModelPostgres): void {
+    this.#lost.delete(id);
+    this.#servers[id] = server;
+  }
+
+  /** `deliverSynthetic` gives the session what pgpool says in the place of a server. */
+  leases(heardInstead: PooledConnections["deliverSynthetic"]): PooledConnections {
+    return {
+      acquire: (links) => {
+        this.#awaited = this.#isFull ? links.find(({ id }) => !this.#lent.has(id)) : undefined;
+        if (this.#awaited !== undefined) return false;
+        for (const { id } of links) this.#acquire(id);
+        return true;
+      },
+      canDeferBegin: (id) => !this.#lent.has(id) && !this.#lost.has(id),
+      isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
+      awaitsInspection: () => false,
+      inspectNow() {},
+      deliverSynthetic: heardInstead,
+      recordStatement: (_node, _label, _sql, info) => void this.noted.push(info),
+      hiddenCode: this.hiddenCode,
+      ranUnknown() {},
+      stateLevel: undefined,
+      setsIsolation: false,
+      rejectsBlocks: false,
+      rejectBlock() {},
+      parameterStatusOf: () => undefined,
+      restorationAfter: () => undefined,
+      beforeCurrval: () => undefined,
+    };
+  }
+
+  #acquire(id: number): void {
+    const server = this.#servers[id];
+    if (server === undefined || this.#lent.has(id) || this.#lost.has(id)) return;
+    if (this.#settings !== undefined) server.sql.settings = new Map(this.#settings);
+    this.#lent.set(id, new Map(server.sql.settings));
+    this.taken.add(id);
+  }
+
+  /** Takes back what the session does not need any more. */
+  onReceived(session: Session): void {
+    if (session.busy || session.fastPath?.inTransaction === true) return;
+    for (const [id, leased] of this.#lent) {
+      const link = session.links[id];
+      const server = this.#servers[id];
+      if (link === undefined || server === undefined || !isAtRest(link)) continue;
+      if (server.sql.isListening) continue;
+      this.#learn(leased, server.sql.settings, link === session.primaryLink);
+      this.#lent.delete(id);
+      session.released(link);
+      for (const name of server.sql.statements.keys())
+        if (!name.startsWith("pgpool_")) server.sql.statements.delete(name);
+      server.sql.portals.clear();
+    }
+  }
+
+  /** A standby does not replace a value that the primary has told since. */
+  #learn(
+    leased: ReadonlyMap<string, string>,
+    now: ReadonlyMap<string, string>,
+    isPrimary: boolean,
+  ): void {
+    const settings = new Map(this.#settings ?? leased);
+    for (const [name, value] of now) {
+      const isOlder = !isPrimary && settings.get(name) !== leased.get(name);
+      if (value !== leased.get(name) && !isOlder) settings.set(name, value);
+    }
+    this.#settings = settings;
+  }
+}
+
+const isAtRest = (link: NodeLink): boolean =>
+  link.status === IDLE && link.queue.size === 0 && !link.inSegment;
+
+/** Statements that stay on the connections, as `kept` knows for each node. */
+export function enablePooling(kept: readonly StatementCache[]): StatementSharing {
+  const known = new SharedStatements();
+  // A node on which the transaction has not begun has no connection.
+  const on = ({ id, sink }: NodeLink) => (sink instanceof DeferredBegin ? undefined : kept[id]);
+  return {
+    of: (parse) => known.of(parse, ""),
+    find: (link, statement) => on(link)?.find(statement),
+    reprepare: (link, statement) => on(link)?.reprepare(statement),
+    parsed(link, statement, hasFailed) {
+      on(link)?.parsed(statement, !hasFailed);
+      return !hasFailed;
+    },
+    describe: (link, statement, columns) => on(link)?.describe(statement, columns),
+    invalidate: (link, statement) => on(link)?.invalidate(statement),
+  };
+}

@@ -1,0 +1,196 @@
+/**
+ * Shared code of the model tests: run counts, the single-server reference, the cluster runner and
+ * reports.
+ */
+
+import fc from "fast-check";
+import { replicates } from "../../../core/base/state.ts";
+import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
+import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
+import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
+import { concat, Fixture, type FixtureOptions } from "../fixture.ts";
+import { enablePooling } from "../mock_leases.ts";
+import { type Losses, ModelPostgres } from "./model_postgres.ts";
+import { message, type Script } from "./model_scripts.ts";
+import { ModelStore } from "./model_sql.ts";
+
+// The gate asks the same questions each time; for others: FC_SEED=$RANDOM FC_RUNS=20000 bun test …
+const { FC_SEED, FC_RUNS } = process.env;
+export const seed = Number(FC_SEED ?? 20_261_122);
+export const numRuns = Number(FC_RUNS ?? 300);
+/** A second each when nothing else is running. */
+export const timeoutMs = Math.max(60_000, numRuns * 60);
+
+/** What one server alone answers. */
+export function runDirect(script: Script, losses: Losses = new Map(), mindsQueries = false) {
+  const store = new ModelStore(mindsQueries);
+  const server = new ModelPostgres({ store, losses });
+  const output: Uint8Array[] = [];
+  for (const each of script) {
+    server.feed(each);
+    output.push(...server.run());
+  }
+  fc.pre(!server.isInexact);
+  const { misuse, hasRefusedBehindParse } = server.sql;
+  return { output, misuse, store, hasRefusedBehindParse };
+}
+
+export const traceOf = (frames: readonly Uint8Array[]) =>
+  frames.map((raw) => traceBackend(frameOf(raw)));
+
+/** All that happened, for whoever must understand a failure. */
+export class Report {
+  readonly #parts: { readonly title: string; readonly lines: readonly string[] }[] = [];
+
+  /** `lines` may grow until `fail`. */
+  record(title: string, lines: readonly string[]): void {
+    this.#parts.push({ title, lines });
+  }
+
+  fail(why: string): never {
+    const received = this.#parts.flatMap(({ title, lines }) => [
+      `${title}:`,
+      ...lines.map((line) => `    ${line.replaceAll("\t", " ")}`),
+    ]);
+    throw new Error([why, ...received].join("\n"));
+  }
+}
+
+/**
+ * Chances for who moves next and by how much, then in turn until nothing moves. Whoever is full says
+ * so to each write; who is paused is not read from.
+ */
+function runScenario(fixture: Fixture, script: Script, moves: readonly number[]): void {
+  const stream = concat(script);
+  const { nodes, client } = fixture;
+  let at = 0;
+  const clientSends = (size: number) => {
+    const chunk = stream.slice(at, at + size);
+    at += chunk.length;
+    if (chunk.length > 0) fixture.send(chunk);
+  };
+  for (const move of moves) {
+    const actor = move % (2 + 3 * nodes.length);
+    const much = 1 + Math.floor(move / (2 + 3 * nodes.length));
+    const node = nodes[Math.floor((actor - 2) / 3)];
+    if (move % 5 === 0) fixture.session.adjustIdleTimers(move % 2 === 0);
+    if (actor === 0) clientSends(much);
+    else if (actor === 1) fixture.clientFull(!client.full);
+    else if (node === undefined) throw new Error(`nobody is actor ${actor}`);
+    else if (actor % 3 === 0) fixture.nodeFull(node, !node.sink.full);
+    else if (actor % 3 === 1) node.work(1 + (much % 3));
+    else if (!node.sink.paused) fixture.arrive(node, much);
+  }
+  clientSends(Number.POSITIVE_INFINITY);
+  fixture.clientFull(false);
+  for (const node of nodes) fixture.nodeFull(node, false);
+  fixture.settle();
+}
+
+function framesIn(stream: Uint8Array): string[] {
+  const decoder = new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
+  const lines = [...decoder.push(stream)].map((frame) => traceBackend(frame));
+  return decoder.buffered === 0 ? lines : [...lines, `and ${decoder.buffered} bytes`];
+}
+
+const terminate = message({ kind: "Terminate" });
+
+/** One cluster hears the script, and what it answers is compared. */
+export function check(
+  cluster: Cluster,
+  script: Script,
+  moves: readonly number[],
+  draws: readonly number[],
+): void {
+  checkScenario(cluster, script, (fixture) => runScenario(fixture, script, moves), draws);
+}
+
+/** The same of a client that waits for its answers after each turn: only so can one come from memory. */
+export function checkInTurn(
+  cluster: Cluster,
+  turns: readonly Script[],
+  draws: readonly number[],
+): void {
+  const playInTurn = (fixture: Fixture) => {
+    for (const turn of turns) {
+      fixture.send(concat(turn));
+      fixture.settle();
+    }
+  };
+  checkScenario(cluster, turns.flat(), playInTurn, draws);
+}
+
+type Cluster = Pick<
+  FixtureOptions,
+  "nodes" | "mode" | "cache" | "readConsistency" | "wholeSizeMax" | "shares" | "settings"
+>;
+
+function checkScenario(
+  cluster: Cluster,
+  script: Script,
+  act: (fixture: Fixture) => void,
+  draws: readonly number[],
+): void {
+  const happened: string[] = [];
+  let drawn = 0;
+  const decoders = new Map<string, FrameDecoder>();
+  const log = (who: string, bytes: Uint8Array, trace: typeof traceBackend) => {
+    const decoder = decoders.get(who) ?? new FrameDecoder({ bodySizeMax: 0x3fff_ffff });
+    decoders.set(who, decoder);
+    for (const frame of decoder.push(bytes.slice())) happened.push(`${who} ${trace(frame)}`);
+  };
+  const kept = Array.from({ length: cluster.nodes }, () => new StatementCache());
+  const fixture = new Fixture({
+    ...cluster,
+    statements: cluster.shares ? enablePooling(kept) : undefined,
+    random: () => draws[drawn++ % draws.length] ?? 0.5,
+    onNode: (id, bytes) => log(`  to ${id}`, bytes, traceFrontend),
+    onClient: (bytes) => log("to client", bytes, traceBackend),
+  });
+  act(fixture);
+  const received = framesIn(fixture.seen);
+  const standard = runDirect(script, undefined, fixture.stores[0]?.mindsQueries);
+  const { mode = "streaming_replication" } = cluster;
+  fc.pre(!(replicates({ mode }) && standard.hasRefusedBehindParse));
+  const expected = traceOf(standard.output);
+  const report = new Report();
+  report.record(
+    "the client said",
+    script.map((raw) => traceFrontend(frameOf(raw))),
+  );
+  report.record("what happened", happened);
+  report.record("expected", expected);
+  const misuse = fixture.nodes
+    .flatMap((node) => node.server.sql.misuse)
+    .filter((what) => !standard.misuse.includes(what));
+  if (misuse.length > 0) report.fail(misuse.join(", "));
+  if (fixture.dropped.length > 0) report.fail(`dropped ${fixture.dropped.join(", ")}`);
+  const wrong = expected.findIndex((line, index) => !isSame(line, received[index] ?? ""));
+  if (wrong >= 0) report.fail(`expected ${expected[wrong]}, got ${received[wrong]}`);
+  if (received.length > expected.length) report.fail(`too much: ${received[expected.length]}`);
+  if (fixture.session.busy) report.fail("answers are due");
+  const paused = [fixture.client, ...fixture.nodes.map((node) => node.sink)].filter(
+    (sink) => sink.paused,
+  );
+  if (paused.length > 0) report.fail(`${paused.length} still paused`);
+  const [first] = fixture.stores;
+  for (const store of fixture.stores) {
+    if (!Bun.deepEquals(store, first))
+      report.fail(`the nodes differ: ${JSON.stringify(fixture.stores)}`);
+  }
+  fixture.send(terminate);
+  fixture.settle();
+  if (fixture.ended?.kind !== "terminate") report.fail("Terminate did not end the session");
+}
+
+/**
+ * A message in a failed transaction may be wrong for another reason too. Which of the two the client
+ * is told may differ where a statement or portal has to be sought on another node.
+ */
+export function isSame(expected: string, received: string): boolean {
+  const isError = (line: string) => line.includes("ErrorResponse");
+  const aborted = expected.includes('"25P02"') || received.includes('"25P02"');
+  return expected === received || (aborted && isError(expected) && isError(received));
+}
+
+export const randomFraction = fc.double({ min: 0, max: 1, maxExcluded: true, noNaN: true });

@@ -1,0 +1,35 @@
+/** Effects of client statements on pooled connections. */
+import { expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
+import { StatementRecorder } from "../../../proxy/frontend/statement_recorder.ts";
+import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import { Counters } from "../../../proxy/stats/counters.ts";
+import { parser } from "../../golden/fixture.ts";
+import { configOf } from "../routing/rules.ts";
+
+type Arguments = ConstructorParameters<typeof StatementRecorder>;
+
+test.each([
+  ["a client's own connections are not kept after it has altered a role", undefined, true],
+  ["but WAIT_CLOSE need not wait for one that shares them", { recordStatement() {} }, false],
+])("%s", (_, leases, isOutdated) => {
+  const set = { isOutdated: false, backends: [] };
+  const engine = { steadyClock: () => 0, counters: new Counters(), broadcastInvalidation() {} };
+  const notes = new StatementRecorder(
+    { config: configOf({}, 1).config, set, leases } as unknown as Arguments[0],
+    engine as unknown as Arguments[1],
+  );
+  const sql = "ALTER ROLE ann LOGIN";
+  const link = { id: nodeId(0) } as NodeLink;
+  notes.sent(link, "", sql, parser.analysis(sql), "write");
+  expect(set.isOutdated).toBe(isOutdated);
+});
+
+test("other clients are shown the last statement in UTF-8, whatever its encoding was", () => {
+  const notes = new StatementRecorder(
+    { session: { recordLastStatements() {} } } as Arguments[0],
+    { steadyClock: () => 0 } as Arguments[1],
+  );
+  notes.setLastStatement({ id: nodeId(0) } as NodeLink, "SELECT 'caf\udce9'");
+  expect(notes.lastOn(nodeId(0))).toBe("SELECT 'caf\ufffd'");
+});

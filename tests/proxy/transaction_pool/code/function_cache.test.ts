@@ -1,0 +1,84 @@
+import { expect, test } from "bun:test";
+import {
+  FunctionCache,
+  type FunctionReader,
+} from "../../../../proxy/transaction_pool/code/function_cache.ts";
+import type { FunctionEffect } from "../../../../proxy/transaction_pool/code/function_effects.ts";
+import { noCode } from "../no_code.ts";
+
+const telling = (
+  settings?: string[] | Promise<string[]>,
+  effect?: FunctionEffect,
+): FunctionReader => ({
+  summary: async () => settings && { ...noCode, settings: await settings },
+  settersAmong: async () => undefined,
+  effectsOf: async (names) =>
+    names.length === 0 ? new Map() : effect && new Map(names.map((name) => [name, effect])),
+});
+
+test("clients that see a new version at the same time share one load of the functions", async () => {
+  const known = new FunctionCache(() => 0);
+  const { promise, resolve } = Promise.withResolvers<string[]>();
+  const readers = [telling(promise), telling(["app.second"]), telling(["app.third"])];
+  const learned = readers.map((each) =>
+    known.updateVersion("a", 0, each).then(() => known.settings),
+  );
+  expect(known.needsVersion).toBe(true);
+  resolve(["app.tenant"]);
+  expect(await Promise.all(learned)).toEqual(Array(3).fill(["app.tenant"]));
+  expect(known.needsVersion).toBe(false);
+});
+
+test("a failed load keeps the old settings and is retried", async () => {
+  const known = new FunctionCache(() => 0);
+  await known.updateVersion("a", 0, telling(["app.old"]));
+  await known.updateVersion("b", 0, telling());
+  expect(known.settings).toEqual(["app.old"]);
+  await known.updateVersion("b", 0, telling(["app.new"]));
+  known.effectOf(["f"]);
+  await known.loadEffects(telling());
+  expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "leaves"]);
+  await known.updateVersion("b", 0, telling([]));
+  known.effectOf(["f"]);
+  await known.loadEffects(telling([], "nothing"));
+  expect(known.effectOf(["f"])).toBe("nothing");
+});
+
+test("a version from before DDL is invalid, and its settings do not replace newer ones", async () => {
+  const known = new FunctionCache(() => 0);
+  const { promise, resolve } = Promise.withResolvers<string[]>();
+  const old = known.updateVersion("a", 0, telling(promise));
+  known.invalidate();
+  await known.updateVersion("b", 0, telling(["app.new"]));
+  resolve(["app.old"]);
+  await old;
+  expect([known.settings, known.needsVersion]).toEqual([["app.new"], true]);
+});
+
+test("a function is trusted until DDL, another version, or a minute without a version", async () => {
+  let now = 0;
+  const known = new FunctionCache(() => now);
+  const reader = telling([], "nothing");
+  const effect = () => known.effectOf(["f"]);
+  const learn = async (version?: string) => {
+    await known.updateVersion(version, known.generation, reader);
+    return effect();
+  };
+  expect(await learn("a")).toBe("leaves");
+  await known.loadEffects(reader);
+  expect([effect(), known.effectOf(["f", "g"]), known.claimRefresh()]).toEqual([
+    "nothing",
+    "leaves",
+    false,
+  ]);
+  known.invalidate();
+  expect([effect(), await learn("a")]).toEqual(["leaves", "nothing"]);
+  now = 10_000;
+  expect([known.claimRefresh(), known.claimRefresh(), await learn()]).toEqual([
+    true,
+    false,
+    "nothing",
+  ]);
+  now = 60_000;
+  expect([effect(), await learn("a"), await learn("b")]).toEqual(["leaves", "nothing", "leaves"]);
+});
