@@ -1,6 +1,6 @@
 /** The page's requests to pgpool, and the dialog that confirms each action. */
 
-import { progressIn, type RecoveryProgress } from "../../../core/cluster/recovery_progress.ts";
+import { parseProgress, type RecoveryProgress } from "../../../core/cluster/recovery_progress.ts";
 import type { ActionInput, ActionName, Overview, Sessions } from "../schema.ts";
 import { byId, h } from "./dom.ts";
 import { duration } from "./units.ts";
@@ -90,7 +90,7 @@ async function progressOf({ action, input }: Question): Promise<RecoveryProgress
   try {
     const { events } = await overview();
     const last = events.findLast(({ node_id }) => node_id === recovered);
-    return last && progressIn(last.text);
+    return last && parseProgress(last.text);
   } catch {
     return undefined; // the request of the action reports the error
   }
