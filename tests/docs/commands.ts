@@ -20,21 +20,19 @@ export const commands: readonly Found[] = pages
  * The commands that `readme.test.ts` does not run, with the test that runs them or the reason why none can.
  */
 export const elsewhere: readonly (readonly [RegExp, string])[] = [
-  [/^npm install && npm run demo$/, "tests/cluster/operations/demo.test.ts"],
+  [/^npm run demo/, "tests/cluster/operations/demo.test.ts"],
   [/^npm install --global \.\//, "tests/interop/packages.test.ts"],
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
   [/^npm install|^npm run build$/, "every test of dist/pgpool comes after these two"],
-  [/^npm (run (ok|cluster|interop|fuzz)|test)$/, "these run the tests"],
+  [/^npm (run (ok|cluster|interop|fuzz|test:all)|test)$/, "these run the tests"],
   [/^PGPOOL_TEST_WORKERS=.* npm run cluster /, "these run tests too"],
   [/^npm run bench/, "it measures for minutes; tests/bench/table.test.ts reads its results"],
-  [/^dist\/pgpool install/, "tests/cluster/operations/readme.test.ts"], // as in the README
   [/^docker build/, "tests/cluster/operations/container_image.test.ts"],
   [/^podman build|^debootstrap|^tar --create/, "tests/cluster/operations/container_image.test.ts"],
   [/^tests\/cluster\/postgres_image /, "tests/cluster/operations/containers.test.ts"],
-  [/^docker run --security-opt|^jq '\.syscalls/, "they change what the machine allows containers"],
   [/pg_enc .*-p$|pgpool md5 -p/, "tests/cmd/commands/password.test.ts"], // they need a terminal
   [/^pcp_recovery_node /, "tests/cluster/failover/recovery.test.ts"],
-  [/^bin\/pgpool upgrade$/, "tests/cluster/operations/upgrade.test.ts"],
+  [/^pgpool upgrade$/, "tests/cluster/operations/upgrade.test.ts"],
   [/^pcp_watchdog_info |^pgpool watchdog info/, "tests/cluster/watchdog/watchdog.test.ts"],
   [/ pgbouncer$/, "tests/cluster/operations/console.test.ts"],
   [/^etcdctl /, "tests/cluster/watchdog/etcd_secure.test.ts"],

@@ -1,12 +1,10 @@
-/**
- * The README's first configuration, followed as a newcomer would, and then the commands of the other pages
- * with that pgpool.
- */
+/** Runs the shell examples of the manual, with hosts and ports replaced by those of test servers. */
 import { expect } from "bun:test";
-import { writeFileSync } from "node:fs";
+import { copyFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { userInfo } from "node:os";
 import { join } from "node:path";
 import { commands, reasonOf } from "../../docs/commands.ts";
-import { type Example, locationOf, pages } from "../../docs/manual.ts";
+import { pages, locationOf } from "../../docs/manual.ts";
 import {
   eventually,
   freePorts,
@@ -15,151 +13,192 @@ import {
   repositoryRoot,
   runCommand,
   Scope,
+  type ServerProcess,
+  serverCertificate,
   testNeeding,
 } from "../harness/harness.ts";
 
 const needs = ["dist/pgpool", "postgres (system)", "psql", "openssl"] as const;
-const readmeTest = await testNeeding(...needs);
+const tutorialTest = await testNeeding(...needs);
 const manualTest = await testNeeding(...needs, "curl", "jq");
 
-/** The one in docs/http.md. */
-const httpToken = "0d81b1c7e2f64a09";
+const configurationPage = "docs/configuration.md";
 
-/** The examples between two headings of the README, by language. */
-function examplesUnder(heading: string): (language: string) => readonly string[] {
-  const readme = pages.find(({ path }) => path === "README.md");
-  const headings = readme?.lines.filter(({ text }) => text.startsWith("## ")) ?? [];
-  const at = headings.findIndex(({ text }) => text === `## ${heading}`);
-  const [from = 0, to = Number.POSITIVE_INFINITY] = [headings[at]?.line, headings[at + 1]?.line];
-  const isThere = ({ line }: Example) => line > from && line < to;
-  const found = readme?.examples.filter(isThere) ?? [];
-  return (wanted) => found.filter(({ language }) => language === wanted).map(({ text }) => text);
+/** Pages that start their own pgpool, and the node roles that it must report at the end. */
+const tutorials = new Map([
+  ["README.md", ["primary"]],
+  ["docs/installation.md", ["primary"]],
+  ["docs/quick_start.md", ["primary", "standby"]],
+  ["docs/managed.md", ["primary"]],
+]);
+
+function firstExample(page: string, language: string): string {
+  const examples = pages.find(({ path }) => path === page)?.examples;
+  const example = examples?.find((candidate) => candidate.language === language);
+  if (example === undefined) throw new Error(`${page} has no ${language} example`);
+  return example.text;
 }
 
-/** What the README makes. The ports for PCP and HTTP follow that for SQL. */
-type Newcomer = {
-  readonly prefix: string;
-  readonly port: number;
-  readonly env: Readonly<Record<string, string>>;
-  /** The README's query, sent to a host. */
-  readonly askAt: (host: string) => ReturnType<typeof runCommand>;
-};
-
-/** Does what the README says, with a port for HTTP as well. */
-async function followReadme(scope: Scope): Promise<Newcomer> {
-  const hba = ["host all all 127.0.0.1/32 scram-sha-256", "host all all ::1/128 scram-sha-256"];
-  const settings = { password_encryption: "scram-sha-256" };
-  const primary = await Postgres.create(scope, { hba, settings, databases: [] });
-  const standby = await primary.createStandby();
-  const port = await freePorts(3);
-  const home = scope.makeDir("home");
-  const prefix = join(home, "pooler");
-  // The programs ask the system for the home directory, and the shell its environment.
-  const env = { HOME: home, PGPASSWORD: "app-secret" };
-
-  const [install = ""] = examplesUnder("Install")("sh");
-  const ours = install.replace(/^npm .*\n/, "");
-  await mustRun(["bash", "-ec", ours], { cwd: repositoryRoot, env });
-
-  const first = examplesUnder("A first configuration");
-  const [configuration = ""] = first("ini");
-  // Not every machine's localhost has both addresses, so they are said here.
-  const own = [
-    ...[`port = ${port}`, `pcp_port = ${port + 1}`, `http_port = ${port + 2}`],
-    ...["listen_addresses = '127.0.0.1, ::1'", "http_token_file = 'http_tokens'"],
-  ];
-  const served = configuration
-    .replace(/port0 = 5432/, `port0 = ${primary.port}`)
-    .replace(/port1 = 5433/, `port1 = ${standby.port}`);
-  writeFileSync(join(prefix, "etc/pgpool.conf"), [served, ...own, ""].join("\n"));
-
-  writeFileSync(join(prefix, "etc/http_tokens"), `${httpToken}\n`, { mode: 0o600 });
-
-  const [roles = ""] = first("sql");
-  for (const statement of roles.split("\n")) await primary.sql(statement, "postgres");
-  const [serve = "", ask = ""] = first("sh");
-  const pgpool = scope.start({
-    name: "pgpool",
-    argv: ["bash", "-ec", serve.replace("~/pooler/bin/pgpool serve", "exec $&")],
-    cwd: home,
-    env,
-    logPath: join(scope.dir, "pgpool.log"),
+/** A home directory with pgpool installed, and the manual's servers db1 and db2. */
+async function createSandbox(scope: Scope) {
+  const { cert, key } = await serverCertificate(scope);
+  const primary = await Postgres.create(scope, {
+    hba: ["host all all 127.0.0.1/32 scram-sha-256", "host all all ::1/128 scram-sha-256"],
+    settings: {
+      password_encryption: "scram-sha-256",
+      ssl: "on",
+      ssl_cert_file: cert,
+      ssl_key_file: key,
+    },
+    databases: [],
   });
-  const askAt = (host: string) => {
-    const requested = ask.replace("-h localhost -p 9999", `-h ${host} -p ${port} -w --csv`);
-    return runCommand(["bash", "-c", requested], { cwd: home, env });
+  await primary.sql("CREATE ROLE app LOGIN PASSWORD 'app-secret'", "postgres");
+  await primary.sql("CREATE DATABASE appdb OWNER app", "postgres");
+  await primary.sql(firstExample(configurationPage, "sql"), "postgres");
+  const standby = await primary.createStandby();
+
+  const port = await freePorts(3);
+  const [pcpPort, httpPort] = [port + 1, port + 2];
+  const home = scope.makeDir("home");
+  copyFileSync(cert, join(home, "ca.crt"));
+  symlinkSync(join(repositoryRoot, "dist"), join(home, "dist"));
+  const { PATH = "" } = process.env;
+  const env = {
+    HOME: home,
+    PATH: `${home}/pooler/bin:${PATH}`,
+    PGPASSWORD: "app-secret",
+    PCPPASSFILE: join(home, ".pcppass"),
+    PGPOOL_PARAMS_PORT: String(port),
+    DENO_NO_UPDATE_CHECK: "1",
   };
-  await pgpool.untilReady(async () => (await askAt("localhost")).code === 0);
-  return { prefix, port, env, askAt };
+  const options = { cwd: home, env };
+  await mustRun(["bash", "-c", "dist/pgpool install --prefix ~/pooler"], options);
+
+  const localize = (command: string) =>
+    command
+      .replace(/(?<=@|\/\/)db1\b/g, `localhost:${primary.port}`)
+      .replace(/(?<=@|\/\/)db2\b/g, `localhost:${standby.port}`)
+      .replace(/(?<=:|-p )9999\b/g, String(port))
+      .replace(/^psql/, "psql -w")
+      .replace(/^(pcp_\w+|pgpool pcp [\w-]+)/, `$& -h localhost -p ${pcpPort} -w`)
+      .replace(/^curl/, "curl -fsS")
+      .replace("-u admin ", "-u admin:admin-secret ")
+      .replace(/https?:\/\/[\w.]+:9719/, `http://127.0.0.1:${httpPort}`)
+      .replace("/etc/pgbouncer/", "")
+      .replace(/^npx /, `${repositoryRoot}/node_modules/.bin/`)
+      .replace("cmd/main.ts", `${repositoryRoot}/$&`)
+      .replace(/.* --watch$/, "timeout 2 $&; [ $? = 124 ]");
+  const run = (command: string) =>
+    runCommand(["bash", "-o", "pipefail", "-c", localize(command)], options);
+  const query = (sql: string, host = "localhost") =>
+    run(`psql -h ${host} -p 9999 -U app appdb --csv -c '${sql}'`);
+
+  let pgpool: ServerProcess | undefined;
+
+  async function serve(command: string): Promise<void> {
+    await pgpool?.stop("SIGINT");
+    pgpool = scope.start({
+      name: "pgpool",
+      argv: ["bash", "-c", `exec ${localize(command)}`],
+      logPath: join(scope.dir, "pgpool.log"),
+      ...options,
+    });
+    await pgpool.untilReady(async () => (await query("SELECT 1")).code === 0);
+  }
+
+  /** Runs a command on a live client, whose id is 4711 in the manual. */
+  async function killClient(command: string) {
+    const client = query("SELECT pg_sleep(60)");
+    const active = `first(.[] | select(.status == "Execute command") | .pool_pid)`;
+    const { stdout: id } = await eventually(
+      () => run(`pcp_proc_info --json | jq '${active}'`),
+      ({ stdout }) => /^\d+$/.test(stdout.trim()),
+    );
+    const result = await run(command.replace("4711", id.trim()));
+    if (result.code === 0) expect((await client).code).not.toBe(0);
+    return result;
+  }
+
+  /** Runs the commands of a page in order, and returns the failures. */
+  async function runPage(page: string): Promise<string[]> {
+    const failures: string[] = [];
+    for (const command of commands.filter((it) => it.page === page && !reasonOf(it))) {
+      const { text } = command;
+      if (/ serve\b/.test(text)) {
+        await serve(text);
+        continue;
+      }
+      // The guides stop pgpool at this point, to free its port.
+      if (text.startsWith("pgpool init")) await pgpool?.stop("SIGINT");
+      const { code, stdout, stderr } = await (text.includes("4711") ? killClient : run)(text);
+      if (code !== 0 || /ERROR|FATAL/.test(stderr))
+        failures.push(`${locationOf(command)}: ${text}\nexit ${code}: ${stdout}${stderr}`);
+    }
+    return failures;
+  }
+
+  async function nodeRoles(host?: string) {
+    const { stdout } = await query("SHOW pool_nodes", host);
+    const [header = "", ...rows] = stdout.trim().split("\n");
+    const column = header.split(",").indexOf("pg_role");
+    return rows.map((row) => row.split(",")[column]);
+  }
+
+  return { home, primary, standby, pcpPort, httpPort, run, runPage, nodeRoles };
 }
 
-readmeTest(
-  "the first configuration serves, on 127.0.0.1 and on ::1, as it is written",
-  async () => {
-    await using scope = new Scope();
-    const { askAt } = await followReadme(scope);
-    for (const host of ["127.0.0.1", "::1"]) {
-      const { stdout, stderr } = await askAt(host);
-      expect(stderr).toBe("");
-      const [head = "", ...rows] = stdout.trim().split("\n");
-      const role = head.split(",").indexOf("role");
-      expect(rows.map((row) => row.split(",")[role])).toEqual(["primary", "standby"]);
-    }
-  },
-  60_000,
-);
+for (const [page, roles] of tutorials) {
+  tutorialTest(
+    `${page} starts a working pgpool from URLs`,
+    async () => {
+      await using scope = new Scope();
+      const { runPage, nodeRoles } = await createSandbox(scope);
+      expect(await runPage(page)).toEqual([]);
+      expect(await nodeRoles()).toEqual(roles);
+    },
+    60_000,
+  );
+}
 
 manualTest(
-  "the commands in the manual work",
+  "the commands of all other pages succeed with the example configuration",
   async () => {
     await using scope = new Scope();
-    const { prefix, port, env } = await followReadme(scope);
-    const cwd = scope.makeDir("work");
-    writeFileSync(join(cwd, "pgbouncer.ini"), "[databases]\nappdb = host=127.0.0.1\n[pgbouncer]\n");
-    const passwords = join(scope.dir, "pcppass");
-    writeFileSync(passwords, `localhost:${port + 1}:*:admin-secret\n`, { mode: 0o600 });
-    const { PATH = "" } = process.env;
-    const shellEnv = { ...env, PATH: `${prefix}/bin:${PATH}`, PCPPASSFILE: passwords };
-    const run = (text: string) => runCommand(["bash", "-c", text], { cwd, env: shellEnv });
-    await run(
-      `for user in admin $(id -un); do echo $user:$(pg_md5 admin-secret); done > ${prefix}/etc/pcp.conf`,
+    const { home, primary, standby, pcpPort, httpPort, run, runPage, nodeRoles } =
+      await createSandbox(scope);
+    const write = (path: string, ...lines: string[]) =>
+      writeFileSync(join(home, path), `${lines.join("\n")}\n`, { mode: 0o600 });
+    write(
+      "pooler/etc/pgpool.conf",
+      firstExample(configurationPage, "ini")
+        .replace(/'db[12]'/g, "'localhost'")
+        .replace("port0 = 5432", `port0 = ${primary.port}`)
+        .replace("port1 = 5432", `port1 = ${standby.port}`),
+      "listen_addresses = '127.0.0.1, ::1'", // localhost may resolve to only one of them
+      `pcp_port = ${pcpPort}`,
+      `http_port = ${httpPort}`,
+      "http_token_file = 'http_tokens'",
     );
-    const pcp = `-h localhost -p ${port + 1} -w`;
+    write("pooler/etc/http_tokens", "0d81b1c7e2f64a09"); // from docs/http.md
+    const hash = (await run("pg_md5 admin-secret")).stdout.trim();
+    write("pooler/etc/pcp.conf", `admin:${hash}`, `${userInfo().username}:${hash}`);
+    write(".pcppass", `localhost:${pcpPort}:*:admin-secret`);
+    write("pgbouncer.ini", "[databases]", "appdb = host=127.0.0.1", "[pgbouncer]");
 
-    /** The command with the ports and passwords of this installation. */
-    const localised = (text: string) =>
-      text
-        .replaceAll("-p 9999", `-p ${port} -w`)
-        .replace(/^(pcp_\w+|pgpool pcp [\w-]+)/, `$& ${pcp}`)
-        .replace(/^curl/, "curl -fsS")
-        .replace("-u admin", "-u admin:admin-secret")
-        .replace(/https?:\/\/[\w.]+:9719/, `http://127.0.0.1:${port + 2}`)
-        .replace("/etc/pgbouncer/", "")
-        .replace(/.* --watch$/, "timeout 2 $&; [ $? = 124 ]")
-        .replace(/^pgpool doctor$/, "$& | grep failover_method"); // the README sets no failover
+    expect(await runPage(configurationPage)).toEqual([]);
+    for (const host of ["127.0.0.1", "::1"])
+      expect(await nodeRoles(host)).toEqual(["primary", "standby"]);
 
-    const ours = commands.filter((found) => found.page !== "README.md" && !reasonOf(found));
-    expect(ours.length).toBeGreaterThan(20);
-    const failed: string[] = [];
-    for (const found of ours) {
-      let text = localised(found.text);
-      let victim: ReturnType<typeof run> | undefined;
-      if (text.includes("4711")) {
-        victim = run(localised("psql -h localhost -p 9999 -U app appdb -c 'SELECT pg_sleep(60)'"));
-        const busy = `first(.[] | select(.status == "Execute command") | .pool_pid)`;
-        const { stdout: pid } = await eventually(
-          () => run(`pcp_proc_info ${pcp} --json | jq '${busy}'`),
-          ({ stdout }) => /^\d+$/.test(stdout.trim()),
-        );
-        text = text.replace("4711", pid.trim());
-      }
-      const { code, stdout, stderr } = await run(text);
-      const isFine = code === 0 && !/ERROR|FATAL/.test(stderr);
-      if (!isFine) failed.push(`${locationOf(found)}: ${text}\n${code} ${stdout}${stderr}`);
-      if (victim !== undefined) expect((await victim).code).not.toBe(0);
-      if (text.includes("detach")) await run(`pcp_attach_node ${pcp} -n 1`);
+    const remaining = commands.filter(
+      (it) => it.page !== configurationPage && !tutorials.has(it.page) && !reasonOf(it),
+    );
+    expect(remaining.length).toBeGreaterThan(20);
+    const failures: string[] = [];
+    for (const page of new Set(remaining.map((it) => it.page))) {
+      failures.push(...(await runPage(page)));
+      await run("pcp_attach_node -n 1"); // the page may have detached the standby
     }
-    expect(failed).toEqual([]);
+    expect(failures).toEqual([]);
   },
   60_000,
 );
