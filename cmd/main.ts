@@ -121,7 +121,7 @@ const installFunctionsProgram = lazyCommand(
 const pgpoolProgram = lazyCommand(async () => (await import("./commands/pgpool.ts")).pgpoolCommand);
 
 /** Every command with its options, for completions and the manual page. */
-const describeCommands = async (): Promise<readonly CommandEntry[]> => {
+export const describeCommands = async (): Promise<readonly CommandEntry[]> => {
   const all: readonly Pick<Program, "words" | "classic" | "options">[] = [
     { words: [], ...pgpoolProgram },
     { words: ["serve"], ...serveProgram },
