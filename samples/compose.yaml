@@ -1,5 +1,5 @@
 # A primary with one standby, and pgpool in front of them: docker compose -f samples/compose.yaml up
-# (or podman-compose). The password is for trying only.
+# (or podman-compose). The password is for testing only.
 x-password: &password
   POSTGRES_PASSWORD: try-it-out
 
@@ -10,12 +10,12 @@ services:
       <<: *password
       POSTGRES_INITDB_ARGS: --auth-host=scram-sha-256
     command: [postgres, -c, wal_level=replica, -c, max_wal_senders=10]
-    # The image lets nobody replicate.
+    # The image does not allow replication by default.
     configs:
       - source: replication
         target: /docker-entrypoint-initdb.d/replication.sh
         mode: 0755
-    # By TCP: while the image prepares the data a server answers that listens at its socket only.
+    # Use TCP: during initialization a temporary server listens on the Unix socket.
     healthcheck:
       test: [CMD, pg_isready, -h, localhost, -U, postgres]
       interval: 2s
@@ -65,7 +65,7 @@ services:
       PGPOOL_PARAMS_HEALTH_CHECK_PERIOD: "5"
       PGPOOL_PARAMS_HEALTH_CHECK_USER: postgres
       PGPOOL_PARAMS_HEALTH_CHECK_PASSWORD: try-it-out
-      # A standby that was stopped is used again when it streams, by this name.
+      # auto_failback identifies the standby by this name.
       PGPOOL_PARAMS_AUTO_FAILBACK: "on"
       PGPOOL_PARAMS_BACKEND_APPLICATION_NAME1: standby
       PGPOOL_PARAMS_ALLOW_CLEAR_TEXT_FRONTEND_AUTH: "on"

@@ -5,7 +5,7 @@
 #
 # When the primary was lost, the new main node is promoted. When a standby was lost, its replication
 # slot on the primary is dropped, or WAL would pile up there until the disk is full.
-# samples/README.md says what this needs. Settings may stand in scripts.conf beside this file.
+# samples/README.md lists the prerequisites. Override settings in scripts.conf in this directory.
 set -u
 
 failed_id=$1 failed_host=$2 new_main_id=$5 new_main_host=$6 old_primary_id=$8

@@ -7,7 +7,7 @@
 # runs is rewound where it needs it, pointed to the new primary and attached again; where that fails
 # it is copied anew by online recovery. One that does not run, as the old primary, is left to the
 # operator: pcp_recovery_node brings it back once it is known why it died.
-# samples/README.md says what this needs. Settings may stand in scripts.conf beside this file.
+# samples/README.md lists the prerequisites. Override settings in scripts.conf in this directory.
 set -u
 
 id=$1 host=$2 port=$3 data=$4 primary_id=$5 primary_host=$6 primary_port=$9

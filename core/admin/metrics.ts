@@ -78,29 +78,29 @@ function clientMetrics(view: AdminView, now: number): readonly Metric[] {
   return [
     gauge(
       "pgpool_clients",
-      "Clients by what they do",
+      "Clients by state",
       [...counts].map(([state, value]) => ({ labels: { state }, value })),
     ),
-    gauge("pgpool_client_places", "Places for clients (num_init_children)", [
+    gauge("pgpool_client_places", "Client slots (num_init_children)", [
       { labels: {}, value: view.processes().length },
     ]),
     gauge(
       "pgpool_clients_waiting",
-      "Clients that wait for a place, for a shared connection, or for RESUME",
+      "Clients waiting for a slot, a pooled connection or RESUME",
       one(waiting.reduce((sum, { count }) => sum + count, 0)),
     ),
     gauge(
       "pgpool_clients_waiting_longest_seconds",
-      "How long the first of them has waited",
+      "Longest current client wait",
       one(longest / 1000),
     ),
-    counter("pgpool_login_failures_total", "Log-ins that were refused, by cause", loginFailures),
+    counter("pgpool_login_failures_total", "Failed logins by cause", loginFailures),
     counter(
       "pgpool_login_delays_total",
-      "Log-ins that waited because others of that user and address had failed",
+      "Logins delayed after failures for the same user and address",
       one(delays.delayedCount),
     ),
-    gauge("pgpool_logins_delayed", "Log-ins that wait so now", one(delays.waitingCount)),
+    gauge("pgpool_logins_delayed", "Logins currently delayed", one(delays.waitingCount)),
   ];
 }
 
@@ -124,31 +124,27 @@ function timeMetrics(view: AdminView): readonly Metric[] {
   const byDatabase = (value: (traffic: (typeof all)[number][1]) => number): readonly Sample[] =>
     all.map(([database, traffic]) => ({ labels: { database }, value: value(traffic) }));
   return [
-    histogram("pgpool_request_seconds", "From a client's request until it is answered", requests),
-    histogram(
-      "pgpool_request_own_seconds",
-      "The part of that in which pgpool was at work",
-      overhead,
-    ),
-    histogram("pgpool_client_wait_seconds", "How long clients waited for their place", waits),
+    histogram("pgpool_request_seconds", "Request latency", requests),
+    histogram("pgpool_request_own_seconds", "Request processing time in pgpool", overhead),
+    histogram("pgpool_client_wait_seconds", "Time spent waiting for a client slot", waits),
     counter(
       "pgpool_queries_total",
-      "Statements of clients",
+      "Client queries",
       byDatabase((each) => each.queries),
     ),
     counter(
       "pgpool_transactions_total",
-      "Transactions of clients, single statements among them",
+      "Client transactions, including autocommit statements",
       byDatabase((each) => each.transactions),
     ),
     counter(
       "pgpool_received_bytes_total",
-      "Bytes from clients",
+      "Bytes received from clients",
       byDatabase((each) => each.received),
     ),
     counter(
       "pgpool_sent_bytes_total",
-      "Bytes from servers, for clients",
+      "Bytes received from servers for clients",
       byDatabase((each) => each.sent),
     ),
   ];
@@ -211,19 +207,11 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
     ),
     counter(
       "pgpool_routed_statements_waited_seconds_total",
-      "How long they waited for questions that pgpool asked first",
+      "Time statements waited for internal queries before routing",
       byReason("waits", 1000),
     ),
-    gauge(
-      "pgpool_replication_delay_bytes",
-      "How far a server lags behind the primary",
-      delays(false, 1),
-    ),
-    gauge(
-      "pgpool_replication_delay_seconds",
-      "How far a server lags behind the primary",
-      delays(true, 1_000_000),
-    ),
+    gauge("pgpool_replication_delay_bytes", "Replication delay", delays(false, 1)),
+    gauge("pgpool_replication_delay_seconds", "Replication delay", delays(true, 1_000_000)),
   ];
 }
 
@@ -236,13 +224,13 @@ function cacheMetrics(view: AdminView): readonly Metric[] {
     ...Object.entries(cache.forgotten),
   ];
   return [
-    counter("pgpool_cache_hits_total", "Reads answered from the query cache", one(cache.hits)),
-    counter("pgpool_cache_misses_total", "Reads that it could not answer", one(cache.selects)),
+    counter("pgpool_cache_hits_total", "Query cache hits", one(cache.hits)),
+    counter("pgpool_cache_misses_total", "Query cache misses", one(cache.selects)),
     gauge("pgpool_cache_entries", "Results in the query cache", one(cache.entries)),
-    gauge("pgpool_cache_used_bytes", "Their size", one(cache.usedSize)),
+    gauge("pgpool_cache_used_bytes", "Size of cached results", one(cache.usedSize)),
     counter(
       "pgpool_cache_dropped_total",
-      "Results given up, by cause",
+      "Results removed from the query cache, by cause",
       dropped.map(([cause, value]) => ({ labels: { cause }, value })),
     ),
   ];
@@ -253,33 +241,29 @@ function processMetrics(view: AdminView, info: ProcessInfo): readonly Metric[] {
   return [
     counter(
       "pgpool_node_losses_total",
-      "How often a server was detached or lost",
+      "Node detachments and failures",
       one(info.changes.lostNodes),
     ),
-    counter(
-      "pgpool_primary_changes_total",
-      "How often another server became the primary",
-      one(info.changes.primaries),
-    ),
+    counter("pgpool_primary_changes_total", "Changes of the primary", one(info.changes.primaries)),
     gauge(
       "pgpool_tls_certificate_expiry_timestamp_seconds",
-      "When the certificate shown to clients ends",
+      "Expiry of pgpool's TLS certificate, in seconds since the epoch",
       certificateExpiresAt === undefined ? [] : one(certificateExpiresAt / 1000),
     ),
-    gauge("pgpool_info", "Always 1; the version is its label", one(1, { version: view.version })),
+    gauge("pgpool_info", "Version information; always 1", one(1, { version: view.version })),
     gauge(
       "process_start_time_seconds",
-      "When pgpool was started, in seconds since the epoch",
+      "Start time, in seconds since the epoch",
       one(view.startedAt / 1000),
     ),
     counter(
       "process_cpu_seconds_total",
-      "Processor time used",
+      "CPU time, including workers",
       one(info.cpuSeconds + (view.workers?.cpuSeconds ?? 0)),
     ),
     gauge(
       "process_resident_memory_bytes",
-      "Memory in use",
+      "Resident memory, including workers",
       one(info.residentBytes + (view.workers?.residentBytes ?? 0)),
     ),
   ];

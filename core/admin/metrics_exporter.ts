@@ -45,9 +45,9 @@ const exportedTables: readonly ExportedTable[] = [
       delete_cnt: counts("DELETE statements sent to the node"),
       ddl_cnt: counts("DDL statements sent to the node"),
       other_cnt: counts("Other statements sent to the node"),
-      panic_cnt: counts("PANIC messages of the node"),
-      fatal_cnt: counts("FATAL messages of the node"),
-      error_cnt: counts("ERROR messages of the node"),
+      panic_cnt: counts("PANIC messages from the node"),
+      fatal_cnt: counts("FATAL messages from the node"),
+      error_cnt: counts("ERROR messages from the node"),
     },
   },
   {
@@ -60,9 +60,9 @@ const exportedTables: readonly ExportedTable[] = [
       success_count: "Health checks that succeeded",
       fail_count: "Health checks that failed",
       skip_count: "Health checks that were skipped",
-      retry_count: "Further attempts of health checks",
-      average_retry_count: "Further attempts in one health check, on average",
-      max_retry_count: "Further attempts in one health check, at most",
+      retry_count: "Health check retries",
+      average_retry_count: "Average retries per health check",
+      max_retry_count: "Maximum retries per health check",
       max_duration: "Longest health check in milliseconds",
       min_duration: "Shortest health check in milliseconds",
       average_duration: "Average health check in milliseconds",
@@ -73,11 +73,11 @@ const exportedTables: readonly ExportedTable[] = [
     table: showPoolCache,
     labels: [],
     helps: {
-      num_cache_hits: "Reads answered from the query cache",
-      num_selects: "Reads that the query cache could not answer",
-      cache_hit_ratio: "Share of reads answered from the query cache",
-      num_hash_entries: "Entries that the hash table has",
-      used_hash_entries: "Entries of the hash table in use",
+      num_cache_hits: "Query cache hits",
+      num_selects: "Query cache misses",
+      cache_hit_ratio: "Query cache hit ratio",
+      num_hash_entries: "Hash table capacity",
+      used_hash_entries: "Hash table entries in use",
       num_cache_entries: "Results in the query cache",
       used_cache_entries_size: "Bytes of results in the query cache",
       free_cache_entries_size: "Bytes free in the query cache",
@@ -152,8 +152,12 @@ function frontendMetrics(view: AdminView): readonly Metric[] {
   }
   return [
     untyped("frontend_used", "Clients by user and database", [...found.values()]),
-    untyped("frontend_total", "Places for clients", single(processes.length)),
-    untyped("frontend_used_ratio", "Share of places in use", single(used / processes.length)),
+    untyped("frontend_total", "Client slots", single(processes.length)),
+    untyped(
+      "frontend_used_ratio",
+      "Fraction of client slots in use",
+      single(used / processes.length),
+    ),
   ];
 }
 
@@ -180,18 +184,26 @@ function backendMetrics(view: AdminView): readonly Metric[] {
   return [
     untyped(
       "backend_by_process_used",
-      "Connections of a place of clients",
+      "Server connections per client slot",
       listed.flatMap(slotSamples(nodes)),
     ),
     untyped(
       "backend_by_process_total",
-      "Connections that it may have",
+      "Maximum server connections per client slot",
       slotRatios.map(({ labels }) => ({ labels, value: perProcess })),
     ),
-    untyped("backend_by_process_used_ratio", "Share of these in use", slotRatios),
-    untyped("backend_total", "Connections that there may be", single(total)),
-    untyped("backend_used", "Connections that there are", single(used)),
-    untyped("backend_used_ratio", "Share of these in use", single(used / total)),
+    untyped(
+      "backend_by_process_used_ratio",
+      "Fraction of server connection capacity in use",
+      slotRatios,
+    ),
+    untyped("backend_total", "Maximum server connections", single(total)),
+    untyped("backend_used", "Open server connections", single(used)),
+    untyped(
+      "backend_used_ratio",
+      "Fraction of server connection capacity in use",
+      single(used / total),
+    ),
   ];
 }
 

@@ -31,22 +31,22 @@ export function watchdogMetrics(info: WatchdogMetricsInfo): readonly Metric[] {
   return [
     gauge(
       "member",
-      "Always 1; what state each pgpool of the cluster is in",
+      "State of each watchdog member; always 1",
       nodes.map(({ id, nodeName, hostName, stateName }) => {
         const labels = { id, name: nodeName, hostname: hostName, state: stateName };
         return { labels, value: 1 };
       }),
     ),
-    gauge("others_alive", "Other members that can be reached", one(aliveNodeCount)),
-    gauge("quorum", "Whether enough members can be reached", one(Number(quorumStatus >= 0))),
+    gauge("others_alive", "Reachable remote members", one(aliveNodeCount)),
+    gauge("quorum", "Whether the cluster has a quorum", one(Number(quorumStatus >= 0))),
     gauge(
       "leader",
-      "Whether this pgpool leads the cluster",
+      "Whether this instance is the leader",
       one(Number(local !== undefined && local.nodeName === leaderNodeName)),
     ),
     gauge(
       "escalated",
-      "Whether the leader has taken its place, with the virtual address",
+      "Whether the leader has escalated and acquired the virtual IP",
       one(Number(escalated)),
     ),
   ];

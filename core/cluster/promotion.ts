@@ -1,7 +1,7 @@
 /**
  * Built-in failover (`failover_method = promote`, not in Pgpool-II): selects the standby to promote
  * and checks that promotion is safe. Anything unknown counts as unsafe, since two primaries are
- * worse than none. See docs/failover.md for limitations.
+ * worse than none. See docs/reference/failover.md for limitations.
  */
 
 import type { NodeId } from "../base/state.ts";

@@ -20,21 +20,20 @@ const EXAMPLES: { readonly [name: string]: string } = {
 
 const HEADER = `# pgpool.conf
 #
-# A line is "name = value"; text with blanks or signs stands between single quotes, and # begins a
-# comment. Each parameter below is commented out and shows its default, or an example where the
-# default is empty. Of two lines for one parameter the later counts.
+# Each line has the form "name = value". Put values with spaces or punctuation in single quotes.
+# Comments start with #. The commented-out settings show the defaults, or an example if there is
+# no default. If a parameter is set twice, the last value is used.
 #
-# Sizes take B, kB, MB, GB and TB; times take us, ms, s, min, h and d. Without a unit a number is in
-# the one that its description names.
+# Size units are B, kB, MB, GB and TB; time units are us, ms, s, min, h and d. Each description
+# gives the default unit.
 #
-# Parameters of nodes end in a number: backend_hostname0 and backend_port0 are the first backend.
+# Per-node parameters end in the node ID, as in backend_hostname0 and backend_port0.
 #
-# After a change: "pgpool check" tells mistakes, "pgpool reload" has the server read the file. What is
-# marked "restart" waits for the next start; what is marked "session" can also be changed by a client,
-# with PGPOOL SET.
+# Validate changes with "pgpool check" and apply them with "pgpool reload". Parameters marked
+# "restart" require a restart. Clients can change those marked "session" with PGPOOL SET.
 
-# The one setting that is no comment: no read on a standby misses what was committed. Without it reads
-# are balanced as Pgpool-II does it, and may miss what was just written.
+# The only non-default setting: standby reads see every commit made through this pgpool.
+# Without it, reads can be stale, as in Pgpool-II.
 read_consistency = global
 `;
 

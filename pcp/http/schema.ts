@@ -2,11 +2,11 @@
 import { z } from "zod";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 
-const nodeId = z.int().min(0).max(127).describe("number of the node");
+const nodeId = z.int().min(0).max(127).describe("node ID");
 const database = z.string().min(1);
 const nodeInput = z.strictObject({ node_id: nodeId });
 const optionalDatabaseInput = z.strictObject({
-  database: database.optional().describe("all, where none is named"),
+  database: database.optional().describe("all if omitted"),
 });
 const databaseInput = z.strictObject({ database });
 const emptyInput = z.strictObject({});
@@ -30,30 +30,30 @@ const getEndpoint = (
 
 const asText = (id: number | undefined, fallback: string): string => id?.toString() ?? fallback;
 const optionalNodeInput = z.strictObject({
-  node_id: z.coerce.number().pipe(nodeId).optional().describe("all, where none is named"),
+  node_id: z.coerce.number().pipe(nodeId).optional().describe("all if omitted"),
 });
 
 export const getEndpoints = {
   node_info: getEndpoint(
-    "the servers",
+    "node status",
     ({ node_id }) => ({ kind: "node_info", argument: asText(node_id, "-1") }),
     optionalNodeInput,
   ),
-  node_count: getEndpoint("how many there are", () => ({ kind: "node_count" })),
+  node_count: getEndpoint("number of nodes", () => ({ kind: "node_count" })),
   health_check_stats: getEndpoint(
-    "what the health check of a server has counted",
+    "health check statistics of a node",
     ({ node_id }) => ({ kind: "health_check_stats", argument: asText(node_id, "0") }),
     z.strictObject({ node_id: z.coerce.number().pipe(nodeId) }),
   ),
-  proc_count: getEndpoint("the numbers of the places for clients", () => ({
+  proc_count: getEndpoint("client slot IDs", () => ({
     kind: "process_list",
   })),
-  proc_info: getEndpoint("the places and their connections", () => ({
+  proc_info: getEndpoint("client slots and their connections", () => ({
     kind: "process_info",
     argument: "0",
   })),
-  pool_status: getEndpoint("the configuration in force", () => ({ kind: "pool_status" })),
-  watchdog_info: getEndpoint("the cluster of pgpools", () => ({
+  pool_status: getEndpoint("current configuration", () => ({ kind: "pool_status" })),
+  watchdog_info: getEndpoint("watchdog cluster status", () => ({
     kind: "watchdog_info",
     argument: "-1",
   })),
@@ -80,42 +80,42 @@ const consoleRequest = (
   return { kind: "console", argument: `${verb}${name}` };
 };
 
-const gracefully = z
-  .boolean()
-  .default(false)
-  .describe("let the transactions on the node end first");
+const gracefully = z.boolean().default(false).describe("drain open transactions first");
 
 export const actions = {
-  attach_node: action("give a server back to the cluster", nodeInput, ({ node_id }) => ({
+  attach_node: action("attach a node", nodeInput, ({ node_id }) => ({
     kind: "attach_node",
     argument: String(node_id),
   })),
   detach_node: action(
-    "take a server out of the cluster",
+    "detach a node",
     nodeInput.extend({ gracefully }),
     ({ node_id, ...options }) => ({ kind: "detach_node", argument: String(node_id), ...options }),
   ),
   promote_node: action(
-    "make a server the primary",
+    "mark a node as the primary, or switch over to it",
     nodeInput.extend({
       gracefully,
-      switchover: z.boolean().default(false).describe("detach the present primary for it"),
+      switchover: z
+        .boolean()
+        .default(false)
+        .describe("detach the current primary and run failover_command"),
     }),
     ({ node_id, ...options }) => ({ kind: "promote_node", argument: String(node_id), ...options }),
   ),
-  recovery_node: action("build a server anew by online recovery", nodeInput, ({ node_id }) => ({
+  recovery_node: action("rebuild a node by online recovery", nodeInput, ({ node_id }) => ({
     kind: "recovery_node",
     argument: String(node_id),
   })),
-  reload_config: action("read the configuration again", emptyInput, () => ({
+  reload_config: action("reload the configuration", emptyInput, () => ({
     kind: "reload",
     scope: "local",
   })),
-  log_rotate: action("begin a new log file", emptyInput, () => ({
+  log_rotate: action("rotate the log file", emptyInput, () => ({
     kind: "rotate_log",
     scope: "local",
   })),
-  invalidate_query_cache: action("forget all cached results", emptyInput, () => ({
+  invalidate_query_cache: action("clear the query cache", emptyInput, () => ({
     kind: "invalidate_cache",
   })),
   stop_pgpool: action(
@@ -123,28 +123,24 @@ export const actions = {
     z.strictObject({ mode: z.enum(["smart", "fast", "immediate"]).default("smart") }),
     ({ mode }) => ({ kind: "stop", scope: "local", mode: mode.charAt(0) }),
   ),
-  pause: action("let clients wait", optionalDatabaseInput, (input) =>
+  pause: action("pause new transactions", optionalDatabaseInput, (input) =>
     consoleRequest("PAUSE", input),
   ),
-  resume: action("let them go on", optionalDatabaseInput, (input) =>
+  resume: action("resume paused clients", optionalDatabaseInput, (input) =>
     consoleRequest("RESUME", input),
   ),
-  disable: action("take no new clients", databaseInput, (input) =>
-    consoleRequest("DISABLE", input),
-  ),
-  enable: action("take them again", databaseInput, (input) => consoleRequest("ENABLE", input)),
-  kill: action("end the clients of a database, and pause it", databaseInput, (input) =>
+  disable: action("reject new clients", databaseInput, (input) => consoleRequest("DISABLE", input)),
+  enable: action("allow new clients", databaseInput, (input) => consoleRequest("ENABLE", input)),
+  kill: action("disconnect a database's clients and pause it", databaseInput, (input) =>
     consoleRequest("KILL", input),
   ),
   kill_client: action(
-    "end one client",
-    z.strictObject({ client: z.int().min(1).describe("the number of its place") }),
+    "disconnect a client",
+    z.strictObject({ client: z.int().min(1).describe("client ID (pool_pid)") }),
     ({ client }) => ({ kind: "console", argument: `KILL_CLIENT ${client}` }),
   ),
-  reconnect: action(
-    "open connections to servers anew as clients leave them",
-    optionalDatabaseInput,
-    (input) => consoleRequest("RECONNECT", input),
+  reconnect: action("close server connections on release", optionalDatabaseInput, (input) =>
+    consoleRequest("RECONNECT", input),
   ),
 } as const;
 
@@ -162,13 +158,13 @@ const nodeSchema = z.object({
   port: count,
   status: z.enum(["unused", "waiting", "up", "down", "quarantine"]),
   role: z.enum(["primary", "standby", "main", "replica"]),
-  weight: count.describe("its share of the reads, 0 to 1"),
-  delay: count.nullable().describe("null while it is not known"),
+  weight: count.describe("load balancing weight, 0 to 1"),
+  delay: count.nullable().describe("null if unknown"),
   delay_unit: z.enum(["bytes", "seconds"]),
   replication_state: z.string(),
   replication_sync_state: z.string(),
   last_status_change: time,
-  statements: count.describe("since the start"),
+  statements: count.describe("total since startup"),
   errors: count,
   connections: count,
   connections_in_use: count,
@@ -185,7 +181,7 @@ export const overviewSchema = z.object({
   started_at: time,
   now: time,
   mode: z.string(),
-  ongoing: z.string().nullable().describe("what is being carried out, such as failover"),
+  ongoing: z.string().nullable().describe("operation in progress, such as failover"),
   paused: z.array(z.string()).readonly().describe("databases; `*` is all of them"),
   nodes: z.array(nodeSchema).readonly(),
   clients: z.object({
@@ -197,12 +193,12 @@ export const overviewSchema = z.object({
     waiting: count,
     longest_wait_seconds: count,
   }),
-  queries: count.describe("since the start, as all below"),
+  queries: count.describe("total since startup, like the following counters"),
   transactions: count,
   received_bytes: count,
   sent_bytes: count,
-  requests: histogramSchema.describe("time from a request until it is answered"),
-  own: histogramSchema.describe("the part of it in which pgpool was at work"),
+  requests: histogramSchema.describe("request latency"),
+  own: histogramSchema.describe("request processing time in pgpool"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({
@@ -222,7 +218,7 @@ export type Overview = z.infer<typeof overviewSchema>;
 export type OverviewNode = z.infer<typeof nodeSchema>;
 
 const sessionSchema = z.object({
-  client: count.describe("the number of its place"),
+  client: count.describe("client ID (pool_pid)"),
   database: z.string(),
   user: z.string(),
   application: z.string(),
@@ -233,17 +229,17 @@ const sessionSchema = z.object({
   statements: z
     .array(z.object({ node_id: count, text: z.string() }))
     .readonly()
-    .describe("the last that each server got"),
+    .describe("last statement sent to each node"),
 });
 export const sessionsSchema = z.object({
-  total: count.describe("how many fit; some may be left out"),
+  total: count.describe("number of matches before the limit is applied"),
   sessions: z.array(sessionSchema).readonly(),
 });
 export type Sessions = z.infer<typeof sessionsSchema>;
 export type SessionRow = z.infer<typeof sessionSchema>;
 
 export const sessionsQuery = z.strictObject({
-  search: z.string().max(200).default("").describe("a part of any of the texts"),
+  search: z.string().max(200).default("").describe("substring to match in any text field"),
   limit: z.coerce.number().int().min(1).max(1000).default(100),
 });
 
@@ -262,9 +258,12 @@ export function description(): object {
   return {
     GET: {
       ...entries(getEndpoints),
-      "/api/overview": { brief: "one screen", answer: z.toJSONSchema(overviewSchema) },
+      "/api/overview": {
+        brief: "summary of nodes, clients, latency and events",
+        answer: z.toJSONSchema(overviewSchema),
+      },
       "/api/sessions": {
-        brief: "clients",
+        brief: "client sessions and their statements",
         input: input(sessionsQuery),
         answer: z.toJSONSchema(sessionsSchema),
       },

@@ -8,7 +8,7 @@ export const backendParams = {
     initial: "",
     perNode: "backend",
     context: "reload",
-    brief: "Host name, address, or directory of the Unix socket of a backend",
+    brief: "Host name, IP address or Unix socket directory of the server",
   },
   backend_port: {
     type: "int",
@@ -17,7 +17,7 @@ export const backendParams = {
     max: 65535,
     perNode: "backend",
     context: "reload",
-    brief: "Port of a backend; a slot without one is unused",
+    brief: "Server port; a node without a port is unused",
   },
   backend_weight: {
     type: "real",
@@ -26,7 +26,7 @@ export const backendParams = {
     max: 100000000,
     perNode: "backend",
     context: "reload",
-    brief: "Share of the reads this backend takes, relative to the others",
+    brief: "Relative load balancing weight",
   },
   backend_data_directory: {
     type: "string",
@@ -40,7 +40,7 @@ export const backendParams = {
     initial: "ALLOW_TO_FAILOVER",
     perNode: "backend",
     context: "reload",
-    brief: "ALLOW_TO_FAILOVER, DISALLOW_TO_FAILOVER, ALWAYS_PRIMARY; joined with |",
+    brief: "ALLOW_TO_FAILOVER, DISALLOW_TO_FAILOVER or ALWAYS_PRIMARY, separated by |",
   },
   backend_application_name: {
     type: "string",
@@ -57,7 +57,7 @@ export const backendParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Time to connect to a backend; 0 is as long as TCP waits",
+    brief: "Server connection timeout; 0 uses the TCP timeout",
   },
 } as const satisfies ParamDefs;
 
@@ -70,7 +70,7 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Time between two checks of a backend; 0 is no check",
+    brief: "Interval between health checks; 0 disables them",
   },
   health_check_timeout: {
     type: "int",
@@ -80,7 +80,7 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Time one check may take; 0 is as long as TCP waits",
+    brief: "Health check timeout; 0 uses the TCP timeout",
   },
   health_check_user: {
     type: "string",
@@ -88,7 +88,7 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "User who checks the backends",
+    brief: "User for health checks",
   },
   health_check_password: {
     type: "string",
@@ -97,7 +97,7 @@ export const healthCheckParams = {
     indexFree: true,
     context: "reload",
     secret: true,
-    brief: "Password of health_check_user; empty looks in pool_passwd",
+    brief: "Password of health_check_user; empty uses pool_passwd",
   },
   health_check_database: {
     type: "string",
@@ -105,7 +105,7 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Database the check connects to",
+    brief: "Database for health checks",
   },
   health_check_max_retries: {
     type: "int",
@@ -114,7 +114,7 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Further checks before a silent backend is detached",
+    brief: "Health check retries before the node is detached",
   },
   health_check_retry_delay: {
     type: "int",
@@ -124,13 +124,13 @@ export const healthCheckParams = {
     perNode: "backend",
     indexFree: true,
     context: "reload",
-    brief: "Pause between these checks",
+    brief: "Delay between health check retries",
   },
   health_check_test: {
     type: "bool",
     initial: false,
     context: "restart",
-    brief: "Testing aid: believe the file backend_down_request in work_dir",
+    brief: "For testing: simulate failures listed in backend_down_request in work_dir",
   },
 } as const satisfies ParamDefs;
 
@@ -148,7 +148,7 @@ export const failoverParams = {
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Command that makes sure a lost primary is gone, before pgpool promotes another",
+    brief: "Command that fences the old primary before built-in promotion",
   },
   failover_command: {
     type: "string",
@@ -167,20 +167,20 @@ export const failoverParams = {
     initial: "",
     context: "reload",
     since: "4.2",
-    brief: "Command to run for each standby that is left when a new primary is found",
+    brief: "Command to run for each detached node after the primary changes",
   },
   failover_on_backend_error: {
     type: "bool",
     initial: true,
     context: "reload",
-    brief: "Detach a backend when a session cannot read from it or write to it",
+    brief: "Detach a node after a connection error",
   },
   failover_on_backend_shutdown: {
     type: "bool",
     initial: false,
     context: "reload",
     since: "4.3",
-    brief: "Detach a backend when its administrator shuts it down",
+    brief: "Detach a node when it reports a shutdown",
   },
   detach_false_primary: {
     type: "bool",
@@ -194,7 +194,7 @@ export const failoverParams = {
     min: 0,
     unit: "s",
     context: "reload",
-    brief: "Time to look for a primary; 0 is for ever",
+    brief: "Timeout for finding a new primary; 0 disables it",
   },
   auto_failback: {
     type: "bool",
@@ -208,7 +208,7 @@ export const failoverParams = {
     min: 0,
     unit: "s",
     context: "reload",
-    brief: "Least time between two such attachments",
+    brief: "Minimum interval between automatic failbacks",
   },
 } as const satisfies ParamDefs;
 
@@ -217,14 +217,14 @@ export const recoveryParams = {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "Superuser who recovers backends",
+    brief: "Superuser for online recovery and built-in promotion",
   },
   recovery_password: {
     type: "string",
     initial: "",
     context: "reload",
     secret: true,
-    brief: "Password of recovery_user; empty looks in pool_passwd",
+    brief: "Password of recovery_user; empty uses pool_passwd",
   },
   recovery_database: {
     type: "string",
@@ -237,13 +237,13 @@ export const recoveryParams = {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "Script of the first stage, in the data directory of the primary",
+    brief: "First-stage script, in the primary's data directory",
   },
   recovery_2nd_stage_command: {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "Script of the second stage, in replication modes",
+    brief: "Second-stage script, for native replication and snapshot isolation",
   },
   recovery_timeout: {
     type: "int",
@@ -251,7 +251,7 @@ export const recoveryParams = {
     min: 0,
     unit: "s",
     context: "reload",
-    brief: "Time each step may take",
+    brief: "Timeout for draining clients and for starting a recovered server",
   },
   client_idle_limit_in_recovery: {
     type: "int",
@@ -259,7 +259,7 @@ export const recoveryParams = {
     min: -1,
     unit: "s",
     context: "session",
-    brief: "Idle time allowed to clients in the second stage; -1 sends all away, 0 is no limit",
+    brief: "Client idle timeout in the second stage; -1 disconnects all clients, 0 disables it",
   },
 } as const satisfies ParamDefs;
 
@@ -292,6 +292,6 @@ export const pcpParams = {
     values: ["4.3", "4.4"],
     context: "reload",
     since: "0.1",
-    brief: "Which pcp_node_info is served: that of Pgpool-II 4.3, or of 4.4 and later",
+    brief: "Response format of pcp_node_info: Pgpool-II 4.3, or 4.4 and later",
   },
 } as const satisfies ParamDefs;

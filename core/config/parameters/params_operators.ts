@@ -10,7 +10,7 @@ export const httpParams = {
     max: 65535,
     context: "restart",
     since: "0.1",
-    brief: "TCP port of the dashboard, metrics and health checks; 0 is none",
+    brief: "Port for the dashboard, metrics and health checks; 0 disables HTTP",
   },
   http_listen_addresses: {
     type: "list",
@@ -18,14 +18,14 @@ export const httpParams = {
     separator: ",",
     context: "restart",
     since: "0.1",
-    brief: "TCP addresses for HTTP; any but localhost needs ssl = on",
+    brief: "Addresses for HTTP; non-loopback addresses require ssl = on",
   },
   http_token_file: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "File with tokens, one a line, that open the HTTP port as users of pcp.conf do",
+    brief: "File of bearer tokens, one per line, with the same access as PCP users",
   },
 } as const satisfies ParamDefs;
 
@@ -36,7 +36,7 @@ export const consoleParams = {
     separator: ",",
     context: "reload",
     since: "0.1",
-    brief: "Who finds the console in the databases pgbouncer and pgpool",
+    brief: "Users with full access to the admin console",
   },
   stats_users: {
     type: "list",
@@ -44,6 +44,6 @@ export const consoleParams = {
     separator: ",",
     context: "reload",
     since: "0.1",
-    brief: "Who may look there, and change nothing",
+    brief: "Users with read-only access to the admin console",
   },
 } as const satisfies ParamDefs;

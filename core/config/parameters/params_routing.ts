@@ -23,7 +23,7 @@ export const clusteringModeParams = {
     ],
     context: "restart",
     since: "4.2",
-    brief: "What keeps the backends in sync; decides how statements are routed",
+    brief: "Replication method of the cluster, which determines routing",
   },
 } as const satisfies ParamDefs;
 
@@ -32,13 +32,13 @@ export const loadBalanceParams = {
     type: "bool",
     initial: true,
     context: "restart",
-    brief: "Spread reading statements over the backends",
+    brief: "Load balance reads across nodes",
   },
   ignore_leading_white_space: {
     type: "bool",
     initial: true,
     context: "reload",
-    brief: "Look past blanks at the start of a statement",
+    brief: "Ignore leading whitespace when routing a statement",
   },
   read_only_function_list: {
     type: "list",
@@ -47,7 +47,7 @@ export const loadBalanceParams = {
     regex: true,
     context: "reload",
     since: "4.2",
-    brief: "Functions that only read, as patterns",
+    brief: "Regular expressions for read-only functions",
   },
   write_function_list: {
     type: "list",
@@ -56,7 +56,7 @@ export const loadBalanceParams = {
     regex: true,
     context: "reload",
     since: "4.2",
-    brief: "Functions that write, as patterns",
+    brief: "Regular expressions for functions that write",
   },
   primary_routing_query_pattern_list: {
     type: "list",
@@ -65,26 +65,26 @@ export const loadBalanceParams = {
     regex: true,
     context: "reload",
     since: "4.2",
-    brief: "Statements that always go to the primary, as patterns",
+    brief: "Regular expressions for statements that always use the primary",
   },
   user_redirect_preference_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "4.5",
-    brief: "user:node(ratio) pairs: where the reads of a user go",
+    brief: "Preferred read node per user, as user:node(ratio) pairs",
   },
   database_redirect_preference_list: {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "database:node(ratio) pairs: where the reads of a database go",
+    brief: "Preferred read node per database, as database:node(ratio) pairs",
   },
   app_name_redirect_preference_list: {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "application:node(ratio) pairs: where the reads of an application go",
+    brief: "Preferred read node per application, as application:node(ratio) pairs",
   },
   allow_sql_comments: {
     type: "bool",
@@ -98,8 +98,7 @@ export const loadBalanceParams = {
     values: ["eventual", "session", "global", "strict"],
     context: "restart",
     since: "0.1",
-    brief:
-      "What no read misses: no promise, what its session saw, commits through pgpool, or any commit",
+    brief: "Which commits a standby read must see: none, the session's, all through pgpool, or all",
   },
   disable_load_balance_on_write: {
     type: "enum",
@@ -113,7 +112,7 @@ export const loadBalanceParams = {
       "dml_adaptive_global",
     ],
     context: "reload",
-    brief: "What a write does to the reads that follow it",
+    brief: "Which reads use the primary after a write",
   },
   dml_adaptive_object_relationship_list: {
     type: "string",
@@ -138,7 +137,8 @@ export const trackTableMutationParams = {
     max: 100,
     context: "reload",
     since: "4.8dev",
-    brief: "A written table stays on the primary for the standby delay times this",
+    brief:
+      "Time that reads of a modified table use the primary, as a multiple of replication delay",
   },
   track_table_mutation_max_staleness: {
     type: "int",
@@ -148,7 +148,7 @@ export const trackTableMutationParams = {
     unit: "ms",
     context: "reload",
     since: "4.8dev",
-    brief: "Longest time one table may be held on the primary; 0 is no limit",
+    brief: "Maximum time that reads of a modified table use the primary; 0 means no limit",
   },
   track_table_mutation_cold_start_duration: {
     type: "int",
@@ -158,7 +158,7 @@ export const trackTableMutationParams = {
     unit: "ms",
     context: "reload",
     since: "4.8dev",
-    brief: "Reads stay on the primary for this time after a start or a new leader",
+    brief: "Time that all reads use the primary after startup or a leader change",
   },
   track_table_mutation_table_buckets: {
     type: "int",
@@ -167,7 +167,7 @@ export const trackTableMutationParams = {
     max: 65536,
     context: "restart",
     since: "4.8dev",
-    brief: "Hash buckets of the table of written tables",
+    brief: "Hash buckets for tracking modified tables",
   },
   track_table_mutation_table_size: {
     type: "int",
@@ -176,7 +176,7 @@ export const trackTableMutationParams = {
     max: 131072,
     context: "restart",
     since: "4.8dev",
-    brief: "Entries of the table of written tables",
+    brief: "Maximum number of tracked tables",
   },
 } as const satisfies ParamDefs;
 
@@ -187,26 +187,26 @@ export const streamingCheckParams = {
     min: 0,
     unit: "s",
     context: "reload",
-    brief: "Time between two checks of the standbys; 0 is no check",
+    brief: "Interval between streaming replication checks; 0 disables them",
   },
   sr_check_user: {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "User who checks the standbys",
+    brief: "User for streaming replication checks",
   },
   sr_check_password: {
     type: "string",
     initial: "",
     context: "reload",
     secret: true,
-    brief: "Password of sr_check_user; empty looks in pool_passwd",
+    brief: "Password of sr_check_user; empty uses pool_passwd",
   },
   sr_check_database: {
     type: "string",
     initial: "postgres",
     context: "reload",
-    brief: "Database the check connects to",
+    brief: "Database for streaming replication checks",
   },
   delay_threshold: {
     type: "long",
@@ -214,7 +214,7 @@ export const streamingCheckParams = {
     min: 0,
     unit: "B",
     context: "reload",
-    brief: "WAL a standby may lag behind and still be read; 0 is any",
+    brief: "Maximum replication delay for reads, as WAL size; 0 means no limit",
   },
   delay_threshold_by_time: {
     type: "int",
@@ -223,21 +223,21 @@ export const streamingCheckParams = {
     unit: "ms",
     context: "reload",
     since: "4.4",
-    brief: "Time a standby may lag behind and still be read; above 0 it replaces delay_threshold",
+    brief: "Maximum replication delay for reads, as time; overrides delay_threshold if nonzero",
   },
   prefer_lower_delay_standby: {
     type: "bool",
     initial: false,
     context: "reload",
     since: "4.3",
-    brief: "Replace a lagging standby by one that lags less, not by the primary",
+    brief: "If a standby lags, read from the least delayed standby instead of the primary",
   },
   replication_delay_source_cmd: {
     type: "string",
     initial: "",
     context: "reload",
     since: "4.8dev",
-    brief: "Command that prints the delay of each standby in milliseconds, in place of SQL",
+    brief: "External command that prints each standby's delay in milliseconds",
   },
   replication_delay_source_timeout: {
     type: "int",
@@ -246,7 +246,7 @@ export const streamingCheckParams = {
     max: 3600,
     context: "reload",
     since: "4.8dev",
-    brief: "Seconds that replication_delay_source_cmd may take",
+    brief: "Timeout for replication_delay_source_cmd, in seconds",
   },
 } as const satisfies ParamDefs;
 
@@ -261,7 +261,7 @@ export const nativeReplicationParams = {
     type: "bool",
     initial: true,
     context: "reload",
-    brief: "Lock the table of an INSERT that draws from a sequence",
+    brief: "Lock the target table of an INSERT that uses a sequence",
   },
   lobj_lock_table: {
     type: "string",
@@ -273,13 +273,13 @@ export const nativeReplicationParams = {
     type: "bool",
     initial: false,
     context: "reload",
-    brief: "Detach the backends that answer otherwise than the majority",
+    brief: "Detach nodes whose response differs from the majority",
   },
   failover_if_affected_tuples_mismatch: {
     type: "bool",
     initial: false,
     context: "reload",
-    brief: "Detach the backends that changed another number of rows than the majority",
+    brief: "Detach nodes whose affected row count differs from the majority",
   },
 } as const satisfies ParamDefs;
 
@@ -290,14 +290,14 @@ export const relcacheParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Life of what is known about a table; 0 is for ever",
+    brief: "Lifetime of relation cache entries; 0 means no limit",
   },
   relcache_size: {
     type: "int",
     initial: 256,
     min: 0,
     context: "restart",
-    brief: "Tables to know about",
+    brief: "Number of relation cache entries",
   },
   relcache_query_target: {
     type: "enum",
@@ -305,7 +305,7 @@ export const relcacheParams = {
     values: ["primary", "load_balance_node"],
     aliases: { master: "primary" },
     context: "reload",
-    brief: "Node that is asked about tables",
+    brief: "Node used for catalog lookups",
   },
   check_temp_table: {
     type: "enum",
@@ -314,19 +314,19 @@ export const relcacheParams = {
     aliases: { on: "catalog", off: "none" },
     listed: ["catalog", "trace", "none", "on", "off"],
     context: "reload",
-    brief: "How a temporary table is recognised",
+    brief: "Method of detecting temporary tables",
   },
   check_unlogged_table: {
     type: "bool",
     initial: true,
     context: "session",
-    brief: "Recognise unlogged tables, which only the primary has",
+    brief: "Route reads of unlogged tables to the primary",
   },
   enable_shared_relcache: {
     type: "bool",
     initial: true,
     context: "restart",
-    brief: "Share what is known about tables between sessions",
+    brief: "Share the relation cache between sessions",
   },
 } as const satisfies ParamDefs;
 
@@ -335,14 +335,14 @@ export const queryCacheParams = {
     type: "bool",
     initial: false,
     context: "restart",
-    brief: "Answer repeated SELECTs from memory",
+    brief: "Enable the query cache",
   },
   memqcache_method: {
     type: "enum",
     initial: "shmem",
     values: ["shmem", "memcached"],
     context: "restart",
-    brief: "Where results are kept",
+    brief: "Query cache storage",
   },
   memqcache_memcached_host: {
     type: "string",
@@ -363,14 +363,14 @@ export const queryCacheParams = {
     min: 0,
     unit: "B",
     context: "restart",
-    brief: "Memory for results",
+    brief: "Query cache size",
   },
   memqcache_max_num_cache: {
     type: "int",
     initial: 1000000,
     min: 0,
     context: "restart",
-    brief: "Most results kept",
+    brief: "Maximum number of cached results",
   },
   memqcache_expire: {
     type: "int",
@@ -378,13 +378,13 @@ export const queryCacheParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Life of a result; 0 is for ever",
+    brief: "Lifetime of cached results; 0 means no limit",
   },
   memqcache_auto_cache_invalidation: {
     type: "bool",
     initial: true,
     context: "reload",
-    brief: "Forget a result when one of its tables is written",
+    brief: "Invalidate cached results when their tables are modified",
   },
   memqcache_maxcache: {
     type: "int",
@@ -392,7 +392,7 @@ export const queryCacheParams = {
     min: 0,
     unit: "B",
     context: "restart",
-    brief: "Largest result kept",
+    brief: "Maximum size of a cached result",
   },
   memqcache_cache_block_size: {
     type: "int",
@@ -400,13 +400,13 @@ export const queryCacheParams = {
     min: 512,
     unit: "B",
     context: "restart",
-    brief: "Size of a block of memory",
+    brief: "Upper limit for memqcache_maxcache",
   },
   memqcache_oiddir: {
     type: "string",
     initial: "/var/log/pgpool/oiddir",
     context: "restart",
-    brief: "Directory that remembers which results came from which table",
+    brief: "Accepted for Pgpool-II compatibility; not used",
   },
   cache_safe_memqcache_table_list: {
     type: "list",
@@ -415,7 +415,7 @@ export const queryCacheParams = {
     regex: true,
     context: "reload",
     since: "4.2",
-    brief: "Views and unlogged tables whose results may be kept, as patterns",
+    brief: "Regular expressions for views and unlogged tables that may be cached",
   },
   cache_unsafe_memqcache_table_list: {
     type: "list",
@@ -424,6 +424,6 @@ export const queryCacheParams = {
     regex: true,
     context: "reload",
     since: "4.2",
-    brief: "Tables whose results are never kept, as patterns",
+    brief: "Regular expressions for tables that are never cached",
   },
 } as const satisfies ParamDefs;

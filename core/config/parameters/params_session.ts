@@ -13,7 +13,7 @@ export const connectionParams = {
     initial: "localhost",
     separator: ",",
     context: "restart",
-    brief: "TCP addresses for clients: * is every address, empty is Unix sockets only",
+    brief: "Addresses to listen on; * means all, and empty means Unix sockets only",
   },
   port: {
     type: "int",
@@ -54,13 +54,13 @@ export const connectionParams = {
     initial: 2,
     min: 1,
     context: "restart",
-    brief: "Clients that may wait to be accepted, as a multiple of num_init_children",
+    brief: "Listen backlog, as a multiple of num_init_children",
   },
   serialize_accept: {
     type: "bool",
     initial: false,
     context: "restart",
-    brief: "Take turns at accepting clients; one accepting process has no need of it",
+    brief: "Accepted for Pgpool-II compatibility; not needed",
   },
   transport: {
     type: "enum",
@@ -68,7 +68,7 @@ export const connectionParams = {
     values: ["kernel", "bun", "node"],
     context: "restart",
     since: "0.1",
-    brief: "Sockets by system calls (epoll), by Bun's library, or by node:net",
+    brief: "I/O method: epoll (kernel), Bun sockets or node:net",
   },
   workers: {
     type: "int",
@@ -78,7 +78,7 @@ export const connectionParams = {
     auto: true,
     context: "restart",
     since: "0.1",
-    brief: "Processes that serve clients; auto is one for each core",
+    brief: "Number of worker processes; auto starts one per CPU core",
   },
   tcp_keepalives_idle: {
     type: "int",
@@ -125,7 +125,7 @@ export const authenticationParams = {
     type: "bool",
     initial: false,
     context: "reload",
-    brief: "Admit clients by the rules of pool_hba.conf",
+    brief: "Authenticate clients with pool_hba.conf",
   },
   hba_file: {
     type: "string",
@@ -139,7 +139,7 @@ export const authenticationParams = {
     initial: "pool_passwd",
     context: "restart",
     secret: true,
-    brief: "File of passwords, beside pgpool.conf; empty for none",
+    brief: "Password file, relative to pgpool.conf; empty disables it",
   },
   authentication_timeout: {
     type: "int",
@@ -147,7 +147,7 @@ export const authenticationParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Time a client has to prove who it is; 0 is no limit",
+    brief: "Client authentication timeout; 0 disables it",
   },
   login_delay_after: {
     type: "int",
@@ -155,7 +155,7 @@ export const authenticationParams = {
     min: 1,
     context: "reload",
     since: "0.1",
-    brief: "Failed log-ins in a row of one user from one address, after which the next ones wait",
+    brief: "Consecutive failures per user and address before logins are delayed",
   },
   login_delay_max: {
     type: "int",
@@ -165,20 +165,20 @@ export const authenticationParams = {
     unit: "ms",
     context: "reload",
     since: "0.1",
-    brief: "What that wait grows to, from 0.1 s on; 0 is no wait",
+    brief: "Maximum login delay, which starts at 0.1 s; 0 disables delays",
   },
   allow_clear_text_frontend_auth: {
     type: "bool",
     initial: false,
     context: "reload",
-    brief: "Ask for a clear-text password when pool_passwd has none to log in to a backend with",
+    brief: "Request a cleartext password if pool_passwd has no usable entry",
   },
   auth_user: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Role that asks the primary for passwords that pool_passwd lacks; empty asks for none",
+    brief: "User that runs auth_query for users missing from pool_passwd; empty disables lookups",
   },
   auth_password: {
     type: "string",
@@ -186,21 +186,21 @@ export const authenticationParams = {
     context: "reload",
     since: "0.1",
     secret: true,
-    brief: "Password of auth_user; empty looks in pool_passwd",
+    brief: "Password of auth_user; empty uses pool_passwd",
   },
   auth_query: {
     type: "string",
     initial: DEFAULT_AUTH_QUERY,
     context: "reload",
     since: "0.1",
-    brief: "What auth_user asks: gives the name and the password, as stored, of the user $1",
+    brief: "Query that returns the name and stored password of user $1",
   },
   auth_dbname: {
     type: "string",
     initial: "postgres",
     context: "reload",
     since: "0.1",
-    brief: "Database in which auth_user asks; empty is the client's own",
+    brief: "Database for auth_query; empty uses the client's database",
   },
   auth_query_lifetime: {
     type: "int",
@@ -209,29 +209,28 @@ export const authenticationParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief:
-      "Time for which an answer of auth_query is used again, unless a log-in fails; 0 asks for each",
+    brief: "Time to cache an auth_query result, unless a login fails; 0 disables caching",
   },
   database_auth_user_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "auth_user for some databases, as app:checker,report:other",
+    brief: "Per-database auth_user, as in app:checker,report:other",
   },
   database_auth_query_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "auth_query for some databases, as app:SELECT …;report:SELECT …",
+    brief: "Per-database auth_query, as in app:SELECT …;report:SELECT …",
   },
   database_auth_dbname_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "auth_dbname for some databases, as app:accounts",
+    brief: "Per-database auth_dbname, as in app:accounts",
   },
 } as const satisfies ParamDefs;
 
@@ -291,7 +290,7 @@ export const sslParams = {
     values: ["postgres", "direct"],
     context: "reload",
     since: "0.1",
-    brief: "Ask a server whether it speaks TLS, or begin with it at once, which PostgreSQL 17 can",
+    brief: "TLS negotiation with servers; direct requires PostgreSQL 17 or later",
   },
   ssl_key: {
     type: "string",
@@ -309,20 +308,20 @@ export const sslParams = {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "Certificate authorities that vouch for peers",
+    brief: "CA file for verifying clients, and servers if backend_sslmode is empty",
   },
   ssl_ca_cert_dir: {
     type: "string",
     initial: "",
     context: "reload",
-    brief: "Directory of certificate authorities that vouch for peers",
+    brief: "Directory of CA certificates, used like ssl_ca_cert",
   },
   ssl_crl_file: {
     type: "string",
     initial: "",
     context: "reload",
     since: "4.2",
-    brief: "Certificates that were revoked",
+    brief: "Certificate revocation list",
   },
   ssl_ciphers: {
     type: "string",
@@ -334,7 +333,7 @@ export const sslParams = {
     type: "bool",
     initial: false,
     context: "reload",
-    brief: "Our order of ciphers counts, not the client's",
+    brief: "Prefer pgpool's cipher order to the client's",
   },
   ssl_ecdh_curve: {
     type: "string",
@@ -364,27 +363,27 @@ export const poolingParams = {
     initial: 32,
     min: 1,
     context: "restart",
-    brief: "Clients served at once; later ones wait",
+    brief: "Client slots for session pooling; additional clients wait",
   },
   reserved_connections: {
     type: "int",
     initial: 0,
     min: 0,
     context: "restart",
-    brief: "Refuse clients once fewer than this many places are free; 0 lets them wait",
+    brief: "Reject clients when only this many slots are free; 0 queues them instead",
   },
   max_pool: {
     type: "int",
     initial: 4,
     min: 0,
     context: "restart",
-    brief: "Cached connections per client place and backend",
+    brief: "Cached connections per client slot and node",
   },
   connection_cache: {
     type: "bool",
     initial: true,
     context: "restart",
-    brief: "Keep backend connections for the next client",
+    brief: "Cache server connections for reuse",
   },
   child_life_time: {
     type: "int",
@@ -392,14 +391,14 @@ export const poolingParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Age at which an idle client place is renewed; 0 is never",
+    brief: "Idle time after which a client slot is recycled; 0 disables it",
   },
   child_max_connections: {
     type: "int",
     initial: 0,
     min: 0,
     context: "restart",
-    brief: "Clients after which a place is renewed; 0 is never",
+    brief: "Number of sessions after which a client slot is recycled; 0 disables it",
   },
   connection_life_time: {
     type: "int",
@@ -407,7 +406,7 @@ export const poolingParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Idle time after which a cached backend connection is closed; 0 is never",
+    brief: "Idle timeout for cached server connections; 0 disables it",
   },
   client_idle_limit: {
     type: "int",
@@ -415,14 +414,14 @@ export const poolingParams = {
     min: 0,
     unit: "s",
     context: "session",
-    brief: "Idle time after which a client is sent away; 0 is never",
+    brief: "Client idle timeout; 0 disables it",
   },
   reset_query_list: {
     type: "list",
     initial: "ABORT;DISCARD ALL",
     separator: ";",
     context: "reload",
-    brief: "Statements that clean a backend connection when its client leaves",
+    brief: "Statements that reset a server connection when its client disconnects",
   },
   pool_mode: {
     type: "enum",
@@ -430,21 +429,21 @@ export const poolingParams = {
     values: POOL_MODES,
     context: "reload",
     since: "0.1",
-    brief: "A client has its connections until it leaves, or for each transaction, or statement",
+    brief: "When a server connection is released: after the session, transaction or statement",
   },
   database_pool_mode_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "pool_mode for some databases, as app:transaction,report:session",
+    brief: "Per-database pool_mode, as in app:transaction,report:session",
   },
   user_pool_mode_list: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "pool_mode for some users, whatever their database",
+    brief: "Per-user pool_mode; overrides the per-database setting",
   },
   max_client_conn: {
     type: "int",
@@ -452,7 +451,7 @@ export const poolingParams = {
     min: 1,
     context: "reload",
     since: "0.1",
-    brief: "Clients that may share connections at once; later ones are refused",
+    brief: "Maximum number of clients in transaction and statement pooling",
   },
   default_pool_size: {
     type: "int",
@@ -460,7 +459,7 @@ export const poolingParams = {
     min: 1,
     context: "reload",
     since: "0.1",
-    brief: "Shared connections for each user, database and server",
+    brief: "Server connections per user, database and node in transaction and statement pooling",
   },
   min_pool_size: {
     type: "int",
@@ -468,7 +467,7 @@ export const poolingParams = {
     min: 0,
     context: "reload",
     since: "0.1",
-    brief: "Shared connections that are kept though nobody needs them",
+    brief: "Minimum number of connections kept open in a pool",
   },
   reserve_pool_size: {
     type: "int",
@@ -476,7 +475,7 @@ export const poolingParams = {
     min: 0,
     context: "reload",
     since: "0.1",
-    brief: "Additional shared connections for clients that wait too long",
+    brief: "Extra connections allowed per pool after reserve_pool_timeout",
   },
   reserve_pool_timeout: {
     type: "int",
@@ -485,7 +484,7 @@ export const poolingParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief: "Time that a client waits before reserve_pool_size counts",
+    brief: "Time a client waits before the reserve pool is used",
   },
   max_db_connections: {
     type: "int",
@@ -493,7 +492,7 @@ export const poolingParams = {
     min: 0,
     context: "reload",
     since: "0.1",
-    brief: "Shared connections to one database of a server, whoever uses them; 0 is no limit",
+    brief: "Maximum pooled connections per database and node; 0 means no limit",
   },
   max_user_connections: {
     type: "int",
@@ -501,7 +500,7 @@ export const poolingParams = {
     min: 0,
     context: "reload",
     since: "0.1",
-    brief: "Shared connections of one user to a server, whatever the database; 0 is no limit",
+    brief: "Maximum pooled connections per user and node; 0 means no limit",
   },
   query_wait_timeout: {
     type: "int",
@@ -510,7 +509,7 @@ export const poolingParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief: "Time that a statement waits for a shared connection before it fails; 0 is no limit",
+    brief: "Timeout for acquiring a pooled connection; 0 disables it",
   },
   server_idle_timeout: {
     type: "int",
@@ -519,7 +518,7 @@ export const poolingParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief: "Idle time after which a shared connection is closed; 0 is never",
+    brief: "Idle timeout for pooled connections; 0 disables it",
   },
   server_lifetime: {
     type: "int",
@@ -528,7 +527,7 @@ export const poolingParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief: "Age at which a shared connection is closed as soon as nobody uses it; 0 is never",
+    brief: "Age after which a pooled connection is closed on release; 0 means no limit",
   },
   server_check_delay: {
     type: "int",
@@ -553,7 +552,7 @@ export const poolingParams = {
     unit: "s",
     context: "reload",
     since: "0.1",
-    brief: "Idle time after which a client is sent away that keeps a shared connection; 0 is never",
+    brief: "Idle timeout for clients with a pinned connection; 0 disables it",
   },
 } as const satisfies ParamDefs;
 
@@ -564,7 +563,7 @@ export const processManagementParams = {
     values: ["static", "dynamic"],
     context: "reload",
     since: "4.4",
-    brief: "Keep a fixed number of client places, or follow demand",
+    brief: "Whether the number of client slots is fixed or follows demand",
   },
   process_management_strategy: {
     type: "enum",
@@ -572,7 +571,7 @@ export const processManagementParams = {
     values: ["aggressive", "gentle", "lazy"],
     context: "reload",
     since: "4.4",
-    brief: "How eagerly idle places are given up in dynamic mode",
+    brief: "How quickly idle client slots are removed in dynamic mode",
   },
   min_spare_children: {
     type: "int",
@@ -580,7 +579,7 @@ export const processManagementParams = {
     min: 1,
     context: "reload",
     since: "4.4",
-    brief: "Fewest idle places in dynamic mode",
+    brief: "Minimum idle client slots in dynamic mode",
   },
   max_spare_children: {
     type: "int",
@@ -588,7 +587,7 @@ export const processManagementParams = {
     min: 1,
     context: "reload",
     since: "4.4",
-    brief: "Most idle places in dynamic mode",
+    brief: "Maximum idle client slots in dynamic mode",
   },
 } as const satisfies ParamDefs;
 
@@ -597,7 +596,7 @@ export const filesParams = {
     type: "string",
     initial: "/var/run/pgpool/pgpool.pid",
     context: "restart",
-    brief: "File of our process id, relative to the directory of pgpool.conf; empty for none",
+    brief: "PID file, relative to pgpool.conf; empty disables it",
   },
   work_dir: {
     type: "string",

@@ -9,7 +9,7 @@ export const sourceParams = {
     values: ["static", "patroni", "dns"],
     context: "restart",
     since: "0.1",
-    brief: "Who names the backends: this file, Patroni, or the addresses of dns_name",
+    brief: "Source of the server list: pgpool.conf, Patroni or DNS",
   },
   patroni_endpoints: {
     type: "list",
@@ -17,14 +17,14 @@ export const sourceParams = {
     separator: ",",
     context: "reload",
     since: "0.1",
-    brief: "Addresses of Patroni's REST API, such as https://db1:8008, of which one has to answer",
+    brief: "Patroni REST API URLs, such as https://db1:8008",
   },
   patroni_user: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "User of the REST API; empty sends none",
+    brief: "User for the Patroni REST API; empty disables authentication",
   },
   patroni_password: {
     type: "string",
@@ -39,14 +39,14 @@ export const sourceParams = {
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Certificates that vouch for the REST API; empty takes those of the system",
+    brief: "CA file for the Patroni REST API; empty uses the system's CAs",
   },
   patroni_cert: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Our certificate, where the REST API asks clients for one",
+    brief: "Client certificate for the Patroni REST API",
   },
   patroni_key: {
     type: "string",
@@ -60,7 +60,7 @@ export const sourceParams = {
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Name each of whose addresses is a backend, such as a headless service of Kubernetes",
+    brief: "Host name that resolves to all servers, such as a headless Kubernetes Service",
   },
   dns_port: {
     type: "int",
@@ -69,13 +69,13 @@ export const sourceParams = {
     max: 65535,
     context: "reload",
     since: "0.1",
-    brief: "Port of these backends",
+    brief: "Port of servers discovered through DNS",
   },
   dns_server: {
     type: "string",
     initial: "",
     context: "reload",
     since: "0.1",
-    brief: "Name server to ask, as ADDRESS:PORT; empty asks as this machine does",
+    brief: "DNS server, as ADDRESS:PORT; empty uses the system resolver",
   },
 } as const satisfies ParamDefs;

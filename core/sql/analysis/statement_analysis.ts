@@ -1,7 +1,7 @@
 /**
  * What routing, pooling and the query cache need to know about a statement. Computed once from the
  * parse tree and shared, as it is independent of cluster, session and settings. See
- * docs/routing.md.
+ * docs/reference/routing.md.
  */
 
 import type { FunctionName, RelationName } from "../syntax/parse_tree.ts";

@@ -247,7 +247,7 @@ test("a transaction's beginning is shown for each node, with what a standby gets
   expect(routeTable(why, [target]).rows).toEqual([
     [
       ...["1", "standby", "BEGIN", "both", "transaction_control", "kind of statement", ""],
-      "A transaction begins and ends wherever the session may read. This node is sent instead: BEGIN",
+      "Transaction control applies to all nodes that the session uses. This node is sent instead: BEGIN",
     ],
   ]);
 });
