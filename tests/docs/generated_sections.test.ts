@@ -3,7 +3,7 @@ import { regenerated, sections } from "./generated_sections.ts";
 
 for (const section of sections) {
   test(`${section.page}: "${section.name}" is up to date; otherwise run npm run docs`, () => {
-    const { is, ought } = regenerated(section);
-    expect(is).toBe(ought);
+    const { actual, expected } = regenerated(section);
+    expect(actual).toBe(expected);
   });
 }

@@ -6,6 +6,9 @@
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
+import { helpText } from "../../cmd/cli/options.ts";
+import { describeCommands } from "../../cmd/main.ts";
+import { executeAdmin, type PoolShowName } from "../../core/admin/response.ts";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
 import type { NumberParam, ParamDef, Unit } from "../../core/config/parameters/param.ts";
 import { chapters, type ParamName } from "../../core/config/parameters/params.ts";
@@ -18,16 +21,23 @@ import { ENTRY_ACTIONS } from "../../watchdog/election/election_step.ts";
 import { TRANSITIONS, type TransitionRow } from "../../watchdog/election/transitions.ts";
 import { MEMBER_TRANSITIONS } from "../../watchdog/etcd/step.ts";
 import type { StateName } from "../../watchdog/protocol/states.ts";
+import { view } from "../core/admin/views.ts";
+import { sampleMetrics } from "./sample_metrics.ts";
 
 const root = join(import.meta.dirname, "../..");
+const commandEntries = await describeCommands();
 
 type Section = { readonly page: string; readonly name: string; readonly text: () => string };
 
 export const sections: readonly Section[] = [
-  { page: "docs/parameters.md", name: "parameters", text: parameters },
-  { page: "docs/parameters.md", name: "old names", text: oldNames },
-  { page: "docs/http.md", name: "api", text: api },
-  { page: "docs/routing.md", name: "reasons", text: reasons },
+  { page: "docs/reference/parameters.md", name: "parameters", text: parameters },
+  { page: "docs/reference/parameters.md", name: "old names", text: oldNames },
+  { page: "docs/reference/http_api.md", name: "api", text: api },
+  { page: "docs/reference/route_reasons.md", name: "reasons", text: reasons },
+  { page: "docs/reference/commands.md", name: "commands", text: commands },
+  { page: "docs/reference/show.md", name: "show", text: showCommands },
+  { page: "docs/reference/metrics.md", name: "metrics", text: () => metrics(/^(?!pgpool2_)/) },
+  { page: "docs/reference/metrics.md", name: "exporter metrics", text: () => metrics(/^pgpool2_/) },
   { page: "docs/developing/watchdog.md", name: "states", text: () => states(TRANSITIONS) },
   {
     page: "docs/developing/watchdog.md",
@@ -38,15 +48,18 @@ export const sections: readonly Section[] = [
 
 /** The current page, and the page with a new section. */
 export function regenerated({ page, name, text }: Section): {
-  readonly is: string;
-  readonly ought: string;
+  readonly actual: string;
+  readonly expected: string;
 } {
-  const is = readFileSync(join(root, page), "utf8");
+  const actual = readFileSync(join(root, page), "utf8");
   const [begin, end] = [`<!-- begin: ${name}, made by npm run docs -->`, `<!-- end: ${name} -->`];
-  const from = is.indexOf(begin);
-  const to = is.indexOf(end);
-  if (from < 0 || to < from) throw new Error(`${page} has no place for "${name}"`);
-  return { is, ought: `${is.slice(0, from)}${begin}\n\n${text().trimEnd()}\n\n${is.slice(to)}` };
+  const from = actual.indexOf(begin);
+  const to = actual.indexOf(end);
+  if (from < 0 || to < from) throw new Error(`${page} has no markers for "${name}"`);
+  return {
+    actual,
+    expected: `${actual.slice(0, from)}${begin}\n\n${text().trimEnd()}\n\n${actual.slice(to)}`,
+  };
 }
 
 function parameters(): string {
@@ -54,7 +67,7 @@ function parameters(): string {
     const lines = Object.entries<ParamDef>(rows).map(([name, row]) =>
       parameter(name as ParamName, row),
     );
-    return `## ${title}\n\n${table(["parameter", "default", "values", "changes at", ""], lines)}\n`;
+    return `## ${title}\n\n${table(["parameter", "default", "values", "context", "description"], lines)}\n`;
   });
   return tables.join("\n");
 }
@@ -68,7 +81,7 @@ function parameter(name: ParamName, row: ParamDef): readonly string[] {
   ];
   return [
     [...names, ...(numbered === "" ? [] : [numbered])].join(", "),
-    defaultText(row) === "''" ? "" : `\`${defaultText(row)}\``,
+    ["", "''"].includes(defaultText(row)) ? "" : `\`${defaultText(row)}\``,
     valuesOf(row),
     row.context,
     [`${row.brief}.`, ...warnings].join(" "),
@@ -84,7 +97,7 @@ function valuesOf(row: ParamDef): string {
     case "real":
       return row.unit === undefined ? rangeOf(row) : quantityOf(row.unit);
     case "enum":
-      return (row.listed ?? row.values).join(", ");
+      return (row.listed ?? row.values).map((value) => value || "empty").join(", ");
     case "list":
       return listOf(row);
     case "string":
@@ -117,8 +130,66 @@ function oldNames(): string {
 
 function reasons(): string {
   const rows = Object.entries(REASON_TEXTS).map(([word, sentence]) => [`\`${word}\``, sentence]);
-  return table(["reason", ""], rows);
+  return table(["reason", "explanation"], rows);
 }
+
+function commands(): string {
+  const entries = commandEntries.map((entry) => ({
+    ...entry,
+    name: ["pgpool", ...entry.words].join(" "),
+  }));
+  const index = entries.map(({ name, classic, command }) => [
+    `[${name}](#${name.replaceAll(" ", "-")})`,
+    classic === undefined ? "" : code(classic),
+    command.brief,
+  ]);
+  const details = entries.map(
+    ({ name, command }) =>
+      `### ${name}\n\n\`\`\`text\n${helpText(command, name).trimEnd()}\n\`\`\``,
+  );
+  return [
+    "## Command list",
+    table(["command", "Pgpool-II name", "description"], index),
+    ...details,
+  ].join("\n\n");
+}
+
+const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
+  pool_nodes: "Node status, role and replication delay",
+  pool_server_pools: "Pools in transaction and statement pooling",
+  pool_clients: "Clients in transaction and statement pooling",
+  pool_processes: "Client slots, then clients that hold a pooled connection",
+  pool_pools: "Server connections of each client slot (session pooling)",
+  pool_backend_stats: "Statements and errors per node",
+  pool_route_stats: "Statements per node and [route reason](route_reasons.md)",
+  pool_health_check_stats: "Health check results",
+  pool_cache: "Query cache hits and size",
+  pool_cache_stats: "Query cache insertions, evictions and invalidations",
+  pool_login_delays: "Logins delayed after authentication failures",
+  pool_status: "Current configuration",
+  pool_version: "Version",
+};
+
+function showCommands(): string {
+  const rows = Object.entries(SHOW_DESCRIPTIONS).map(([name, description]) => {
+    const response = executeAdmin({ kind: "pool_show", name: name as PoolShowName }, view);
+    if (response.kind !== "table") throw new Error(`SHOW ${name} did not return a table`);
+    return [code(`SHOW ${name}`), description, response.table.columns.map(code).join(", ")];
+  });
+  return table(["command", "description", "columns"], rows);
+}
+
+function metrics(pattern: RegExp): string {
+  const rows = sampleMetrics
+    .filter(({ name }) => pattern.test(name))
+    .map(({ name, type, help, samples }) => {
+      const labels = Object.keys(samples[0]?.labels ?? {});
+      return [code(name), type, labels.map(code).join(", "), help];
+    });
+  return table(["metric", "type", "labels", "description"], rows);
+}
+
+const code = (text: string): string => `\`${text}\``;
 
 /** The entry actions of a state are effects of each transition to it. */
 function states(rows: readonly TransitionRow<StateName>[]): string {
@@ -145,17 +216,17 @@ function api(): string {
       fieldsOf(input),
       `${brief}`,
     ]);
-  const screen = {
-    overview: { brief: "one screen: servers, clients, times, events", input: z.strictObject({}) },
-    sessions: { brief: "clients, with what they run and where", input: sessionsQuery },
+  const dashboard = {
+    overview: { brief: "summary of nodes, clients, latency and events", input: z.strictObject({}) },
+    sessions: { brief: "client sessions and their statements", input: sessionsQuery },
   };
-  const all = [...rows("GET", { ...screen, ...getEndpoints }), ...rows("POST", actions)];
-  return table(["request", "with", ""], all);
+  const all = [...rows("GET", { ...dashboard, ...getEndpoints }), ...rows("POST", actions)];
+  return table(["request", "arguments", "description"], all);
 }
 
 type Described = { readonly brief: string; readonly input: z.ZodType };
 
-/** Optional ones stand in brackets. */
+/** Optional fields are in brackets. */
 function fieldsOf(input: z.ZodType): string {
   const { properties = {}, required = [] } = z.toJSONSchema(input, { io: "input" });
   const names = Object.keys(properties);
@@ -170,7 +241,7 @@ function table(head: readonly string[], rows: readonly (readonly string[])[]): s
 
 if (import.meta.main) {
   for (const section of sections) {
-    const { is, ought } = regenerated(section);
-    if (is !== ought) writeFileSync(join(root, section.page), ought);
+    const { actual, expected } = regenerated(section);
+    if (actual !== expected) writeFileSync(join(root, section.page), expected);
   }
 }

@@ -49,7 +49,7 @@ beforeAll(async () => {
   for (const words of ["user add root:root-secret", "user grant-role root root"]) {
     expect(await etcd.ctl(...words.split(" "))).toMatchObject({ code: 0 });
   }
-  const script = manualOf("Users and certificates of etcd", "sh");
+  const script = manualOf("etcd authentication and TLS", "sh");
   await mustRun(["sh", "-ec", script], { env: etcd.ctlEnv });
   expect(await etcd.ctl("auth", "enable")).toMatchObject({ code: 0 });
   const nobody = `https://127.0.0.1:${await freePort()}`;

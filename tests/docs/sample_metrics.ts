@@ -1,0 +1,55 @@
+/** Metrics without samples are omitted, so the reference needs a view with every feature in use. */
+import { metricsOf } from "../../core/admin/metrics.ts";
+import type { AdminView, CacheView, DatabaseTraffic } from "../../core/admin/view.ts";
+import { AT, cluster, view } from "../core/admin/views.ts";
+
+const cache: CacheView = {
+  hits: 0,
+  selects: 0,
+  hashEntries: 0,
+  usedHashEntries: 0,
+  entries: 0,
+  usedSize: 0,
+  freeSize: 0,
+  fragmentSize: 0,
+  added: 0,
+  evicted: 0,
+  expired: 0,
+  forgotten: {},
+};
+
+const traffic: DatabaseTraffic = {
+  queries: 0,
+  transactions: 0,
+  received: 0,
+  sent: 0,
+  queryMs: 0,
+  transactionMs: 0,
+  waitMs: 0,
+};
+
+const fullView: AdminView = {
+  ...view,
+  cluster: {
+    ...cluster,
+    nodes: cluster.nodes.map((node) => ({ ...node, delayByTime: node.id === 1 })),
+  },
+  cache: () => cache,
+  times: () => ({ ...view.times(), databases: new Map([["app", traffic]]) }),
+  loginFailures: () => new Map([["28P01", 1]]),
+};
+
+export const sampleMetrics = metricsOf(fullView, {
+  now: AT,
+  cpuSeconds: 0,
+  residentBytes: 0,
+  certificateExpiresAt: AT,
+  changes: { lostNodes: 0, primaries: 0 },
+  watchdog: {
+    nodes: [{ id: 0, nodeName: "a", hostName: "a", stateName: "LEADER" }],
+    aliveNodeCount: 0,
+    quorumStatus: 1,
+    escalated: true,
+    leaderNodeName: "a",
+  },
+});
