@@ -1,9 +1,9 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
-import type { SessionContext } from "../handler/ports.ts";
 import { closeComplete, cstringEnd, invalidString } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import type { ClientNames, Named } from "../statements/client_names.ts";
+import type { SessionContext } from "./context.ts";
 import type { InternalRequests } from "./internal_requests.ts";
 import { pipelineAfterClose } from "./pipeline_starts.ts";
 import type { ReservedNames } from "./prepared/reserved_names.ts";

@@ -1,6 +1,5 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
-import type { SessionContext } from "../handler/ports.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
 import { invalidString, transactionFailed } from "../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
@@ -8,6 +7,7 @@ import type { Named } from "../statements/client_names.ts";
 import { parametersByName } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, type Prepared } from "../statements/statements.ts";
+import type { SessionContext } from "./context.ts";
 import type { Extended } from "./extended.ts";
 import { observe } from "./sync.ts";
 import { sendUnknown, sendUnknownTo } from "./unknown_names.ts";

@@ -6,7 +6,6 @@
 import { isAdminStatement } from "../../../core/admin/multi_statement.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { otherNodesSql } from "../../routing/route.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { isFetch, mayPrepare, mayUseNames } from "../protocol/effects.ts";
 import { parseOf } from "../protocol/internal_messages.ts";
 import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
@@ -17,6 +16,7 @@ import type { ClientNames } from "../statements/client_names.ts";
 import { alreadyPrepared } from "../statements/internal_statements.ts";
 import { int16, isBoundAsText } from "../statements/parameters.ts";
 import { Prepared } from "../statements/statements.ts";
+import type { SessionContext } from "./context.ts";
 import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
 import type { StatelessRequests } from "./fast_path/stateless_requests.ts";

@@ -7,7 +7,6 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { InternalResponses } from "../handler/internal_responses.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import {
   anyWriteSql,
   beginsTransaction,
@@ -27,6 +26,7 @@ import { parameterCountError } from "../statements/parameters.ts";
 import { renamed } from "../statements/shared_statements.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import { ClientParses } from "./client_parses.ts";
+import type { SessionContext } from "./context.ts";
 import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
 import { StatelessRequests } from "./fast_path/stateless_requests.ts";

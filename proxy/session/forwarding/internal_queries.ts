@@ -8,7 +8,6 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute } from "../../routing/routes.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import {
   closeInternal,
   flushMessage,
@@ -19,6 +18,7 @@ import {
 import { FAILED, type NodeLink, type PendingResponse } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import type { SessionContext } from "./context.ts";
 import {
   QueryRecovery,
   type RecoveryMethod,

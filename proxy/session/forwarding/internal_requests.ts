@@ -6,8 +6,8 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import type { InternalResponses } from "../handler/internal_responses.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { parseComplete } from "../protocol/messages.ts";
+import type { SessionContext } from "./context.ts";
 import type { InternalQueries } from "./internal_queries.ts";
 
 export class InternalRequests {

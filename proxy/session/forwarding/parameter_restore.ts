@@ -5,10 +5,10 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { closeAndRun, closeAndRunKinds } from "../protocol/internal_messages.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
+import type { SessionContext } from "./context.ts";
 
 /** Marks the responses to the internal SETs. */
 class ParameterRestore {

@@ -1,10 +1,10 @@
 /** Starts a `Pipeline` when the session state allows it, and keeps it updated. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { beginsTransaction, isSavepoint } from "../protocol/effects.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink } from "../protocol/pending_response.ts";
 import { endsWithoutChain, isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
+import type { SessionContext } from "./context.ts";
 import { isOpaque, isSetting, Pipeline, type PipelineStage } from "./pipeline.ts";
 
 /** Call before sending a statement for execution. `isFollowed`: more input follows it. */

@@ -8,12 +8,12 @@ import { literal } from "../../../core/sql/syntax/quoting.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute } from "../../routing/routes.ts";
 import type { Targets } from "../handler/internal_responses.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { affectsAllNodes, isFetch, resolvesAtExecute, takesSnapshot } from "../protocol/effects.ts";
 import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { endsTransaction } from "../protocol/transaction_ends.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import type { Portal, Prepared } from "../statements/statements.ts";
+import type { SessionContext } from "./context.ts";
 import type { InternalQueries } from "./internal_queries.ts";
 import type { StatementLocations } from "./prepared/statement_locations.ts";
 

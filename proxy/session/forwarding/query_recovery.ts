@@ -5,7 +5,6 @@
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import {
   closeInternal,
   INTERNAL_NAME,
@@ -19,6 +18,7 @@ import {
   type ResponseKind,
 } from "../protocol/pending_response.ts";
 import { isFatal } from "../protocol/server_frames.ts";
+import type { SessionContext } from "./context.ts";
 
 export const savepointSql = `SAVEPOINT ${INTERNAL_NAME}`;
 export const releaseSql = `RELEASE ${INTERNAL_NAME}`;

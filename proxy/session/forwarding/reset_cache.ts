@@ -5,9 +5,9 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { endOfFrame } from "../protocol/server_frames.ts";
 import { isSuccessResponse, READY_SIZE } from "../protocol/success_response.ts";
+import type { SessionContext } from "./context.ts";
 
 const unlockAllPattern = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;|$)/gi;
 

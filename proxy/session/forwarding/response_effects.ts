@@ -9,7 +9,6 @@ import {
   recordSavepointsOnPrimary,
   setsSessionScope,
 } from "../../routing/session_routing.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../protocol/effects.ts";
 import { BEFORE_QUERY } from "../protocol/internal_messages.ts";
 import { positionAfter, withPosition } from "../protocol/messages.ts";
@@ -26,6 +25,7 @@ import { endsTransaction, hasRolledBack } from "../protocol/transaction_ends.ts"
 import { isChange } from "../statements/client_names.ts";
 import { withClientName } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
+import type { SessionContext } from "./context.ts";
 import { BeginReplay } from "./deferred_begin.ts";
 import type { Extended } from "./extended.ts";
 import type { ConnectionLosses } from "./failover/connection_losses.ts";

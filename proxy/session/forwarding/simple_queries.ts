@@ -8,7 +8,6 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { withEquivalentSet } from "../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { needsLookup } from "../handler/internal_responses.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import {
   beginsTransaction,
   looksStateless,
@@ -19,6 +18,7 @@ import { invalidString, queryMessage } from "../protocol/messages.ts";
 import { FAILED, type NodeLink } from "../protocol/pending_response.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import type { CachedResponses } from "./cached/cached_responses.ts";
+import type { SessionContext } from "./context.ts";
 import { deferBegin } from "./deferred_begins.ts";
 import { needOf } from "./emulated_server.ts";
 import type { Extended } from "./extended.ts";

@@ -4,9 +4,9 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { partsInBlock, type QueryPart } from "../../../core/sql/analysis/query_parts.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import type { PendingResponse } from "../protocol/pending_response.ts";
 import type { ClientNames } from "../statements/client_names.ts";
+import type { SessionContext } from "./context.ts";
 
 export class SplitQuery {
   /** The original query string. */

@@ -1,7 +1,7 @@
 /** The client's Sync and Flush: chooses the nodes that get them. */
 
-import type { SessionContext } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
+import type { SessionContext } from "./context.ts";
 
 /** Logs a message sent to these nodes, except those with a deferred BEGIN. */
 export function observe(

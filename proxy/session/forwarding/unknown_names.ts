@@ -4,10 +4,10 @@
  */
 
 import type { NameTarget } from "../../../core/wire/frontend.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { closeOf } from "../protocol/internal_messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import { UNKNOWN } from "../statements/statements.ts";
+import type { SessionContext } from "./context.ts";
 import { observe } from "./sync.ts";
 
 const closeUnnamed = { S: closeOf(""), P: closeOf("", "P") } as const;

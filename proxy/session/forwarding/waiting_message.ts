@@ -4,8 +4,8 @@
  */
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import type { SessionContext } from "../handler/ports.ts";
 import { cancelled } from "../protocol/messages.ts";
+import type { SessionContext } from "./context.ts";
 import type { Extended } from "./extended.ts";
 import type { SimpleQueries } from "./simple_queries.ts";
 

@@ -6,13 +6,13 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { readyForQuery } from "../../../../core/wire/backend.ts";
 import { CachedResult } from "../../../cache/result_store.ts";
 import type { SessionCache } from "../../cache/session_cache.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import { takesSnapshot } from "../../protocol/effects.ts";
 import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
 import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
 import { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import type { Extended } from "../extended.ts";
 import type { Outcome } from "../fast_path/stateless_requests.ts";
 import { RepeatedHits } from "./repeated_hits.ts";

@@ -5,8 +5,8 @@
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { CachedResult } from "../../../cache/result_store.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import type { Extended } from "../extended.ts";
 
 /** A request just served from the query cache on the general path. */

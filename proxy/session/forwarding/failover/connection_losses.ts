@@ -6,7 +6,7 @@
  */
 import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import type { SessionContext, SessionEnd } from "../../handler/ports.ts";
+import type { SessionEnd } from "../../handler/ports.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
 import {
   fieldOf,
@@ -14,6 +14,7 @@ import {
   isShutdownError,
   isTransactionTimeout,
 } from "../../protocol/server_frames.ts";
+import type { SessionContext } from "../context.ts";
 import { headOf } from "../node_queue.ts";
 import type { LossResult } from "../pending_queue.ts";
 import { isEndPending } from "../pending_statements.ts";

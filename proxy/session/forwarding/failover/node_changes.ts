@@ -1,7 +1,7 @@
 /** Moves a session to another primary or to a new connection. Both happen between transactions only. */
 import type { NodeId } from "../../../../core/base/state.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
+import type { SessionContext } from "../context.ts";
 import type { NodeSettings } from "../node_settings.ts";
 
 interface MovingSession extends SessionContext {

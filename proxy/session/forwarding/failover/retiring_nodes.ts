@@ -1,8 +1,8 @@
 /** Closes connections that the session no longer needs, once they have no pending responses. */
 import { isLive } from "../../../../core/base/state.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import { analysisOfPending } from "../pending_statements.ts";
 
 export const DIVERGED = "its answer differs from the main node's";

@@ -1,10 +1,11 @@
 /** Gives `FastPath` access to the session, and applies fast-path state to it. */
 import type { RouteReason } from "../../../routing/routes.ts";
 import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
-import type { NodeStatementLabel, SessionContext } from "../../handler/ports.ts";
+import type { NodeStatementLabel } from "../../handler/ports.ts";
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
+import type { SessionContext } from "../context.ts";
 import { deferredBeginsOf } from "../deferred_begins.ts";
 import { compareCachedColumns } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";

@@ -1,10 +1,10 @@
 /** Records a whole request's effects and pending responses in the session. */
 
-import type { SessionContext } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import { Portal } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
 
 export type RequestContext = { readonly session: SessionContext; readonly names: ClientNames };

@@ -1,10 +1,10 @@
 /** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import { syncMessage } from "../../protocol/internal_messages.ts";
 import type { RouteDependencies } from "../../routing/route_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import { FastPath } from "./fast_path.ts";
 import { CACHED_REQUEST_SIZE_MAX, FastPathRequest } from "./fast_path_cache.ts";
 import { FastPathRoutes } from "./fast_path_routes.ts";

@@ -8,7 +8,6 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import { type BeginState, NO_TRANSACTION, type Stage, stageOf } from "../../../routing/stage.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import {
   beginsTransaction,
   looksStateless,
@@ -27,6 +26,7 @@ import type { ClientNames } from "../../statements/client_names.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import type { InternalQueries } from "../internal_queries.ts";
 import { compareCachedColumns } from "../prepared/column_check.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";

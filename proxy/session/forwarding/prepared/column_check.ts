@@ -5,7 +5,6 @@
  */
 
 import { areEqual } from "../../../../core/wire/compare.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import {
   flushMessage,
   sendClose,
@@ -25,6 +24,7 @@ import {
 } from "../../statements/columns.ts";
 import { parametersByName } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import { queryMarker } from "../internal_queries.ts";
 import type { Repreparer } from "./repreparer.ts";
 

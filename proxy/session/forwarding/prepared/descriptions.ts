@@ -5,7 +5,6 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../../core/wire/compare.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import { isFetch, mayReturnRows } from "../../protocol/effects.ts";
 import { describeOf } from "../../protocol/internal_messages.ts";
 import { noData } from "../../protocol/messages.ts";
@@ -21,6 +20,7 @@ import {
 } from "../../statements/columns.ts";
 import { infersTypes, parametersOf, typedParse } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 
 /** Marks the response to an internal Describe after a client's Parse. */
 export class DescribedParse {

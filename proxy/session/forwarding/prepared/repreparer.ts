@@ -3,7 +3,6 @@
  * Under transaction pooling, another client may already have prepared it there.
  */
 
-import type { SessionContext } from "../../handler/ports.ts";
 import { sendClose } from "../../protocol/internal_messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
@@ -11,6 +10,7 @@ import type { SqlStatement } from "../../statements/confirmed_statements.ts";
 import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 
 /** Marks an internal Parse under the client's statement name, which SQL can refer to. */

@@ -6,7 +6,6 @@ import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import type { SessionContext } from "../../handler/ports.ts";
 import { mayUseNames } from "../../protocol/effects.ts";
 import {
   BEFORE_QUERY,
@@ -21,6 +20,7 @@ import type { ClientNames } from "../../statements/client_names.ts";
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
 import { AWAITED, type InternalQueries } from "../internal_queries.ts";
 import { rejectChangedColumns } from "./column_check.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
