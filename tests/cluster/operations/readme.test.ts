@@ -1,10 +1,9 @@
 /** Runs the shell examples of the manual, with hosts and ports replaced by those of test servers. */
 import { expect } from "bun:test";
 import { copyFileSync, symlinkSync, writeFileSync } from "node:fs";
-import { userInfo } from "node:os";
 import { join } from "node:path";
 import { commands, reasonOf } from "../../docs/commands.ts";
-import { pages, locationOf } from "../../docs/manual.ts";
+import { locationOf, pages } from "../../docs/manual.ts";
 import {
   eventually,
   freePorts,
@@ -26,10 +25,10 @@ const configurationPage = "docs/configuration.md";
 
 /** Pages that start their own pgpool, and the node roles that it must report at the end. */
 const tutorials = new Map([
-  ["README.md", ["primary"]],
-  ["docs/installation.md", ["primary"]],
+  ["README.md", ["main"]],
+  ["docs/installation.md", ["main"]],
   ["docs/quick_start.md", ["primary", "standby"]],
-  ["docs/managed.md", ["primary"]],
+  ["docs/managed.md", ["main"]],
 ]);
 
 function firstExample(page: string, language: string): string {
@@ -108,13 +107,14 @@ async function createSandbox(scope: Scope) {
 
   /** Runs a command on a live client, whose id is 4711 in the manual. */
   async function killClient(command: string) {
-    const client = query("SELECT pg_sleep(60)");
-    const active = `first(.[] | select(.status == "Execute command") | .pool_pid)`;
-    const { stdout: id } = await eventually(
-      () => run(`pcp_proc_info --json | jq '${active}'`),
-      ({ stdout }) => /^\d+$/.test(stdout.trim()),
+    const client = run(
+      "psql -h localhost -p 9999 -U app 'dbname=appdb application_name=sleeper' -c 'SELECT pg_sleep(60)'",
     );
-    const result = await run(command.replace("4711", id.trim()));
+    const id = await eventually(async () => {
+      const { stdout } = await query("SHOW pool_clients");
+      return /^(\d+),.*,sleeper,/m.exec(stdout)?.[1] ?? "";
+    });
+    const result = await run(command.replace("4711", id));
     if (result.code === 0) expect((await client).code).not.toBe(0);
     return result;
   }
@@ -181,7 +181,8 @@ manualTest(
     );
     write("pooler/etc/http_tokens", "0d81b1c7e2f64a09"); // from docs/http.md
     const hash = (await run("pg_md5 admin-secret")).stdout.trim();
-    write("pooler/etc/pcp.conf", `admin:${hash}`, `${userInfo().username}:${hash}`);
+    const osUser = (await run("id -un")).stdout.trim();
+    write("pooler/etc/pcp.conf", `admin:${hash}`, `${osUser}:${hash}`);
     write(".pcppass", `localhost:${pcpPort}:*:admin-secret`);
     write("pgbouncer.ini", "[databases]", "appdb = host=127.0.0.1", "[pgbouncer]");
 
