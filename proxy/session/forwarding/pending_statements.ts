@@ -12,7 +12,7 @@ export function analysisOfPending({
   visibility,
 }: PendingResponse): StatementAnalysis | undefined {
   if (subject instanceof Prepared) return subject.analysis;
-  if (subject instanceof Portal) return subject.statement.facts;
+  if (subject instanceof Portal) return subject.statement.analysis;
   // Internal queries have a different kind of subject.
   return kind === "Query" && visibility === "all" ? (subject as StatementAnalysis) : undefined;
 }
