@@ -275,9 +275,7 @@ export class DeferredBegins {
     for (const [link, deferred] of this.#nodes) {
       if (links.includes(link) || !link.inSegment || !this.has(link)) continue;
       deferred.sync();
-      link.inSegment = false;
-      link.skipping = false;
-      link.status = deferred.status;
+      link.onDeferredSync(deferred.status);
       if (link.status === IDLE) this.end(link);
     }
   }
@@ -377,7 +375,7 @@ export class DeferredBegins {
     const { main: link } = pending;
     if (pending !== last || link === undefined) return; // the server may be lost
     const hasBegun = link.status === reportedStatus && !(isOpen && pending.failed);
-    link.status = status;
+    link.assumeStatus(status);
     if (!hasBegun) this.#session.nodeLost(link, NOT_BEGUN);
   }
 
@@ -390,7 +388,7 @@ export class DeferredBegins {
     if (!(subject instanceof BeginReplay)) return false;
     const { nodes, out } = this.#session;
     const lose = () => {
-      link.status = isDeferredBegin ? IN_TRANSACTION : subject.status; // the client's BEGIN has succeeded
+      link.assumeStatus(isDeferredBegin ? IN_TRANSACTION : subject.status); // the client's BEGIN has succeeded
       this.#session.nodeLost(link, NOT_BEGUN);
     };
     const isCancelled = fieldOf(error, "C") === QUERY_CANCELED;
@@ -417,7 +415,7 @@ export class DeferredBegins {
   /** Discards the node's deferred BEGIN at transaction end. Returns false if it has none. */
   end(link: NodeLink): boolean {
     if (this.#remove(link) === undefined) return false;
-    link.status = IDLE;
+    link.assumeStatus(IDLE);
     this.#session.router.statements.evictFrom(link);
     return true;
   }

@@ -156,7 +156,7 @@ export class NodeTransactions {
     const { responses, out } = this.#session;
     responses.expectInternal("Parse", link, FORCED_ABORT);
     out.send(link, abortMessage);
-    link.skipping = true;
+    link.skipUntilSync();
     if (!link.inSegment) sendSync(this.#session, link, FORCED_ABORT);
   }
 
@@ -195,7 +195,7 @@ export class NodeTransactions {
    */
   onRecovered(links: readonly NodeLink[]): void {
     for (const link of links) {
-      if (link.status === FAILED && !link.skipping) link.status = IN_TRANSACTION;
+      if (link.status === FAILED && !link.skipping) link.assumeStatus(IN_TRANSACTION);
     }
   }
 
@@ -415,7 +415,7 @@ export class NodeTransactions {
       responses.expectInternal("Query", link);
       observer?.toNode(link.id, end.toUpperCase());
       out.send(link, endMessages[end]);
-      link.status = IDLE; // an error handled from now on does not affect this node
+      link.assumeStatus(IDLE); // an error handled from now on does not affect this node
       this.#session.onInternalQuery(link);
     }
   }

@@ -163,7 +163,7 @@ export class Responses extends PendingQueue {
       return false;
     if (this.observer !== undefined) return false;
     if (!isSuccessResponse(chunk, this.expectedStatus)) return false;
-    link.status = this.expectedStatus;
+    link.onReadyForQuery(this.expectedStatus);
     this.order.shift();
     link.queue.shift();
     this.keepSpare(pending);
@@ -484,8 +484,7 @@ export class Responses extends PendingQueue {
     bytes: Uint8Array,
     at: number,
   ): boolean {
-    link.status = bytes[at + 5] as number;
-    link.skipping = false;
+    link.onReadyForQuery(bytes[at + 5] as number);
     if (pending === undefined || !endsRequest(pending)) return false;
     markComplete(link, pending);
     if (pending.nodeCount > 1) return false; // sent by #dequeueCompleted when the last node is ready
@@ -513,7 +512,7 @@ export class Responses extends PendingQueue {
       pending.othersFailed.push(link);
     }
     if (!endsRequest(pending)) {
-      link.skipping = true;
+      link.skipUntilSync();
       // A hidden error, such as an internal statement's, does not end the client's request.
       if (pending.main === link && pending.visibility !== "nothing") this.skipElsewhere(link);
       skipToSync(link);

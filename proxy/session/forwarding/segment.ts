@@ -283,7 +283,7 @@ export class Segment {
     }
     // No ReadyForQuery has shown a COMMIT of the segment. With the old status these nodes could fail a block that the query begins.
     if (this.#session.transaction.status === "I")
-      for (const link of this.#leftOpen) link.status = IDLE;
+      for (const link of this.#leftOpen) link.assumeStatus(IDLE);
     if (this.#leftOpen.length > 0) this.#session.nodes.blockNext("all");
   }
 

@@ -353,7 +353,7 @@ export class SimpleQueries {
     const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
     if (segment.isOpen) segment.abort(); // the Query would have ended the segment
     if (transaction.isOpen && !primaryLink.lost) nodeTransactions.failEverywhere("elsewhere");
-    if (isBegun && !primaryLink.lost) primaryLink.status = FAILED;
+    if (isBegun && !primaryLink.lost) primaryLink.assumeStatus(FAILED);
     responses.sendReady();
   }
 }

@@ -190,10 +190,10 @@ export class NodeLink {
   /** Preallocated so that single-node requests need no array. */
   readonly asList: readonly NodeLink[] = [this];
   /**
-   * The transaction status of this server's last ReadyForQuery: IDLE, IN_TRANSACTION or FAILED. It changes from
-   * FAILED when a segment ends the failed transaction. `ClientTransaction` has that of the client.
+   * IDLE, IN_TRANSACTION or FAILED, as last reported or assumed. `ClientTransaction` has the
+   * client's status.
    */
-  status = IDLE;
+  #status = IDLE;
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
   dirty = false;
   /**
@@ -204,7 +204,7 @@ export class NodeLink {
   /** The node has received messages of a segment without its Sync. */
   inSegment = false;
   /** The server sent an error and discards messages until Sync. */
-  skipping = false;
+  #skipping = false;
   /**
    * The node failed where the main node did not, or is shutting down. It is dropped once no
    * responses are pending.
@@ -226,8 +226,39 @@ export class NodeLink {
     this.sink = sink;
   }
 
+  get status(): number {
+    return this.#status;
+  }
+
+  /** The server reported its transaction status. */
+  onReadyForQuery(status: number): void {
+    this.#status = status;
+    this.#skipping = false;
+  }
+
+  /** Sets a status that pgpool has inferred. The next ReadyForQuery overrides it. */
+  assumeStatus(status: number): void {
+    this.#status = status;
+  }
+
+  /** A Sync was buffered with a deferred BEGIN, so no ReadyForQuery will arrive. */
+  onDeferredSync(status: number): void {
+    this.#status = status;
+    this.#skipping = false;
+    this.inSegment = false;
+  }
+
+  get skipping(): boolean {
+    return this.#skipping;
+  }
+
+  /** An extended-protocol message has failed, or is certain to fail. */
+  skipUntilSync(): void {
+    this.#skipping = true;
+  }
+
   get statusCode(): TransactionStatus {
-    return this.status === IDLE ? "I" : this.status === FAILED ? "E" : "T";
+    return this.#status === IDLE ? "I" : this.#status === FAILED ? "E" : "T";
   }
 
   get lost(): boolean {
@@ -252,14 +283,17 @@ export class NodeLink {
   /** Whether no statement runs and no transaction is open here, and no notification has arrived in part. */
   get isQuiescent(): boolean {
     return (
-      this.status === IDLE && this.queue.size === 0 && !this.inSegment && this.partial === undefined
+      this.#status === IDLE &&
+      this.queue.size === 0 &&
+      !this.inSegment &&
+      this.partial === undefined
     );
   }
 
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
     if (this.diverged) return false;
-    return this.status === FAILED || (this.skipping && this.status === IN_TRANSACTION);
+    return this.#status === FAILED || (this.#skipping && this.#status === IN_TRANSACTION);
   }
 
   /** Whether a response is pending. */

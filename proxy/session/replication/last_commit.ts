@@ -65,7 +65,7 @@ export class LastCommit {
     const { replica, exchange } = main;
     const pending: PendingCommit = { main, others };
     this.#pending = pending;
-    replica.status = IDLE;
+    replica.assumeStatus(IDLE);
     exchange.onComplete = () => this.#onResponse(pending);
     session.followCommit();
     // Flush now, in case an exception in the next message terminates the session.

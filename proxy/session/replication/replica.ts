@@ -132,7 +132,7 @@ export class Replica extends NodeLink {
   markLost(lossReason: string): void {
     this.connection = "lost";
     this.lossReason = lossReason;
-    this.status = IDLE;
+    this.assumeStatus(IDLE);
     this.#unsent = [];
     for (let each = this.#exchanges.shift(); each !== undefined; each = this.#exchanges.shift()) {
       each.state = "lost";
@@ -345,7 +345,7 @@ export class Replica extends NodeLink {
   #endsWithoutSync(exchange: Exchange): boolean {
     const { end } = exchange;
     if (end.kind !== "flush" || exchange.completed !== end.responseCount) return false;
-    this.status = IN_TRANSACTION;
+    this.assumeStatus(IN_TRANSACTION);
     exchange.state = "answered";
     this.#exchanges.shift();
     return true;
@@ -363,7 +363,7 @@ export class Replica extends NodeLink {
 
   #onReady(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
-    this.status = chunk[from + HEADER_SIZE] as number;
+    this.onReadyForQuery(chunk[from + HEADER_SIZE] as number);
     exchange.state = "answered";
     this.#exchanges.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);

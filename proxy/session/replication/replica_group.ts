@@ -192,7 +192,7 @@ export class ReplicaGroup {
     for (const replica of this.members) {
       const exchanges = { replica, exchange: replica.send(new Exchange("nothing"), messages) };
       if (isBegin) this.#begins.set(replica, exchanges.exchange);
-      replica.status = IN_TRANSACTION;
+      replica.assumeStatus(IN_TRANSACTION);
       this.#early.push(exchanges);
       this.#unchecked.push(exchanges);
     }

@@ -399,7 +399,8 @@ export class FastPath {
   #recordTransaction(route: FastPathRoute): FastPathTransaction {
     const { stage, next } = route;
     if (stage === NO_TRANSACTION || next === NO_TRANSACTION)
-      for (const link of route.links) link.status = next === NO_TRANSACTION ? IDLE : IN_TRANSACTION;
+      for (const link of route.links)
+        link.assumeStatus(next === NO_TRANSACTION ? IDLE : IN_TRANSACTION);
     this.#stage = next;
     this.#transaction ??= new FastPathTransaction();
     this.#transaction.succeeded(route);

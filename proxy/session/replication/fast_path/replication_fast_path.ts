@@ -229,7 +229,7 @@ export class ReplicationFastPath {
     const status = response[response.length - 1] as number;
     for (const replica of query.replicas) {
       replica.resetFastPath();
-      replica.status = status;
+      replica.onReadyForQuery(status);
       replica.commit = "free";
     }
     this.#session.toClient(response);
