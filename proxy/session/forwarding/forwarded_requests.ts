@@ -515,7 +515,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   released(link: NodeLink): boolean {
-    link.dirty = false;
+    link.markClean();
     if (link.fatal) this.#losses.released(link);
     return this.#extended.released(link);
   }

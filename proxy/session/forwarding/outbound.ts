@@ -140,7 +140,7 @@ export class Outbound {
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {
-    link.dirty = true;
+    link.markDirty();
     if (!link.sink.send(bytes)) this.#client.stream.pauseForNodes();
   }
 }

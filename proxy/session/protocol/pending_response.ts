@@ -195,7 +195,7 @@ export class NodeLink {
    */
   #status = IDLE;
   /** Whether the session has sent anything, so that the connection must be reset for the next client. */
-  dirty = false;
+  #dirty = false;
   /**
    * Under transaction pooling: settings that may have changed but were not read back yet.
    * `committed` ones cannot be restored if the connection is lost.
@@ -255,6 +255,19 @@ export class NodeLink {
   /** An extended-protocol message has failed, or is certain to fail. */
   skipUntilSync(): void {
     this.#skipping = true;
+  }
+
+  get dirty(): boolean {
+    return this.#dirty;
+  }
+
+  markDirty(): void {
+    this.#dirty = true;
+  }
+
+  /** The connection was released, and the next one starts clean. */
+  markClean(): void {
+    this.#dirty = false;
   }
 
   get statusCode(): TransactionStatus {

@@ -60,7 +60,7 @@ export class Replica extends NodeLink {
    * `send` does not resend them. Returns false on backpressure.
    */
   sendFastPath(queries: Uint8Array, count = 1): boolean {
-    this.dirty = true;
+    this.markDirty();
     this.fastPathSent = count;
     return this.sink.send(queries);
   }
@@ -120,7 +120,7 @@ export class Replica extends NodeLink {
     const unsent = this.#unsent;
     const [first] = unsent;
     if (first === undefined) return true;
-    this.dirty = true;
+    this.markDirty();
     const bytes = unsent.length === 1 ? first : Buffer.concat(unsent);
     this.#unsent = [];
     return this.sink.send(bytes);

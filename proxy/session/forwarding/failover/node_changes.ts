@@ -91,7 +91,7 @@ export function adopt(session: MovingSession, id: NodeId, sink: ByteSink): NodeL
   const before = responses.links[id];
   if (before !== undefined) responses.drop(before);
   const link = responses.attach(id, sink);
-  link.dirty = session.settings !== undefined; // the next client must not find these settings
+  if (session.settings !== undefined) link.markDirty(); // the next client must not find these settings
   session.settings?.onConnected(id);
   router.onNodeReconnected(id);
   cache?.onConnected(link);

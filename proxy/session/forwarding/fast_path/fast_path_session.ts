@@ -145,7 +145,7 @@ export class FastPathSession implements FastPathHost {
     isExtra: boolean,
   ) {
     const { recorder } = this.#session.ports;
-    link.dirty = true;
+    link.markDirty();
     recorder.sent(link, labelOf(cached), sql, cached.analysis, reason);
     return recorder.counterOf?.(link, cached.analysis, reason, isExtra);
   }

@@ -46,7 +46,7 @@ function recordSent(
   { analysis, link, batch }: StatelessRequest,
 ): void {
   session.router.onStatelessSent(analysis, link.id);
-  link.dirty = true;
+  link.markDirty();
   if (batch === undefined) names.portals.delete("");
 }
 
