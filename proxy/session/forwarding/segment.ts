@@ -170,7 +170,7 @@ export class Segment {
   // ---------------------------------------------------------------- messages
 
   join(links: readonly NodeLink[]): void {
-    for (const link of links) link.inSegment = true;
+    for (const link of links) link.joinSegment();
   }
 
   onParse(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
@@ -303,12 +303,12 @@ export class Segment {
 
   #endOn(link: NodeLink): void {
     sendSync(this.#session, link);
-    link.inSegment = false;
+    link.leaveSegment();
   }
 
   /** The segment has been ended on these nodes. */
   ended(links: readonly NodeLink[]): void {
-    for (const link of links) link.inSegment = false;
+    for (const link of links) link.leaveSegment();
     this.number++;
     this.#primaryWork = "nothing";
     this.#standbyWork = "nothing";
@@ -396,7 +396,7 @@ export class Segment {
       if (link === this.#session.nodes.primaryLink || link.skipping || link.status !== IDLE)
         continue;
       sendSync(this.#session, link); // the client's segment stays open
-      if (this.#session.nodes.isPooled) link.inSegment = false;
+      if (this.#session.nodes.isPooled) link.leaveSegment();
     }
   }
 }

@@ -202,7 +202,7 @@ export class NodeLink {
    */
   uninspected: "nothing" | "uncommitted" | "committed" = "nothing";
   /** The node has received messages of a segment without its Sync. */
-  inSegment = false;
+  #inSegment = false;
   /** The server sent an error and discards messages until Sync. */
   #skipping = false;
   /**
@@ -245,7 +245,7 @@ export class NodeLink {
   onDeferredSync(status: number): void {
     this.#status = status;
     this.#skipping = false;
-    this.inSegment = false;
+    this.#inSegment = false;
   }
 
   get skipping(): boolean {
@@ -268,6 +268,18 @@ export class NodeLink {
   /** The connection was released, and the next one starts clean. */
   markClean(): void {
     this.#dirty = false;
+  }
+
+  get inSegment(): boolean {
+    return this.#inSegment;
+  }
+
+  joinSegment(): void {
+    this.#inSegment = true;
+  }
+
+  leaveSegment(): void {
+    this.#inSegment = false;
   }
 
   get statusCode(): TransactionStatus {
@@ -298,7 +310,7 @@ export class NodeLink {
     return (
       this.#status === IDLE &&
       this.queue.size === 0 &&
-      !this.inSegment &&
+      !this.#inSegment &&
       this.partial === undefined
     );
   }

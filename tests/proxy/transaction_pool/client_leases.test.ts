@@ -299,10 +299,10 @@ test("a client keeps all connections with a new setting until the primary can re
     [],
     (leases, [link], held) => {
       if (link === undefined) throw new Error("there is a primary");
-      link.inSegment = true;
+      link.joinSegment();
       leases.onResponse();
       expect(held.map(({ internalWork }) => internalWork === "examining")).toEqual([false, false]);
-      link.inSegment = false;
+      link.leaveSegment();
     },
   );
   expect(settings).toEqual([changed, changed]);

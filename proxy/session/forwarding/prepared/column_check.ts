@@ -117,7 +117,7 @@ export class ColumnCheck {
     const needsSync = isDescribed && this.#maySync(link);
     const isCompared = mayChangeColumns(statement.analysis) && (isKnown || source !== undefined);
     if (!isCompared && !needsSync) {
-      link.inSegment = true; // so that the response is flushed even if another node is queried next
+      link.joinSegment(); // so that the response is flushed even if another node is queried next
       this.#repreparer.prepareOn(link, statement);
       return "same";
     }
@@ -174,7 +174,7 @@ export class ColumnCheck {
    * Prepares the statement on the node, which joins the segment. `isCompared`: also describes it.
    */
   #prepare(statement: Prepared, link: NodeLink, isCompared: boolean, needsSync: boolean): void {
-    link.inSegment = true;
+    link.joinSegment();
     this.#repreparer.prepareOn(link, statement);
     if (isCompared) this.#describeNew(statement, link);
     // The node stays part of the segment, so that no other client gets the connection.

@@ -138,7 +138,7 @@ export class StatementLocations {
     if (!this.#session.nodes.mayFollow(this.#session.nodes.primaryOnly, primaryLink)) return false;
     if (this.#columns.describeOnHolder(name, primaryLink, "extended")) return false;
     this.#prepareBySql(primaryLink, name);
-    primaryLink.inSegment = true;
+    primaryLink.joinSegment();
     return !this.#columns.compare(primaryLink, name);
   }
 
@@ -200,7 +200,8 @@ export class StatementLocations {
       if (!inSegment) sendSync(this.#session, to, AWAITED);
       // After an error in the segment, the server would skip the Query and send no ReadyForQuery.
       else if (protocol === "simple") sendClose(this.#session, to, INTERNAL_NAME, BEFORE_QUERY);
-      to.inSegment = inSegment;
+      if (inSegment) to.joinSegment();
+      else to.leaveSegment();
       if (protocol === "simple" || compared.length > 0) return false;
     }
     if (nameOnly.length > 0) this.#toReserve = { link: to, names: nameOnly, protocol };
@@ -228,7 +229,7 @@ export class StatementLocations {
     this.#toReserve = undefined;
     const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
     for (const name of missing) this.#reserved.reserve(link, name);
-    if (protocol === "extended" || link.inSegment) link.inSegment = true;
+    if (protocol === "extended") link.joinSegment();
     else if (missing.length > 0) sendSync(this.#session, link);
   }
 
