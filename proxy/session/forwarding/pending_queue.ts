@@ -366,7 +366,7 @@ export class PendingQueue {
         !ran.some((pending) => this.events.effects.hasDivergedSettings(pending, link))
       )
         continue;
-      link.diverged = true;
+      link.markDiverged();
       this.events.diverged(link, false);
     }
   }
@@ -376,7 +376,7 @@ export class PendingQueue {
     for (const link of skipped.links) {
       if (link === skipped.main || link.diverged) continue;
       if (!this.events.effects.hasDivergedSettings(skipped, link)) continue;
-      link.diverged = true;
+      link.markDiverged();
       this.events.diverged(link, false);
     }
   }

@@ -275,7 +275,7 @@ export class Responses extends PendingQueue {
       const needsReady = endsRequest(pending) && !pending.hasMoreParts;
       // Must come first, so that a diverged node's transaction status is ignored.
       const diverged = pending.failed ? undefined : pending.othersFailed;
-      if (diverged !== undefined) for (const link of diverged) link.diverged = true;
+      if (diverged !== undefined) for (const link of diverged) link.markDiverged();
       if (pending.outcome === "failed" && pending.nodeCount > 1) this.divergeAfterFailure(pending);
       if (pending.outcome === "skipped" && pending.ranElsewhere) this.divergeAfterSkip(pending);
       this.events.effects.onComplete(pending);

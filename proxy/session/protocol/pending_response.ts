@@ -209,7 +209,7 @@ export class NodeLink {
    * The node failed where the main node did not, or is shutting down. It is dropped once no
    * responses are pending.
    */
-  diverged = false;
+  #diverged = false;
   /** Output that waits for an earlier response from another node. */
   buffered: Uint8Array[] | undefined;
   bufferedBytes = 0;
@@ -282,6 +282,14 @@ export class NodeLink {
     this.#inSegment = false;
   }
 
+  get diverged(): boolean {
+    return this.#diverged;
+  }
+
+  markDiverged(): void {
+    this.#diverged = true;
+  }
+
   get statusCode(): TransactionStatus {
     return this.#status === IDLE ? "I" : this.#status === FAILED ? "E" : "T";
   }
@@ -317,7 +325,7 @@ export class NodeLink {
 
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
-    if (this.diverged) return false;
+    if (this.#diverged) return false;
     return this.#status === FAILED || (this.#skipping && this.#status === IN_TRANSACTION);
   }
 

@@ -131,7 +131,7 @@ export class ConnectionLosses {
     session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (this.#shutdownErrors.has(link)) {
       session.responses.replace(link, nullSink);
-      link.diverged = true; // its last status must not make the client's next transaction fail
+      link.markDiverged(); // its last status must not make the client's next transaction fail
       this.#awaitingCheck = writableMap(this.#awaitingCheck);
       this.#awaitingCheck.set(link, message);
       session.ports.checkShutdown(link);
