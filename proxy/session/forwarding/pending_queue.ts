@@ -325,7 +325,7 @@ export class PendingQueue {
     this.leaveSteadyState();
     this.splitBatch();
     link.sink = emulated;
-    link.connection = "lost";
+    link.markDisconnected();
     for (const pending of link.queue) pending.interrupted = true;
   }
 

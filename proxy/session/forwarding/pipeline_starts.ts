@@ -139,4 +139,4 @@ const isOutsideOn = ({ transaction }: SessionContext, links: readonly NodeLink[]
   transaction.status === "I" && links.every((link) => link.status === IDLE && isHealthy(link));
 
 const isHealthy = ({ connection, diverged, skipping }: NodeLink): boolean =>
-  connection === "sound" && !diverged && !skipping;
+  connection === "open" && !diverged && !skipping;

@@ -496,7 +496,7 @@ export class Responses extends PendingQueue {
   #onError(link: NodeLink, pending: PendingResponse | undefined, frame: Uint8Array): boolean {
     if (isFatal(frame)) {
       this.events.effects.onFatal(link, frame);
-      if (!link.lost) link.connection = "ending";
+      link.markTerminating();
       if (isShutdownError(frame) && this.events.shutdownError(link, frame)) return false;
     }
     // A standby's FATAL error is not a response. `drop` will follow.

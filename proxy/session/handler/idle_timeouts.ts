@@ -24,7 +24,7 @@ export interface TimedNodes {
 
 function idleInTransaction(nodes: TimedNodes): readonly NodeLink[] {
   const isIdle = (link: NodeLink) =>
-    link.status !== IDLE && link.connection === "sound" && !link.busy && !link.inSegment;
+    link.status !== IDLE && link.connection === "open" && !link.busy && !link.inSegment;
   return nodes.links.filter(
     (link): link is NodeLink => link !== undefined && isIdle(link) && nodes.dependsOn(link),
   );

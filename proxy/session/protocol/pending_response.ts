@@ -177,15 +177,17 @@ export const IDLE = 0x49; // 'I'
 export const IN_TRANSACTION = 0x54; // 'T'
 export const FAILED = 0x45; // 'E'
 
+type ConnectionState = "open" | "terminating" | "lost";
+
 /** The connection to one node as the session sees it. */
 export class NodeLink {
   readonly id: NodeId;
   sink: ByteSink;
   /**
-   * `ending`: the server sent FATAL or PANIC and will disconnect; the client knows why. `lost`: the
+   * `terminating`: the server sent FATAL or PANIC and will disconnect; the client knows why. `lost`: the
    * connection is closed, and `LostServer` supplies the missing responses.
    */
-  connection: "sound" | "ending" | "lost" = "sound";
+  #connection: ConnectionState = "open";
   readonly queue = new Ring<PendingResponse>();
   /** Preallocated so that single-node requests need no array. */
   readonly asList: readonly NodeLink[] = [this];
@@ -290,17 +292,35 @@ export class NodeLink {
     this.#diverged = true;
   }
 
+  get connection(): ConnectionState {
+    return this.#connection;
+  }
+
+  /** The server sent FATAL or PANIC. */
+  markTerminating(): void {
+    if (this.#connection !== "lost") this.#connection = "terminating";
+  }
+
+  markDisconnected(): void {
+    this.#connection = "lost";
+  }
+
+  /** A terminating pooled connection was released, so the link can acquire another. */
+  reopen(): void {
+    this.#connection = "open";
+  }
+
   get statusCode(): TransactionStatus {
     return this.#status === IDLE ? "I" : this.#status === FAILED ? "E" : "T";
   }
 
   get lost(): boolean {
-    return this.connection === "lost";
+    return this.#connection === "lost";
   }
 
   /** Whether the server has sent FATAL or PANIC. */
   get fatal(): boolean {
-    return this.connection === "ending";
+    return this.#connection === "terminating";
   }
 
   /** Whether the client has received a part of a message of this node. */

@@ -130,7 +130,7 @@ export class Replica extends NodeLink {
 
   /** Marks the connection and all pending exchanges as lost. */
   markLost(lossReason: string): void {
-    this.connection = "lost";
+    this.markDisconnected();
     this.lossReason = lossReason;
     this.assumeStatus(IDLE);
     this.#unsent = [];

@@ -337,8 +337,8 @@ test("no other client gets a connection that its server is ending", () => {
     { activeSession: session } as unknown as LeaseHost,
   );
   const { lease } = leases.open(standby);
-  for (const connection of ["sound", "ending"] as const) {
-    link.connection = connection;
+  for (const connection of ["open", "terminating"] as const) {
+    if (connection === "terminating") link.markTerminating();
     lease.acquire();
     leases.onResponse();
   }

@@ -101,7 +101,7 @@ export class ConnectionLosses {
   /** The terminating connection was released. The session will acquire another. */
   released(link: NodeLink): void {
     this.#shutdownErrors.delete(link);
-    link.connection = "sound";
+    link.reopen();
   }
 
   lost(link: NodeLink, message: string): void {

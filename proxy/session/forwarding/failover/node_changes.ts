@@ -73,7 +73,7 @@ const newPrimaryReason = (node: NodeId): string => `DB node ${node} takes the wr
  * two servers.
  */
 function mustSwitch({ primaryLink: from, router, stateLevel, settings }: MovingSession): boolean {
-  if (from.connection !== "sound" || !from.isQuiescent || from.uninspected !== "nothing")
+  if (from.connection !== "open" || !from.isQuiescent || from.uninspected !== "nothing")
     return false;
   // A standby rejects writes, so the session may stay if moving would lose state.
   const areKnown =

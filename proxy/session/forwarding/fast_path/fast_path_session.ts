@@ -84,7 +84,7 @@ export class FastPathSession implements FastPathHost {
     if (!this.#isQuiescent || (cached.mayNameStatements && router.statements.hasNamed))
       return false;
     for (const each of links)
-      if (responses.links[each.id] !== each || each.connection !== "sound") return false;
+      if (responses.links[each.id] !== each || each.connection !== "open") return false;
     if (!this.#sender.mayRepeat(analysis, stage)) return false;
     // The rest was checked at the BEGIN, or is part of the stage.
     if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;

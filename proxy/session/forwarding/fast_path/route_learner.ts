@@ -165,7 +165,7 @@ export class RouteLearner {
   tryQueue(request: StatelessRequest, bytes: Uint8Array): boolean {
     const { cache, nodes, responses, router, stream } = this.#session;
     const { analysis, links, link, reason, stage, next } = request;
-    if (!nodes.isPooled || link.connection !== "sound" || !stream.isReadingLast) return false;
+    if (!nodes.isPooled || link.connection !== "open" || !stream.isReadingLast) return false;
     if (stage !== NO_TRANSACTION || next !== NO_TRANSACTION) return false;
     if (cache !== undefined || needsEachRequest(this.#session)) return false;
     const dependencies = router.stateless.dependenciesOf(analysis, link.id);

@@ -94,7 +94,7 @@ export class StatelessRequests implements RequestSender {
     for (const link of responses.links) {
       if (link === undefined) continue;
       if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
-      if (inTransaction && (link.status === FAILED || link.connection !== "sound")) return false;
+      if (inTransaction && (link.status === FAILED || link.connection !== "open")) return false;
     }
     return true;
   }
