@@ -113,7 +113,7 @@ export class CopyIn {
       return false;
     }
     this.end(at, end);
-    segment.discarding = true; // the server ignores further messages of the extended protocol until Sync
+    segment.discardUntilSync(); // the server ignores further messages of the extended protocol until Sync
     return true;
   }
   /** The type of the client's message, which the error must name. */

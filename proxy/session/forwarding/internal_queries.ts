@@ -50,7 +50,7 @@ export const queryMarker = (
   kind: "ask",
   protocol,
   failed: () => {
-    if (protocol === "extended") segment.discarding = true;
+    if (protocol === "extended") segment.discardUntilSync();
   },
   onResult,
 });

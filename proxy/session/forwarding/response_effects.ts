@@ -416,7 +416,7 @@ export class ResponseEffects implements EffectEvents {
       return;
     }
     // The segment is one implicit transaction, so its work on other nodes is undone.
-    segment.discarding = true;
+    segment.discardUntilSync();
     segment.fail(link);
   }
 }

@@ -75,7 +75,7 @@ export class Segment {
   /** Incremented when a read routed to a standby may need rerouting, as after BEGIN or SET. */
   epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
-  discarding = false;
+  #discarding = false;
   #primaryWork: PrimaryWork = "nothing";
   #standbyWork: StandbyWork = "nothing";
   /** Several nodes have executed something, such as a SET, which is undone when the segment fails. */
@@ -100,6 +100,19 @@ export class Segment {
 
   constructor(session: SessionDeps) {
     this.#session = session;
+  }
+
+  get discarding(): boolean {
+    return this.#discarding;
+  }
+
+  /** The client has received an error for this segment. */
+  discardUntilSync(): void {
+    this.#discarding = true;
+  }
+
+  onClientSync(): void {
+    this.#discarding = false;
   }
 
   /** Whether a node has received messages of a segment without its Sync. */
@@ -370,7 +383,7 @@ export class Segment {
   reject(error: Uint8Array): true {
     const { responses, nodes, transaction, nodeTransactions } = this.#session;
     responses.toClient(error);
-    this.discarding = true;
+    this.discardUntilSync();
     this.fail();
     if (transaction.isOpen && !nodes.primaryLink.skipping) nodeTransactions.failOnPrimary();
     return true;

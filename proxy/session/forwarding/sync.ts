@@ -25,11 +25,11 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   const open = segment.linksForSync;
   // When pgpool itself has sent the error, no node needs a Sync.
   if (open.length === 0 && (segment.discarding || wouldWait(session))) {
-    segment.discarding = false;
+    segment.onClientSync();
     session.responses.sendReady();
     return true;
   }
-  segment.discarding = false;
+  segment.onClientSync();
   const duringCopy = session.copyIn.mayRead;
   if (duringCopy && session.copyIn.reading) {
     observe(session, session.copyIn.links, "Sync");

@@ -189,7 +189,7 @@ export class ConnectionLosses {
   /** A part of the transaction is lost, so it fails. */
   #failTransaction(lost: LossResult): void {
     const { primaryLink, transaction, segment } = this.#session;
-    if (lost === "open") segment.discarding = true;
+    if (lost === "open") segment.discardUntilSync();
     // The BEGIN may still be pending.
     if (primaryLink.status === IN_TRANSACTION || transaction.status === "T")
       this.#session.nodeTransactions.failOnPrimary();
