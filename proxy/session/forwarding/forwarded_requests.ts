@@ -203,7 +203,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   begin(bytes: Uint8Array): void {
     const { responses } = this;
     this.#session.fastPath = undefined;
-    responses.isSteady = false;
+    responses.leaveSteadyState();
     this.out.open(bytes);
     if (!responses.empty) {
       responses.splitBatch(); // these bytes may use the portal of the request before them
@@ -454,7 +454,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   retire(link: NodeLink, graceful: boolean): void {
-    this.responses.isSteady = false;
+    this.responses.leaveSteadyState();
     this.#retiring ??= new RetiringNodes(this);
     this.#retiring.retire(link, graceful);
   }
@@ -488,7 +488,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   nodesChanged(): void {
     const { stream } = this.#session;
-    if (!this.responses.empty) this.responses.isSteady = false; // `onDrained` must follow the response
+    if (!this.responses.empty) this.responses.leaveSteadyState(); // `onDrained` must follow the response
     if (this.ended || !this.responses.empty || stream.isReading) return;
     // A drain may have been waiting for settings to be inspected.
     if (this.nodes.isPooled && !this.segment.isOpen) this.#retiring?.drop();

@@ -93,7 +93,7 @@ export class PendingQueue {
    * Whether only fast-path requests have run since a stateless request succeeded, so that the
    * session and its connections are unchanged.
    */
-  isSteady = false;
+  #isSteady = false;
   /** Decides what may follow the in-flight messages. Cleared when a node responds or is lost. */
   pipeline: Pipeline | undefined;
   /** Report every completed read, because the session tracks what the client has seen. */
@@ -109,10 +109,24 @@ export class PendingQueue {
   }
 
   attach(id: NodeId, sink: ByteSink): NodeLink {
-    this.isSteady = false;
+    this.leaveSteadyState();
     const link = new NodeLink(id, sink);
     this.links[id] = link;
     return link;
+  }
+
+  get isSteady(): boolean {
+    return this.#isSteady;
+  }
+
+  /** The last request left the session unchanged, so the next may use the fast path. */
+  enterSteadyState(): void {
+    this.#isSteady = true;
+  }
+
+  /** The session may have changed, so the general path must see the next request or response. */
+  leaveSteadyState(): void {
+    this.#isSteady = false;
   }
 
   get empty(): boolean {
@@ -244,8 +258,8 @@ export class PendingQueue {
   // ---------------------------------------------------------------- lost nodes
 
   /** Called on any event other than a stateless success response. */
-  protected leaveSteadyState(): void {
-    this.isSteady = false;
+  protected invalidateShortcuts(): void {
+    this.leaveSteadyState();
     this.pipeline = undefined;
   }
 
@@ -254,7 +268,7 @@ export class PendingQueue {
    * afterwards.
    */
   drop(link: NodeLink, error: Uint8Array = empty): LossResult {
-    this.leaveSteadyState();
+    this.invalidateShortcuts();
     this.splitBatch();
     this.links[link.id] = undefined;
     link.buffered = undefined;
@@ -310,7 +324,7 @@ export class PendingQueue {
    * afterwards.
    */
   dropForRetry(link: NodeLink): void {
-    this.leaveSteadyState();
+    this.invalidateShortcuts();
     this.links[link.id] = undefined;
     link.buffered = undefined;
     for (let pending = link.queue.shift(); pending !== undefined; pending = link.queue.shift()) {
@@ -322,7 +336,7 @@ export class PendingQueue {
 
   /** Replaces a lost server with `emulated`, which supplies the missing responses. */
   replace(link: NodeLink, emulated: ByteSink): void {
-    this.leaveSteadyState();
+    this.invalidateShortcuts();
     this.splitBatch();
     link.sink = emulated;
     link.markDisconnected();

@@ -141,7 +141,7 @@ export class Responses extends PendingQueue {
 
   receive(link: NodeLink, chunk: Uint8Array): void {
     if (this.order.size === 1 && this.#forwardSuccess(link, chunk)) return;
-    this.leaveSteadyState();
+    this.invalidateShortcuts();
     if (link.buffered !== undefined) {
       this.#buffer(link, chunk);
       return;
@@ -172,7 +172,7 @@ export class Responses extends PendingQueue {
       this.hadPending = false;
       return true;
     }
-    this.isSteady = true; // one of these events may change that
+    this.enterSteadyState(); // one of these events may change that
     this.events.onStatelessResponse();
     // After a COMMIT pgpool may have had to end the transaction on another node.
     if (this.order.size === 0) this.#notifyDrained();

@@ -32,7 +32,7 @@ export class RepeatedHits {
   /** Requires that `StatelessRequests.isIdle` was true before the response. */
   record({ bytes, sql, analysis, statement, result }: CacheHit): void {
     const { responses, cache } = this.#session;
-    responses.isSteady = true;
+    responses.enterSteadyState();
     if (cache === undefined) return;
     const cached = cache.requests.find(bytes);
     const identity = statement?.identity ?? "";

@@ -35,7 +35,7 @@ export function recordRunning(context: RequestContext, request: StatelessRequest
   const { nodes, nodeTransactions, responses } = context.session;
   const { analysis, links, batch } = request;
   recordSent(context, request);
-  responses.isSteady = false;
+  responses.leaveSteadyState();
   if (!endsTransaction(analysis)) return;
   nodeTransactions.propagateReads(analysis, links, batch ? "extended" : "simple");
   nodes.blockNext();

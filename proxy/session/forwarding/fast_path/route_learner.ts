@@ -175,7 +175,7 @@ export class RouteLearner {
     const route = fastPath.routes.store(cached, { links, reason, stage, next, dependencies });
     if (route === undefined) return false;
     fastPath.queue(cached, route, bytes);
-    responses.isSteady = true;
+    responses.enterSteadyState();
     this.#session.useFastPath(fastPath);
     return true;
   }

@@ -320,7 +320,8 @@ export class StatelessRequests implements RequestSender {
   /** The last request was effectively stateless, so the next may use the fast path. */
   markSteady(): void {
     const { responses } = this.session;
-    responses.isSteady = responses.links.every((link) => link?.hasReadAll !== false);
+    if (responses.links.every((link) => link?.hasReadAll !== false)) responses.enterSteadyState();
+    else responses.leaveSteadyState();
     this.learner.resume();
   }
 
