@@ -311,7 +311,7 @@ export class Extended {
       segment: this.#session.segment.number,
     });
     statement.origin = "sql";
-    statement.state = "confirmed";
+    statement.confirm();
     return statement;
   }
 }

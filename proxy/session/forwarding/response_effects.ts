@@ -344,7 +344,7 @@ export class ResponseEffects implements EffectEvents {
     if (session.copyIn.consumedProbe(pending, frame)) session.dropStalled();
     session.ports.recorder.onError(link, frame, pending.kind === "Query");
     if (pending.kind === "Bind" && pending.subject instanceof Portal && isBeforePortal(frame))
-      pending.subject.state = "refused";
+      pending.subject.onBindRefused();
     const { primaryLink } = session;
     if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
       session.nodeTransactions.fail(primaryLink);

@@ -118,7 +118,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     else if (change instanceof Prepared) this.#parsed(change, links, outcome);
     else if (outcome === "skipped" || change.state === "refused") this.portals.undo(change);
     else {
-      change.state = "confirmed";
+      change.confirm();
       change.previous = undefined;
     }
   }
@@ -126,7 +126,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
   #parsed(statement: S, links: readonly NodeLink[], outcome: Outcome): void {
     if (outcome === "good") statement.previous = undefined;
     else this.statements.undoParse(statement, links, outcome === "skipped");
-    if (outcome === "good" || statement.exists) statement.state = "confirmed";
+    if (outcome === "good" || statement.exists) statement.confirm();
   }
 
   #closed(closing: Closing<S, L>, outcome: Outcome): void {

@@ -54,7 +54,7 @@ export class Prepared {
   readonly serial: number;
   /** The name's prior statement, restored if this Parse is discarded. */
   previous: NamedStatement<this> | undefined;
-  state: ParseState = "sent";
+  #state: ParseState = "sent";
   /**
    * `parse`: the client's Parse was sent to a node. `long_parse`: likewise, but too long to store.
    * `cache`: the query cache responded to the Parse, so the statement may exist on no node. `sql`:
@@ -118,6 +118,30 @@ export class Prepared {
     for (const link of options.links) this.#on.push(link);
   }
 
+  get state(): ParseState {
+    return this.#state;
+  }
+
+  /** The client's Parse is pending. */
+  onParseSent(): void {
+    this.#state = "sent";
+  }
+
+  /** An internal Parse of this statement was sent to `link` in `segment`. */
+  onReprepareSent(link: NodeLink, segment: number): void {
+    this.addLink(link);
+    if (this.#state === "confirmed") this.#state = "repeated";
+    this.parsedIn = segment;
+  }
+
+  confirm(): void {
+    this.#state = "confirmed";
+  }
+
+  discard(): void {
+    this.#state = "discarded";
+  }
+
   /** The nodes that have the statement or a pending Parse for it. */
   get on(): readonly NodeLink[] {
     return this.#on;
@@ -143,7 +167,7 @@ export class Prepared {
     this.links = links;
     this.why = why;
     this.previous = undefined;
-    this.state = "confirmed";
+    this.#state = "confirmed";
     this.parsedIn = this.segment = 0;
     this.description = this.isDescriptionValid = this.columns = undefined;
     const isSame = links.length === 1 && this.#on.length === 1 && this.#on[0] === links[0];
@@ -268,7 +292,7 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   isOpen: "yes" | "maybe" | "no" = "yes";
   /** The name's prior portal, restored if this Bind is discarded. */
   previous: this | undefined;
-  state: BindState = "sent";
+  #state: BindState = "sent";
 
   constructor(name: string, statement: S, links: readonly L[], why: RouteReason, segment: number) {
     this.name = name;
@@ -278,9 +302,26 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
     this.segment = segment;
   }
 
+  get state(): BindState {
+    return this.#state;
+  }
+
+  /** The Bind failed before the server created the portal. */
+  onBindRefused(): void {
+    this.#state = "refused";
+  }
+
+  confirm(): void {
+    this.#state = "confirmed";
+  }
+
+  discard(): void {
+    this.#state = "discarded";
+  }
+
   /** Whether the Bind response is complete. */
   get isComplete(): boolean {
-    return this.state === "confirmed" || this.state === "discarded";
+    return this.#state === "confirmed" || this.#state === "discarded";
   }
 }
 
@@ -336,7 +377,7 @@ export class Names<T> {
 interface OptimisticEntry<T> {
   readonly name: string;
   previous: T | undefined;
-  state: ParseState | BindState;
+  readonly state: ParseState | BindState;
 }
 
 /**
@@ -353,8 +394,8 @@ export class OptimisticNames<T extends OptimisticEntry<T>> extends Names<T> {
    * The message was discarded. Earlier ones with the same name may have been discarded too, and are
    * skipped.
    */
-  undo(created: T): void {
-    created.state = "discarded";
+  undo(created: T & { discard(): void }): void {
+    created.discard();
     const { name } = created;
     if (this.get(name) !== created) return;
     let before = created.previous;

@@ -93,7 +93,7 @@ function parsedOn(nodes: readonly number[], reads = true): void {
   const sql = reads ? "SELECT 1" : "SET work_mem = 64";
   const given = { sql, analysis: parser.analysis(sql), message: new Uint8Array() };
   const statement = new Prepared({ name: "p", ...given, links: [], why: "read" });
-  statement.state = "confirmed";
+  statement.confirm();
   registry.set("p", statement);
   registry.locator = { nodesOf: () => nodes.map(nodeId) };
 }

@@ -132,7 +132,7 @@ export class CachedResponses {
       serial: names.nextSerial(),
     });
     statement.origin = "cache";
-    statement.state = "confirmed"; // a node had parsed the statement when the result was stored
+    statement.confirm(); // a node had parsed the statement when the result was stored
     cache?.onParse(statement);
     return statement;
   }

@@ -66,7 +66,7 @@ export function recordSuccess({ session, names }: RequestContext, request: State
   const { analysis, links, reason, batch } = request;
   if (batch !== undefined && session.transaction.isOpen) {
     const portal = new Portal("", batch.statement, links, reason, 0);
-    portal.state = "confirmed";
+    portal.confirm();
     names.portals.set("", portal);
   }
   session.effects.onStatelessSuccess(analysis, links);
@@ -91,7 +91,7 @@ export function expectMessages(
   }
   const { statement } = batch;
   if (batch.request.parse !== undefined) {
-    statement.state = "sent";
+    statement.onParseSent();
     responses.expect("Parse", link, links, statement);
   }
   const portal = names.bind(new Portal("", statement, links, reason, 0));

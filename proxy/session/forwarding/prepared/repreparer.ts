@@ -49,9 +49,7 @@ export class Repreparer {
     const { standbyMessage = message } = statement;
     const forNode = link === session.nodes.primaryLink ? message : standbyMessage;
     this.#parseOn(link, statement, shared?.messagesOf(message) ?? forNode, statement);
-    statement.addLink(link);
-    if (statement.state === "confirmed") statement.state = "repeated";
-    statement.parsedIn = session.segment.number;
+    statement.onReprepareSent(link, session.segment.number);
   }
 
   /** Like `prepareOn`, but under the client's own name, so that SQL or another Parse finds it. */
