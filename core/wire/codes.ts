@@ -51,6 +51,12 @@ export const BACKEND = {
   RowDescription: 0x54, // T
 } as const;
 
+/** The object type in a Describe or Close message. */
+export const TARGET = {
+  Portal: 0x50, // P
+  Statement: 0x53, // S
+} as const;
+
 /** Authentication message subtypes. */
 export const AUTHENTICATION = {
   AuthenticationOk: 0,

@@ -1,5 +1,6 @@
 /** The client's Close messages: each goes to all nodes that have a statement or a portal of that name. */
 
+import { TARGET } from "../../../core/wire/codes.ts";
 import { closeComplete, cstringEnd, invalidString } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import type { ClientNames, Named } from "../statements/client_names.ts";
@@ -61,7 +62,8 @@ export function handleClose(
 
 /** PostgreSQL rejects a Close with an invalid target type or trailing bytes. */
 const isValid = (bytes: Uint8Array, at: number, end: number): boolean =>
-  (bytes[at + 5] === 0x53 || bytes[at + 5] === 0x50) && cstringEnd(bytes, at + 6, end) === end - 1;
+  (bytes[at + 5] === TARGET.Statement || bytes[at + 5] === TARGET.Portal) &&
+  cstringEnd(bytes, at + 6, end) === end - 1;
 
 const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeLink[]) =>
   all.filter((link) => link !== undefined && some.includes(link)) as NodeLink[];

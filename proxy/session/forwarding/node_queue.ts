@@ -1,4 +1,5 @@
 /** Tracks a server's progress through its pending messages, including those it skips. */
+import { BACKEND } from "../../../core/wire/codes.ts";
 import type { NodeLink, PendingResponse, ResponseKind } from "../protocol/pending_response.ts";
 
 /** The node's current pending response. Skips Syncs ignored by COPY, which get no response. */
@@ -30,16 +31,16 @@ export function trackResponse(
   end: number,
 ): void {
   switch (type) {
-    case 0x44: // DataRow
+    case BACKEND.DataRow:
       pending.collect?.(bytes.subarray(at, end));
       break;
-    case 0x43: // CommandComplete
+    case BACKEND.CommandComplete:
       if (pending.main === link) pending.completed++;
       else pending.ranElsewhere = true;
       break;
-    case 0x74: // ParameterDescription
-    case 0x54: // RowDescription
-    case 0x6e: // NoData
+    case BACKEND.ParameterDescription:
+    case BACKEND.RowDescription:
+    case BACKEND.NoData:
       // `LostServer` knows no columns.
       if (pending.kind === "Describe" && !link.lost) pending.collect?.(bytes.subarray(at, end));
   }
@@ -49,18 +50,18 @@ export function trackResponse(
 /** Whether this message type completes a successful extended-protocol response. */
 function completes(type: number, kind: ResponseKind): boolean {
   switch (type) {
-    case 0x31: // ParseComplete
+    case BACKEND.ParseComplete:
       return kind === "Parse";
-    case 0x32: // BindComplete
+    case BACKEND.BindComplete:
       return kind === "Bind";
-    case 0x33: // CloseComplete
+    case BACKEND.CloseComplete:
       return kind === "Close";
-    case 0x54: // RowDescription
-    case 0x6e: // NoData
+    case BACKEND.RowDescription:
+    case BACKEND.NoData:
       return kind === "Describe";
-    case 0x43: // CommandComplete
-    case 0x49: // EmptyQueryResponse
-    case 0x73: // PortalSuspended
+    case BACKEND.CommandComplete:
+    case BACKEND.EmptyQueryResponse:
+    case BACKEND.PortalSuspended:
       return kind === "Execute";
     default:
       return false;

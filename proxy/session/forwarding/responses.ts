@@ -11,6 +11,7 @@
 
 import { withItem } from "../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../core/base/state.ts";
+import { BACKEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
 import { readyWith } from "../protocol/messages.ts";
@@ -365,7 +366,8 @@ export class Responses extends PendingQueue {
       const isForClient =
         pending === undefined || (pending.main === link && pending.forwards(type));
       // The client receives the common transaction status of all nodes.
-      const isMergedReady = type === 0x5a && pending !== undefined && pending.nodeCount > 1;
+      const isMergedReady =
+        type === BACKEND.ReadyForQuery && pending !== undefined && pending.nodeCount > 1;
       if ((isForClient || isMergedReady) && pending !== undefined && !this.#isNext(pending)) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
@@ -392,7 +394,7 @@ export class Responses extends PendingQueue {
         last = type;
         break;
       }
-      if (type === 0x45 && pending !== undefined && pending.visibility !== "all") {
+      if (type === BACKEND.ErrorResponse && pending !== undefined && pending.visibility !== "all") {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         const error = bytes.subarray(at, frameEnd);
@@ -414,7 +416,10 @@ export class Responses extends PendingQueue {
         continue;
       }
       let forward = this.#onMessage(link, pending, type, bytes, at, frameEnd) && isForClient;
-      const mayHaveAsync = type === 0x45 || type === 0x53 || this.observer !== undefined;
+      const mayHaveAsync =
+        type === BACKEND.ErrorResponse ||
+        type === BACKEND.ParameterStatus ||
+        this.observer !== undefined;
       if (mayHaveAsync && this.#asyncMessages !== undefined) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
@@ -425,7 +430,7 @@ export class Responses extends PendingQueue {
         this.#delayed = withItem(this.#delayed, bytes.slice(at, frameEnd));
         forward = false;
       } else if (
-        type === 0x41 &&
+        type === BACKEND.NotificationResponse &&
         link === this.primaryLink &&
         (!isForClient || this.#delayed?.length)
       ) {
@@ -458,16 +463,16 @@ export class Responses extends PendingQueue {
     end: number,
   ): boolean {
     switch (type) {
-      case 0x5a: // ReadyForQuery
+      case BACKEND.ReadyForQuery:
         return this.#onReady(link, pending, bytes, at);
-      case 0x45: // ErrorResponse
+      case BACKEND.ErrorResponse:
         return this.#onError(link, pending, bytes.subarray(at, end));
-      case 0x53: // ParameterStatus
+      case BACKEND.ParameterStatus:
         return this.events.effects.parameterStatus(link, bytes.subarray(at, end));
-      case 0x41: // NotificationResponse
+      case BACKEND.NotificationResponse:
         this.events.effects.onNotification(link);
         return true;
-      case 0x47: // CopyInResponse
+      case BACKEND.CopyInResponse:
         if (pending === undefined) return true;
         if (pending.main === link) this.events.onCopyIn(pending);
         ignoreSyncs(link);
@@ -524,7 +529,7 @@ export class Responses extends PendingQueue {
   #flush(bytes: Uint8Array, from: number, to: number, last: number): void {
     this.#endsBody = false;
     if (to <= from) return;
-    this.isMidRequest = last !== 0x5a;
+    this.isMidRequest = last !== BACKEND.ReadyForQuery;
     this.toClient(from === 0 && to === bytes.length ? bytes : bytes.subarray(from, to));
   }
 }

@@ -1,4 +1,5 @@
 /** Helpers for both query protocols: decoding strings and building internal messages. */
+
 import { Buffer } from "node:buffer";
 import {
   commandComplete,
@@ -6,6 +7,7 @@ import {
   encodeBackend,
   errorResponse,
 } from "../../../core/wire/backend.ts";
+import { BACKEND } from "../../../core/wire/codes.ts";
 import { characterCount } from "../../../core/wire/encodings.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -56,7 +58,8 @@ export function latin1Text(bytes: Uint8Array, from: number, to: number): string 
 export const queryMessage = (sql: string): Uint8Array => encodeFrontend({ kind: "Query", sql });
 
 /** Allocates each time, because `Responses` overwrites the status in place. */
-export const readyWith = (status: number): Uint8Array => Uint8Array.of(0x5a, 0, 0, 0, 5, status);
+export const readyWith = (status: number): Uint8Array =>
+  Uint8Array.of(BACKEND.ReadyForQuery, 0, 0, 0, 5, status);
 
 export const parseComplete = encodeBackend({ kind: "ParseComplete" });
 export const bindComplete = encodeBackend({ kind: "BindComplete" });
@@ -78,12 +81,14 @@ export const cancelled = errorResponse({
   message: "canceling statement due to user request",
 });
 
+const POSITION_FIELD = 0x50; // P
+
 /** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
 export function withPosition(error: Uint8Array, mapPosition: PositionMap): Uint8Array {
   for (let at = 5; error[at] !== 0 && at < error.length; ) {
     const end = error.indexOf(0, at);
     if (end < 0) break;
-    if (error[at] === 0x50) {
+    if (error[at] === POSITION_FIELD) {
       const position = Buffer.from(String(mapPosition(Number(text(error, at + 1, end)))));
       const moved = Buffer.concat([error.subarray(0, at + 1), position, error.subarray(end)]);
       moved.writeInt32BE(moved.length - 1, 1);
@@ -106,7 +111,20 @@ export function valuesOf(row: Uint8Array | undefined): readonly (string | null)[
  * The Describe response for a statement without parameters or columns: ParameterDescription,
  * NoData.
  */
-export const emptyDescription = Uint8Array.of(0x74, 0, 0, 0, 6, 0, 0, 0x6e, 0, 0, 0, 4);
+export const emptyDescription = Uint8Array.of(
+  BACKEND.ParameterDescription,
+  0,
+  0,
+  0,
+  6,
+  0,
+  0,
+  BACKEND.NoData,
+  0,
+  0,
+  0,
+  4,
+);
 
 export type PositionMap = (position: number) => number;
 

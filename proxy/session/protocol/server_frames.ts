@@ -30,7 +30,9 @@ export function isValidHeader(type: number, length: number): boolean {
  * Whether the message may be large and completes nothing, as DataRow, CopyData and FunctionCallResponse.
  */
 export function isStreamable(type: number): boolean {
-  return type === 0x44 || type === 0x64 || type === 0x56;
+  return (
+    type === BACKEND.DataRow || type === BACKEND.CopyData || type === BACKEND.FunctionCallResponse
+  );
 }
 
 /** End offset of the run of complete messages of this type that starts at `from`. */

@@ -4,6 +4,7 @@
  * messages are handled one by one.
  */
 
+import { FRONTEND, TARGET } from "../../../core/wire/codes.ts";
 import { int32 } from "./server_frames.ts";
 
 /** Positions are byte offsets. `end` is exclusive. */
@@ -22,16 +23,11 @@ export type StatementRequest = {
   readonly end: number;
 };
 
-const PARSE = 0x50;
-const BIND = 0x42;
-const DESCRIBE = 0x44;
-const EXECUTE = 0x45;
-const SYNC = 0x53;
 /** Describe of the unnamed portal, Execute of it up to its row limit, and Sync. */
-const describeFrame = Uint8Array.of(DESCRIBE, 0, 0, 0, 6, 0x50, 0);
-const executeHead = Uint8Array.of(EXECUTE, 0, 0, 0, 9, 0);
+const describeFrame = Uint8Array.of(FRONTEND.Describe, 0, 0, 0, 6, TARGET.Portal, 0);
+const executeHead = Uint8Array.of(FRONTEND.Execute, 0, 0, 0, 9, 0);
 const EXECUTE_SIZE = 10;
-const syncFrame = Uint8Array.of(SYNC, 0, 0, 0, 4);
+const syncFrame = Uint8Array.of(FRONTEND.Sync, 0, 0, 0, 4);
 const noFrame = new Uint8Array(0);
 
 /** Undefined when other messages begin at `at`, or when not all have arrived. */
@@ -54,13 +50,13 @@ function statementAt(
 ): StatementRequest | undefined {
   let parse: StatementRequest["parse"];
   let bindAt = at;
-  if (bytes[at] === PARSE) {
+  if (bytes[at] === FRONTEND.Parse) {
     const end = frameEnd(bytes, at);
     if (end === undefined || bytes[at + 5] !== 0) return undefined;
     parse = { at, end };
     bindAt = end;
   }
-  const bindEnd = bytes[bindAt] === BIND ? frameEnd(bytes, bindAt) : undefined;
+  const bindEnd = bytes[bindAt] === FRONTEND.Bind ? frameEnd(bytes, bindAt) : undefined;
   // The portal must be unnamed, and so must a statement that was parsed just before.
   if (bindEnd === undefined || bytes[bindAt + 5] !== 0) return undefined;
   const nameAt = bindAt + 6;

@@ -3,9 +3,11 @@
  * query replaces or SQL closes. If the server discards a message, the name's previous entry is
  * restored.
  */
+
 import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import { TARGET } from "../../../core/wire/codes.ts";
 import type { NameTarget } from "../../../core/wire/frontend.ts";
 import { isDeclareCursor, portalsClosed } from "../protocol/effects.ts";
 import { cstringEnd, text } from "../protocol/messages.ts";
@@ -78,7 +80,7 @@ export class ClientNames<S extends Prepared = Prepared, L extends NodeLink = Nod
     const nameEnd = cstringEnd(bytes, at + 6, end);
     if (nameEnd < 0) return undefined;
     const name = text(bytes, at + 6, nameEnd);
-    const kind: NameTarget = bytes[at + 5] === 0x53 ? "S" : "P";
+    const kind: NameTarget = bytes[at + 5] === TARGET.Statement ? "S" : "P";
     const statement = kind === "S" ? this.statements.parsed(name) : undefined;
     return { kind, name, statement, portal: kind === "P" ? this.portals.get(name) : undefined };
   }

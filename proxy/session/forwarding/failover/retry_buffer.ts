@@ -2,6 +2,7 @@
  * Buffers requests pending on a standby, to retry them on another node if it shuts down. The bytes
  * are copied because receive buffers are reused.
  */
+import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
 
 /** Longer requests are not buffered, and fail if the standby shuts down. */
@@ -63,4 +64,5 @@ export class RetryBuffer {
 }
 
 /** Query, Sync and FunctionCall are answered with ReadyForQuery. */
-const endsRequest = (type: number): boolean => type === 0x51 || type === 0x53 || type === 0x46;
+const endsRequest = (type: number): boolean =>
+  type === FRONTEND.Query || type === FRONTEND.Sync || type === FRONTEND.FunctionCall;
