@@ -35,7 +35,7 @@ export const AWAITED = "awaited";
 
 /** Marks responses to an internal query. */
 export type QueryMarker = {
-  readonly kind: "ask";
+  readonly kind: "internal_query";
   readonly protocol?: Protocol;
   failed(): void;
   onResult(): void;
@@ -47,7 +47,7 @@ export const queryMarker = (
   protocol: Protocol,
   onResult = () => {},
 ): QueryMarker => ({
-  kind: "ask",
+  kind: "internal_query",
   protocol,
   failed: () => {
     if (protocol === "extended") segment.discardUntilSync();
@@ -56,7 +56,10 @@ export const queryMarker = (
 });
 
 export const isQueryMarker = (subject: unknown): subject is QueryMarker =>
-  typeof subject === "object" && subject !== null && "kind" in subject && subject.kind === "ask";
+  typeof subject === "object" &&
+  subject !== null &&
+  "kind" in subject &&
+  subject.kind === "internal_query";
 
 export class InternalQueries {
   readonly #session: SessionContext;
@@ -66,7 +69,7 @@ export class InternalQueries {
    * Whether a client message is waiting for an internal query. `cancelled`: a cancel request
    * arrived meanwhile.
    */
-  #state: "none" | "asked" | "cancelled" = "none";
+  #state: "none" | "running" | "cancelled" = "none";
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
@@ -145,7 +148,7 @@ export class InternalQueries {
     if (!this.#isFree(link)) return session.waitDrained();
     const { waits } = session.ports.recorder;
     waits.begin();
-    this.#state = "asked";
+    this.#state = "running";
     const rows: Uint8Array[] = [];
     const marker = queryMarker(session, protocol, () => {
       waits.end();
@@ -174,7 +177,7 @@ export class InternalQueries {
   recover(link: NodeLink, error: Uint8Array): boolean {
     const onError = this.#onError;
     this.#onError = undefined;
-    if (onError === undefined || this.#state !== "asked" || link.lost || link.hasFailed)
+    if (onError === undefined || this.#state !== "running" || link.lost || link.hasFailed)
       return false;
     // pg_cancel_backend() is meant for the client's statement. Only the text distinguishes it from a timeout.
     if (fieldOf(error, "M")?.endsWith("due to user request")) return false;
@@ -191,7 +194,7 @@ export class InternalQueries {
   /** Runs `sql` within the segment, which a simple query would end. `done` is called on success. */
   run(link: NodeLink, sql: string, done: () => void): void {
     this.#session.observer?.toNode(link.id, sql);
-    this.#expect(link, { kind: "ask", failed: () => {}, onResult: done });
+    this.#expect(link, { kind: "internal_query", failed: () => {}, onResult: done });
     this.#session.out.send(link, runInternal(sql));
   }
 
@@ -229,7 +232,7 @@ export class InternalQueries {
 
   /** Returns whether the cancelled message is waiting for an internal query. */
   onCancel(): boolean {
-    if (this.#state === "asked") this.#state = "cancelled";
+    if (this.#state === "running") this.#state = "cancelled";
     return this.#state === "cancelled";
   }
 

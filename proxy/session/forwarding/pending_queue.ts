@@ -233,10 +233,10 @@ export class PendingQueue {
   /** Expands a batch into one pending response per message, for the general path. */
   splitBatch(): void {
     const sync = this.order.peek();
-    if (sync === undefined || sync.form === "usual") return;
+    if (sync === undefined || sync.form === "message") return;
     const { form, main } = sync;
-    sync.form = "usual";
-    if (form === "plain" || main === undefined) return;
+    sync.form = "message";
+    if (form === "query" || main === undefined) return;
     const { queue } = main;
     this.order.shift();
     queue.shift();
@@ -352,7 +352,7 @@ export class PendingQueue {
 
   /** Like `recycle`, if only `form` has changed since `expect`. */
   protected keepSpare(pending: PendingResponse): void {
-    pending.form = "usual";
+    pending.form = "message";
     if (this.#spare === undefined) this.#spare = pending;
     else if ((this.#spares?.length ?? 0) < 64) this.#spares = withItem(this.#spares, pending);
   }

@@ -73,10 +73,10 @@ export class Pipeline {
   /** The target of single-node statements so far. */
   #node: NodeLink | undefined;
   /**
-   * Changes sent to all nodes in this block, which may fail on a standby alone. `lasting`: a
+   * Changes sent to all nodes in this block, which may fail on a standby alone. `persistent`: a
    * session-level SET, which survives COMMIT, or a savepoint, which allows recovery from an error.
    */
-  #changed: "nothing" | "local" | "lasting" = "nothing";
+  #changed: "nothing" | "local" | "persistent" = "nothing";
   /** Whether a deallocation may be in flight. Only complete unnamed statements may follow. */
   #deallocates = false;
   /** The statement of the last `onCompleteStatement`, until it is executed. */
@@ -109,10 +109,10 @@ export class Pipeline {
   }
 
   /**
-   * Records what preceded the pipeline. `work`: statements pending on the primary. `lasting`: see
+   * Records what preceded the pipeline. `work`: statements pending on the primary. `persistent`: see
    * `#changed`.
    */
-  recordEarlier(what: "work" | "lasting"): void {
+  recordEarlier(what: "work" | "persistent"): void {
     if (what === "work") this.#node = this.#primary;
     else this.#changed = what;
   }
@@ -182,7 +182,7 @@ export class Pipeline {
    */
   #mayEnd(analysis: StatementAnalysis): boolean {
     const isOnPrimary = (this.#node ?? this.#primary) === this.#primary;
-    return isOnPrimary && analysis === this.#complete && this.#changed !== "lasting";
+    return isOnPrimary && analysis === this.#complete && this.#changed !== "persistent";
   }
 
   /**
@@ -201,7 +201,7 @@ export class Pipeline {
     else if (endsWithoutChain(analysis)) this.#stage = "ended";
     else if (this.#stage === "next") this.#stage = "block";
     else if (isSavepoint(analysis) || (isSetting(analysis) && setsSessionScope(analysis)))
-      this.#changed = "lasting";
+      this.#changed = "persistent";
     else if (isSetting(analysis) && this.#changed === "nothing") this.#changed = "local";
   }
 }

@@ -40,7 +40,7 @@ function pipelineFrom(
   const isForPrimary = links.length === 1 && links[0] === nodes.primaryLink;
   const inUse = stage === "unknown" && isForPrimary ? linksInUse(session) : links;
   const pipeline = new Pipeline(session, inUse, stage);
-  if (mayPersist(session)) pipeline.recordEarlier("lasting");
+  if (mayPersist(session)) pipeline.recordEarlier("persistent");
   return pipeline;
 }
 
@@ -56,7 +56,7 @@ export function pipelineAfterClose(session: SessionContext): void {
   if (!isInBlock && !isOutsideOn(session, links)) return;
   responses.pipeline = new Pipeline(session, links, isInBlock ? "block" : "cleared");
   responses.pipeline.hasOnlyCloses = true;
-  if (mayPersist(session)) responses.pipeline.recordEarlier("lasting");
+  if (mayPersist(session)) responses.pipeline.recordEarlier("persistent");
 }
 
 /** The nodes to which the session's next statements may go. */

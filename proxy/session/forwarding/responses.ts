@@ -159,7 +159,7 @@ export class Responses extends PendingQueue {
   /** Forwards the complete success response to a stateless request, if nothing else is pending. */
   #forwardSuccess(link: NodeLink, chunk: Uint8Array): boolean {
     const pending = this.order.peek();
-    if (pending === undefined || pending.form === "usual" || pending.main !== link) return false;
+    if (pending === undefined || pending.form === "message" || pending.main !== link) return false;
     if (link.bodyLeft > 0 || link.partial !== undefined || link.buffered !== undefined)
       return false;
     if (this.observer !== undefined) return false;

@@ -42,13 +42,13 @@ const snapshotMessages = Buffer.concat([
  * server would.
  */
 const equivalents = {
-  looked: { kinds: ["Close", "Close", "Parse", "Close"], messages: snapshotMessages },
+  snapshot: { kinds: ["Close", "Close", "Parse", "Close"], messages: snapshotMessages },
   ran: { kinds: closeAndRunKinds, messages: closeAndRun("SHOW transaction_isolation") },
   read: { kinds: closeAndRunKinds, messages: closeAndRun("SELECT 1") },
 } as const;
 
 /**
- * Standby work not yet mirrored on the primary. `looked`: a Parse took a snapshot. `ran`: executed
+ * Standby work not yet mirrored on the primary. `snapshot`: a Parse took a snapshot. `ran`: executed
  * statements that read no data. `read`: executed reads.
  */
 type StandbyWork = "nothing" | keyof typeof equivalents;
@@ -203,7 +203,7 @@ export class Segment {
   #recordSnapshot(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
     if (links.includes(this.#session.nodes.primaryLink) || !takesSnapshot(analysis, "Parse"))
       return;
-    if (this.#standbyWork === "nothing") this.#standbyWork = "looked";
+    if (this.#standbyWork === "nothing") this.#standbyWork = "snapshot";
     else if (this.#standbyWork === "ran") this.#standbyWork = "read";
   }
 
@@ -221,7 +221,7 @@ export class Segment {
       else if (this.#primaryWork !== "ran") this.#primaryWork = "set";
       return;
     }
-    const reads = this.#standbyWork === "looked" || takesSnapshot(analysis, "Execute");
+    const reads = this.#standbyWork === "snapshot" || takesSnapshot(analysis, "Execute");
     if (this.#standbyWork !== "read") this.#standbyWork = reads ? "read" : "ran";
   }
 

@@ -103,4 +103,4 @@ export const runInternalWithSync = (sql: string): Uint8Array =>
   Buffer.concat([closeAndRun(sql), syncMessage]);
 
 /** Marks the internal messages, or the last of them, that a Query waits for in an open segment. */
-export const BEFORE_QUERY = "before a query";
+export const BEFORE_QUERY = "before_query";

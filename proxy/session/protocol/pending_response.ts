@@ -40,7 +40,7 @@ export type ResponseKind =
 export const noLinks: readonly NodeLink[] = [];
 
 /** The `subject` of internal messages that abort a transaction. */
-export const FORCED_ABORT = "failing";
+export const FORCED_ABORT = "forced_abort";
 
 /** One pending response. Instances are reused and must not be retained after completion. */
 export class PendingResponse {
@@ -87,10 +87,10 @@ export class PendingResponse {
    */
   isRead: "yes" | "maybe" | "no" = "yes";
   /**
-   * `plain`: a stateless Query whose success response is forwarded whole. `unit`: the Sync of a
+   * `query`: a stateless Query whose success response is forwarded whole. `batch`: the Sync of a
    * stateless batch; the entry also covers the messages before it.
    */
-  form: "usual" | "plain" | "unit" = "usual";
+  form: "message" | "query" | "batch" = "message";
   /** Part of a deferred BEGIN with client statements pipelined after it. */
   isDeferredBegin = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */

@@ -55,10 +55,10 @@ export class LostServer extends EmulatedServer {
   /** The server completed part of a segment, which only its Sync would have committed. */
   #hasUncommittedWork: boolean;
   /**
-   * `waiting`: must not respond yet. `untold`, `told`: whether the loss was reported to the client.
-   * `misled`: reported, but the client may assume that only work after a savepoint was lost.
+   * `waiting`: must not respond yet. `unreported`, `reported`: whether the loss was reported to the client.
+   * `ambiguous`: reported, but the client may assume that only work after a savepoint was lost.
    */
-  #state: "waiting" | "untold" | "told" | "misled" = "waiting";
+  #state: "waiting" | "unreported" | "reported" | "ambiguous" = "waiting";
 
   /** Does not respond until `begin` is called. */
   constructor(options: LossOptions) {
@@ -68,7 +68,7 @@ export class LostServer extends EmulatedServer {
   }
 
   begin(): void {
-    if (this.#state === "waiting") this.#state = "untold";
+    if (this.#state === "waiting") this.#state = "unreported";
     this.schedule();
   }
 
@@ -128,7 +128,7 @@ export class LostServer extends EmulatedServer {
 
   /** Work since the last Sync is lost, even though each message succeeded. */
   #sync(pending: PendingResponse): Uint8Array {
-    const isUnreported = this.#inTransaction && this.#state === "untold";
+    const isUnreported = this.#inTransaction && this.#state === "unreported";
     const fails = pending.interrupted || this.#hasUncommittedWork || isUnreported;
     const isVisible = pending.visibility !== "nothing";
     return fails && isVisible && !this.link.skipping
@@ -170,7 +170,7 @@ export class LostServer extends EmulatedServer {
     if (isQueryMarker(pending.subject) && mayMove) return false;
     if (pending.interrupted) return true;
     const ending = endingOf(pending);
-    return ending === undefined || (ending === "commit" && this.#state !== "told");
+    return ending === undefined || (ending === "commit" && this.#state !== "reported");
   }
 
   #failure(pending: PendingResponse): Uint8Array {
@@ -178,9 +178,9 @@ export class LostServer extends EmulatedServer {
     const hint = pending.interrupted && this.#mayHaveCommitted() ? unknownOutcome : undefined;
     this.#recordSkipped();
     const isKnown =
-      this.#state !== "untold" && !pending.interrupted && endingOf(pending) === undefined;
-    if (analysis !== undefined && usesSavepoint(analysis)) this.#state = "misled";
-    else if (this.#state === "untold") this.#state = "told";
+      this.#state !== "unreported" && !pending.interrupted && endingOf(pending) === undefined;
+    if (analysis !== undefined && usesSavepoint(analysis)) this.#state = "ambiguous";
+    else if (this.#state === "unreported") this.#state = "reported";
     if (isKnown) return transactionFailed;
     return connectionLost("ERROR", this.link, this.#loss.reason, hint);
   }

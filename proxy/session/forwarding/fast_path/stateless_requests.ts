@@ -283,8 +283,8 @@ export class StatelessRequests implements RequestSender {
   expect(request: StatelessRequest): void {
     const { responses } = this.session;
     const { analysis, links, link, stage, batch } = request;
-    if (batch === undefined) responses.expect("Query", link, links, analysis).form = "plain";
-    else responses.expect("Sync", link, links, undefined).form = "unit";
+    if (batch === undefined) responses.expect("Query", link, links, analysis).form = "query";
+    else responses.expect("Sync", link, links, undefined).form = "batch";
     recordUse(request);
     if (changesNothing(analysis, stage)) {
       this.#sent = batch === undefined ? undefined : request;
