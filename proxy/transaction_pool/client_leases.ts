@@ -139,8 +139,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   }
 
   awaitsInspection(node: NodeId): boolean {
-    if (this.pendingInspection !== undefined && this.#leases[node]?.internalWork === "examining")
-      return true;
+    if (this.pendingInspection !== undefined && this.#leases[node]?.isCleaning) return true;
     return this.#needsInspection(node) && this.serverOf(node) !== undefined;
   }
 
@@ -223,7 +222,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     for (const { id } of links) {
       const lease = this.#leases[id];
       if (lease?.acquire() !== false) continue;
-      if (lease.waitsFor !== undefined || lease.internalWork === "examining") return false;
+      if (lease.waitsFor !== undefined || lease.isCleaning) return false;
       isReady = false;
     }
     return isReady;

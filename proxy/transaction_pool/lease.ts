@@ -36,6 +36,16 @@ export interface LeaseOwner {
   onResponse(from: Lease): void;
 }
 
+type LeaseState =
+  /** No acquire or release is in progress. The session may use `server`, if there is one. */
+  | "idle"
+  /** In the pool's wait queue. */
+  | "waiting"
+  /** Checking the acquired connection or applying the client's settings. */
+  | "configuring"
+  /** Inspecting and removing session state, usually before release. */
+  | "cleaning";
+
 const noPeer = { kind: "unix" } as const;
 const FLUSH = 0x48;
 /** Generates acquire ids. */
@@ -44,30 +54,26 @@ let acquireCount = 0;
 export class Lease implements Conn, Borrower, ConnHandler {
   /** The currently acquired connection, if any. */
   server: ServerConnection | undefined;
-  waitsFor: ServerPool | undefined;
   readonly #pool: ServerPool;
   readonly #owner: LeaseOwner;
   handler: ConnHandler = noopHandler;
   position = 0;
   readonly node: NodeId;
-  /**
-   * `adapting`: applying the client's settings. `examining`: inspecting session state, usually
-   * before release.
-   */
-  internalWork: "none" | "adapting" | "examining" = "none";
+  #state: LeaseState = "idle";
   /** Set until the first request on this connection completes. */
   #setup: PipelinedSetup | undefined;
   /**
-   * Whether the client sent a cancel request since the setup was created. `void`: one that hits the
+   * Whether the client sent a cancel request since the setup was created. `ignored`: one that hits the
    * setup is ignored.
    */
-  #cancel: "none" | "sent" | "void" = "none";
+  #cancel: "none" | "sent" | "ignored" = "none";
   /** The last connection's parameters when it was acquired. */
   #reported: ReportedParameters | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
-  closed = false;
+  /** Not a `LeaseState`: configuring and cleaning continue after the lease is closed. */
+  #closed = false;
   /** When the lost connection was opened, as a `performance.now()` timestamp. */
   lostOpenedAt = 0;
   /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
@@ -85,8 +91,30 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.#owner = owner;
   }
 
+  get closed(): boolean {
+    return this.#closed;
+  }
+
+  get waitsFor(): ServerPool | undefined {
+    return this.#state === "waiting" ? this.#pool : undefined;
+  }
+
+  /** Whether internal queries are using the connection. */
   get isBusy(): boolean {
-    return this.internalWork !== "none";
+    return this.#state === "configuring" || this.#state === "cleaning";
+  }
+
+  get isCleaning(): boolean {
+    return this.#state === "cleaning";
+  }
+
+  /** Buffers the session's messages. After `endCleaning`, `release` or `resumeServer` sends them. */
+  beginCleaning(): void {
+    this.#state = "cleaning";
+  }
+
+  endCleaning(): void {
+    this.#state = "idle";
   }
 
   get settings(): SessionSettings {
@@ -151,8 +179,8 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Returns whether the connection is ready. If not, the client waits for it. */
   acquire(): boolean {
-    if (this.closed) return true; // the session falls back to another server
-    if (this.server === undefined && this.waitsFor === undefined) this.#request();
+    if (this.#closed) return true; // the session falls back to another server
+    if (this.server === undefined && this.#state !== "waiting") this.#request();
     return this.server !== undefined && !this.isBusy;
   }
 
@@ -162,24 +190,24 @@ export class Lease implements Conn, Borrower, ConnHandler {
       this.#prepare(server);
       return;
     }
-    this.waitsFor = this.#pool;
+    this.#state = "waiting";
     this.#pool.wait(this);
   }
 
   cancelWait(): void {
-    if (this.waitsFor === undefined) return;
-    this.waitsFor = undefined;
+    if (this.#state !== "waiting") return;
+    this.#state = "idle";
     this.#pool.cancelWait(this);
   }
 
   onGranted(server: ServerConnection): void {
-    this.waitsFor = undefined;
+    this.#state = "idle";
     this.#prepare(server);
     if (!this.isBusy) this.#owner.onAcquired(this);
   }
 
   refused(error: Error): void {
-    this.waitsFor = undefined;
+    this.#state = "idle";
     this.#owner.refused(this, error);
   }
 
@@ -199,14 +227,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
   async #beginChecked(server: ServerConnection, discards: readonly string[]): Promise<void> {
-    this.internalWork = "adapting";
+    this.#state = "configuring";
     if (await this.#pool.check(server)) {
       this.#beginAfter(server, this.#applySettings(server, discards));
       return;
     }
-    this.internalWork = "none";
+    this.#state = "idle";
     this.server = undefined;
-    if (!this.closed && this.acquire()) this.#owner.onAcquired(this);
+    if (!this.#closed && this.acquire()) this.#owner.onAcquired(this);
   }
 
   /** A server reports a new default only once, to whichever client has the connection then. */
@@ -240,11 +268,11 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Blocks the client until the internal `work` completes. */
   #beginAfter<T>(server: ServerConnection, work: Promise<T>, onBegun?: (result: T) => void): void {
-    this.internalWork = "adapting";
+    this.#state = "configuring";
     work.then(
       (result) => {
-        this.internalWork = "none";
-        if (this.closed) {
+        this.#state = "idle";
+        if (this.#closed) {
           this.#finishAfterClose(server);
           return;
         }
@@ -253,11 +281,11 @@ export class Lease implements Conn, Borrower, ConnHandler {
         this.#owner.onAcquired(this);
       },
       (error: Error) => {
-        this.internalWork = "none";
+        this.#state = "idle";
         this.server = undefined;
         if (error instanceof BackendRefused && !server.isOutdated) this.#pool.release(server);
         else this.#pool.drop(server);
-        if (!this.closed) this.#owner.refused(this, error);
+        if (!this.#closed) this.#owner.refused(this, error);
       },
     );
   }
@@ -299,7 +327,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Whether the lease is open and neither holds nor awaits a connection. */
   get isFree(): boolean {
-    return !this.closed && this.server === undefined && this.waitsFor === undefined;
+    return !this.#closed && this.server === undefined && this.#state !== "waiting";
   }
 
   /** Whether any client's connection to the server is open. */
@@ -321,7 +349,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
   release(): void {
     const server = this.#detachServer();
     if (server !== undefined) this.#pool.release(server);
-    if (this.hasUnsent && !this.closed) this.acquire();
+    if (this.hasUnsent && !this.#closed) this.acquire();
   }
 
   /** Whether a pipelined setup is still pending. */
@@ -357,7 +385,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
         return;
       }
     }
-    if (this.closed) {
+    if (this.#closed) {
       this.end();
       return;
     }
@@ -399,7 +427,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** A query that may contain BEGIN must not be skipped, or later requests would autocommit. */
   onBegin(): void {
-    this.#cancel = "void";
+    this.#cancel = "ignored";
   }
 
   #forward(chunk: Uint8Array): void {
@@ -427,8 +455,8 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Notifies the session that the server is lost or unreachable. */
   close(error: Error | undefined): void {
-    if (this.closed) return;
-    this.closed = true;
+    if (this.#closed) return;
+    this.#closed = true;
     this.cancelWait();
     this.handler.onClose(error);
   }
@@ -439,7 +467,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
     if (this.#setup !== undefined) return this.#setup.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
     const isNoop = bytes[0] === FLUSH && !this.hasUnsent;
-    if (this.closed || isNoop) return true;
+    if (this.#closed || isNoop) return true;
     this.#unsent ??= [];
     this.#unsent.push(bytes.slice());
     this.acquire();
@@ -473,7 +501,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
    * needed.
    */
   end(): void {
-    this.closed = true;
+    this.#closed = true;
     this.handler = noopHandler;
     this.cancelWait();
     const { server } = this;

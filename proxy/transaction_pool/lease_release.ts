@@ -65,7 +65,7 @@ export function release(
 async function clean(context: ReleaseContext, mustInspect: boolean): Promise<void> {
   const { client, session, lease, link, server } = context;
   const { node } = lease;
-  lease.internalWork = "examining";
+  lease.beginCleaning();
   const unsolicited: Uint8Array[] = [];
   server.backend.unsolicited = unsolicited;
   if (mustInspect) session.onInternalQuery(link);
@@ -98,7 +98,7 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
     if (isPinned) session.router.onSettingsPinned();
     else session.released(link);
   }
-  lease.internalWork = "none";
+  lease.endCleaning();
   server.backend.unsolicited = undefined;
   // The server may be ending the connection, or be in the middle of a message.
   if (!isPinned && unsolicited.length > 0) server.isOutdated = true;

@@ -149,7 +149,7 @@ test.each([false, true])(
       hasParameterDrift: mayHaveOthers,
       inspect: async () => {
         examined++;
-        return { settings: noSettings, bond: undefined, statements: 0, hidden: undefined };
+        return { settings: noSettings, pinReason: undefined, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
       beginChanges: () => undefined,
@@ -220,7 +220,7 @@ async function learned(
         inspect: async () => {
           await responses[node as 0 | 1].promise;
           const settings = node === changedOn ? changed : noSettings;
-          return { settings, bond: undefined, statements: 0, hidden: undefined };
+          return { settings, pinReason: undefined, statements: 0, hidden: undefined };
         },
         clearShortTimeout: async () => {},
         applySettings: async (settings: unknown) => applied.push(settings),
@@ -301,7 +301,7 @@ test("a client keeps all connections with a new setting until the primary can re
       if (link === undefined) throw new Error("there is a primary");
       link.joinSegment();
       leases.onResponse();
-      expect(held.map(({ internalWork }) => internalWork === "examining")).toEqual([false, false]);
+      expect(held.map(({ isCleaning }) => isCleaning)).toEqual([false, false]);
       link.leaveSegment();
     },
   );
@@ -382,13 +382,13 @@ type Examination = {
   readonly breaksOn?: NodeId;
   /** The servers have reported a new value of a parameter. */
   readonly mayHaveOthers?: boolean;
-  readonly bond?: string;
+  readonly pinReason?: string;
   readonly meanwhile?: (session: { primaryLink: NodeLink | undefined }, held: Lease[]) => void;
 };
 
 /** What becomes of a client whose connections are examined behind this statement. */
 async function examined(sql: string, examination: Examination) {
-  const { ranOn = [primary], breaksOn, mayHaveOthers = false, bond, meanwhile } = examination;
+  const { ranOn = [primary], breaksOn, mayHaveOthers = false, pinReason, meanwhile } = examination;
   const conn = { send: () => true, pause() {}, resume() {} };
   const reported = { text: "", frames: new Map() };
   const poolOf = (node: NodeId) => {
@@ -400,7 +400,7 @@ async function examined(sql: string, examination: Examination) {
       statements: new Set(),
       inspect: async () => {
         if (node === breaksOn) throw new Error("connection reset");
-        return { settings: changed, bond, statements: 0, hidden: undefined };
+        return { settings: changed, pinReason, statements: 0, hidden: undefined };
       },
       resetSettings: async () => {},
       beginChanges: () => undefined,
@@ -483,7 +483,7 @@ test("a setting counts though another node becomes the primary before it is repo
 
 test("a session ends if its node is detached before reporting a temporary table", async () => {
   const { errors } = await examined("CREATE TEMP TABLE own (n int)", {
-    bond: "temporary table",
+    pinReason: "temporary table",
     meanwhile: (_, [lease]) => lease?.end(),
   });
   expect(errors).toEqual(["FATAL 57P01"]);
