@@ -14,12 +14,12 @@ import type { PcpServices } from "./services.ts";
 /** Returns the response messages, without ReadyForQuery. Rejects with a PgpoolError. */
 export async function handleConsoleQuery(
   text: string,
-  operator: { readonly looksOnly: boolean; readonly signal: AbortSignal },
+  operator: { readonly isReadOnly: boolean; readonly signal: AbortSignal },
   services: PcpServices,
 ): Promise<Uint8Array> {
   const command = parseConsoleCommand(text);
   if (command.kind === "show") return await show(command.what, services);
-  if (operator.looksOnly) throw new ConsoleError("admin access needed");
+  if (operator.isReadOnly) throw new ConsoleError("admin access needed");
   await executeConsoleCommand(command, services, operator.signal);
   const tag = command.kind === "database" ? command.action : command.kind;
   return commandComplete(tag.toUpperCase());

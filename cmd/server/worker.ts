@@ -61,7 +61,7 @@ export async function runWorker(files: WorkerFiles): Promise<void> {
   const conn = await adoptDescriptor(descriptors.calls, { kind: "unix" }, new Uint8Array());
   let worker: Worker | undefined;
   const handlers = {
-    isThere() {},
+    ping() {},
     async begin(setup: WorkerSetup): Promise<WorkerLoad> {
       worker = await Worker.begin(files, setup, main);
       Object.assign(handlers, worker.handlers);
@@ -99,7 +99,7 @@ function logWriterOf(main: Main, log: () => Log) {
 }
 
 class Worker {
-  readonly handlers: Omit<WorkerApi, "begin" | "isThere">;
+  readonly handlers: Omit<WorkerApi, "begin" | "ping">;
   readonly #main: Main;
   readonly #engine: Engine;
   readonly #auth: AuthContext;
@@ -189,7 +189,7 @@ class Worker {
       };
     };
     const { part, state, slots, borrowedClientSlots } = setup;
-    const redefinitions = new DdlNotifier((databases) => main.notify("redefined", databases));
+    const ddlNotifier = new DdlNotifier((databases) => main.notify("onDdl", databases));
     const engine = new Engine({
       ...depsOf(setup.files),
       config: setup.config,
@@ -213,8 +213,8 @@ class Worker {
       },
       cancelElsewhere: (key) => main.call("cancel", [key]),
       console: (text, { signal, ...operator }) => main.call("console", [text, operator], signal),
-      onDdl: (database) => redefinitions.record(database),
-      onPoolEffects: (analysis) => main.notify("keptConcerned", analysis),
+      onDdl: (database) => ddlNotifier.record(database),
+      onPoolEffects: (analysis) => main.notify("invalidatePools", analysis),
       among: {
         part,
         slots,
@@ -228,8 +228,8 @@ class Worker {
           },
           loginEnded: (origin, succeeded) => main.notify("loginEnded", origin, succeeded),
           findSlot: () => main.call("findSlot", []),
-          findSharedPlace: () => main.call("findSharedPlace", []),
-          areSlotsHeldForGood: () => main.call("areSlotsHeldForGood", []),
+          borrowClientSlot: () => main.call("borrowClientSlot", []),
+          areAllSlotsLongLived: () => main.call("areAllSlotsLongLived", []),
           loadChanged: () => this.#loadChanged(),
           tick: () => this.#reportCounters(),
         },
@@ -268,24 +268,24 @@ class Worker {
         this.#loadChanged();
         return given;
       },
-      giveSlotInTurn: async () => {
-        const given = await engine.clients.giveSlotInTurn();
+      giveNextFreeSlot: async () => {
+        const given = await engine.clients.giveNextFreeSlot();
         this.#loadChanged();
         return given;
       },
-      areSlotsHeldForGood: () => engine.clients.areSlotsHeldForGood(),
-      giveSharedPlace: () => engine.clients.giveSharedPlace(),
+      areAllSlotsLongLived: () => engine.clients.areAllSlotsLongLived(),
+      lendClientSlot: () => engine.clients.lendClientSlot(),
       takeSlots: (given) => {
         engine.slots.adopt(given);
         this.#loadChanged();
       },
-      keptConcerned: (analysis) => engine.adjustKept(analysis),
-      redefined: (databases) => {
-        for (const database of databases) engine.redefinedElsewhere(database);
+      invalidatePools: (analysis) => engine.invalidatePools(analysis),
+      onDdl: (databases) => {
+        for (const database of databases) engine.onExternalDdl(database);
       },
       loginEnded: (origin, succeeded) => engine.loginDelays.recordRemoteResult(origin, succeeded),
       startCold: () => engine.startCold(),
-      turnAway: () => engine.clients.turnAway(),
+      rejectWaiting: () => engine.clients.rejectWaiting(),
       terminateAll: () => engine.terminateAll(),
       untilEmpty: () => engine.untilEmpty(),
     };
@@ -327,7 +327,7 @@ class Worker {
     const activity = activityOf(this.#engine);
     if (activity === this.#reportedActivity) return;
     this.#reportedActivity = activity;
-    this.#main.notify("counted", countsOf(this.#engine));
+    this.#main.notify("reportCounters", countsOf(this.#engine));
   }
 
   #hold({ empty, release }: { readonly empty: boolean; release(): void }): DrainHandle {

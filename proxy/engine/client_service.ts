@@ -35,7 +35,7 @@ export interface ClientService {
   /** The number of clients that are served. */
   readonly busyCount: number;
   /** Whether new clients have to wait. */
-  readonly isShut: boolean;
+  readonly isBlocked: boolean;
   readonly gate: Pick<Gate, "isAnyPaused" | "isPaused" | "named" | "pausedByName">;
   /** Undefined while memory_cache_enabled is off. */
   readonly queryCache: Pick<QueryCache, "clear"> | undefined;
@@ -52,11 +52,11 @@ export interface ClientService {
    */
   startCold(): void;
   /** Assumes that another process may write to any table, until the returned function is called. */
-  doubtWrites(): () => void;
+  beginExternalWrites(): () => void;
   /** Another process ran DDL in a database (undefined: all). */
-  redefinedElsewhere(database: string | undefined): void;
+  onExternalDdl(database: string | undefined): void;
   /** Invalidates pooled connections after a statement in another process. */
-  adjustKept(analysis: PoolEffects): void;
+  invalidatePools(analysis: PoolEffects): void;
 
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
@@ -67,7 +67,7 @@ export interface ClientService {
   killClient(pid: number): Promise<boolean>;
 
   /** Rejects clients that are waiting for a slot. */
-  turnAway(): void;
+  rejectWaiting(): void;
   terminateAll(): void;
   /** Stops pooling and resolves when the last client has disconnected. */
   untilEmpty(): Promise<void>;
@@ -88,7 +88,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   get busyCount() {
     return engine.busyCount;
   },
-  get isShut() {
+  get isBlocked() {
     return engine.slots.isBlocked;
   },
   gate: engine.gate,
@@ -100,14 +100,14 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   drain: (nodes, timeoutMs) => engine.draining.drain(nodes, timeoutMs),
   quiesce: (timeoutMs, signal) => engine.draining.quiesce(timeoutMs, signal),
   startCold: () => engine.startCold(),
-  doubtWrites: () => engine.changes?.beginExternalWrites() ?? (() => {}),
-  redefinedElsewhere: (database) => engine.redefinedElsewhere(database),
-  adjustKept: (analysis) => engine.adjustKept(analysis),
+  beginExternalWrites: () => engine.changes?.beginExternalWrites() ?? (() => {}),
+  onExternalDdl: (database) => engine.onExternalDdl(database),
+  invalidatePools: (analysis) => engine.invalidatePools(analysis),
   refresh: async () => {},
   view: () => adminView(engine),
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   killClient: async (pid) => engine.clients.kill(pid),
-  turnAway: () => engine.clients.turnAway(),
+  rejectWaiting: () => engine.clients.rejectWaiting(),
   terminateAll: () => engine.terminateAll(),
   untilEmpty: () => engine.untilEmpty(),
   close: async () => {},

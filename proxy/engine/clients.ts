@@ -130,9 +130,9 @@ export class Clients {
     }
   }
 
-  async findSharedPlace(): Promise<void> {
+  async borrowClientSlot(): Promise<void> {
     const { others, config } = this.#engine;
-    if (await others?.findSharedPlace()) this.#borrowedSharedSlots++;
+    if (await others?.borrowClientSlot()) this.#borrowedSharedSlots++;
     else if (!this.hasSharedSlot) throw tooManyShared(config.max_client_conn);
   }
 
@@ -149,7 +149,7 @@ export class Clients {
   }
 
   /** Donates one max_client_conn slot to another engine. False if all are in use. */
-  giveSharedPlace(): boolean {
+  lendClientSlot(): boolean {
     if (!this.hasSharedSlot) return false;
     this.#borrowedSharedSlots--;
     return true;
@@ -218,7 +218,7 @@ export class Clients {
   }
 
   /** Donates one slot after the current waiters are served. */
-  async giveSlotInTurn(): Promise<SlotRecord> {
+  async giveNextFreeSlot(): Promise<SlotRecord> {
     const given = await this.#engine.slots.donateWhenFree();
     this.#vacateSlot(given);
     return given;
@@ -283,8 +283,8 @@ export class Clients {
   async #rejectStarvedWaiters(): Promise<void> {
     const { slots, others, config, coarseNow } = this.#engine;
     const before = coarseNow - SLOT_WAIT_TIMEOUT_MS;
-    if (!this.areSlotsHeldForGood() || slots.waitingSince >= before) return;
-    if ((await others?.areSlotsHeldForGood()) === false) return;
+    if (!this.areAllSlotsLongLived() || slots.waitingSince >= before) return;
+    if ((await others?.areAllSlotsLongLived()) === false) return;
     // Other logins are waiting for a drain or RESUME.
     const waiters = slots.waitersBefore(before);
     for (const login of this.#logins) {
@@ -293,7 +293,7 @@ export class Clients {
   }
 
   /** Called once a second while clients wait for a slot. */
-  areSlotsHeldForGood(): boolean {
+  areAllSlotsLongLived(): boolean {
     const { slots, coarseNow } = this.#engine;
     for (const client of this.#inSession) {
       if (!client.session.busy) client.idleSeenAt = coarseNow;
@@ -317,7 +317,7 @@ export class Clients {
   }
 
   /** Rejects clients that are waiting for a slot. */
-  turnAway(): void {
+  rejectWaiting(): void {
     for (const login of this.#logins) {
       if (login.slot === undefined) login.terminate(adminShutdown());
     }

@@ -314,7 +314,7 @@ export class Engine implements LoginEngine {
     if (node === primaryOrMain(this.#state)) {
       // The new server may lack the last commits, or have other OIDs.
       this.changes?.clear("failover");
-      this.redefinedElsewhere(undefined);
+      this.onExternalDdl(undefined);
       this.sharedPools.clearLoginCache();
     }
     this.closeRetired();
@@ -332,11 +332,11 @@ export class Engine implements LoginEngine {
    */
   broadcastInvalidation(analysis: PoolEffects): void {
     this.#onPoolEffects?.(analysis);
-    this.adjustKept(analysis);
+    this.invalidatePools(analysis);
   }
 
   /** Applies such an invalidation locally. It may come from another engine. */
-  adjustKept({ vacates, altersRoles }: PoolEffects): void {
+  invalidatePools({ vacates, altersRoles }: PoolEffects): void {
     for (const database of vacates) this.expireConnections(database);
     if (!altersRoles) return;
     this.accessValidator.invalidate();
@@ -345,7 +345,7 @@ export class Engine implements LoginEngine {
   }
 
   /** Another engine ran DDL in a database (undefined: all). */
-  redefinedElsewhere(database: string | undefined): void {
+  onExternalDdl(database: string | undefined): void {
     this.relcache.invalidate(database);
     this.#invalidateImplicitCode(database);
   }

@@ -47,7 +47,7 @@ interface ClientList {
   /** A number that is different for each client, for the session id of the log (`%c`). */
   nextNumber(): number;
   /** Borrows a max_client_conn slot from another engine. Rejects if none has one. */
-  findSharedPlace(): Promise<void>;
+  borrowClientSlot(): Promise<void>;
   readonly hasSharedSlot: boolean;
   acquireSharedSlot(login: ClientLogin): void;
   onSlotAcquired(slot: Slot, login: ClientLogin): void;
@@ -313,7 +313,7 @@ export class ClientLogin implements ConnHandler {
     };
     // A drain may start during any wait. After a reload the engine may be several slots short.
     while (slots.isBlocked || !clients.hasSharedSlot) {
-      await (slots.isBlocked ? this.#wait(untilOpen) : clients.findSharedPlace());
+      await (slots.isBlocked ? this.#wait(untilOpen) : clients.borrowClientSlot());
       signal.throwIfAborted();
     }
     clients.acquireSharedSlot(this);

@@ -21,7 +21,7 @@ import { Channel } from "../transport/channel.ts";
 export type Operator = {
   readonly user: string;
   /** The operator may use SHOW only. */
-  readonly looksOnly: boolean;
+  readonly isReadOnly: boolean;
   /** Aborted when the operator has disconnected, or has cancelled the command. */
   readonly signal: AbortSignal;
 };
@@ -99,7 +99,7 @@ export async function serveConsole(
     encodeBackend({ kind: "ParameterStatus", name, value }),
   );
   const { user } = request;
-  const looksOnly = !deps.config.admin_users.includes(user);
+  const isReadOnly = !deps.config.admin_users.includes(user);
   let command: AbortController | undefined;
   signal.addEventListener("abort", () => command?.abort(signal.reason));
   const key = deps.cancelKeys.issue(
@@ -116,7 +116,7 @@ export async function serveConsole(
         const text = decodeText(body.subarray(0, -1));
         command = new AbortController();
         if (signal.aborted) command.abort(signal.reason);
-        const response = await execute(text, { user, looksOnly, signal: command.signal }, deps);
+        const response = await execute(text, { user, isReadOnly, signal: command.signal }, deps);
         await commands.send(Buffer.concat([response, ready()]));
       } else if (type === FRONTEND.Sync) {
         await commands.send(Buffer.concat([toErrorResponse(simpleQueryOnly()), ready()]));

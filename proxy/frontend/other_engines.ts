@@ -9,9 +9,9 @@ export interface OtherEngines {
   /** Gets a free slot from one of them. False when none has one to spare. */
   findSlot(): Promise<boolean>;
   /** Borrows a max_client_conn slot. False if all are in use. */
-  findSharedPlace(): Promise<boolean>;
+  borrowClientSlot(): Promise<boolean>;
   /** Whether long-lived clients hold all their slots. */
-  areSlotsHeldForGood(): Promise<boolean>;
+  areAllSlotsLongLived(): Promise<boolean>;
   /** The number of clients or waiting clients has changed. */
   loadChanged(): void;
   /** Called once a second. */

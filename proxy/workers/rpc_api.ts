@@ -57,7 +57,7 @@ export type DrainHandle = { readonly id: number; readonly empty: boolean };
 export interface WorkerApi {
   begin(setup: WorkerSetup): Promise<WorkerLoad>;
   /** Liveness ping. */
-  isThere(): void;
+  ping(): void;
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
   publish(state: ClusterState): void;
@@ -70,16 +70,16 @@ export interface WorkerApi {
   report(detail: ReportDetail): WorkerReport;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves with a free slot once this worker's earlier waiters are served. */
-  giveSlotInTurn(): Promise<SlotRecord>;
+  giveNextFreeSlot(): Promise<SlotRecord>;
   takeSlots(slots: readonly SlotRecord[]): void;
-  areSlotsHeldForGood(): boolean;
+  areAllSlotsLongLived(): boolean;
   /** False if it has no spare max_client_conn slot. */
-  giveSharedPlace(): boolean;
-  keptConcerned(effects: PoolEffects): void;
-  redefined(databases: DdlDatabases): void;
+  lendClientSlot(): boolean;
+  invalidatePools(effects: PoolEffects): void;
+  onDdl(databases: DdlDatabases): void;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   startCold(): void;
-  turnAway(): void;
+  rejectWaiting(): void;
   terminateAll(): void;
   untilEmpty(): Promise<void>;
 }
@@ -87,7 +87,7 @@ export interface WorkerApi {
 export interface MainApi extends Omit<EngineControl, "healthOf"> {
   loadChanged(load: WorkerLoad): void;
   /** Sent once a second while counters change. */
-  counted(counts: WorkerReport): void;
+  reportCounters(counts: WorkerReport): void;
   log(lines: string, severity: LogSeverity): void;
   cancel(key: CancelKey): Promise<boolean>;
   /** Resolves to the messages for the operator, also after an error. */
@@ -96,12 +96,12 @@ export interface MainApi extends Omit<EngineControl, "healthOf"> {
     operator: Omit<Operator, "signal">,
     signal: AbortSignal,
   ): Promise<Uint8Array>;
-  keptConcerned(effects: PoolEffects): void;
-  redefined(databases: DdlDatabases): void;
+  invalidatePools(effects: PoolEffects): void;
+  onDdl(databases: DdlDatabases): void;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;
   findSlot(): Promise<boolean>;
-  findSharedPlace(): Promise<boolean>;
-  areSlotsHeldForGood(): Promise<boolean>;
+  borrowClientSlot(): Promise<boolean>;
+  areAllSlotsLongLived(): Promise<boolean>;
 }
 
 /** A blocking request for all workers' reports. `report` is the requester's. */

@@ -20,10 +20,10 @@ type RpcResult<F> = F extends (...args: never[]) => infer R ? Awaited<R> : never
 
 type Message =
   | { readonly kind: "call"; readonly id?: number; readonly name: string; readonly args: unknown[] }
-  | { readonly kind: "answer"; readonly id: number; readonly value: unknown }
+  | { readonly kind: "result"; readonly id: number; readonly value: unknown }
   | { readonly kind: "failure"; readonly id: number; readonly message: string }
   /** The caller no longer waits for the result. */
-  | { readonly kind: "given up"; readonly id: number };
+  | { readonly kind: "abort"; readonly id: number };
 
 /** One end of the channel. `Remote` is the peer's interface. */
 export class RpcChannel<Remote extends RpcMethods<Remote>> {
@@ -91,7 +91,7 @@ export class RpcChannel<Remote extends RpcMethods<Remote>> {
     const response = Promise.withResolvers<unknown>();
     this.#pending.set(id, response);
     this.#send({ kind: "call", id, name, args });
-    const sendAbort = () => this.#send({ kind: "given up", id });
+    const sendAbort = () => this.#send({ kind: "abort", id });
     if (signal?.aborted) sendAbort();
     else signal?.addEventListener("abort", sendAbort, { once: true });
     return response.promise.finally(() => {
@@ -110,13 +110,13 @@ export class RpcChannel<Remote extends RpcMethods<Remote>> {
       case "call":
         void this.#dispatch(message);
         return;
-      case "answer":
+      case "result":
         this.#take(message.id)?.resolve(message.value);
         return;
       case "failure":
         this.#take(message.id)?.reject(new Error(message.message));
         return;
-      case "given up":
+      case "abort":
         this.#running.get(message.id)?.abort();
     }
   }
@@ -138,7 +138,7 @@ export class RpcChannel<Remote extends RpcMethods<Remote>> {
     this.#running.set(id, controller);
     try {
       const value = await handler.apply(this.#handlers, [...args, controller.signal]);
-      this.#send({ kind: "answer", id, value });
+      this.#send({ kind: "result", id, value });
     } catch (error) {
       const text = error instanceof Error ? error.message : String(error);
       this.#send({ kind: "failure", id, message: text });

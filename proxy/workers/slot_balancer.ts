@@ -102,7 +102,7 @@ export class SlotBalancer {
   async #awaitSlot(workers: Workers, worker: Worker, from: number): Promise<void> {
     this.#requested.add(worker);
     try {
-      const slot = await worker.calls.call("giveSlotInTurn", []);
+      const slot = await worker.calls.call("giveNextFreeSlot", []);
       this.#assign(workers, [slot], longestWaiting(workers) ?? from);
     } catch {
       // The worker exited; its replacement inherits the slot.

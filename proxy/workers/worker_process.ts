@@ -169,7 +169,7 @@ export class WorkerProcess {
     if (this.#missedPings++ > 0) return;
     this.#pendingSince ??= performance.now();
     try {
-      await this.calls.call("isThere", []);
+      await this.calls.call("ping", []);
       this.#pendingSince = undefined;
       this.#missedPings = 0;
     } catch {

@@ -79,7 +79,7 @@ export class Workers implements ClientService {
   /** Clients that no worker could take yet. */
   #waiting: AcceptedSocket[] = [];
   #retry: ReturnType<typeof setTimeout> | undefined;
-  #phase: "serving" | "emptying" | "closed" = "serving";
+  #phase: "serving" | "draining" | "closed" = "serving";
   readonly queryCache = undefined;
 
   constructor(options: WorkersOptions) {
@@ -217,33 +217,33 @@ export class Workers implements ClientService {
     return {
       ...this.#options.handlers,
       loadChanged: (load) => this.#loadChanged(index, load),
-      counted: (counts) => {
+      reportCounters: (counts) => {
         const worker = this.#workers[index];
         if (worker !== undefined) this.#reports.recordCounts(worker, counts);
       },
       cancel: (key) => this.cancel(key, index),
-      keptConcerned: (effects) => {
-        others((calls) => calls.notify("keptConcerned", effects));
+      invalidatePools: (effects) => {
+        others((calls) => calls.notify("invalidatePools", effects));
         this.#options.onPoolEffects(effects);
       },
-      redefined: (databases) => {
-        others((calls) => calls.notify("redefined", databases));
+      onDdl: (databases) => {
+        others((calls) => calls.notify("onDdl", databases));
         for (const database of databases) this.#options.onDdl(database);
       },
       loginEnded: (origin, succeeded) =>
         others((calls) => calls.notify("loginEnded", origin, succeeded)),
       findSlot: () =>
         this.#findInOthers(index, (_, from) => this.#slots.move(this.#workers, from, index, 1)),
-      findSharedPlace: () =>
+      borrowClientSlot: () =>
         this.#findInOthers(index, async ({ calls }, from) => {
-          if (!(await calls.call("giveSharedPlace", []))) return false;
+          if (!(await calls.call("lendClientSlot", []))) return false;
           this.#borrowedClientSlots[from] = (this.#borrowedClientSlots[from] ?? 0) - 1;
           this.#borrowedClientSlots[index] = (this.#borrowedClientSlots[index] ?? 0) + 1;
           return true;
         }),
-      areSlotsHeldForGood: async () => {
+      areAllSlotsLongLived: async () => {
         const isFree = async ({ calls }: WorkerProcess) =>
-          !(await calls.call("areSlotsHeldForGood", []));
+          !(await calls.call("areAllSlotsLongLived", []));
         return !(await this.#findInOthers(index, isFree));
       },
     };
@@ -342,7 +342,7 @@ export class Workers implements ClientService {
     return this.#engine.gate;
   }
 
-  get isShut(): boolean {
+  get isBlocked(): boolean {
     return this.#engine.slots.isBlocked;
   }
 
@@ -368,16 +368,16 @@ export class Workers implements ClientService {
   }
 
   /** Workers have neither a query cache nor read_consistency. */
-  doubtWrites(): () => void {
+  beginExternalWrites(): () => void {
     return () => {};
   }
 
-  redefinedElsewhere(database: string | undefined): void {
-    this.#broadcast((calls) => calls.notify("redefined", [database]));
+  onExternalDdl(database: string | undefined): void {
+    this.#broadcast((calls) => calls.notify("onDdl", [database]));
   }
 
-  adjustKept(effects: PoolEffects): void {
-    this.#broadcast((calls) => calls.notify("keptConcerned", effects));
+  invalidatePools(effects: PoolEffects): void {
+    this.#broadcast((calls) => calls.notify("invalidatePools", effects));
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
@@ -448,8 +448,8 @@ export class Workers implements ClientService {
 
   // ---------------------------------------------------------------- shutdown
 
-  turnAway(): void {
-    this.#broadcast((calls) => calls.notify("turnAway"));
+  rejectWaiting(): void {
+    this.#broadcast((calls) => calls.notify("rejectWaiting"));
   }
 
   terminateAll(): void {
@@ -457,7 +457,7 @@ export class Workers implements ClientService {
   }
 
   async untilEmpty(): Promise<void> {
-    if (this.#phase === "serving") this.#phase = "emptying";
+    if (this.#phase === "serving") this.#phase = "draining";
     // Workers refuse the clients that reach them after this call.
     while (this.#waiting.length > 0) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     const all = this.#serving.map(({ calls }) => calls.call("untilEmpty", []).catch(() => {}));

@@ -12,11 +12,11 @@ const commands = [
 test.each(commands)("%s is for admin_users, and not for stats_users", async (command) => {
   const { services, calls } = new Fixture();
   const { signal } = new AbortController();
-  await expect(handleConsoleQuery(command, { looksOnly: true, signal }, services)).rejects.toThrow(
+  await expect(handleConsoleQuery(command, { isReadOnly: true, signal }, services)).rejects.toThrow(
     "admin access needed",
   );
   expect(calls).toEqual([]);
-  await handleConsoleQuery(command, { looksOnly: false, signal }, services);
+  await handleConsoleQuery(command, { isReadOnly: false, signal }, services);
   expect(calls).toHaveLength(1);
 });
 
@@ -24,7 +24,7 @@ test("SHOW is for both, and does nothing", async () => {
   const { services, calls } = new Fixture();
   const { signal } = new AbortController();
   for (const what of consoleShows) {
-    await handleConsoleQuery(`SHOW ${what}`, { looksOnly: true, signal }, services);
+    await handleConsoleQuery(`SHOW ${what}`, { isReadOnly: true, signal }, services);
   }
   expect(calls).toEqual([]);
 });

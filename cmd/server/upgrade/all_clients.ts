@@ -27,7 +27,7 @@ export class AllClients {
     if (predecessor === undefined) return;
     predecessor.onChange = (change) => this.propagate(change, "older");
     for (const database of predecessor.disabled) void local.act("disable", database, neverAborted);
-    void predecessor.exited.then(local.doubtWrites());
+    void predecessor.exited.then(local.beginExternalWrites());
   }
 
   /** All processes have the same databases paused, so the local error is representative. */
@@ -82,8 +82,8 @@ export class AllClients {
     if (origin !== "older") this.predecessor?.send(change);
     if (origin !== "newer") this.successor?.send(change);
     if (origin === "here") return;
-    if (change.kind === "kept") this.local.adjustKept(change.facts);
-    else this.local.redefinedElsewhere(change.database);
+    if (change.kind === "kept") this.local.invalidatePools(change.facts);
+    else this.local.onExternalDdl(change.database);
   }
 
   async untilEmpty(): Promise<void> {

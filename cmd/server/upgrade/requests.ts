@@ -182,7 +182,7 @@ export class UpgradeRequests {
     closeDescriptor(childFd);
     this.#starting = { child, missedReload: false };
     const orders = new SuccessorCommands(this.#server);
-    const endExternalWrites = clients.local.doubtWrites();
+    const endExternalWrites = clients.local.beginExternalWrites();
     let state: "starting" | "serving" | "failed" = "starting";
     const fail = (why: string) => {
       if (state !== "starting") return;

@@ -291,7 +291,7 @@ export class Watchdog implements WatchdogPeers {
     // Reject clients waiting for a recovery, since this node will not be notified of its end.
     this.#isStopped = true;
     const { clients } = this.#server ?? {};
-    if (clients?.isShut === true) clients.turnAway();
+    if (clients?.isBlocked === true) clients.rejectWaiting();
     this.#stopLifeCheck?.();
     const rollBack = this.#rollBack;
     this.#rollBack = undefined;

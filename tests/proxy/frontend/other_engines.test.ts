@@ -36,8 +36,8 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
       if (isFound) engine.slots.adopt([{ index, pid: 2 + index, startedAt: 0 }]);
       return isFound;
     },
-    findSharedPlace: find,
-    areSlotsHeldForGood: find,
+    borrowClientSlot: find,
+    areAllSlotsLongLived: find,
     nodeOfPid: () => undefined,
     loginEnded() {},
     loadChanged() {},
@@ -118,7 +118,7 @@ test.each([
   const response = Promise.withResolvers<boolean>();
   const { engine, conn, output, requested, end } = full(response.promise, settings);
   const shares = settings !== allReserved;
-  if (shares) engine.clients.giveSharedPlace();
+  if (shares) engine.clients.lendClientSlot();
   engine.accept(conn);
   if (shares) conn.handler.onData(startup);
   await until(() => requested() === 1);
@@ -133,7 +133,7 @@ test("a client that gets a slot of max_client_conn from the others waits for a d
   const response = Promise.withResolvers<boolean>();
   const settings = { pool_mode: "transaction", max_client_conn: "1" };
   const { engine, conn, output, requested, end } = full(response.promise, settings);
-  engine.clients.giveSharedPlace();
+  engine.clients.lendClientSlot();
   engine.accept(conn);
   conn.handler.onData(startup);
   await until(() => requested() === 1);

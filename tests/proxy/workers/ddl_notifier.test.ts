@@ -6,14 +6,14 @@ afterEach(() => void jest.useRealTimers());
 
 function received() {
   const messages: DdlDatabases[] = [];
-  const redefinitions = new DdlNotifier((databases) => messages.push(databases));
-  return { messages, redefinitions };
+  const ddlNotifier = new DdlNotifier((databases) => messages.push(databases));
+  return { messages, ddlNotifier };
 }
 
 test("a statement and its commit are broadcast immediately, and nothing afterwards", () => {
-  const { messages, redefinitions } = received();
-  redefinitions.record("shop");
-  redefinitions.record("shop");
+  const { messages, ddlNotifier } = received();
+  ddlNotifier.record("shop");
+  ddlNotifier.record("shop");
   expect(messages).toEqual([["shop"], ["shop"]]);
   jest.advanceTimersByTime(1000);
   expect(messages).toHaveLength(2);
@@ -21,13 +21,13 @@ test("a statement and its commit are broadcast immediately, and nothing afterwar
 });
 
 test("frequent changes take 200 messages a second, and the last ones are sent within 20 ms", () => {
-  const { messages, redefinitions } = received();
+  const { messages, ddlNotifier } = received();
   for (let ms = 0; ms < 990; ms++) {
-    for (let i = 0; i < 10; i++) redefinitions.record("busy");
+    for (let i = 0; i < 10; i++) ddlNotifier.record("busy");
     jest.advanceTimersByTime(1);
   }
-  redefinitions.record("shop");
-  redefinitions.record(undefined);
+  ddlNotifier.record("shop");
+  ddlNotifier.record(undefined);
   expect(messages).toHaveLength(200);
   jest.advanceTimersByTime(20);
   expect(messages.slice(200)).toEqual([["busy", "shop", undefined]]);

@@ -6,7 +6,7 @@ import { RpcChannel } from "../../../proxy/workers/rpc_channel.ts";
 
 const left = Promise.withResolvers<void>();
 const duties = {
-  isThere() {},
+  ping() {},
   /** Receives a client, and dies. */
   terminateAll() {
     receiveDescriptor(descriptors.clients);
@@ -22,7 +22,7 @@ const duties = {
   }),
   quiesce: () => left.promise.then(() => ({ id: 1, empty: true })),
   drain: () => new Promise(() => {}),
-  turnAway: () => left.resolve(),
+  rejectWaiting: () => left.resolve(),
   release() {},
 };
 const conn = await adoptDescriptor(descriptors.calls, { kind: "unix" }, new Uint8Array());

@@ -23,7 +23,7 @@ function fixture(...loads: WorkerLoad[]) {
     },
     calls: {
       call: async (name: string, [count]: [number]) => {
-        if (name === "giveSlotInTurn") return await new Promise((give) => inTurn.set(at, give));
+        if (name === "giveNextFreeSlot") return await new Promise((give) => inTurn.set(at, give));
         loads[at] = { ...idle, freeSlots: (loads[at]?.freeSlots ?? 0) - count };
         return owners.of(at).slice(0, count);
       },

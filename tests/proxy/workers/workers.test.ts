@@ -29,7 +29,7 @@ test.skipIf(process.platform !== "linux")(
     const { engine, workers } = await started();
     const quiet = workers.quiesce(60_000);
     expect(workers.busyCount).toBe(1);
-    workers.turnAway();
+    workers.rejectWaiting();
     const { empty, release } = await quiet;
     expect([empty, workers.busyCount]).toEqual([true, 0]);
     release();
