@@ -76,16 +76,16 @@ export type FunctionEffect =
   | "writes";
 
 export type DatabaseInfo = {
-  readonly odd: boolean;
+  readonly overridesBuiltins: boolean;
   /**
    * Tables with triggers or rules, views, foreign tables and the like. A write to one of them may change
    * any table.
    */
-  readonly wild: readonly string[];
+  readonly opaqueTables: readonly string[];
   /** Parent and child. */
-  readonly kin: readonly (readonly [string, string])[];
+  readonly inheritance: readonly (readonly [string, string])[];
   /** Pairs of tables where a change of the first also changes the second: by a foreign key, or a trigger. */
-  readonly follows: readonly (readonly [string, string])[];
+  readonly cascades: readonly (readonly [string, string])[];
   /** Users' functions that take a row, and so can be called like a column: `t.f`. */
   readonly rowFunctions: readonly string[];
   /** Functions that run DDL, and tables with such a trigger. */
@@ -112,25 +112,34 @@ export function exitedProcesses(
 export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo | undefined {
   const value = parsed(json);
   if (typeof value !== "object" || value === null) return undefined;
-  const { odd, wild, kin, follows, triggers, rowFunctions, ddlNames } = value as {
+  const {
+    overridesBuiltins,
+    opaqueTables,
+    inheritance,
+    cascades,
+    triggers,
+    rowFunctions,
+    ddlNames,
+  } = value as {
     readonly [field: string]: unknown;
   };
-  if (typeof odd !== "boolean") return undefined;
+  if (typeof overridesBuiltins !== "boolean") return undefined;
   const result = {
-    odd,
-    wild: [...namesOf(wild)],
-    kin: pairsOf(kin),
-    follows: [...pairsOf(follows)],
+    overridesBuiltins,
+    opaqueTables: [...namesOf(opaqueTables)],
+    inheritance: pairsOf(inheritance),
+    cascades: [...pairsOf(cascades)],
     rowFunctions: namesOf(rowFunctions),
     ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
   };
   for (const [code, tables] of triggerSourcesOf(triggers)) {
     // The code may use a user-defined operator or cast.
-    const written = odd ? undefined : tablesWrittenBy(code);
-    if (written === undefined) result.wild.push(...tables);
-    else for (const name of written) for (const table of tables) result.follows.push([table, name]);
+    const written = overridesBuiltins ? undefined : tablesWrittenBy(code);
+    if (written === undefined) result.opaqueTables.push(...tables);
+    else
+      for (const name of written) for (const table of tables) result.cascades.push([table, name]);
   }
-  const names = [...result.wild, ...result.kin.flat(), ...result.follows.flat()];
+  const names = [...result.opaqueTables, ...result.inheritance.flat(), ...result.cascades.flat()];
   return names.every(isComparableName) ? result : undefined;
 }
 
@@ -381,10 +390,10 @@ const hasReferentialAction = (column: string): string =>
   `x.${column} ${EQUALS} ANY ('{c,n,d}'::pg_catalog."char"[])`;
 
 const databaseSql =
-  `pg_catalog.json_build_object('odd', ${overridesBuiltinsSql}, 'wild', (${opaqueTablesSql}), ` +
+  `pg_catalog.json_build_object('overridesBuiltins', ${overridesBuiltinsSql}, 'opaqueTables', (${opaqueTablesSql}), ` +
   `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
-  `'kin', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
-  `'follows', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
+  `'inheritance', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
+  `'cascades', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
   `WHERE x.contype ${EQUALS} 'f' AND (${hasReferentialAction("confdeltype")} OR ${hasReferentialAction("confupdtype")})))`;
 
 /**

@@ -41,10 +41,10 @@ export class DatabaseCatalog {
 
   constructor(info: DatabaseInfo, sizeMax: number) {
     this.#fingerprint = fingerprintOf(info);
-    this.overridesBuiltins = info.odd;
+    this.overridesBuiltins = info.overridesBuiltins;
     this.#rowFunctions = new Set(info.rowFunctions);
     this.ddlNames = new Set(info.ddlNames);
-    this.#opaqueTables = new Set(info.wild);
+    this.#opaqueTables = new Set(info.opaqueTables);
     this.#edges = edgesOf(info);
     this.relations = new GenerationalCache({ countMax: sizeMax });
     this.functions = new GenerationalCache({ countMax: sizeMax });
@@ -88,28 +88,35 @@ export class DatabaseCatalog {
 }
 
 /** Sorted, since the server's row order varies. */
-const fingerprintOf = ({ odd, wild, kin, follows, rowFunctions, ddlNames }: DatabaseInfo): string =>
+const fingerprintOf = ({
+  overridesBuiltins,
+  opaqueTables,
+  inheritance,
+  cascades,
+  rowFunctions,
+  ddlNames,
+}: DatabaseInfo): string =>
   JSON.stringify([
-    odd,
-    wild.toSorted(),
-    kin.toSorted(),
-    follows.toSorted(),
+    overridesBuiltins,
+    opaqueTables.toSorted(),
+    inheritance.toSorted(),
+    cascades.toSorted(),
     rowFunctions.toSorted(),
     ddlNames?.toSorted(),
   ]);
 
-function edgesOf({ kin, follows }: DatabaseInfo): ReadonlyMap<string, readonly string[]> {
+function edgesOf({ inheritance, cascades }: DatabaseInfo): ReadonlyMap<string, readonly string[]> {
   const edges = new Map<string, string[]>();
   const add = (from: string, to: string) => {
     const targets = edges.get(from);
     if (targets === undefined) edges.set(from, [to]);
     else targets.push(to);
   };
-  for (const [parent, child] of kin) {
+  for (const [parent, child] of inheritance) {
     add(parent, child);
     add(child, parent);
   }
-  for (const [from, to] of follows) add(from, to);
+  for (const [from, to] of cascades) add(from, to);
   return edges;
 }
 

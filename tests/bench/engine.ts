@@ -151,7 +151,10 @@ const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes:
 const cacheAnswers = [
   [`SELECT ${catalogAccessSql}\0`, rowOf(accessCodes.all)],
   ["pg_client_encoding", rowOf("UTF8 settings")],
-  ["json_build_object('odd'", rowOf('{"odd": false}', ' ["pgbench_accounts"]')],
+  [
+    "json_build_object('overridesBuiltins'",
+    rowOf('{"overridesBuiltins": false}', ' ["pgbench_accounts"]'),
+  ],
 ] as const;
 const READY_SIZE = readyForQuery("I").length;
 

@@ -107,7 +107,8 @@ function sessionOf(nodes: number, cache?: QueryCache) {
 /** The answers to the first questions of the query cache. */
 function respondToLookups(session: Session): void {
   session.fromClient(encodeFrontend({ kind: "Query", sql: `${sql}0` }));
-  const nothing = '{"odd": false, "wild": null, "kin": null, "follows": null}';
+  const nothing =
+    '{"overridesBuiltins": false, "opaqueTables": null, "inheritance": null, "cascades": null}';
   for (const values of [["UTF8 settings"], [nothing, ' ["pgbench_accounts"]']]) {
     const received = [
       encodeBackend({ kind: "ParseComplete" }),

@@ -266,10 +266,10 @@ export class CacheMetadata {
       }
       case "database": {
         const cached = parseDatabaseInfo(result) ?? {
-          odd: true,
-          wild: [],
-          kin: [],
-          follows: [],
+          overridesBuiltins: true,
+          opaqueTables: [],
+          inheritance: [],
+          cascades: [],
           rowFunctions: [],
         };
         this.#cache.updateCatalog(database, cached, generation);

@@ -2,7 +2,7 @@
 import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
 
 const column =
-  /\(WITH RECURSIVE calls .*? LIMIT 1\)\)\)|COALESCE\(\(SELECT CASE WHEN pg_catalog\.count.*?ELSE 'p' END\)|\(SELECT pg_catalog\.json_agg\(.*?"char"\[\]\)\)|CASE WHEN .*? END|'='|pg_catalog\.concat\(pg_catalog\.current_setting.*?read_only'\)\)|\(SELECT pg_catalog\.concat\(pg_catalog\.pg_client_encoding|pg_catalog\.json_build_object\('odd'|pg_catalog\.pg_last_wal_replay_lsn|string_agg\(a\.pid.*?int4\[\]/gs;
+  /\(WITH RECURSIVE calls .*? LIMIT 1\)\)\)|COALESCE\(\(SELECT CASE WHEN pg_catalog\.count.*?ELSE 'p' END\)|\(SELECT pg_catalog\.json_agg\(.*?"char"\[\]\)\)|CASE WHEN .*? END|'='|pg_catalog\.concat\(pg_catalog\.current_setting.*?read_only'\)\)|\(SELECT pg_catalog\.concat\(pg_catalog\.pg_client_encoding|pg_catalog\.json_build_object\('overridesBuiltins'|pg_catalog\.pg_last_wal_replay_lsn|string_agg\(a\.pid.*?int4\[\]/gs;
 
 /** One row, with a column for each question in the text. */
 export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): readonly string[] {
@@ -16,8 +16,8 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
     if (column.includes("json_agg")) return "[]"; // the columns of a table: it has none
     if (column.includes("current_setting")) return settings.get("transaction_isolation") ?? "";
     if (column.includes("pg_client_encoding")) return "UTF8 settings";
-    if (column.includes("'odd'"))
-      return '{"odd" : false, "wild" : null, "kin" : null, "follows" : null}';
+    if (column.includes("'overridesBuiltins'"))
+      return '{"overridesBuiltins" : false, "opaqueTables" : null, "inheritance" : null, "cascades" : null}';
     const processes = /\(a\.pid.*'\{(.*)\}'/.exec(column)?.[1];
     if (processes !== undefined) return processes; // all are still there
     if (column.includes("wal")) return "0/10 1"; // nothing is behind

@@ -8,24 +8,47 @@ const triggers = [
 ];
 
 test("trigger writes are derived from their source", () => {
-  const response = { odd: false, wild: ["w"], kin: null, follows: [["a", "b"]], triggers };
-  const follows = [...response.follows, ["u", "log"], ["x", "log"]];
+  const response = {
+    overridesBuiltins: false,
+    opaqueTables: ["w"],
+    inheritance: null,
+    cascades: [["a", "b"]],
+    triggers,
+  };
+  const cascades = [...response.cascades, ["u", "log"], ["x", "log"]];
   expect(parseDatabaseInfo(JSON.stringify(response))).toEqual({
-    odd: false,
-    wild: ["w", "v", "y"],
-    kin: [],
-    follows,
+    overridesBuiltins: false,
+    opaqueTables: ["w", "v", "y"],
+    inheritance: [],
+    cascades,
     rowFunctions: [],
   } as never);
 });
 
 test("where an operator may be user-defined, triggers may write anything", () => {
-  const response = { odd: true, wild: null, kin: null, follows: null, triggers };
-  expect(parseDatabaseInfo(JSON.stringify(response))?.wild).toEqual(["t", "u", "x", "v", "y"]);
+  const response = {
+    overridesBuiltins: true,
+    opaqueTables: null,
+    inheritance: null,
+    cascades: null,
+    triggers,
+  };
+  expect(parseDatabaseInfo(JSON.stringify(response))?.opaqueTables).toEqual([
+    "t",
+    "u",
+    "x",
+    "v",
+    "y",
+  ]);
 });
 
 test("names that a client's encoding has made unreadable are not relied on", () => {
-  const response = { odd: false, wild: null, kin: [["gr\ufffd\ufffde", "t"]], follows: null };
+  const response = {
+    overridesBuiltins: false,
+    opaqueTables: null,
+    inheritance: [["gr\ufffd\ufffde", "t"]],
+    cascades: null,
+  };
   expect(parseDatabaseInfo(JSON.stringify(response))).toBeUndefined();
   expect(parseRelationTraits(' ["t"]').isSystem).toBe(false);
   expect(parseRelationTraits(' ["t", "gr\ufffd\ufffde"]').isSystem).toBe(true);

@@ -33,7 +33,13 @@ function scene(scope: "session" | "global") {
   });
   const database = cache.versions.database("db");
   const catalog = new DatabaseCatalog(
-    { odd: false, wild: [], kin: [], follows: [], rowFunctions: ["f"] },
+    {
+      overridesBuiltins: false,
+      opaqueTables: [],
+      inheritance: [],
+      cascades: [],
+      rowFunctions: ["f"],
+    },
     100,
   );
   database.catalog = catalog;
@@ -268,7 +274,13 @@ describe.each(["session", "global"] as const)(
 test("one read checks for external DDL after a minute", () => {
   const { of, replay, later, cache } = scene("global");
   const database = cache.versions.database("db");
-  const response = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
+  const response = {
+    overridesBuiltins: false,
+    opaqueTables: [],
+    inheritance: [],
+    cascades: [],
+    rowFunctions: [],
+  };
   const learn = (more = {}) =>
     cache.updateCatalog(database, { ...response, ...more }, database.generation);
   const lookup = { kind: "database" } as const;
@@ -290,7 +302,7 @@ test("one read checks for external DDL after a minute", () => {
   expect(of("SELECT 1 FROM a")).toBe("shown");
   pass(60);
   expect(of("SELECT 1 FROM a")).toMatchObject({ lookups: [lookup] });
-  learn({ follows: [["b", "a"]] });
+  learn({ cascades: [["b", "a"]] });
   expect(of("SELECT 1 FROM a")).toEqual({ lookups: [{ kind: "position" }], node: undefined });
 });
 

@@ -5,7 +5,13 @@ import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { cacheParams } from "./cache_params.ts";
 
-const nothing: DatabaseInfo = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
+const nothing: DatabaseInfo = {
+  overridesBuiltins: false,
+  opaqueTables: [],
+  inheritance: [],
+  cascades: [],
+  rowFunctions: [],
+};
 
 function fixture(response: Partial<DatabaseInfo> = {}) {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
@@ -65,7 +71,7 @@ describe("tables written together with a table", () => {
     [
       "its parents and children",
       {
-        kin: [
+        inheritance: [
           ["p", "t"],
           ["t", "c"],
         ],
@@ -76,7 +82,7 @@ describe("tables written together with a table", () => {
     [
       "siblings, through the parent",
       {
-        kin: [
+        inheritance: [
           ["p", "t"],
           ["p", "u"],
         ],
@@ -87,7 +93,7 @@ describe("tables written together with a table", () => {
     [
       "what follows by foreign keys",
       {
-        follows: [
+        cascades: [
           ["t", "u"],
           ["u", "p"],
         ],
@@ -95,11 +101,11 @@ describe("tables written together with a table", () => {
       "t",
       ["p", "t", "u"],
     ],
-    ["not what it refers to", { follows: [["t", "u"]] }, "u", ["u"]],
-    ["anything, where code of a user's runs", { wild: ["t"] }, "t", ["c", "p", "t", "u"]],
+    ["not what it refers to", { cascades: [["t", "u"]] }, "u", ["u"]],
+    ["anything, where code of a user's runs", { opaqueTables: ["t"] }, "t", ["c", "p", "t", "u"]],
     [
       "anything, also further on",
-      { follows: [["t", "u"]], wild: ["u"] },
+      { cascades: [["t", "u"]], opaqueTables: ["u"] },
       "t",
       ["c", "p", "t", "u"],
     ],

@@ -185,7 +185,13 @@ test("the query cache detects external DDL after a minute", () => {
   // The server knows of no such partition.
   cache.updateCatalog(
     database,
-    { odd: false, wild: [], kin: [["t", "u"]], follows: [], rowFunctions: [] },
+    {
+      overridesBuiltins: false,
+      opaqueTables: [],
+      inheritance: [["t", "u"]],
+      cascades: [],
+      rowFunctions: [],
+    },
     database.generation,
   );
   expect([0, 1000, 61_000, 62_000].map(read)).toEqual([1, 1, 2, 2]);

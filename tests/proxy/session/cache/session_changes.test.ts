@@ -27,7 +27,13 @@ function runScenario(steps: readonly Step[]): string {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const { versions } = cache;
   const database = versions.database("db");
-  const none = { odd: false, wild: [], kin: [], follows: [], rowFunctions: [] };
+  const none = {
+    overridesBuiltins: false,
+    opaqueTables: [],
+    inheritance: [],
+    cascades: [],
+    rowFunctions: [],
+  };
   database.catalog = new DatabaseCatalog(none, 100);
   const space = cache.space(database, "settings");
   const mark = versions.begin(versions.reads(database, ["t"]));
