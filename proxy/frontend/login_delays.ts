@@ -70,7 +70,7 @@ export class LoginDelays {
       const { failures, waitMs, isOverLimit } = attempt;
       if (failures === undefined || waitMs === 0) return attempt;
       const end = await this.#wait(failures, waitMs, signal);
-      if (end === "let in" || (end === "over" && !isOverLimit)) return attempt;
+      if (end === "admitted" || (end === "elapsed" && !isOverLimit)) return attempt;
       this.#failed.abandon(attempt);
       signal.throwIfAborted();
     }
@@ -80,13 +80,13 @@ export class LoginDelays {
     failures: LoginFailures,
     waitMs: number,
     signal: AbortSignal,
-  ): Promise<"over" | "let in" | "aborted"> {
+  ): Promise<"elapsed" | "admitted" | "aborted"> {
     const others = this.#waiting.get(failures) ?? new Set();
     this.#waiting.set(failures, others);
-    const { promise, resolve } = Promise.withResolvers<"over" | "let in" | "aborted">();
-    const resume = () => resolve("let in");
+    const { promise, resolve } = Promise.withResolvers<"elapsed" | "admitted" | "aborted">();
+    const resume = () => resolve("admitted");
     const abort = () => resolve("aborted");
-    const timer = setTimeout(() => resolve("over"), clampDelay(waitMs));
+    const timer = setTimeout(() => resolve("elapsed"), clampDelay(waitMs));
     signal.addEventListener("abort", abort);
     if (signal.aborted) abort();
     others.add(resume);

@@ -399,7 +399,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
    */
   #retry({ skipped, state }: PipelinedSetup, server: ServerConnection): void {
     this.#unsent = skipped;
-    const rollback = state === "failed in a block" ? ["ROLLBACK"] : [];
+    const rollback = state === "failed_in_transaction" ? ["ROLLBACK"] : [];
     const applied = this.#applySettings(server, [...rollback, ...this.#discards]);
     const work = applied.then(() => this.#skipIfCancelled(server));
     this.#beginAfter(server, work, (isSkipped) => {

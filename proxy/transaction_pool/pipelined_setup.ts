@@ -41,7 +41,7 @@ type State =
   /** Failed; the response to Sync is pending. */
   | "skipping"
   | "failed"
-  | "failed in a block";
+  | "failed_in_transaction";
 
 export class PipelinedSetup {
   #state: State = "unsent";
@@ -160,7 +160,7 @@ export class PipelinedSetup {
   /** If true, `send` and `read` must not be called. */
   get isFinished(): boolean {
     const state = this.#state;
-    return state === "done" || state === "failed" || state === "failed in a block";
+    return state === "done" || state === "failed" || state === "failed_in_transaction";
   }
 
   #isForSession(type: number | undefined): boolean {
@@ -190,7 +190,7 @@ export class PipelinedSetup {
         return false;
       case BACKEND.ReadyForQuery:
         if (this.#state !== "committed") {
-          this.#state = bytes[end - 1] === IDLE ? "failed" : "failed in a block";
+          this.#state = bytes[end - 1] === IDLE ? "failed" : "failed_in_transaction";
           return false;
         }
         this.#state = "done";

@@ -33,8 +33,8 @@ export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean
 }
 
 export class Rebalancing {
-  /** `wanted` becomes `due` at the next tick, so a client that cannot move tries only once a second. */
-  #state: "balanced" | "wanted" | "due" = "balanced";
+  /** `requested` becomes `ready` at the next tick, so a client that cannot move tries only once a second. */
+  #state: "balanced" | "requested" | "ready" = "balanced";
   readonly #client: RebalancedClient;
   readonly #pools: Pick<UserPools, "pool">;
   /** The current backoff and the time since the last move, in seconds. */
@@ -48,24 +48,24 @@ export class Rebalancing {
 
   /** Whether `run` is to be called as soon as the client is between two transactions. */
   get isDue(): boolean {
-    return this.#state === "due";
+    return this.#state === "ready";
   }
 
   request(cause: "cluster" | "client"): void {
-    if (this.#state === "balanced") this.#state = "wanted";
+    if (this.#state === "balanced") this.#state = "requested";
     if (cause === "cluster") this.#backoff = 0;
   }
 
   /** Called once a second. */
   tick(): void {
     if (++this.#sinceMove > 2 * BACKOFF_MAX) this.#backoff = 0;
-    if (this.#state === "wanted") this.#state = "due";
+    if (this.#state === "requested") this.#state = "ready";
   }
 
   run(session: Session): void {
     if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
     const { router, links } = session;
-    this.#state = "wanted";
+    this.#state = "requested";
     // A node may be about to become primary. The session switches by itself once it knows what
     // state it would lose.
     if (router.cluster.ongoing === "failback") return;

@@ -9,9 +9,9 @@ import type { UserPools } from "./user_pools.ts";
 
 /**
  * `named`: only settings named in the SQL, and advisory locks. `text`: the SQL or its functions may
- * change anything. `hidden_code`: only implicit code may change state.
+ * change anything. `implicit_code`: only implicit code may change state.
  */
-export type SessionEffect = "nothing" | "named" | "text" | "hidden_code";
+export type SessionEffect = "nothing" | "named" | "text" | "implicit_code";
 
 /** Must be called once per message sent, since it also refreshes `implicitCode`. */
 export function sessionEffectOf(
@@ -35,7 +35,7 @@ export function sessionEffectOf(
     implicitCode.mayChangeState(node, analysis) ||
     (mayReadCode && runsNow && implicitCode.claimRefresh(node, analysis));
   if (!mayChangeState(analysis) || (isKnown && onlyCalls))
-    return isImplicit ? "hidden_code" : "nothing";
+    return isImplicit ? "implicit_code" : "nothing";
   return isKnown && !isImplicit ? "named" : "text";
 }
 

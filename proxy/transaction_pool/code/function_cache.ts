@@ -71,13 +71,13 @@ export class FunctionCache {
 
   /** The worst effect of these functions. The next `loadEffects` loads unknown ones. */
   effectOf(names: readonly string[]): FunctionEffect {
-    let worst: FunctionEffect = this.isValid ? "nothing" : "leaves";
+    let worst: FunctionEffect = this.isValid ? "nothing" : "stateful";
     for (const name of names) {
       const effect = this.#effects.get(name);
       // Other names would have to be converted from the client's encoding.
       if (effect === undefined && /^[ -~]+$/.test(name) && this.#missing.size < EFFECTS_MAX)
         this.#missing.add(name);
-      worst = worseOf(worst, effect ?? "leaves");
+      worst = worseOf(worst, effect ?? "stateful");
     }
     return worst;
   }
@@ -116,7 +116,7 @@ export class FunctionCache {
   async #read(version: string, reader: FunctionReader): Promise<void> {
     const summary = await reader.summary();
     const effects = summary && (await reader.effectsOf(functionsOf(summary)));
-    const changesState = (name: string) => effects?.get(name) === "leaves";
+    const changesState = (name: string) => effects?.get(name) === "stateful";
     const suspects = summary?.ofRelations.filter(changesState) ?? [];
     const setters = suspects.length === 0 ? noSetters : await reader.settersAmong(suspects);
     if (this.#version !== version) return;
@@ -143,7 +143,7 @@ export class FunctionCache {
     const effects = this.#effects;
     const names = [...this.#missing];
     this.#missing.clear();
-    for (const name of names) effects.set(name, "leaves");
+    for (const name of names) effects.set(name, "stateful");
     const read = await reader.effectsOf(names);
     if (read === undefined) this.#version = undefined; // forces a full reload
     for (const [name, effect] of read ?? []) effects.set(name, effect);

@@ -18,7 +18,7 @@ import {
  * `reads`: stateless itself, but may reach implicit code, as in a view or operator. `writes`: may
  * also fire triggers.
  */
-const effects = ["nothing", "reads", "writes", "leaves"] as const;
+const effects = ["nothing", "reads", "writes", "stateful"] as const;
 export type FunctionEffect = (typeof effects)[number];
 
 export const worseOf = (a: FunctionEffect, b: FunctionEffect): FunctionEffect =>
@@ -80,14 +80,14 @@ export const codeOfFunction = `LATERAL (
  */
 const functionInfoSql = (names: readonly string[]): string => `
   SELECT proname, CASE
-    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...pinningFunctions])}) THEN 'leaves' END
-    WHEN code ~* ${literal(statefulPattern)} THEN 'leaves'
-    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(ambiguousSyntax)} THEN 'leaves'
+    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...pinningFunctions])}) THEN 'stateful' END
+    WHEN code ~* ${literal(statefulPattern)} THEN 'stateful'
+    WHEN code IS NOT NULL AND prosrc ~ ${literal(String.raw`--|/\*`)} AND prosrc ~ ${literal(ambiguousSyntax)} THEN 'stateful'
     WHEN code IS NOT NULL THEN CASE WHEN provolatile = 'v' THEN 'writes' ELSE 'reads' END
     WHEN prosrc = 'aggregate_dummy' THEN 'reads'
-    WHEN prolang NOT IN (12, 13) THEN 'leaves'
+    WHEN prolang NOT IN (12, 13) THEN 'stateful'
     WHEN provolatile = 'v' AND proname !~ ${literal(statelessCFunctions)}
-      AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'leaves' END,
+      AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'stateful' END,
     (SELECT pg_catalog.json_agg(${asciiName}) FROM (${calledNamesSql}) AS names,
       LATERAL (SELECT proname FROM pg_catalog.pg_proc WHERE proname = name::pg_catalog.name LIMIT 1) AS called
       WHERE provolatile <> 'i' OR ${isUserFunction})
@@ -131,7 +131,7 @@ function effectWithCalls(
   let worst: FunctionEffect = "nothing";
   const reached = new Set([name]);
   for (const each of reached) {
-    const { effect = "leaves", calls = [] } = described.get(each) ?? {};
+    const { effect = "stateful", calls = [] } = described.get(each) ?? {};
     worst = worseOf(worst, effect);
     for (const called of calls) reached.add(called);
   }

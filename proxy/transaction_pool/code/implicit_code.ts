@@ -57,7 +57,7 @@ export class ImplicitCode {
     if (userFunctions.some(({ schema }) => schema === "pg_temp")) return false;
     const functions = this.functionsOn(node);
     const effect = functions.effectOf(userFunctions.map(({ name }) => name));
-    if (effect === "leaves" || functions.claimRefresh()) return false;
+    if (effect === "stateful" || functions.claimRefresh()) return false;
     if (effect === "nothing") return true;
     if (isPinned || this.readsChangeState || functions.implicitCallsChangeState) return false;
     return effect === "reads" || !this.#writesChangeState(node);

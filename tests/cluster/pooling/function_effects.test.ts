@@ -29,11 +29,11 @@ const bodies = {
     "PERFORM set_config('app.x', '1', true), pg_advisory_xact_lock(1); SET LOCAL work_mem = 999",
     "INSERT INTO t VALUES (length(gen_random_bytes(1))); PERFORM writes0(), writes2()",
   ],
-  leaves: [
+  stateful: [
     "RAISE DEBUG E'can\\'t';\n-- more\nSET work_mem = '7MB'",
     "/* off: /* old */ x */ SET work_mem = 999",
     "RAISE DEBUG $m$-- start$m$; SET work_mem = 999",
-    `RAISE DEBUG 'user "%"', 1; PERFORM leaves0(); RAISE DEBUG 'key "(%)"', 1`,
+    `RAISE DEBUG 'user "%"', 1; PERFORM stateful0(); RAISE DEBUG 'key "(%)"', 1`,
     ...[
       "SET work_mem = 999",
       "IF true THEN RESET ALL; END IF",
@@ -65,9 +65,9 @@ const bodies = {
 test("the effect of a function is that of all code that it may reach", async () => {
   const expected: Record<string, FunctionEffect> = {
     ...{ jsonb_set: "nothing", similarity: "nothing", twice: "reads", gen_salt: "nothing" },
-    ...{ upper: "leaves", missing: "leaves" },
+    ...{ upper: "stateful", missing: "stateful" },
   };
-  for (const effect of ["writes", "leaves"] as const) {
+  for (const effect of ["writes", "stateful"] as const) {
     for (const [i, body] of bodies[effect].entries()) {
       await server.sql(
         `CREATE FUNCTION ${effect}${i}() RETURNS void LANGUAGE plpgsql AS $$BEGIN ${body}; END$$`,

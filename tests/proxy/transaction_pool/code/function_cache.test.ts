@@ -37,7 +37,7 @@ test("a failed load keeps the old settings and is retried", async () => {
   await known.updateVersion("b", 0, telling(["app.new"]));
   known.effectOf(["f"]);
   await known.loadEffects(telling());
-  expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "leaves"]);
+  expect([known.settings, known.effectOf(["f"])]).toEqual([["app.new"], "stateful"]);
   await known.updateVersion("b", 0, telling([]));
   known.effectOf(["f"]);
   await known.loadEffects(telling([], "nothing"));
@@ -64,15 +64,15 @@ test("a function is trusted until DDL, another version, or a minute without a ve
     await known.updateVersion(version, known.generation, reader);
     return effect();
   };
-  expect(await learn("a")).toBe("leaves");
+  expect(await learn("a")).toBe("stateful");
   await known.loadEffects(reader);
   expect([effect(), known.effectOf(["f", "g"]), known.claimRefresh()]).toEqual([
     "nothing",
-    "leaves",
+    "stateful",
     false,
   ]);
   known.invalidate();
-  expect([effect(), await learn("a")]).toEqual(["leaves", "nothing"]);
+  expect([effect(), await learn("a")]).toEqual(["stateful", "nothing"]);
   now = 10_000;
   expect([known.claimRefresh(), known.claimRefresh(), await learn()]).toEqual([
     true,
@@ -80,5 +80,9 @@ test("a function is trusted until DDL, another version, or a minute without a ve
     "nothing",
   ]);
   now = 60_000;
-  expect([effect(), await learn("a"), await learn("b")]).toEqual(["leaves", "nothing", "leaves"]);
+  expect([effect(), await learn("a"), await learn("b")]).toEqual([
+    "stateful",
+    "nothing",
+    "stateful",
+  ]);
 });
