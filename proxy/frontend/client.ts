@@ -1,6 +1,5 @@
 /**
- * A client after login (`ClientLogin`). Forwards its data, performs I/O for the session, and
- * releases the server connections.
+ * A client after login (`ClientLogin`). Forwards its data and performs I/O for the session.
  */
 
 import type { AdminResponse } from "../../core/admin/response.ts";
@@ -23,14 +22,13 @@ import {
 } from "../backend/cancel_keys.ts";
 import { isDraining } from "../backend/draining.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
-import { resetQueriesOf } from "../backend/reset_queries.ts";
 import { BackendSet } from "../pool/pool.ts";
-import { backendsToReset, SessionReset } from "../pool/reset.ts";
+import { SessionRelease } from "../pool/session_release.ts";
 import type { Slot, SlotActivity, SlotHolder } from "../pool/slots.ts";
 import { routingRules } from "../routing/rules.ts";
 import { UNINSPECTED } from "../session/forwarding/failover/node_changes.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
-import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
+import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import { Meter } from "../stats/meter.ts";
@@ -105,8 +103,8 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   /** Created when a server is lost. */
   #reconnection: Reconnection | undefined;
   #done = false;
-  /** The reset that runs after the session. */
-  #reset: SessionReset | undefined;
+  /** Created when the session ends. */
+  #release: SessionRelease | undefined;
 
   /** Throws if the cluster changed during login; the caller then still owns the connections. */
   constructor(engine: ClientServices, admission: Admission) {
@@ -237,7 +235,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache?.();
     this.leases?.tick(live);
-    this.#reset?.tick(this.#engine.coarseNow);
+    this.#release?.tick(this.#engine.coarseNow);
   }
 
   soon(task: () => void): void {
@@ -444,13 +442,14 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   ended(end: SessionEnd): void {
     if (this.#done) return;
     this.#done = true;
+    this.#release = new SessionRelease(this, this.#engine);
     try {
       this.#closeFrontend(end);
-      if (end.kind === "terminate" && this.#resetConnections()) return;
+      if (end.kind === "terminate" && this.#release.tryReset()) return;
     } catch (error) {
       this.session.fail(error);
     }
-    this.#release(false);
+    this.#release.discard();
   }
 
   /** Closes everything except the server connections. */
@@ -478,49 +477,8 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     else cancelKeys.revokeLater(key, orphanedStatements(running, backendDeps));
   }
 
-  /** Resets the connections that the session used. Returns false if they cannot be reused. */
-  #resetConnections(): boolean {
-    const { set, config, log } = this;
-    const { links } = this.session;
-    const used = backendsToReset(set, links);
-    if (used === undefined) return false;
-    const isOpen = (link: NodeLink | undefined) => link !== undefined && link.status !== IDLE;
-    const queriesFor = (node: NodeId) => resetQueriesOf(this.#engine.config, isOpen(links[node]));
-    if (config.log_statement) {
-      const { statements } = resetQueriesOf(this.#engine.config, links.some(isOpen));
-      for (const sql of statements) log.write("LOG", `statement: ${sql}`);
-    }
-    for (const { node } of used) this.recorder.reset(node, queriesFor(node).statements);
-    this.#reset = new SessionReset(used, queriesFor, this.#engine.coarseNow, (isClean) =>
-      this.session.run(() => {
-        // An in-flight cancel request could hit the next client's statement.
-        if (isClean && !set.backends.some((backend) => backend?.mayBeCancelled))
-          this.#returnToPool();
-        else this.#release(false);
-      }),
-    );
-    return true;
-  }
-
-  /** Refreshes the role check first if needed, so the next login does not wait for it. */
-  #returnToPool(): void {
-    const { accessValidator } = this.#engine;
-    if (!accessValidator.needsRefresh(this.set)) this.#release(true);
-    else
-      this.session.guardAsync(
-        accessValidator.check(this.set).then((isSame) => this.#release(isSame)),
-      );
-  }
-
-  /** Releases the client's connections and slot. */
-  #release(isClean: boolean): void {
-    try {
-      this.session.run(() => this.leases?.end());
-      if (isClean) this.#engine.release(this.set);
-      else this.#engine.discard(this.set);
-    } finally {
-      this.#engine.clients.remove(this);
-    }
+  onReleased(): void {
+    this.#engine.clients.remove(this);
   }
 }
 

@@ -1,13 +1,11 @@
 /** Resets server connections for reuse after a client disconnects. */
-import type { NodeId } from "../../core/base/state.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend/backend.ts";
 import type { ResetQueries } from "../backend/reset_queries.ts";
-import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
+import { IDLE } from "../session/protocol/pending_response.ts";
 import { isSuccessResponse } from "../session/protocol/success_response.ts";
 import type { ConnHandler } from "../transport/conn.ts";
-import type { BackendSet } from "./pool.ts";
 
 /**
  * Pipelines the reset queries. Calls `onDone` once: with false on error, disconnect or abort, after
@@ -86,54 +84,5 @@ export class Reset implements ConnHandler {
     this.#pending = 0;
     this.#backend.conn.handler = this.#backend;
     this.#onDone(isClean);
-  }
-}
-
-const RESET_TIMEOUT_MS = 10_000;
-
-/** The connections that the session used. Undefined if the set is not reusable. */
-export function backendsToReset(
-  { loginInfo, backends }: BackendSet,
-  links: readonly (NodeLink | undefined)[],
-): readonly Backend[] | undefined {
-  if (loginInfo === undefined) return undefined;
-  const used: Backend[] = [];
-  for (const backend of backends) {
-    if (backend === undefined) continue;
-    const link = links[backend.node];
-    if (link === undefined || backend.closed) return undefined;
-    if (link.dirty) used.push(backend);
-  }
-  return used;
-}
-
-export class SessionReset {
-  readonly #resets: readonly Reset[];
-  readonly #deadline: number;
-
-  /** Calls `onDone` once, possibly synchronously; with false if any reset failed. */
-  constructor(
-    used: readonly Backend[],
-    queriesFor: (node: NodeId) => ResetQueries,
-    now: number,
-    onDone: (isClean: boolean) => void,
-  ) {
-    this.#deadline = now + RESET_TIMEOUT_MS;
-    let pending = used.length;
-    let isClean = true;
-    this.#resets = used.map(
-      (backend) =>
-        new Reset(backend, queriesFor(backend.node), (wasReset) => {
-          isClean &&= wasReset;
-          if (--pending === 0) onDone(isClean);
-        }),
-    );
-    for (const reset of this.#resets) reset.begin();
-    if (used.length === 0) onDone(true);
-  }
-
-  /** Called once a second. */
-  tick(now: number): void {
-    if (now >= this.#deadline) for (const reset of this.#resets) reset.abort();
   }
 }
