@@ -225,11 +225,13 @@ const CHECK_RETRY_MS = 10_000;
 const CACHE_SIZE_MAX = 10_000;
 
 /** Caches results for `auth_query_lifetime`. */
-class ResultCache<Result> {
+export class ResultCache<Result> {
   readonly #clock: Clock;
   readonly #lifetimeMs: () => number;
   /** By user, then by query. */
   readonly #users = new Map<string, Map<string, { result: Result; expiresAt: number }>>();
+  /** Incremented on invalidation, since a lookup in flight may have read the old value. */
+  #generation = 0;
 
   constructor(clock: Clock, lifetimeMs: () => number) {
     this.#clock = clock;
@@ -245,9 +247,10 @@ class ResultCache<Result> {
     const now = this.#clock();
     const cached = this.#users.get(user)?.get(key);
     if (cached !== undefined && now < cached.expiresAt) return cached.result;
+    const generation = this.#generation;
     const { result, isCacheable } = await lookup();
     const lifetimeMs = this.#lifetimeMs();
-    if (lifetimeMs === 0 || !isCacheable) return result;
+    if (lifetimeMs === 0 || !isCacheable || generation !== this.#generation) return result;
     if (this.#users.size >= CACHE_SIZE_MAX) this.#users.clear();
     const results = this.#users.get(user) ?? new Map();
     this.#users.set(user, results.set(key, { result, expiresAt: now + lifetimeMs }));
@@ -255,6 +258,7 @@ class ResultCache<Result> {
   }
 
   invalidate(user?: string): void {
+    this.#generation++;
     if (user === undefined) this.#users.clear();
     else this.#users.delete(user);
   }
