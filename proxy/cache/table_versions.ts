@@ -19,7 +19,7 @@ import {
 import type { ResultStore } from "./result_store.ts";
 
 /** Exceeding this resets the database's cache, since clients can invent table names. */
-const TABLES_MAX = 100_000;
+export const TABLES_MAX = 100_000;
 
 /** Why results were removed, for the counters. */
 export type InvalidationCause = "write" | "definition" | "command" | "failover";
@@ -85,7 +85,7 @@ export class TableVersions {
 
   /** The result is valid as long as `database.catalog` stays the same. */
   reads(database: CachedDatabase, names: Iterable<string>): ReadSet {
-    if (database.tables.size > TABLES_MAX) this.#reset(database);
+    this.#resetIfFull(database);
     const tables: VersionedDependency[] = [];
     for (const name of names) tables.push(database.table(name));
     return { database, tables, dependencies: [...this.commonOf(database), ...tables] };
@@ -137,6 +137,7 @@ export class TableVersions {
 
   /** Call this before a message is sent that may commit these changes. */
   beginCommit(database: CachedDatabase, changes: Changes): PendingCommit {
+    this.#resetIfFull(database);
     const targets = this.targetsOf(database, changes);
     this.#addWriter(targets);
     const { catalog } = database;
@@ -202,6 +203,7 @@ export class TableVersions {
   }
 
   invalidate(database: CachedDatabase, changes: Changes, cause: InvalidationCause): void {
+    this.#resetIfFull(database);
     if (changes.kind === "all") {
       for (const each of this.#databases.values()) invalidateCatalog(each);
     } else if (changes.kind === "database" && changes.isDdl) invalidateCatalog(database);
@@ -241,13 +243,16 @@ export class TableVersions {
       case "tables": {
         // Without the catalog, any table may be affected.
         if (database.catalog === undefined) return [database];
+        // Writes that never commit must not grow the map either.
+        if (database.tables.size > TABLES_MAX) return [database];
         const names = database.catalog.affectedTables(changes.names);
         return names === "unknown" ? [database] : names.map((name) => database.table(name));
       }
     }
   }
 
-  #reset(database: CachedDatabase): void {
+  #resetIfFull(database: CachedDatabase): void {
+    if (database.tables.size <= TABLES_MAX) return;
     this.#change(database, "command");
     this.#committed = this.#now;
     invalidateCatalog(database);

@@ -3,6 +3,7 @@ import { analyzeSql, type Changes } from "../../../core/sql/analysis/analyze.ts"
 import type { DatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
 import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
+import { TABLES_MAX } from "../../../proxy/cache/table_versions.ts";
 import { cacheParams } from "./cache_params.ts";
 
 const nothing: DatabaseInfo = {
@@ -182,3 +183,17 @@ test("table names are evicted beyond a limit without making in-flight reads stal
   expect(database.catalog).toBeUndefined(); // verdicts name the tables that are forgotten
   expect(early.keep()).toBe(false);
 });
+
+test.each(["commit", "invalidate", "targetsOf"])(
+  "writes alone track a bounded number of tables: %s",
+  (path) => {
+    const { versions, database } = fixture();
+    for (let i = 0; i < TABLES_MAX + 10; i++) {
+      const changes = tables(`t${i}`);
+      if (path === "commit") versions.endCommit(database, versions.beginCommit(database, changes));
+      else if (path === "invalidate") versions.invalidate(database, changes, "write");
+      else versions.targetsOf(database, changes);
+    }
+    expect(database.tables.size).toBe(path === "targetsOf" ? TABLES_MAX + 1 : 0);
+  },
+);
