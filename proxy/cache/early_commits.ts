@@ -4,25 +4,22 @@
  * pending commits to the tables that it read.
  */
 
-import type { Clock } from "../../core/base/ports.ts";
+import { scheduleImmediate } from "../transport/immediate.ts";
 import type { ReadSet } from "./cached_database.ts";
 import type { PendingCommit, TableVersions } from "./table_versions.ts";
 
 /** A writer still pending after this is probably waiting for a lock, not committing. */
 const WAIT_MS = 200;
-const POLL_MS = 1;
 
 export class EarlyCommits {
   readonly #versions: TableVersions;
-  readonly #clock: Clock;
   /** The tables that standbys are reading for the session now. */
   #reading: (ReadSet | "anything")[] = [];
   /** Writers that were committing changes which the session may have read. */
   #writers: readonly PendingCommit[] = [];
 
-  constructor(versions: TableVersions, clock: Clock) {
+  constructor(versions: TableVersions) {
     this.#versions = versions;
-    this.#clock = clock;
   }
 
   /** A standby is about to run a read of these tables. */
@@ -49,15 +46,20 @@ export class EarlyCommits {
 
   /** Calls `callback` once it is visible, or on timeout. */
   whenVisible(callback: () => void): void {
-    const deadline = this.#clock() + WAIT_MS;
-    const poll = () => {
-      if (this.arePending && this.#clock() < deadline) {
-        setTimeout(poll, POLL_MS);
-        return;
-      }
-      this.#writers = [];
+    if (!this.arePending) {
       callback();
+      return;
+    }
+    const finish = () => {
+      clearTimeout(timer);
+      unsubscribe();
+      this.#writers = [];
+      // Deferred, because the writer has yet to update the table versions.
+      scheduleImmediate(callback);
     };
-    poll();
+    const timer = setTimeout(finish, WAIT_MS);
+    const unsubscribe = this.#versions.onCommitEnd(() => {
+      if (!this.arePending) finish();
+    });
   }
 }

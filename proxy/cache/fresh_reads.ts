@@ -47,7 +47,7 @@ export class FreshReads implements Freshness {
     this.#database = options.database;
     this.#scope = options.scope;
     this.#session = options.session;
-    this.#earlyCommits = new EarlyCommits(this.#cache.versions, this.#cache.clock);
+    this.#earlyCommits = new EarlyCommits(this.#cache.versions);
   }
 
   of(

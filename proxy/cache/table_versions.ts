@@ -46,6 +46,7 @@ export class TableVersions {
   readonly #store: ResultStore;
   readonly #databases = new Map<string, CachedDatabase>();
   readonly #everything = new VersionedDependency("");
+  readonly #commitListeners = new Set<() => void>();
   #now = 1;
   /** The number of removed results, by cause. */
   readonly invalidated: { readonly [C in InvalidationCause]: number } & Record<
@@ -186,6 +187,13 @@ export class TableVersions {
     this.#pendingCommits.delete(commit);
     commit.isDone = true;
     for (const target of commit.targets) target.writers--;
+    if (this.#commitListeners.size > 0) for (const listener of this.#commitListeners) listener();
+  }
+
+  /** Calls `listener` whenever a pending commit ends, until the returned function is called. */
+  onCommitEnd(listener: () => void): () => void {
+    this.#commitListeners.add(listener);
+    return () => this.#commitListeners.delete(listener);
   }
 
   /** A client of another pgpool has changed this. */
