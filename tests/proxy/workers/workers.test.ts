@@ -63,7 +63,7 @@ test("a worker with an overdue report is not polled again until it arrives", asy
 });
 
 test("a worker that needs no list of clients gets none, and does not wait for one that does", async () => {
-  const reportWith = (...sharingClients: string[]) => ({ sharingClients }) as never;
+  const reportWith = (...pooledClients: string[]) => ({ pooledClients }) as never;
   const [brief, full] = [0, 1].map(() => {
     const response = Promise.withResolvers();
     return { response, calls: { call: mock(() => response.promise) } };
@@ -71,7 +71,7 @@ test("a worker that needs no list of clients gets none, and does not wait for on
   const reports = new Reports(() => [brief, full] as never);
   const toBrief = reports.collectFor(brief as never, reportWith(), "brief");
   const toFull = reports.collectFor(full as never, reportWith("ann"), "full");
-  expect(await toBrief).toMatchObject([{ pooledClients: [] }, { sharingClients: [] }]);
+  expect(await toBrief).toMatchObject([{ pooledClients: [] }, { pooledClients: [] }]);
   expect(full?.calls.call).toHaveBeenCalledWith("report", ["brief"]);
   brief?.response.resolve(reportWith("bob"));
   expect((await toFull).flatMap(({ pooledClients }) => pooledClients).join()).toBe("ann,bob");
