@@ -1,221 +1,196 @@
-/**
- * The programs in a bench: PostgreSQL itself, pgpool on each kind of socket, a relay that reads
- * nothing (and beside query caches gives all requests the same response), PgBouncer in session
- * mode, and Pgpool-II. A second PgBouncer shows by how much two equal programs differ.
- */
-import { join } from "node:path";
+/** Starts one PostgreSQL server, configured by `pgpool setup`, and the poolers to compare. */
+import { appendFileSync, readFileSync, writeFileSync } from "node:fs";
+import { availableParallelism, cpus, release, totalmem, type } from "node:os";
+import { join, resolve } from "node:path";
 import {
-  eventually,
+  findProgram,
   freePort,
-  originalPgpool,
-  ourBinary,
-  Pgbouncer,
-  Pgpool,
-  type PgpoolOptions,
-  type Postgres,
-  type Program,
-  pgbouncerProgram,
-  RawClient,
+  freePorts,
+  mustRun,
+  runCommand,
   type Scope,
-  type ServerCertificate,
-  serverCertificate,
-} from "../cluster/harness/harness.ts";
-
-export const contenderNames = [
-  "direct",
-  "ours",
-  "ours by Bun",
-  "ours with a standby",
-  "relay",
-  "relay with a standby",
-  "PgBouncer",
-  "PgBouncer again",
-  "Pgpool-II",
-] as const;
-export type ContenderName = (typeof contenderNames)[number];
+} from "../cluster/harness/machine.ts";
+import { Pgbouncer, pgbouncerProgram } from "../cluster/harness/pgbouncer.ts";
+import { originalPgpool, ourBinary, Pgpool } from "../cluster/harness/pgpool.ts";
+import { findPostgres } from "../cluster/harness/postgres.ts";
+import { rows, setup, workDir } from "../cluster/harness/setup_fixture.ts";
+import { createFunction, SCALE } from "./workloads.ts";
 
 export type Contender = {
-  readonly name: ContenderName;
+  readonly name: string;
+  readonly program: string;
   readonly port: number;
-  /** Root of the proxy's process tree; undefined for PostgreSQL itself. */
-  readonly pid: number | undefined;
+  /** Root of the pooler's process tree; absent for the direct connection. */
+  readonly pid?: number;
 };
 
-export type Setting = {
-  readonly tls: boolean;
-  readonly auth: "trust" | "scram-sha-256";
-  /** The number of simultaneous clients that each proxy must accept. */
-  readonly clients: number;
-  /** Turns on the query cache of the programs that have one. */
-  readonly cache?: true;
-  /** Clients share this many connections (`pool_mode = transaction`) on the programs that can do so. */
-  readonly shared?: number;
-  /** The relay sends each write to both servers. */
-  readonly replicates?: true;
+export type PoolerOptions = {
+  readonly poolMode: "transaction" | "session";
+  readonly poolSize: number;
+  readonly maxClients: number;
+  /** Additional lines of pgpool.conf, for pgpool and the baseline. */
+  readonly conf: readonly string[];
+  /** Another pgpool executable. */
+  readonly baseline?: string | undefined;
 };
 
-/** The role and password of all benches. The setting decides whether the password is needed. */
-export const benchRole = { trust: "bench", "scram-sha-256": "bench_scram", password: "bench" };
+export type Testbed = {
+  readonly contenders: readonly Contender[];
+  /** Returns pgbench's output, and throws if a client aborts. */
+  readonly pgbench: (port: number, args: readonly string[], seconds?: number) => Promise<string>;
+};
 
-/** The programs that this machine can run. */
-export function installed(): ContenderName[] {
-  const present: Record<ContenderName, boolean> = {
-    direct: true,
-    ours: ourBinary() !== undefined,
-    "ours by Bun": ourBinary() !== undefined,
-    "ours with a standby": ourBinary() !== undefined,
-    relay: process.platform === "linux",
-    "relay with a standby": process.platform === "linux",
-    PgBouncer: pgbouncerProgram() !== undefined,
-    "PgBouncer again": pgbouncerProgram() !== undefined,
-    "Pgpool-II": originalPgpool() !== undefined,
-  };
-  return contenderNames.filter((name) => present[name]);
-}
+const host = "127.0.0.1";
 
-export type Servers = { readonly backend: Postgres; readonly standby: Postgres | undefined };
-
-export async function startContender(
-  scope: Scope,
-  { backend, standby }: Servers,
-  name: ContenderName,
-  setting: Setting,
-): Promise<Contender> {
-  switch (name) {
-    case "direct":
-      return { name, port: backend.port, pid: undefined };
-    case "ours":
-    case "ours by Bun":
-      return startPgpool(scope, [backend], name, ourBinary(), setting);
-    case "ours with a standby":
-      return startPgpool(scope, both(backend, standby), name, ourBinary(), setting);
-    case "Pgpool-II":
-      if (setting.shared) throw new Error("its clients do not share connections");
-      return startPgpool(scope, [backend], name, originalPgpool(), setting);
-    case "relay":
-      return startRelay(scope, [backend], name, setting);
-    case "relay with a standby":
-      return startRelay(scope, both(backend, standby), name, setting);
-    case "PgBouncer":
-    case "PgBouncer again": {
-      const { port, pid } = await startBouncer(scope, backend, setting);
-      return { name, port, pid };
-    }
-  }
-}
-
-function both(backend: Postgres, standby: Postgres | undefined): readonly Postgres[] {
-  if (standby === undefined) throw new Error("there is no standby");
-  return [backend, standby];
-}
-
-export async function startRelay(
-  scope: Scope,
-  servers: readonly Postgres[],
-  name: ContenderName,
-  setting: Setting,
-): Promise<Contender> {
-  if (setting.tls || setting.auth !== "trust") {
-    throw new Error("it passes bytes on, and that is all");
-  }
+export async function startTestbed(scope: Scope, options: PoolerOptions): Promise<Testbed> {
+  const binary = ourBinary()?.path;
+  if (binary === undefined) throw new Error("dist/pgpool is missing: run npm run build first");
+  const install = await findPostgres();
+  if (install === undefined) throw new Error("PostgreSQL is not installed");
+  const dir = workDir(scope);
   const port = await freePort();
-  const program = join(import.meta.dir, "relay.ts");
-  const relay = scope.start({
-    name,
-    argv: [
-      process.execPath,
-      program,
-      `--port=${port}`,
-      ...servers.map((server) => `--server=${server.port}`),
-      ...(setting.cache ? ["--repeat"] : []),
-      ...(setting.replicates ? ["--replicate"] : []),
-      ...(setting.shared ? [`--share=${setting.shared}`] : []),
-    ],
-    logPath: join(scope.makeDir("relay"), "relay.log"),
+  const created = await setup(
+    dir,
+    ["-m", "s", "-n", "1", "-p", `${await freePorts(2)}`, "-pg", `${port}`],
+    install,
+  );
+  if (created.code !== 0) throw new Error(`pgpool setup failed: ${created.stderr}`);
+  const direct = await startPostgres(scope, dir, join(install.bin, "postgres"), port, options);
+
+  const pgbench: Testbed["pgbench"] = (port, args, seconds = 0) =>
+    mustRun([join(install.bin, "pgbench"), ...args], {
+      env: { PGHOST: host, PGPORT: `${port}`, PGUSER: scope.owner.name, PGDATABASE: "test" },
+      deadlineMs: (seconds + 60) * 1000,
+    });
+  await pgbench(port, ["-i", "-s", `${SCALE}`]);
+  await rows(scope, port, createFunction);
+
+  const { baseline } = options;
+  const contenders = [
+    await startPgpool(scope, dir, "pgpool", binary, options),
+    baseline ? await startPgpool(scope, dir, "baseline", resolve(baseline), options) : undefined,
+    await startPgbouncer(scope, port, options),
+    await startPgpool2(scope, port, options),
+    direct,
+  ].filter((contender) => contender !== undefined);
+  return { contenders, pgbench };
+}
+
+const acceptsQueries = async (scope: Scope, port: number) =>
+  (await rows(scope, port, "SELECT 1")).length === 1;
+
+async function startPostgres(
+  scope: Scope,
+  dir: string,
+  program: string,
+  port: number,
+  { poolSize }: PoolerOptions,
+): Promise<Contender> {
+  const dataDir = join(dir, "data0");
+  const settings = [
+    `listen_addresses = 'localhost'`,
+    "log_statement = none",
+    "synchronous_commit = off",
+    "shared_buffers = 256MB",
+    `max_connections = ${4 * poolSize + 120}`, // up to four poolers, and the direct clients
+  ];
+  appendFileSync(join(dataDir, "postgresql.auto.conf"), `${settings.join("\n")}\n`);
+  const server = scope.start({
+    name: "PostgreSQL",
+    argv: [program, "-D", dataDir],
+    owner: scope.owner,
+    logPath: join(dir, "postgres.log"),
   });
-  await eventually(async () => {
-    const client = await RawClient.connect({ host: "127.0.0.1", port });
-    client.destroy();
-    return true;
-  }, Boolean);
-  return { name, port, pid: relay.pid };
+  await server.untilReady(() => acceptsQueries(scope, port));
+  return { name: "direct", program, port };
 }
 
 async function startPgpool(
   scope: Scope,
-  backends: readonly Postgres[],
-  name: ContenderName,
-  program: Program | undefined,
-  setting: Setting,
+  dir: string,
+  name: string,
+  program: string,
+  options: PoolerOptions,
 ): Promise<Contender> {
-  const scram = setting.auth === "scram-sha-256";
-  const options: PgpoolOptions = {
-    program,
-    backends,
-    config: {
-      load_balance_mode: true,
-      num_init_children: setting.clients,
-      max_pool: 1,
-      sr_check_period: 10,
-      ...(name === "ours by Bun" ? { transport: "bun" } : {}),
-      ...(setting.tls ? tlsConfig(await serverCertificate(scope)) : {}),
-      ...(setting.cache ? cacheConfig(scope) : {}),
-      ...(setting.shared ? sharedConfig(setting.shared, setting.clients) : {}),
-    },
-    ...(scram
-      ? {
-          hba: ["host all all 127.0.0.1/32 scram-sha-256"],
-          passwd: [`${benchRole["scram-sha-256"]}:TEXT${benchRole.password}`],
-        }
-      : {}),
-  };
-  const pgpool = await Pgpool.create(scope, options);
-  return { name, port: pgpool.port, pid: pgpool.pid };
+  const etc = (file: string) => join(dir, "etc", file);
+  const runDir = scope.makeDir(name);
+  const port = await freePorts(2);
+  const lines = [
+    readFileSync(etc("pgpool.conf"), "utf8"),
+    `listen_addresses = '${host}'`,
+    `port = ${port}`,
+    `pcp_port = ${port + 1}`,
+    `work_dir = '${runDir}'`,
+    `pid_file_name = '${runDir}/pgpool.pid'`,
+    "log_statement = off",
+    "log_per_node_statement = off",
+    "notice_per_node_statement = off",
+    `pool_mode = ${options.poolMode}`,
+    ...(options.poolMode === "transaction"
+      ? [`default_pool_size = ${options.poolSize}`, `max_client_conn = ${options.maxClients}`]
+      : [`num_init_children = ${options.poolSize}`]),
+    ...options.conf,
+  ];
+  const config = etc(`bench_${name}.conf`);
+  writeFileSync(config, `${lines.join("\n")}\n`);
+  const server = scope.start({
+    name,
+    argv: [program, "-D", "-n", "-f", config, "-F", etc("pcp.conf"), "-a", etc("pool_hba.conf")],
+    logPath: join(runDir, "pgpool.log"),
+  });
+  await server.untilReady(() => acceptsQueries(scope, port));
+  return { name, program, port, pid: server.pid };
 }
 
-/** The size limit of a stored result: a megabyte. */
-const cacheConfig = (scope: Scope) => ({
-  memory_cache_enabled: true,
-  memqcache_cache_block_size: 4 * 2 ** 20,
-  memqcache_maxcache: 2 * 2 ** 20,
-  memqcache_oiddir: scope.makeDir("oiddir"),
-});
-
-const sharedConfig = (connections: number, clients: number) => ({
-  num_init_children: connections,
-  pool_mode: "transaction",
-  default_pool_size: connections,
-  max_client_conn: clients,
-});
-
-const tlsConfig = (files: ServerCertificate) => ({
-  ssl: true,
-  ssl_key: files.key,
-  ssl_cert: files.cert,
-});
-
-async function startBouncer(scope: Scope, backend: Postgres, setting: Setting): Promise<Pgbouncer> {
-  const users = {
-    [benchRole.trust]: "",
-    [benchRole["scram-sha-256"]]: benchRole.password,
-  };
-  const files = setting.tls ? await serverCertificate(scope) : undefined;
-  const sharing = setting.shared && {
-    pool_mode: "transaction",
-    default_pool_size: setting.shared,
-    max_client_conn: setting.clients,
-  };
-  return Pgbouncer.create(scope, {
-    backend,
-    auth: setting.auth,
-    users,
-    settings: {
-      ...sharing,
-      ...(files && {
-        client_tls_sslmode: "require",
-        client_tls_key_file: files.key,
-        client_tls_cert_file: files.cert,
-      }),
-    },
+async function startPgbouncer(
+  scope: Scope,
+  backendPort: number,
+  options: PoolerOptions,
+): Promise<Contender | undefined> {
+  const { PGBOUNCER } = process.env;
+  const program = PGBOUNCER ? (findProgram(PGBOUNCER) ?? resolve(PGBOUNCER)) : pgbouncerProgram();
+  if (program === undefined) return undefined;
+  const { port, pid } = await Pgbouncer.create(scope, {
+    program,
+    backend: { host, port: backendPort },
+    poolMode: options.poolMode,
+    users: { [scope.owner.name]: "" },
+    settings: { default_pool_size: options.poolSize, max_client_conn: options.maxClients },
   });
+  return { name: "PgBouncer", program, port, pid };
+}
+
+/** Pgpool-II has only session pooling. */
+async function startPgpool2(
+  scope: Scope,
+  backendPort: number,
+  options: PoolerOptions,
+): Promise<Contender | undefined> {
+  const program = originalPgpool();
+  if (program === undefined || options.poolMode !== "session") return undefined;
+  const { port, pid } = await Pgpool.create(scope, {
+    program,
+    backends: [{ host, port: backendPort }],
+    config: { num_init_children: options.poolSize, max_pool: 1, sr_check_user: scope.owner.name },
+  });
+  return { name: "Pgpool-II", program: program.path, port, pid };
+}
+
+/** The machine, the versions and the configuration, as a Markdown list. */
+export async function describeTestbed(
+  { contenders }: Testbed,
+  options: PoolerOptions,
+): Promise<string> {
+  const memory = `${Math.round(totalmem() / 2 ** 30)} GB`;
+  const lines = [
+    `Machine: ${cpus()[0]?.model}, ${availableParallelism()} CPUs, ${memory}, ${type()} ${release()}`,
+  ];
+  for (const { name, program } of contenders) {
+    const { stdout, stderr } = await runCommand([program, "--version"]);
+    lines.push(`${name}: ${(stdout + stderr).split("\n")[0]}`);
+  }
+  lines.push(
+    [`${options.poolMode} pooling`, `pool size ${options.poolSize}`, ...options.conf].join(", "),
+  );
+  return lines.map((line) => `* ${line}`).join("\n");
 }

@@ -1,7 +1,7 @@
 /**
  * `bun tests/bench/route.bench.ts` measures how long a session takes to find the node for a
- * statement: it decodes the message, analyzes it, routes it, and records the result. The target is
- * 2 µs for a cached statement. New SQL must be normalized, and a new normalized query must be
+ * statement: it decodes the message, analyzes it, routes it, and records the result.
+ * New SQL must be normalized, and a new normalized query must be
  * parsed.
  *
  *  It measures the CPU time of this process with all its threads, so that a busy machine shows

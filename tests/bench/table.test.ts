@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import { type CaseResult, cell, percentile, ratios, renderReport, spread } from "./table.ts";
+import { cell, percentile, ratios, renderReport, spread, type WorkloadResult } from "./table.ts";
 
 describe("spread()", () => {
   test.each([
@@ -23,11 +23,11 @@ test.each([
   expect(percentile(values, share)).toBe(expected);
 });
 
-const result: CaseResult = {
+const result: WorkloadResult = {
   name: "simple c=1",
   rounds: new Map([
     [
-      "ours",
+      "pgpool",
       [
         { rate: 90, cpuUs: 10 },
         { rate: 220, cpuUs: 30 },
@@ -45,8 +45,8 @@ const result: CaseResult = {
 };
 
 test("ratios() pairs by round, so that a slow minute does not count against one side", () => {
-  expect(ratios(result, "rate", "ours", "PgBouncer")).toEqual({ median: 1, min: 0.9, max: 1.1 });
-  expect(ratios(result, "rate", "ours", "Pgpool-II")).toBeUndefined();
+  expect(ratios(result, "rate", "pgpool", "PgBouncer")).toEqual({ median: 1, min: 0.9, max: 1.1 });
+  expect(ratios(result, "rate", "pgpool", "Pgpool-II")).toBeUndefined();
 });
 
 test("cell() shows a dash for what was not measured", () => {
@@ -54,9 +54,11 @@ test("cell() shows a dash for what was not measured", () => {
   expect(cell({ median: 1, min: 0.5, max: 1.25 })).toBe("1.00 (0.50–1.25)");
 });
 
-test("renderReport() has a table for each peer and names what could not run", () => {
-  const report = renderReport([result], "ours", ["ours", "PgBouncer", "Pgpool-II"]);
-  expect(report).toContain("| simple c=1 | 1.00 (0.90–1.10) | – | – | 1.00 (0.50–1.50) | – |");
-  expect(report).toContain("| simple c=1 | 20.0 (10.0–30.0) | 20.0 (20.0–20.0) | – |");
-  expect(report).toContain("* simple c=1, Pgpool-II: exit 1");
+test("renderReport() has columns for each measured peer and lists failures", () => {
+  const report = renderReport([result], "pgpool", ["pgpool", "PgBouncer", "Pgpool-II"]);
+  expect(report).toContain(
+    "| Workload | Throughput vs PgBouncer | CPU vs PgBouncer | pgpool tps |",
+  );
+  expect(report).toContain("| simple c=1 | 1.00 (0.90–1.10) | 1.00 (0.50–1.50) | 155 (90–220) |");
+  expect(report).toContain("* simple c=1 failed with Pgpool-II: exit 1");
 });

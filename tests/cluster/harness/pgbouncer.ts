@@ -8,6 +8,8 @@ import { RawClient, type Target } from "./raw_client.ts";
 export const pgbouncerProgram = (): string | undefined => findProgram("pgbouncer");
 
 export type PgbouncerOptions = {
+  /** The default is the one in PATH. */
+  readonly program?: string;
   readonly backend: Backend;
   /** The default is a free one. */
   readonly port?: number;
@@ -31,7 +33,7 @@ export class Pgbouncer {
   }
 
   static async create(scope: Scope, options: PgbouncerOptions): Promise<Pgbouncer> {
-    const program = pgbouncerProgram();
+    const program = options.program ?? pgbouncerProgram();
     if (program === undefined) throw new Error("pgbouncer is not installed");
     const port = options.port ?? (await freePort());
     const dir = scope.makeDir(`pgbouncer-${port}-${++createdCount}`);

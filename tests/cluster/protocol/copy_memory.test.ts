@@ -1,8 +1,7 @@
 /** The first large COPY of a process makes it grow only a little, also where each chunk is allocated. */
-// No second run: it measures the memory of a process.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { ownMemoryMb } from "../../bench/measure.ts";
+import { anonymousMemoryMb } from "../../bench/measure.ts";
 import {
   cString,
   eventually,
@@ -91,11 +90,11 @@ describe.each([
       if (settings.ssl) expect(await client.requestTls()).toBe("S");
       await client.login({ user: "postgres", database: "test" });
       await client.rows("SELECT 1");
-      const before = ownMemoryMb(pgpool.pid);
+      const before = anonymousMemoryMb(pgpool.pid);
       let peak = before;
       let copiedMb = 0;
       await copy(client, () => {
-        if (copiedMb++ % 8 === 0) peak = Math.max(peak, ownMemoryMb(pgpool.pid));
+        if (copiedMb++ % 8 === 0) peak = Math.max(peak, anonymousMemoryMb(pgpool.pid));
       });
       expect((await client.until("Z")).map(({ type }) => type)).toEqual(["C", "Z"]);
       expect(peak - before).toBeLessThan(GROWTH_MB_MAX);

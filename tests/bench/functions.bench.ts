@@ -1,5 +1,5 @@
 /**
- * `bun tests/bench/functions.ts` measures the codec and a routing decision with mitata. The times hold only
+ * `bun tests/bench/functions.bench.ts` measures the codec and a routing decision with mitata. The times hold only
  * for this machine at this moment: compare two runs that follow each other.
  */
 import { bench, do_not_optimize as keep, run, summary } from "mitata";

@@ -1,0 +1,58 @@
+/** pgbench scripts that resemble application traffic. */
+
+export type Workload = {
+  readonly protocol: "simple" | "extended" | "prepared";
+  /** pgbench picks one at random for each transaction. */
+  readonly scripts: readonly string[];
+};
+
+export const SCALE = 5;
+
+const variables = `\\set id random(1, ${SCALE * 100_000})\n\\set t random(1, 50)\n`;
+const read = "SELECT abalance FROM pgbench_accounts WHERE aid = :id;\n";
+const write = "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :id;\n";
+
+export const createFunction = `CREATE FUNCTION deposit(id int) RETURNS void LANGUAGE plpgsql
+  AS $$BEGIN ${write.replace(":id", "id")} END$$`;
+
+const range = (length: number) => Array.from({ length }, (_, n) => n);
+const transaction = (...statements: string[]) => `BEGIN;\n${statements.join("")}COMMIT;\n`;
+
+/** The aliases make each `n` a distinct query. */
+function ormSelect(n: number, comment = ""): string {
+  const columns = range(3).flatMap((k) =>
+    ["aid", "bid", "abalance"].map((column) => `"a"."${column}" AS "t${n}_${column}_${k}"`),
+  );
+  return (
+    `SELECT ${columns.join(", ")}, "b"."bbalance" FROM "pgbench_accounts" "a" JOIN "pgbench_branches" "b" ` +
+    `ON "b"."bid" = "a"."bid" WHERE "a"."aid" = :id LIMIT 1${comment};\n`
+  );
+}
+
+const orm = range(100).map((n) => (n % 10 === 0 ? transaction(ormSelect(n), write) : ormSelect(n)));
+/** Tracing libraries add a comment that differs in every statement. */
+const traced = range(20).map((n) => ormSelect(n, " /*traceparent='00-:id-:t-01'*/"));
+const inLists = range(100).map(
+  (n) => `SELECT aid FROM pgbench_accounts WHERE aid IN (:id${", :id".repeat(4 * n)});\n`,
+);
+
+const workload = (protocol: Workload["protocol"], bodies: readonly string[]): Workload => ({
+  protocol,
+  scripts: bodies.map((body) => variables + body),
+});
+
+export const workloads: Readonly<Record<string, Workload>> = {
+  "point-simple": workload("simple", [read]),
+  "point-extended": workload("extended", [read]),
+  "point-prepared": workload("prepared", [read]),
+  "orm-simple": workload("simple", orm),
+  "orm-extended": workload("extended", orm),
+  "orm-prepared": workload("prepared", orm),
+  traced: workload("simple", traced),
+  "in-lists": workload("simple", inLists),
+  "tenant-local": workload("extended", [
+    transaction("SELECT set_config('app.tenant', :t, true);\n", read),
+  ]),
+  "tenant-set": workload("simple", [transaction("SET search_path = tenant_:t, public;\n", read)]),
+  function: workload("extended", ["SELECT deposit(:id);\n"]),
+};
