@@ -1,25 +1,11 @@
 /**
- * The gate every change passes: `bun tests/gate.ts ok|cluster|interop|workers|all [filter…]`, the
- * filters being parts of test file names. Prints a line for each step and, last of all, the totals.
- *
- *
- *   ok       format, lint, types, unit tests, fuzz smoke: under a minute
- *   cluster  build, then the tests with real PostgreSQL servers
- *   interop  build, then the tests with real clients
- *   workers  build, then most fault tests and some generated conversations with four workers
- *   all      ok, build, Deno's check of the sources, runtime checks, workers, cluster and interop
- *
- *  A file of cluster, interop or workers that fails runs once more, alone, and counts as passed if
- *  it passes then. The summary names it: it needs a fix (docs/developing/testing.md).
- *
- *  The files that took longest by tests/durations.json start first. DURATIONS=write records them
- *  again.
- *
- *  With CI=true a skipped test is a failure: there everything must be installed.
+ * The test runner: `bun tests/gate.ts TARGET [FILTER...]`, where a filter is part of a file path.
+ * Prints a line per step, then the totals. See docs/developing/testing.md.
  */
 import { execFileSync, spawn } from "node:child_process";
 import {
   accessSync,
+  appendFileSync,
   chmodSync,
   constants,
   existsSync,
@@ -34,116 +20,108 @@ import { tmpdir, totalmem } from "node:os";
 import { delimiter, join } from "node:path";
 import {
   afterRetry,
+  type Counts,
   failure,
   readReport,
   retryableFiles,
   type StepResult,
-  type Tally,
   totals,
 } from "./report.ts";
+import { bunSocketFiles, isRetryable, quickFiles, workerFiles } from "./tiers.ts";
 
 type Step = {
   readonly name: string;
   readonly run: () => Promise<StepResult>;
-  /** Runs files that have failed once more. Without it a failure is final. */
-  readonly again?: (files: readonly string[]) => Promise<StepResult>;
+  /** Reruns failed files. Without it a failure is final. */
+  readonly retry?: (files: readonly string[]) => Promise<StepResult>;
 };
 
 /** One step, or several sequences of steps that run at the same time. */
-type Fixture = Step | readonly (readonly Step[])[];
+type Stage = Step | readonly (readonly Step[])[];
 
 const root = join(import.meta.dirname, "..");
 const bin = join(root, "node_modules/.bin");
-const { CI, DURATIONS, PATH = "" } = process.env;
+const { DURATIONS, PGPOOL_TEST_SKIPS, PGPOOL_TEST_TOTALS, PATH = "" } = process.env;
 const { PGPOOL_TEST_CONDA, PGPOOL_TEST_CONTAINERS, PGPOOL_TEST_NETWORKS } = process.env;
 /** Set by CI when the machine cannot run containers. Their tests are skipped, and the summary says so. */
 const withoutContainers = PGPOOL_TEST_CONTAINERS === "none";
 /** The same for network namespaces, which need root. */
 const withoutNetworks = PGPOOL_TEST_NETWORKS === "none";
-const mustNotSkip = CI === "true";
-type Pace = {
-  /** The default time limit of a test. */
-  readonly seconds: number;
-  /** The number of files that run at the same time. */
-  readonly files: number;
-  /** Further options of `bun test`. */
-  readonly options?: readonly string[];
-  /** Whether the output is shown only at the end, so that it does not mix with that of other steps. */
-  readonly isHeldBack?: boolean;
+const mustNotSkip = PGPOOL_TEST_SKIPS === "fail";
+
+type Environment = Readonly<Record<string, string>>;
+type RunOptions = {
+  readonly timeoutSeconds: number;
+  readonly parallelFiles: number;
+  /** Additional arguments of `bun test`. */
+  readonly args?: readonly string[];
   readonly env?: Environment;
 };
-/** Bun's threads for its best code and for marking garbage would take their time from other tests. */
+/** Background JIT and GC threads would take CPU from other tests. */
 const fewerThreads: Environment = {
   BUN_JSC_thresholdForFTLOptimizeAfterWarmUp: "2000000",
   BUN_JSC_numberOfGCMarkers: "1",
 };
-/** Most programs of the tests end before compiled code would repay its cost. So Bun compiles only code under load. */
-const lateCompilation: Environment = {
+/** Most test processes exit before JIT compilation pays off, so compile only hot code. */
+const delayedJit: Environment = {
   ...fewerThreads,
   BUN_JSC_thresholdForJITAfterWarmUp: "2000",
   BUN_JSC_thresholdForOptimizeSoon: "20000",
   BUN_JSC_thresholdForOptimizeAfterWarmUp: "20000",
   BUN_JSC_thresholdForOptimizeAfterLongWarmUp: "20000",
   BUN_JSC_useOMGJIT: "0",
-  BUN_JSC_useWarmUpMarkedBlocks: "0", // it prepares memory that short programs never use
+  BUN_JSC_useWarmUpMarkedBlocks: "0", // preallocates memory that short-lived processes never use
 };
 const timings = "--timings=tests/durations.json";
 const longestFirst = [timings, ...(DURATIONS === "write" ? ["--update-timings"] : [])];
 /** Files share their modules, which are then loaded and compiled only once in each process. */
-const sharingModules = ["--no-isolate", ...longestFirst];
-const computing: Pace = {
-  seconds: 60,
-  files: 2,
-  options: ["--preload=./tests/seed.ts", ...sharingModules],
+const sharedModules = ["--no-isolate", ...longestFirst];
+const unitOptions: RunOptions = {
+  timeoutSeconds: 60,
+  parallelFiles: 2,
+  args: ["--preload=./tests/seed.ts", ...sharedModules],
   env: fewerThreads,
 };
-/** Tests that start servers mostly wait for them. */
-const serving: Pace = { seconds: 300, files: 3, options: sharingModules, env: lateCompilation };
-/** For files that run one by one beside others. */
-const beside: Pace = { seconds: 300, files: 1, isHeldBack: true };
+/** More files than cores, because these tests often wait for servers. */
+const serverOptions: RunOptions = {
+  timeoutSeconds: 300,
+  parallelFiles: 3,
+  args: sharedModules,
+  env: delayedJit,
+};
+const sequential: RunOptions = { timeoutSeconds: 300, parallelFiles: 1 };
+const workerOptions: RunOptions = {
+  ...serverOptions,
+  parallelFiles: 2,
+  args: [timings],
+  env: { ...delayedJit, PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
+};
 
-/** A unit test that replaces functions, clocks or variables gets globals and modules of its own. */
+/** A unit test that mocks functions, clocks or variables must not share globals and modules. */
 const needsIsolation = (file: string): boolean =>
   /\b(spyOn|useFakeTimers|setSystemTime|mock\.module|process\.env\[)/.test(textOf(file));
 /**
- * These files mostly wait for elections and heartbeats, and would leave a core idle in the place of another
- * file. With filters they may be all that runs, and are not set apart.
+ * These files wait for elections and heartbeats, so they should not occupy a parallel slot. With
+ * filters they may be the only files, and then run in parallel.
  */
-const mostlyWaits = (file: string): boolean =>
+const isMostlyIdle = (file: string): boolean =>
   filters.length === 0 && /watchdog|wd_cli|etcd|patroni/.test(file);
 
-type Environment = Readonly<Record<string, string>>;
-/** All tests use epoll. These run again with each other kind of socket. */
-const socketTests = ["protocol", "faults_client"].map(
-  (name) => `tests/cluster/protocol/${name}.test.ts`,
-);
-const otherSockets: readonly { readonly name: string; readonly env: Environment }[] = [
-  { name: "Bun's sockets", env: { PGPOOL_TEST_TRANSPORT: "bun" } },
-];
-/** These run again with four workers. With faults_client that would take twice as long. */
-const workerTests = ["faults_backend", "faults_routing", "faults_service", "pipelines"].map(
-  (name) => `tests/cluster/protocol/${name}.test.ts`,
-);
-/** Their durations are not recorded. */
-const withFourWorkers = (files: readonly string[]) =>
-  bunTest(files, {
-    ...serving,
-    files: 2,
-    options: [timings],
-    env: { ...lateCompilation, PGPOOL_TEST_WORKERS: "4", FC_RUNS: "40" },
-  });
 const [target = "ok", ...filters] = process.argv.slice(2);
 
 async function main(): Promise<number> {
+  const targets = defineTargets();
+  const stages = targets[target];
+  if (stages === undefined) {
+    console.error(`usage: gate.ts ${Object.keys(targets).join("|")} [part of a file path]...`);
+    return 2;
+  }
   installMissing();
-  shareFolders();
-  const steps = stepsOf(target);
-  if (steps !== undefined) return await runAll(steps);
-  console.error("usage: gate.ts ok|cluster|interop|workers|all [part of a test file's name]...");
-  return 2;
+  prepareScratch();
+  return await runAll(stages);
 }
 
-/** Tests make and remove thousands of files for each server, which costs less in memory than on a disk. */
+/** Prefers tmpfs, because each test server creates and removes thousands of files. */
 function chooseScratch(): string {
   const memory = "/dev/shm";
   const neededBytes = 6 * 2 ** 30;
@@ -156,17 +134,14 @@ function chooseScratch(): string {
     accessSync(probe, constants.X_OK);
     return memory;
   } catch {
-    return tmpdir(); // it is missing, or programs may not run from it
+    return tmpdir(); // missing, or mounted noexec
   } finally {
     rmSync(probe, { force: true });
   }
 }
 
-/**
- * Tells all test files where to make their directories, and gives them one folder for what initdb makes
- * (tests/cluster/harness/data_templates.ts).
- */
-function shareFolders(): void {
+/** Exports the scratch directory and the initdb cache (cluster/harness/data_templates.ts). */
+function prepareScratch(): void {
   const { PGPOOL_TEST_SCRATCH = chooseScratch() } = process.env;
   const folder = mkdtempSync(join(PGPOOL_TEST_SCRATCH, "pgpool-templates-"));
   chmodSync(folder, 0o755); // the servers may run as another user
@@ -175,7 +150,7 @@ function shareFolders(): void {
   for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.once(signal, () => process.exit(1));
 }
 
-/** Installs packages that package.json has and node_modules lacks, as after a change by others. */
+/** Installs dependencies added since the last `npm install`. */
 function installMissing(): void {
   const { dependencies, devDependencies } = JSON.parse(
     readFileSync(join(root, "package.json"), "utf8"),
@@ -186,7 +161,7 @@ function installMissing(): void {
   execFileSync("npm", argv, { cwd: root, stdio: "inherit" });
 }
 
-function stepsOf(name: string): Fixture[] | undefined {
+function defineTargets(): Record<string, readonly Stage[]> {
   const checks = [
     [
       tool("format and lint", ["biome", "check", "."]),
@@ -195,45 +170,57 @@ function stepsOf(name: string): Fixture[] | undefined {
     ],
     [tool("types", ["tsc", "-p", "."])],
   ];
-  const isUnit = (folder: string) => !["cluster", "interop", "runtime"].includes(folder);
-  const unit = tests("unit", isUnit, computing, needsIsolation);
-  const build = tool("build", ["bun", "build.ts"]);
-  const runtime = tests("runtime", (folder) => folder === "runtime", beside);
-  const sockets = otherSockets.map(({ name, env }) => ({
-    name: `cluster, by ${name}`,
-    run: () => bunTest(socketTests, { ...beside, env }),
-  }));
-  const workers = {
-    name: "cluster, with four workers",
-    run: () => withFourWorkers(workerTests),
-    again: withFourWorkers,
-  };
-  // The files of several folders form one run, so that no core waits for the last file of each.
-  const withServers = (...folders: readonly string[]) => ({
-    ...tests(folders.join(" and "), (folder) => folders.includes(folder), serving, mostlyWaits),
-    again: (files: readonly string[]) => bunTest(files, serving),
+  const inFolders =
+    (...folders: string[]) =>
+    (file: string) =>
+      folders.some((folder) => file.startsWith(`tests/${folder}/`));
+  const needsServers = inFolders("cluster", "interop");
+  const isRuntime = inFolders("runtime");
+  const isQuick = (file: string) => quickFiles.includes(file);
+  const serverTests = (name: string, includes: (file: string) => boolean) =>
+    tests(name, includes, serverOptions, isMostlyIdle);
+  const withRetry = (step: Step, options = serverOptions): Step => ({
+    ...step,
+    retry: (files) => bunTest(files, options),
   });
-  switch (name) {
-    case "ok":
-      return [checks, unit];
-    case "cluster":
-    case "interop":
-      return [build, withServers(name)];
-    case "workers":
-      return [build, workers];
-    case "all": {
-      const last = withServers("cluster", "interop");
-      return [[...checks, [denoCheck()]], unit, build, [[runtime], sockets, [workers]], last];
-    }
-    default:
-      return undefined;
-  }
+  const repeated = (name: string, files: readonly string[], options: RunOptions) =>
+    withRetry({ name, run: () => bunTest(files, options) }, options);
+
+  const unit = tests(
+    "unit",
+    (file) => !needsServers(file) && !isRuntime(file),
+    unitOptions,
+    needsIsolation,
+  );
+  const build = tool("build", ["bun", "build.ts"]);
+  const runtime = tests("runtime", isRuntime, sequential);
+  const sockets = repeated("cluster with Bun's sockets", bunSocketFiles, {
+    ...sequential,
+    env: { PGPOOL_TEST_TRANSPORT: "bun" },
+  });
+  const workers = repeated("cluster with four workers", workerFiles, workerOptions);
+  const quick = [checks, unit, build, serverTests("features", isQuick)];
+  const rest = [
+    denoCheck(),
+    [[runtime], [sockets], [workers]],
+    // One run for both folders, so that no core idles while the last file of one finishes.
+    withRetry(serverTests("cluster and interop", (file) => needsServers(file) && !isQuick(file))),
+  ];
+  return {
+    ok: [checks, unit],
+    quick,
+    rest: [build, ...rest],
+    all: [...quick, ...rest],
+    cluster: [build, withRetry(serverTests("cluster", inFolders("cluster")))],
+    interop: [build, withRetry(serverTests("interop", inFolders("interop")))],
+    workers: [build, workers],
+  };
 }
 
-type Done = { readonly step: Step; readonly result: StepResult; readonly ms: number };
+type CompletedStep = { readonly step: Step; readonly result: StepResult; readonly ms: number };
 
-async function runInTurn(steps: readonly Step[]): Promise<Done[]> {
-  const done: Done[] = [];
+async function runSequence(steps: readonly Step[]): Promise<CompletedStep[]> {
+  const done: CompletedStep[] = [];
   for (const step of steps) {
     console.log(`… ${step.name}`);
     const start = performance.now();
@@ -243,45 +230,44 @@ async function runInTurn(steps: readonly Step[]): Promise<Done[]> {
   return done;
 }
 
-async function runAll(todo: readonly Fixture[]): Promise<number> {
+async function runAll(stages: readonly Stage[]): Promise<number> {
   const sum = { passed: 0, failed: 0, skipped: 0 };
   const lines: string[] = [];
-  const conclude = async ({ step, result: first, ms }: Done): Promise<void> => {
+  const finish = async ({ step, result: first, ms }: CompletedStep): Promise<void> => {
     const start = performance.now();
-    const result = await steadied(step, first);
+    const result = await retryFailed(step, first);
     const seconds = ((ms + performance.now() - start) / 1000).toFixed(1);
     const mark = result.failed > 0 ? "✗" : "✓";
     const line = `${mark} ${step.name}: ${totals(result)} (${seconds} s)`;
-    const notes = result.notes.map((note) => `    ${note}`);
+    const failedFiles = [...result.failing.keys()].map((file) => `failed: ${file}`);
+    const notes = [...result.notes, ...failedFiles].map((note) => `    ${note}`);
     for (const text of [line, ...notes]) console.log(text);
     lines.push(line, ...notes);
     sum.passed += result.passed;
     sum.failed += result.failed;
     sum.skipped += result.skipped;
   };
-  for (const fixture of todo) {
-    const sequences = "run" in fixture ? [[fixture]] : fixture;
-    const done = (await Promise.all(sequences.map(runInTurn))).flat();
-    for (const each of done) await conclude(each);
+  for (const stage of stages) {
+    const sequences = "run" in stage ? [[stage]] : stage;
+    const done = (await Promise.all(sequences.map(runSequence))).flat();
+    for (const each of done) await finish(each);
     // Tests of an old binary would show nothing about the current source.
     if (done.some(({ step, result }) => step.name === "build" && result.failed > 0)) break;
   }
-  const refused = mustNotSkip && sum.skipped > 0;
+  const hasForbiddenSkips = mustNotSkip && sum.skipped > 0;
   console.log(["", "Summary", ...lines].join("\n"));
-  if (refused) console.log("CI=true allows no skipped tests");
-  if (withoutContainers) {
-    console.log("left out: tests/cluster/container*.test.ts, as no container can run here");
-  }
-  if (withoutNetworks) {
-    console.log("left out: tests/*/netns_*.test.ts, as no network namespace can be made here");
-  }
-  if (PGPOOL_TEST_CONDA === "none") {
-    console.log(
-      "left out: tests with the newest and the oldest PostgreSQL, as nothing can get them from conda-forge",
-    );
-  }
+  if (hasForbiddenSkips) console.log("skipped tests fail the run, because PGPOOL_TEST_SKIPS=fail");
+  if (target !== "ok" && target !== "quick") reportOmitted();
   console.log(totals(sum));
-  return sum.failed > 0 || refused ? 1 : 0;
+  if (PGPOOL_TEST_TOTALS) appendFileSync(PGPOOL_TEST_TOTALS, `${totals(sum)}\n`);
+  return sum.failed > 0 || hasForbiddenSkips ? 1 : 0;
+}
+
+function reportOmitted(): void {
+  if (withoutContainers) console.log("omitted: container*.test.ts (no container engine)");
+  if (withoutNetworks) console.log("omitted: netns_*.test.ts (no network namespaces)");
+  if (PGPOOL_TEST_CONDA === "none")
+    console.log("omitted: the newest and oldest PostgreSQL (no conda installer)");
 }
 
 /** Runs a command that passes or fails as a whole, and shows its output when it fails. */
@@ -291,44 +277,41 @@ function tool(name: string, argv: readonly [string, ...string[]], minutes = 5): 
     run: async () => {
       const { ok, output } = await execute(argv, { show: false, minutes });
       if (!ok) console.log(output);
-      if (!ok) return failure(`what ${argv[0]} found stands above`);
+      if (!ok) return failure(`see the output of ${argv[0]} above`);
       return { passed: 1, failed: 0, skipped: 0, notes: [], failing: new Map() };
     },
   };
 }
 
-/**
- * All test files in the wanted folders under tests/, so that no new folder is forgotten. Those that are set
- * apart run one by one beside the others.
- */
+/** Runs the included files. Those that `isSeparate` selects run one by one in a second, concurrent process. */
 function tests(
   name: string,
-  wanted: (folder: string) => boolean,
-  pace: Pace,
-  isApart: (file: string) => boolean = () => false,
+  includes: (file: string) => boolean,
+  options: RunOptions,
+  isSeparate: (file: string) => boolean = () => false,
 ): Step {
   return {
     name,
     run: async () => {
       const files = testFiles("tests")
-        .filter((file) => wanted(file.split("/")[1] ?? ""))
+        .filter(includes)
         .filter((file) => !withoutContainers || !file.includes("/container"))
         .filter((file) => !withoutNetworks || !file.includes("/netns_"))
         .filter((file) => filters.length === 0 || filters.some((part) => file.includes(part)));
       if (files.length === 0) return failure("no test files");
       // A test that measures time or uses the whole machine must run alone. Its file name says so.
-      const alone = files.filter((file) => file.endsWith(".serial.test.ts"));
-      const together = files.filter((file) => !alone.includes(file));
+      const serial = files.filter((file) => file.endsWith(".serial.test.ts"));
+      const parallel = files.filter((file) => !serial.includes(file));
       const runs = [
-        { part: together.filter((file) => !isApart(file)), pace },
+        { part: parallel.filter((file) => !isSeparate(file)), options },
         {
-          part: together.filter(isApart),
-          pace: { ...pace, ...beside, seconds: pace.seconds, options: [] },
+          part: parallel.filter(isSeparate),
+          options: { ...options, parallelFiles: 1, args: [] },
         },
       ].filter(({ part }) => part.length > 0);
-      const results = await Promise.all(runs.map((run) => bunTest(run.part, run.pace)));
-      for (const file of alone) results.push(await bunTest([file], pace));
-      const total = (key: keyof Tally) => results.reduce((sum, result) => sum + result[key], 0);
+      const results = await Promise.all(runs.map((run) => bunTest(run.part, run.options)));
+      for (const file of serial) results.push(await bunTest([file], options));
+      const total = (key: keyof Counts) => results.reduce((sum, result) => sum + result[key], 0);
       return {
         passed: total("passed"),
         failed: total("failed"),
@@ -340,13 +323,13 @@ function tests(
   };
 }
 
-/** Repeats the files of the step that have failed. Nothing else may run meanwhile. */
-async function steadied({ again }: Step, first: StepResult): Promise<StepResult> {
-  if (again === undefined) return first;
+/** Retries the eligible failed files. Nothing else may run meanwhile. */
+async function retryFailed({ retry }: Step, first: StepResult): Promise<StepResult> {
+  if (retry === undefined) return first;
   let result = first;
-  for (const file of retryableFiles(first, textOf)) {
-    console.log(`… ${file} once more, alone`);
-    result = afterRetry(result, file, await again([file]));
+  for (const file of retryableFiles(first, isRetryable)) {
+    console.log(`… retrying ${file}`);
+    result = afterRetry(result, file, await retry([file]));
   }
   return result;
 }
@@ -364,8 +347,8 @@ function testFiles(folder: string): string[] {
     .sort();
 }
 
-async function bunTest(files: readonly string[], pace: Pace): Promise<StepResult> {
-  const { env = {} } = pace;
+async function bunTest(files: readonly string[], options: RunOptions): Promise<StepResult> {
+  const { env = {} } = options;
   const folder = mkdtempSync(join(tmpdir(), "pgpool-gate-"));
   const report = join(folder, "junit.xml");
   try {
@@ -373,13 +356,17 @@ async function bunTest(files: readonly string[], pace: Pace): Promise<StepResult
       [
         "bun",
         "test",
-        ...[`--parallel=${pace.files}`, `--timeout=${pace.seconds * 1000}`, "--only-failures"],
-        ...(pace.options ?? []),
+        ...[
+          `--parallel=${options.parallelFiles}`,
+          `--timeout=${options.timeoutSeconds * 1000}`,
+          "--only-failures",
+        ],
+        ...(options.args ?? []),
         ...["--reporter=junit", `--reporter-outfile=${report}`],
         ...files.map((file) => `./${file}`),
       ],
-      // ends a test that hangs; a busy machine may need several times the usual time
-      { show: pace.isHeldBack !== true, minutes: 90, env },
+      // The timeout only catches hangs; a loaded machine can be several times slower.
+      { show: true, minutes: 90, env },
     );
     process.stdout.write(output);
     if (!existsSync(report)) return failure("bun test ended without a report");
@@ -428,11 +415,11 @@ function execute(
     const chunks: Buffer[] = [];
     child.stdout?.on("data", (chunk: Buffer) => chunks.push(chunk));
     child.stderr?.on("data", (chunk: Buffer) => chunks.push(chunk));
-    const tooLong = () => {
-      chunks.push(Buffer.from(`\n${program} was stopped after ${options.minutes} minutes\n`));
+    const onTimeout = () => {
+      chunks.push(Buffer.from(`\n${program} timed out after ${options.minutes} minutes\n`));
       child.kill("SIGTERM");
     };
-    const timer = setTimeout(tooLong, options.minutes * 60_000);
+    const timer = setTimeout(onTimeout, options.minutes * 60_000);
     const end = (ok: boolean) => {
       clearTimeout(timer);
       resolve({ ok, output: Buffer.concat(chunks).toString("utf8") });

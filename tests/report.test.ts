@@ -1,14 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import { readFileSync } from "node:fs";
-import { join } from "node:path";
-import {
-  afterRetry,
-  failure,
-  readReport,
-  retryableFiles,
-  type StepResult,
-  totals,
-} from "./report.ts";
+import { afterRetry, readReport, retryableFiles, type StepResult, totals } from "./report.ts";
 
 const suite = (file: string, cases: string) =>
   `<testsuite name="${file}" file="${file}" tests="1">${cases}</testsuite>`;
@@ -61,17 +52,6 @@ describe("readReport()", () => {
   });
 });
 
-test("failover and replication tests are not retried", () => {
-  const marked = ["failover/failover", "replication/native_faults", "routing/consistency"].map(
-    (name) => `tests/cluster/${name}.test.ts`,
-  );
-  for (const file of marked) {
-    const first = { ...failure(""), failing: new Map([[file, 1]]) };
-    const textOf = (path: string) => readFileSync(join(import.meta.dirname, "..", path), "utf8");
-    expect(retryableFiles(first, textOf)).toEqual([]);
-  }
-});
-
 describe("a retry", () => {
   const result = (passed: number, failing: Record<string, number>): StepResult => ({
     passed,
@@ -81,19 +61,18 @@ describe("a retry", () => {
     failing: new Map(Object.entries(failing)),
   });
 
-  test("is given to few files, and to none where rows were lost", () => {
-    const textOf = (file: string) =>
-      file === "marked" ? "/** Rows. */\n// No second run: rows may be lost.\n" : "test();\n";
-    expect(retryableFiles(result(9, {}), textOf)).toEqual([]);
-    expect(retryableFiles(result(9, { a: 5, b: 1, c: 1 }), textOf)).toEqual(["a", "b", "c"]);
-    expect(retryableFiles(result(9, { a: 1, b: 1, c: 1, d: 1 }), textOf)).toEqual([]);
-    expect(retryableFiles(result(9, { a: 1, marked: 1 }), textOf)).toEqual([]);
+  test("is limited to three files, all of them retryable", () => {
+    const isRetryable = (file: string) => file !== "unlisted";
+    expect(retryableFiles(result(9, {}), isRetryable)).toEqual([]);
+    expect(retryableFiles(result(9, { a: 5, b: 1, c: 1 }), isRetryable)).toEqual(["a", "b", "c"]);
+    expect(retryableFiles(result(9, { a: 1, b: 1, c: 1, d: 1 }), isRetryable)).toEqual([]);
+    expect(retryableFiles(result(9, { a: 1, unlisted: 1 }), isRetryable)).toEqual([]);
   });
 
   test("that passes counts, and is reported", () => {
     expect(afterRetry(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual({
       ...result(11, { b: 1 }),
-      notes: ["unsteady: a failed 2 and passed in a second run, alone"],
+      notes: ["flaky: a (2 failed, then passed on retry)"],
     });
   });
 

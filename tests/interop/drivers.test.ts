@@ -2,7 +2,6 @@
  * Each driver's script must produce identical output directly and through pgpool, on each installed
  * PostgreSQL.
  */
-// No second run: a driver may have got other rows than from PostgreSQL.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { join } from "node:path";

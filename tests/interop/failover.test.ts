@@ -2,7 +2,6 @@
  * Clients of each driver work, are idle during a failover, and work again on the same connections. They get what
  * PostgreSQL answers without pgpool and without a failover.
  */
-// No second run: a client may have lost its role or its search_path.
 
 import { expect } from "bun:test";
 import { spawn } from "node:child_process";

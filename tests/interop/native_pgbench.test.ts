@@ -1,5 +1,4 @@
 /** The native replication example from Pgpool-II's manual: createdb and pgbench through pgpool. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { mustRun, testNeeding } from "../cluster/harness/harness.ts";

@@ -2,7 +2,6 @@
  * ORM applications read their own writes with `read_consistency`, despite a lagging standby.
  * `ROUNDS` sets the number of iterations.
  */
-// No second run: a read may have missed what was committed before it.
 
 import { afterAll, beforeAll, test } from "bun:test";
 import { copyFileSync } from "node:fs";

@@ -1,5 +1,4 @@
 /** pgbench through pgpool: it creates its tables, runs in each protocol, and the sums are right. */
-// No second run: rows may be lost, or differ between servers.
 
 import { afterAll, beforeAll, expect } from "bun:test";
 import { writeFileSync } from "node:fs";

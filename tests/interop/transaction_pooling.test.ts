@@ -2,7 +2,6 @@
  * Fifty clients of each driver share five connections to each server (`pool_mode = transaction`), with
  * the drivers' prepared statements as they are: all get what PostgreSQL without pgpool answers.
  */
-// No second run: a client may have got the answer, or the settings, of another one.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";

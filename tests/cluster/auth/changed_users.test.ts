@@ -1,5 +1,4 @@
 /** Code changes the role or the user of a session in ways that pgpool cannot read back, or cannot undo. */
-// No second run: a statement may have run with the rights of another role.
 import { expect, test } from "bun:test";
 import { withTestCluster } from "../harness/failover_fixture.ts";
 import {

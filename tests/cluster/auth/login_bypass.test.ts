@@ -2,7 +2,6 @@
  * Authentication bypasses known from other poolers. The server trusts pgpool, so pgpool's check is
  * the only one.
  */
-// No second run: somebody may have got in who must not.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { encodeText } from "../../../core/wire/text.ts";

@@ -2,7 +2,6 @@
  * The query cache returns only what PostgreSQL would return at that moment with the client's
  * privileges. Each response is compared with that of a direct session.
  */
-// No second run: a client may have been told what is no longer true.
 
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test";
 import { cacheSql, mayReadDatabase } from "../../../proxy/cache/cache_lookups.ts";

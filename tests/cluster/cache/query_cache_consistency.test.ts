@@ -3,7 +3,6 @@
  *
  *   FC_SEED=7 SECONDS=60 bun test tests/cluster/cache/query_cache_consistency.test.ts
  */
-// No second run: a client may have been told what is no longer true.
 
 import { describe, expect, test } from "bun:test";
 import { keys, objects, runLoad, seed } from "../harness/counter_load.ts";

@@ -2,7 +2,6 @@
  * The query cache in memcached is shared between pgpools and survives restarts. Its loss or
  * corruption affects only performance.
  */
-// No second run: a client may have been told what is no longer true.
 
 import { afterAll, afterEach, beforeAll, expect, test } from "bun:test";
 import { connect } from "node:net";

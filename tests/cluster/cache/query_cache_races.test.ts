@@ -1,5 +1,4 @@
 /** The query cache under concurrent session, schema and server changes. */
-// No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** A former primary that still accepts writes must acknowledge no more commits. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import {

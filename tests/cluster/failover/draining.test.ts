@@ -1,5 +1,4 @@
 /** Graceful detach under load: running work completes and other clients are unaffected. */
-// No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";

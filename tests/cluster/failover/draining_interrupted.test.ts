@@ -1,5 +1,4 @@
 /** A node fails during a drain: sessions see an ordinary node failure. */
-// No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";

@@ -1,5 +1,4 @@
 /** Addresses that move, lead to several servers, or drop idle connections. */
-// No second run: rows may be lost, or differ between servers.
 import { expect } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";

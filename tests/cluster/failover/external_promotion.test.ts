@@ -1,5 +1,4 @@
 /** External promotion: pgpool follows it, runs no command, and reattaches the old primary. */
-// No second run: rows may be lost.
 
 import { describe, expect } from "bun:test";
 import {

@@ -2,7 +2,6 @@
  * The control plane with real servers: nodes that are killed, hang, flap and come back, commands
  * that misbehave, and a primary that is replaced.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
 import { mkdirSync, writeFileSync } from "node:fs";

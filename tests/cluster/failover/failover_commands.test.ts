@@ -2,7 +2,6 @@
  * Administration of a live cluster: SHOW, admin commands, graceful detach, reloads, a corrupt
  * pgpool_status, and zero or two primaries.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { mkdirSync, rmdirSync, rmSync, writeFileSync } from "node:fs";

@@ -2,7 +2,6 @@
  * Built-in failover: repeated promotions, old primaries that return without a rewind, fencing of a
  * hung primary, and the newest PostgreSQL.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";

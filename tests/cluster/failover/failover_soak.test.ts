@@ -4,7 +4,6 @@
  * cluster as it is, and in the end nothing may have leaked or been lost. FAILOVERS=200 for a longer
  * run, SOAK_SEED=n to repeat one.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { readFileSync, writeFileSync } from "node:fs";

@@ -1,5 +1,4 @@
 /** An application must know what was committed when pgpool itself fails a BEGIN or a COMMIT. */
-// No second run: a write may be committed or lost against the client's will.
 import { expect, test } from "bun:test";
 import {
   bind,

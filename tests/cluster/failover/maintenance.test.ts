@@ -1,5 +1,4 @@
 /** Hung servers, rejected drains, and monitoring of clients in transaction pooling. */
-// No second run: a session may lose its settings.
 import { expect, test } from "bun:test";
 import { bind, eventually, execute, gatherResult, parse, sync } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";

@@ -1,5 +1,4 @@
 /** In-flight work stays atomic when a running primary is drained or replaced. */
-// No second run: a transaction may have been committed in part.
 import { describe, expect } from "bun:test";
 import { rmSync } from "node:fs";
 import {

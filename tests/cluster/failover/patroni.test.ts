@@ -2,7 +2,6 @@
  * `cluster_source = patroni`: three servers under a real Patroni, and clients that continue
  * writing.
  */
-// No second run: rows may be lost, or two servers written to.
 
 import { expect } from "bun:test";
 import { writeFileSync } from "node:fs";

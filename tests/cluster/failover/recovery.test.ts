@@ -2,7 +2,6 @@
  * Online recovery by PCP, with real servers: the scripts run on the primary's host through the
  * extension, through our SQL functions, and without any function.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect, test } from "bun:test";
 import { existsSync, readFileSync, rmSync, writeFileSync } from "node:fs";

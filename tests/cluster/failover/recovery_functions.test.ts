@@ -1,5 +1,4 @@
 /** The recovery functions without a C extension, in real servers; and `pgpool install-functions`. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";

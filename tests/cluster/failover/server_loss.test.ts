@@ -1,5 +1,4 @@
 /** Effects of server loss on sessions: restarts, crashes, terminated backends and hung standbys. */
-// No second run: rows may be lost, or differ between servers.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {

@@ -141,7 +141,7 @@ export async function freePort(): Promise<number> {
 }
 
 /** One file for each port, with the id of the process that has reserved it. */
-const claimsDir = join(tmpdir(), "pgpool-test-ports");
+const claimsDir = join(tmpdir(), `pgpool-test-ports-${userInfo().uid}`);
 
 function claim(port: number): boolean {
   if (portsGiven.has(port)) return false;

@@ -2,7 +2,6 @@
  * More clients than slots connect, query, idle and disconnect. Each result carries its request
  * number, to detect misrouted or reordered responses. Nothing may leak.
  */
-// No second run: a client may have got the answer to another one.
 
 import { expect, test } from "bun:test";
 import { readdirSync, readFileSync } from "node:fs";

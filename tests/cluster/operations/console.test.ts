@@ -1,5 +1,4 @@
 /** The admin console, compared with PgBouncer's, and the effects of its commands on clients. */
-// No second run: rows may be lost.
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,

@@ -1,5 +1,4 @@
 /** `npm run demo` end to end: build, cluster, tour and cleanup. */
-// No second run: rows may be lost.
 import { expect } from "bun:test";
 import { copyFileSync, existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";

@@ -1,5 +1,4 @@
 /** PAUSE with clients that pipeline, disconnect, or pin a connection that others wait for. */
-// No second run: a statement may run that must not.
 
 import { expect, test } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";

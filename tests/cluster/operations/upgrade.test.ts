@@ -1,5 +1,4 @@
 /** `pgpool upgrade` under load: another process takes over, and no client notices. */
-// No second run: rows may be lost.
 
 import { expect } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";

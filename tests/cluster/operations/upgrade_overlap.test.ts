@@ -2,7 +2,6 @@
  * After `pgpool upgrade`, clients of the old process have the same guarantees as those of the new
  * one.
  */
-// No second run: a client may read stale rows, or write during a pause.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";
 import { type Config, healthCheckConfig } from "../harness/failover_fixture.ts";

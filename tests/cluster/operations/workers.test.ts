@@ -1,5 +1,4 @@
 /** Multiple workers behave like a single process. */
-// No second run: it looks into /proc, and sends signals to processes by their id.
 
 import { describe, expect } from "bun:test";
 import { copyFileSync, rmSync, writeFileSync } from "node:fs";

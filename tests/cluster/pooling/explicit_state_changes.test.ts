@@ -2,7 +2,6 @@
  * In transaction pooling, explicit settings and locks follow their client with few or no internal
  * queries.
  */
-// No second run: a statement may have run with other settings than its client's.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";

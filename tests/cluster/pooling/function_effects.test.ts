@@ -1,5 +1,4 @@
 /** Which functions may leave session state. pgpool queries the server only after those. */
-// No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {

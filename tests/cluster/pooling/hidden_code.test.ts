@@ -1,5 +1,4 @@
 /** Implicitly invoked code must not leak settings between clients. */
-// No second run: a setting may have reached another client.
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
   implicitInReadsSql,

@@ -3,7 +3,6 @@
  * to PostgreSQL, or it ends. `FC_SEED` chooses the generated conversations, and `FC_RUNS` their
  * number, up to 120.
  */
-// No second run: a session may lose its role or its search_path.
 import { expect, test } from "bun:test";
 import { type Rng, rngOf } from "../../random.ts";
 import {

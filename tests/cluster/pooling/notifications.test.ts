@@ -1,5 +1,4 @@
 /** A client gets all notifications in their order, whatever pgpool itself runs on its connection meanwhile. */
-// No second run: a notification may have been lost.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";

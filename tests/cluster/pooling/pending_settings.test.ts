@@ -2,7 +2,6 @@
  * In transaction pooling, a new setting survives if the client needs another server before pgpool
  * has read it back.
  */
-// No second run: a statement may have run without its client's role.
 import { expect } from "bun:test";
 import {
   pcp,

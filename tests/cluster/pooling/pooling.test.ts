@@ -2,7 +2,6 @@
  * Session pooling: isolation between clients, connection lifetime, queue order, and secrets in the
  * log.
  */
-// No second run: a client may have seen what another one left.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { createHash } from "node:crypto";

@@ -2,7 +2,6 @@
  * In transaction pooling, a client's reset queries get the same responses whether or not a server
  * runs them.
  */
-// No second run: a setting may have outlived a reset.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { bind, execute, parse, query, sync } from "../../golden/model/model_scripts.ts";

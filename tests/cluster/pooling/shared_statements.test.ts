@@ -1,5 +1,4 @@
 /** In transaction pooling, prepared statements are parsed once and isolated between clients. */
-// No second run: a client may have got the answer to another statement.
 
 import { afterEach, beforeEach, expect, test } from "bun:test";
 import { cString, frame, RawClient } from "../harness/harness.ts";

@@ -1,5 +1,4 @@
 /** Transaction pooling when login privileges change or a server rejects a login. */
-// No second run: a client may get in that must not.
 import { expect, test } from "bun:test";
 import { eventually, Pgpool, RawClient, Scope, superuser } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";

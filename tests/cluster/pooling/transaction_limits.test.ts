@@ -2,7 +2,6 @@
  * Large requests and server loss in transaction pooling: memory stays bounded and the pool does not
  * leak.
  */
-// No second run: it measures the memory of a process.
 
 import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";

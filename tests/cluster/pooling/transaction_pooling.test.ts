@@ -2,7 +2,6 @@
  * Transaction pooling (`pool_mode`): each client behaves as on a dedicated connection and is
  * isolated from other clients' and servers' faults.
  */
-// No second run: a client may have got the answer, or the settings, of another one.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {

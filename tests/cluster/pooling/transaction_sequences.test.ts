@@ -1,5 +1,4 @@
 /** currval() and lastval() on shared connections: a client gets its own value or an error. */
-// No second run: a client may have got the number of another one.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";

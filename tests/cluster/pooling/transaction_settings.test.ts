@@ -1,5 +1,4 @@
 /** Settings in transaction pooling behave as on a dedicated connection. */
-// No second run: a statement may have run with other settings than its client's.
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** A shared connection gets a client's settings in one write with its request, which runs only with these settings. */
-// No second run: a statement may have run with another client's role.
 
 import { describe, expect, test } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** Routing, shared connections and the query cache, for clients whose encoding is not UTF-8. */
-// No second run: a setting or an old result may have reached a client.
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { encodedClient, encodedNames } from "../harness/encoded_client.ts";
 import {

@@ -2,7 +2,6 @@
  * Repeated transactions and calls use the fast path with a primary and a standby, and keep their
  * routes.
  */
-// No second run: a setting may have reached another client.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { bind, execute, parse, sync } from "../../golden/model/model_scripts.ts";

@@ -13,7 +13,6 @@
  *
  *   FC_SEED=9 FC_PATH=41:0:2 bun test tests/cluster/protocol/pipelines.test.ts -t "others use"
  */
-// No second run: a client may have been told what is not true.
 
 import { afterAll, beforeAll, test } from "bun:test";
 import fc from "fast-check";

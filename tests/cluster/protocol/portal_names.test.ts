@@ -1,5 +1,4 @@
 /** Portal names have the same lifetime as in PostgreSQL. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { type TestCluster, withTestCluster } from "../harness/failover_fixture.ts";

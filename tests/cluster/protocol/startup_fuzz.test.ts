@@ -3,7 +3,6 @@
  * is bounded, nothing hangs, and another client is served. A failure prints its seed;
  * PGPOOL_FUZZ_SEED runs it again, PGPOOL_FUZZ_MS runs longer.
  */
-// No second run: its input is another one each time.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { existsSync, readFileSync } from "node:fs";

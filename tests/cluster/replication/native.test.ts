@@ -2,7 +2,6 @@
  * Native replication with real servers: statements run on all nodes and the client gets one
  * response.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import type { TestCluster } from "../harness/failover_fixture.ts";

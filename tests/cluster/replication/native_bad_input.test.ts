@@ -2,7 +2,6 @@
  * Native replication with nodes that differ or behave differently: their data is preserved and the
  * client gets an error.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** Statement batching in replication modes, with real servers. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { snapshotInSegment } from "../../../proxy/session/replication/extended/segment_messages.ts";

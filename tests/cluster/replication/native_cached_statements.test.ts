@@ -2,7 +2,6 @@
  * Native replication of a client that repeats one transaction, until its statements hit the query
  * pattern cache.
  */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { RawClient, superuser, testNeeding } from "../harness/harness.ts";

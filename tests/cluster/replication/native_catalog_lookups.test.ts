@@ -1,5 +1,4 @@
 /** Native replication reads the catalogs once for transactions with one snapshot, and for a name that several schemas have. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { testNeeding } from "../harness/harness.ts";

@@ -1,5 +1,4 @@
 /** In native replication a prepared statement follows a change of a default that depends on the time. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import {

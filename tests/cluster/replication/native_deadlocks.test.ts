@@ -1,5 +1,4 @@
 /** Deadlocks that span several nodes, which no server can see. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { type TestCluster, untilStatuses } from "../harness/failover_fixture.ts";

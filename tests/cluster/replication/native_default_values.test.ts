@@ -1,5 +1,4 @@
 /** The defaults that pgpool computes in native replication have the values that one server would store. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** In native replication the main node checks deferred keys before any node commits. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** Statements that pgpool rewrites for native replication, from clients whose encoding is not UTF-8. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { encodedClient, encodedNames } from "../harness/encoded_client.ts";

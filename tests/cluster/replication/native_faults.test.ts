@@ -1,5 +1,4 @@
 /** Native replication when nodes do not agree, or a client leaves at the wrong moment. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { type TestCluster, untilStatuses } from "../harness/failover_fixture.ts";

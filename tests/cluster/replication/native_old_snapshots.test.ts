@@ -2,7 +2,6 @@
  * In native replication a write uses the current defaults, even when its transaction's snapshot
  * lacks them.
  */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { encodedClient } from "../harness/encoded_client.ts";

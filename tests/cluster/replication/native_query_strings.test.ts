@@ -1,5 +1,4 @@
 /** Query strings with their own BEGIN and COMMIT in replication modes, with real servers. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import type { TestCluster } from "../harness/failover_fixture.ts";

@@ -2,7 +2,6 @@
  * In native replication a statement that races with another client's commit leaves the nodes
  * consistent.
  */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { cString, frame, gatherResult, type RawClient, testNeeding } from "../harness/harness.ts";

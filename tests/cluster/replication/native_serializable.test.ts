@@ -1,5 +1,4 @@
 /** In replication modes, only the main node knows what SERIALIZABLE transactions have read. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { type Postgres, testNeeding } from "../harness/harness.ts";

@@ -1,5 +1,4 @@
 /** Snapshot isolation prevents the divergence that native replication allows. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import type { TestCluster } from "../harness/failover_fixture.ts";

@@ -1,5 +1,4 @@
 /** Native replication with names that are not, or no longer, in the session's encoding. */
-// No second run: rows may differ between servers.
 
 import { expect } from "bun:test";
 import { encodedClient } from "../harness/encoded_client.ts";

@@ -1,5 +1,4 @@
 /** Nodes lost and attached in replication modes, with real servers and sessions that continue. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { pcp, script, untilStatuses } from "../harness/failover_fixture.ts";

@@ -3,7 +3,6 @@
  * joins has the same data. Installations are those of `pgpool setup`, with its own scripts and with
  * those of samples/.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { Load } from "../harness/failover_fixture.ts";

@@ -2,7 +2,6 @@
  * Replication modes keep all nodes identical under concurrent load. `CONSISTENCY_SEED` reproduces a
  * run, `CONSISTENCY_TRANSACTIONS` lengthens it.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import type { TestCluster } from "../harness/failover_fixture.ts";

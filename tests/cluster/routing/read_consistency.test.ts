@@ -1,5 +1,4 @@
 /** `read_consistency`: reads are balanced to lagging standbys without violating their guarantee. */
-// No second run: a client may have been told what is no longer true.
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import type { History } from "../cache/query_cache_history.ts";

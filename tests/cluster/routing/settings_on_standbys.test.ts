@@ -2,7 +2,6 @@
  * In transaction pooling, reads return to a standby once pgpool has read the client's settings
  * back.
  */
-// No second run: a read may have run with other settings than its client's.
 import { expect, test } from "bun:test";
 import { withTestCluster } from "../harness/failover_fixture.ts";
 import {

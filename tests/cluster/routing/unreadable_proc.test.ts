@@ -2,7 +2,6 @@
  * pgpool's internal queries do not fail the statements of a user who may not read pg_proc, or other
  * catalogs.
  */
-// No second run: the tests count questions in the server's log.
 
 import { expect } from "bun:test";
 import {

@@ -2,7 +2,6 @@
  * Online recovery in replication modes with three pgpools on etcd. A write through any of them
  * during the copy would be missing on the new node.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";

@@ -2,7 +2,6 @@
  * Three pgpools in network namespaces, one PostgreSQL, and a client of the delegate IP. After any
  * host or link failure, one working node has the IP and the client can reconnect and write.
  */
-// No second run: rows may be lost.
 
 import { afterAll, beforeAll, expect } from "bun:test";
 import {

@@ -1,5 +1,4 @@
 /** Behavior of the other pgpools while the leader runs a slow failover_command for the primary. */
-// No second run: a client may commit on the former primary.
 import { expect } from "bun:test";
 import { rmSync, writeFileSync } from "node:fs";
 import { CertificateAuthority } from "../harness/certificate_authority.ts";

@@ -1,5 +1,4 @@
 /** Three nodes lose the primary: one promotes the standby, and writes continue through all. */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { Load, primaryOf, untilStatuses } from "../harness/failover_fixture.ts";

@@ -2,7 +2,6 @@
  * Online recovery in replication modes with three pgpools: all block clients during the second
  * stage and write to the new node afterwards.
  */
-// No second run: rows may be lost, or differ between servers.
 
 import { expect } from "bun:test";
 import { Load, script } from "../harness/failover_fixture.ts";
