@@ -25,7 +25,6 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
   [/^npm install|^npm run build$/, "every test of dist/pgpool comes after these two"],
   [/^npm (run (ok|cluster|interop|fuzz|test:all)|test)$/, "these run the tests"],
-  [/^PGPOOL_TEST_WORKERS=.* npm run cluster /, "these run tests too"],
   [/^npm run bench/, "it measures for minutes; tests/bench/table.test.ts reads its results"],
   [/^docker build/, "tests/cluster/operations/container_image.test.ts"],
   [/^podman build|^debootstrap|^tar --create/, "tests/cluster/operations/container_image.test.ts"],
