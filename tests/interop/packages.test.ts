@@ -44,7 +44,7 @@ async function expectWhole(bin: string): Promise<void> {
   const server = await Postgres.create(scope);
   const pgpool = await Pgpool.create(scope, { program, backends: [server], env: bare });
   await pgpool.untilServing();
-  expect(await pgpool.sql("SELECT 42 AS answer")).toEqual([{ response: "42" }]);
+  expect(await pgpool.sql("SELECT 42 AS answer")).toEqual([{ answer: "42" }]);
   expect(await pgpool.stop()).toBe("exit 0");
   const run = (name: string, word: string): Promise<CommandResult> =>
     runCommand([join(bin, name), word], { env: bare });

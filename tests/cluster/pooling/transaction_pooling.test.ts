@@ -74,7 +74,7 @@ test("fifty clients on two connections keep their own settings and statements", 
     await client.rows(`SET search_path = 's${i}'`);
     client.send(parse("s1", `SELECT ${i} + $1::int AS sum`), sync);
     await client.until("Z");
-    await client.rows(`PREPARE own AS SELECT 'sql ${i}' AS made`);
+    await client.rows(`PREPARE own AS SELECT 'sql ${i}' AS created`);
     for (let round = 0; round < 5; round++) {
       const [seen = {}] = await client.rows(
         `SELECT current_setting('application_name') AS name, current_setting('app.tenant') AS tenant,

@@ -50,14 +50,14 @@ const script = `
   const parser = await all.StatementParser.load();
   for (const [name, sql] of JSON.parse(await Bun.stdin.text())) {
     console.log(name);
-    parser.facts(sql);
-    new all.TokenText(sql);
+    parser.analysis(sql);
+    new all.TokenizedSql(sql);
     all.redactPasswords(sql);
-    all.isSteadyText(sql);
+    all.isTimeIndependentSql(sql);
     all.namesInCode(sql);
     try {
-      all.consoleCommandOf(sql);
-    } catch {} // it is none
+      all.parseConsoleCommand(sql);
+    } catch {} // not a console command
   }
   console.log("done");`;
 
