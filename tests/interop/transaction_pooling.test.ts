@@ -13,9 +13,9 @@ import {
   testNeeding,
 } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
-import { nodePostgres } from "./sharing/node_postgres.ts";
-import { postgresJs } from "./sharing/postgres_js.ts";
 import { type Route, routeEnv, startRoute, startServers, type Topology } from "./topology.ts";
+import { nodePostgres } from "./transaction_pooling/node_postgres.ts";
+import { postgresJs } from "./transaction_pooling/postgres_js.ts";
 
 const clients = 50;
 const connections = 5;
@@ -46,7 +46,7 @@ const inJava: Driver = async (port) => {
   return await lines([...(await javaClients), url, `${clients}`], port);
 };
 
-const path = (name: string) => join(import.meta.dirname, "sharing", name);
+const path = (name: string) => join(import.meta.dirname, "transaction_pooling", name);
 
 async function lines(
   command: readonly [string, ...string[]],

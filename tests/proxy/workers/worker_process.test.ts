@@ -59,7 +59,7 @@ describe("when a worker dies", () => {
   });
 
   onLinux("a client that it has received is not, as they may have talked", async () => {
-    const program = `${import.meta.dir}/played_worker.ts`;
+    const program = `${import.meta.dir}/mock_worker.ts`;
     expect(
       await givenBack(process.execPath, program, (worker) => worker.calls.notify("terminateAll")),
     ).toEqual([]);

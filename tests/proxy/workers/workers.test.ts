@@ -11,7 +11,7 @@ async function started() {
   const { engine } = engineFixture();
   const workers = new Workers({
     ...{ count: 1, engine, processSecret: new Uint8Array(), log: silent },
-    program: { file: process.execPath, args: [`${import.meta.dir}/played_worker.ts`] },
+    program: { file: process.execPath, args: [`${import.meta.dir}/mock_worker.ts`] },
     handlers: {} as MainApi,
     poolKey: () => undefined,
     readsAllStats: () => false,

@@ -1,8 +1,8 @@
 /** Socket calls made by a kernel transport connection. */
 import { expect, test } from "bun:test";
-import { KernelConn } from "../../../proxy/transport/kernel/conn.ts";
-import type { EpollPoller } from "../../../proxy/transport/kernel/epoll.ts";
-import type { EpollSocket, SocketOwner } from "../../../proxy/transport/kernel/epoll_socket.ts";
+import { KernelConn } from "../../../../proxy/transport/kernel/conn.ts";
+import type { EpollPoller } from "../../../../proxy/transport/kernel/epoll.ts";
+import type { EpollSocket, SocketOwner } from "../../../../proxy/transport/kernel/epoll_socket.ts";
 
 test("resumes reading once data buffered during a pause is delivered", async () => {
   let owner: SocketOwner | undefined;
