@@ -25,7 +25,7 @@ const startup = encodeFrontend({
 });
 
 const schema = `
-  CREATE TABLE runs (remains text);
+  CREATE TABLE runs (state text);
   CREATE FUNCTION leave_things() RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     PERFORM set_config('work_mem', '77MB', false), pg_advisory_lock(1);
     LISTEN news;
@@ -37,13 +37,13 @@ const schema = `
   CREATE VIEW leaving AS SELECT leave_things()::text;
   CREATE VIEW own_pid AS SELECT pg_backend_pid();
   CREATE VIEW zone AS SELECT change_zone();
-  CREATE VIEW remains AS SELECT concat_ws(' ', 'left:',
+  CREATE VIEW session_state AS SELECT concat_ws(' ', 'left:',
     CASE current_setting('work_mem') WHEN '77MB' THEN 'setting' END,
     (SELECT locktype FROM pg_locks WHERE locktype = 'advisory'),
     (SELECT pg_listening_channels()),
     (SELECT name FROM pg_prepared_statements WHERE name = 'old'),
     (SELECT relname FROM pg_class WHERE relname = 'mine'))`;
-const look = "INSERT INTO runs TABLE remains RETURNING *";
+const look = "INSERT INTO runs TABLE session_state RETURNING *";
 const lookExtended = `P "" ${look} | B "" "" | E ""`;
 
 /** A client of the engine. `observed` has values, error codes, and the types of other messages. */
@@ -107,7 +107,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   /** An engine with one connection, on which a client is about to leave after this statement. */
   async function fixtureOf(sql = "SELECT * FROM leaving", settings = {}) {
     await eventually(
-      () => server.value("TABLE remains"),
+      () => server.value("TABLE session_state"),
       (sessionState) => sessionState === "left:",
     );
     await server.sql("TRUNCATE runs");
@@ -161,7 +161,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     const next = await fixture.next();
     expect(await next.send(line)).toBe(response);
     expect(fixture.resets()).toEqual([reset]);
-    expect(await next.send("Q TABLE remains")).toBe("T left: C Z");
+    expect(await next.send("Q TABLE session_state")).toBe("T left: C Z");
     expect(await next.send("Q SELECT pg_backend_pid()")).toBe(`T ${fixture.pid} C Z`);
   });
 
@@ -224,9 +224,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       await locker.terminate();
       if (count === 1) expect(await observed).toBe(response);
       expect(fixture.resets()).toEqual(["P", "Q"]);
-      expect(await server.sql("TABLE runs")).toEqual(
-        count === 1 ? [{ sessionState: "left:" }] : [],
-      );
+      expect(await server.sql("TABLE runs")).toEqual(count === 1 ? [{ state: "left:" }] : []);
     });
   });
 });

@@ -12,8 +12,8 @@ const login = { user: superuser, database: "test" };
 
 const ROUNDS = 30;
 const DUE = "2020-03-04 05:06:07+00";
-const insertOf = (n: number, pending: string) =>
-  `INSERT INTO history (n, word, due, at) VALUES (${n}, '${"é".repeat(n % 3)}', '${pending}'::timestamptz, CURRENT_TIMESTAMP)`;
+const insertOf = (n: number, due: string) =>
+  `INSERT INTO history (n, word, due, at) VALUES (${n}, '${"é".repeat(n % 3)}', '${due}'::timestamptz, CURRENT_TIMESTAMP)`;
 
 knownTest(
   "all servers store each transaction's timestamp, and each statement is counted",
@@ -38,15 +38,15 @@ knownTest(
       }
 
       let n = 0;
-      const insertInTransaction = async (pending = DUE) => {
+      const insertInTransaction = async (due = DUE) => {
         await client.rows("BEGIN");
         await client.rows(`UPDATE total SET n = ${++n}`);
         expect(await client.rows("SELECT n FROM total")).toEqual([{ n: String(n) }]);
-        await client.rows(insertOf(n, pending));
+        await client.rows(insertOf(n, due));
       };
-      const repeat = async (times: number, pending = DUE) => {
+      const repeat = async (times: number, due = DUE) => {
         for (let round = 0; round < times; round++) {
-          await insertInTransaction(pending);
+          await insertInTransaction(due);
           await client.rows("COMMIT");
         }
       };
