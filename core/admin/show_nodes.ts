@@ -7,7 +7,9 @@ import { type BackendNode, isLive, roleOf } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
 import { routeReasons } from "../routing/reasons.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
-import type { AdminView, HealthCheckView, NodeCountersView } from "./view.ts";
+import type { AdminView, NodeCountersView } from "./view.ts";
+import type { HealthCheckView } from "../cluster/health.ts";
+import { NEVER_CHECKED } from "../cluster/health.ts";
 
 type NodeRow = { readonly node: BackendNode; readonly view: AdminView };
 
@@ -116,23 +118,6 @@ export function showPoolRouteStats(view: AdminView): Table {
     rows.filter(({ count }) => count > 0),
   );
 }
-
-/** The statistics of a node without health checks. */
-export const NEVER_CHECKED: HealthCheckView = {
-  total: 0,
-  success: 0,
-  fail: 0,
-  skip: 0,
-  retry: 0,
-  maxRetry: 0,
-  totalDurationMs: 0,
-  maxDurationMs: 0,
-  minDurationMs: 0,
-  lastCheck: undefined,
-  lastSuccess: undefined,
-  lastSkip: undefined,
-  lastFail: undefined,
-};
 
 const check = ({ node, view }: NodeRow): HealthCheckView =>
   view.node(node.id).healthCheck ?? NEVER_CHECKED;

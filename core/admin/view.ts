@@ -5,6 +5,7 @@
 
 import type { ClusterState, NodeId } from "../base/state.ts";
 import type { Config } from "../config/schema.ts";
+import type { HealthCheckView } from "../cluster/health.ts";
 
 export type AdminView = {
   /** Includes the session's overrides. */
@@ -140,26 +141,6 @@ export type NodeView = {
   readonly pgStatus: "up" | "down" | "unknown";
   /** Undefined while the node is not checked. */
   readonly healthCheck: HealthCheckView | undefined;
-};
-
-/**
- * Times are milliseconds since the epoch, undefined before the first such event. Durations are
- * milliseconds.
- */
-export type HealthCheckView = {
-  readonly total: number;
-  readonly success: number;
-  readonly fail: number;
-  readonly skip: number;
-  readonly retry: number;
-  readonly maxRetry: number;
-  readonly totalDurationMs: number;
-  readonly maxDurationMs: number;
-  readonly minDurationMs: number;
-  readonly lastCheck: number | undefined;
-  readonly lastSuccess: number | undefined;
-  readonly lastSkip: number | undefined;
-  readonly lastFail: number | undefined;
 };
 
 /** A client slot, the equivalent of a Pgpool-II child process. */

@@ -7,7 +7,6 @@
  * **replicas**.
  */
 
-import type { ServerIdentity } from "../cluster/endpoint.ts";
 
 declare const nodeIdBrand: unique symbol;
 /** Index of a backend in pgpool.conf (`backend_hostname0` is node 0). */
@@ -33,6 +32,22 @@ export type ClusteringMode =
   | "native_replication"
   | "snapshot_isolation"
   | "slony";
+
+/** Shows which of two primaries was promoted later. */
+export type Lineage = { readonly systemIdentifier: string; readonly timeline: number };
+
+/** The server that one new connection reached. */
+export type ServerIdentity = {
+  /** Differs between servers, and changes when a server restarts. */
+  readonly id: string;
+  readonly inRecovery: boolean;
+  /** For a primary, if it could be read. */
+  readonly lineage?: Lineage | undefined;
+  /** The IP address that was connected to. */
+  readonly address: string;
+  /** When the connection attempt began, in milliseconds since the epoch. */
+  readonly startedAt: number;
+};
 
 export type BackendNode = {
   readonly id: NodeId;

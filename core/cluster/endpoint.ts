@@ -3,20 +3,8 @@
  * another server or balance over several, and only new connections show where it leads.
  */
 
-import { type Lineage, supersedes } from "./primary.ts";
-
-/** The server that one new connection reached. */
-export type ServerIdentity = {
-  /** Differs between servers, and changes when a server restarts. */
-  readonly id: string;
-  readonly inRecovery: boolean;
-  /** For a primary, if it could be read. */
-  readonly lineage?: Lineage | undefined;
-  /** The IP address that was connected to. */
-  readonly address: string;
-  /** When the connection attempt began, in milliseconds since the epoch. */
-  readonly startedAt: number;
-};
+import { supersedes } from "./primary.ts";
+import type { ServerIdentity } from "../base/state.ts";
 
 /** Shared by all connections to one server. */
 export type EndpointServer = { readonly retiredAt: number | undefined };

@@ -3,11 +3,46 @@
  * counters for SHOW pool_health_check_stats. The caller schedules the next step at `wakeAt`.
  */
 
-import { NEVER_CHECKED } from "../admin/show_nodes.ts";
-import type { HealthCheckView } from "../admin/view.ts";
 import type { LogSeverity } from "../base/ports.ts";
 import type { NodeId, NodeStatus } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
+
+/**
+ * Times are milliseconds since the epoch, undefined before the first such event. Durations are
+ * milliseconds.
+ */
+export type HealthCheckView = {
+  readonly total: number;
+  readonly success: number;
+  readonly fail: number;
+  readonly skip: number;
+  readonly retry: number;
+  readonly maxRetry: number;
+  readonly totalDurationMs: number;
+  readonly maxDurationMs: number;
+  readonly minDurationMs: number;
+  readonly lastCheck: number | undefined;
+  readonly lastSuccess: number | undefined;
+  readonly lastSkip: number | undefined;
+  readonly lastFail: number | undefined;
+};
+
+/** The statistics of a node without health checks. */
+export const NEVER_CHECKED: HealthCheckView = {
+  total: 0,
+  success: 0,
+  fail: 0,
+  skip: 0,
+  retry: 0,
+  maxRetry: 0,
+  totalDurationMs: 0,
+  maxDurationMs: 0,
+  minDurationMs: 0,
+  lastCheck: undefined,
+  lastSuccess: undefined,
+  lastSkip: undefined,
+  lastFail: undefined,
+};
 
 /** Read at every step, so a reload takes effect immediately. */
 type HealthSettings = Pick<
@@ -327,3 +362,4 @@ function log(severity: LogSeverity, message: string, detail?: string): HealthEff
     ? { kind: "log", severity, message }
     : { kind: "log", severity, message, detail };
 }
+

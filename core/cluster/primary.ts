@@ -1,6 +1,7 @@
 /** Selects the primary from the servers' pg_is_in_recovery() results. */
 
 import type { NodeId } from "../base/state.ts";
+import type { Lineage } from "../base/state.ts";
 
 export type RoleReport = {
   readonly node: NodeId;
@@ -10,9 +11,6 @@ export type RoleReport = {
   /** For a primary in streaming replication; undefined when it could not be read. */
   readonly lineage?: Lineage | undefined;
 };
-
-/** Shows which of two primaries was promoted later. */
-export type Lineage = { readonly systemIdentifier: string; readonly timeline: number };
 
 /** Whether `one` was promoted after `other` was the primary of the same cluster. */
 export const supersedes = (one: Lineage | undefined, other: Lineage | undefined): boolean =>

@@ -5,7 +5,8 @@
 
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
-import { type Lineage, type RoleReport, supersedes } from "./primary.ts";
+import { type RoleReport, supersedes } from "./primary.ts";
+import type { Lineage } from "../base/state.ts";
 
 export type PrimaryChange = {
   /** Undefined: the primary has become a standby, and there is no other primary yet. */

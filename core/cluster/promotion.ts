@@ -6,7 +6,6 @@
 
 import type { NodeId } from "../base/state.ts";
 import { formatLsn } from "./lsn.ts";
-import type { Lineage } from "./primary.ts";
 import type {
   DetachedStandby,
   OtherPrimary,
@@ -15,6 +14,7 @@ import type {
   StandbyReport,
 } from "./promotion_input.ts";
 import { dataLossRisk } from "./synchronous.ts";
+import type { Lineage } from "../base/state.ts";
 
 type PromotionDecision =
   /** `isContested`: another pgpool may prefer a standby that must stay detached here. */

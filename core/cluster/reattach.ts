@@ -12,7 +12,8 @@ import {
   isLive,
   type NodeId,
 } from "../base/state.ts";
-import { type Lineage, supersedes } from "./primary.ts";
+import { supersedes } from "./primary.ts";
+import type { Lineage } from "../base/state.ts";
 
 /** A node that was lost. Times are milliseconds since the epoch. */
 type Loss = { readonly node: NodeId; readonly at: number; readonly wasUsed: boolean };

@@ -18,7 +18,8 @@ import {
   noopHandler,
   type Transport,
 } from "../transport/conn.ts";
-import { type BackendTls, negotiateTls } from "./backend_tls.ts";
+import { negotiateTls } from "./backend_tls.ts";
+import type { BackendTls } from "../transport/handshake.ts";
 
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
 

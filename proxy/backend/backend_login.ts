@@ -18,13 +18,9 @@ import {
   type BackendLogin,
   type LoginResponse,
 } from "./backend.ts";
-import {
-  type BackendTls,
-  BackendTlsFailed,
-  handshakeRejection,
-  isTlsOptional,
-  negotiateTls,
-} from "./backend_tls.ts";
+import { BackendTlsFailed, handshakeRejection, negotiateTls } from "./backend_tls.ts";
+import type { BackendTls } from "../transport/handshake.ts";
+import { isTlsOptional } from "../transport/handshake.ts";
 
 /** Limit on notices during login. */
 const noticeCountMax = 64;

@@ -1,5 +1,5 @@
 /** Runs internal queries on a server connection, bypassing the session. */
-import type { BackendRefused } from "../../core/auth/client.ts";
+import { BackendRefused } from "../../core/auth/client.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { decodeBackend } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
@@ -11,6 +11,9 @@ import type { ConnHandler } from "../transport/conn.ts";
 import { asError } from "../transport/delivery.ts";
 import type { Backend } from "./backend.ts";
 import { refused } from "./backend_login.ts";
+
+const QUERY_TIMEOUT_MS = 10_000;
+const FEATURE_NOT_SUPPORTED = "0A000";
 
 type Row = readonly (string | undefined)[];
 
@@ -157,4 +160,18 @@ function rowOf(frame: Frame): Row {
   const message = decodeBackend(frame);
   const values = message.kind === "DataRow" ? message.values : [];
   return values.map((value) => (value === null ? undefined : utf8.decode(value)));
+}
+
+/**
+ * Undefined on failure. Unless the server returned an error, closes the connection, since a
+ * response may still arrive.
+ */
+export async function queryRow(backend: Backend, query: string): Promise<Row | undefined> {
+  try {
+    return (await queryRows(backend, query, QUERY_TIMEOUT_MS))[0];
+  } catch (error) {
+    if (!(error instanceof BackendRefused)) backend.close();
+    else if (error.code === FEATURE_NOT_SUPPORTED) backend.refusesReads = true;
+    return undefined;
+  }
 }

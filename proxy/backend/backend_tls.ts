@@ -3,17 +3,11 @@ import { isIP } from "node:net";
 import { AuthenticationFailed, BackendUnavailable } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { Config } from "../../core/config/schema.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type Channel, ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
-import type { ClientTls } from "../transport/conn.ts";
 import { CertificateRejected, postgresqlAlpn } from "../transport/handshake.ts";
-
-export type BackendTls = Omit<ClientTls, "serverName" | "verifyName"> & {
-  /** Undefined for Pgpool-II's `ssl = on`: like `prefer`, but a failure is never retried without TLS. */
-  readonly mode?: Exclude<Config["backend_sslmode"], "" | "disable">;
-  readonly sendsSni?: boolean;
-};
+import type { BackendTls } from "../transport/handshake.ts";
+import { isTlsOptional } from "../transport/handshake.ts";
 
 type Server = { readonly id: NodeId; readonly hostname: string; readonly port: number };
 
@@ -30,9 +24,6 @@ export class BackendTlsFailed extends AuthenticationFailed {
     });
   }
 }
-
-export const isTlsOptional = ({ mode }: BackendTls): boolean =>
-  mode === undefined || mode === "allow" || mode === "prefer";
 
 const sslRequest = encodeFrontend({ kind: "SSLRequest" });
 

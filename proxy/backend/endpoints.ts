@@ -13,7 +13,7 @@ import {
   primaryOrMain,
   replicates,
 } from "../../core/base/state.ts";
-import { Endpoint, type EndpointServer, type ServerIdentity } from "../../core/cluster/endpoint.ts";
+import { Endpoint, type EndpointServer } from "../../core/cluster/endpoint.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { isDenied, noPassword } from "../transaction_pool/login_refused.ts";
@@ -21,6 +21,7 @@ import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
+import type { ServerIdentity } from "../../core/base/state.ts";
 
 interface EndpointEngine {
   readonly config: Config;

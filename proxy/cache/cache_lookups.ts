@@ -28,21 +28,7 @@ import {
 } from "./catalog_names.ts";
 import { underlyingRelationsSql } from "./catalog_sql.ts";
 import { ddlNamesSql } from "./ddl_functions.ts";
-
-export type CacheLookup =
-  /** The user and the settings of the session, on the node for the read. */
-  | { readonly kind: "settings" }
-  /** Database-wide metadata. */
-  | { readonly kind: "database" }
-  | { readonly kind: "relation"; readonly relation: RelationName }
-  | { readonly kind: "function"; readonly function: FunctionName }
-  /** Whether the session can read pg_proc, which database and function lookups need. */
-  | { readonly kind: "catalog_access" }
-  /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
-  | { readonly kind: "position" }
-  | { readonly kind: "replayed" }
-  /** Which of these server processes still exist; null for none. */
-  | { readonly kind: "processes"; readonly pids: readonly number[] };
+import type { CacheLookup } from "../routing/catalog_lookups.ts";
 
 /**
  * The properties of the relations of this name. For a view or a parent table they include those of all

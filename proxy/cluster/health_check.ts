@@ -2,7 +2,6 @@
  * Runs the health checks of all nodes independently. Each has a state machine (core/cluster/health.ts), a
  * timer and at most one connection, so a node that hangs delays only its own next check.
  */
-import type { HealthCheckView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import {
@@ -16,6 +15,7 @@ import {
   stepHealth,
   wakeAt,
 } from "../../core/cluster/health.ts";
+import type { HealthCheckView } from "../../core/cluster/health.ts";
 
 export type ProbeResult =
   | { readonly kind: "answered"; readonly warning?: string }

@@ -13,16 +13,8 @@ import {
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
-import type { ServerIdentity } from "../../core/cluster/endpoint.ts";
 import { formatLsn, parseLsn } from "../../core/cluster/lsn.ts";
-import {
-  type Lineage,
-  type PrimarySelection,
-  type RoleReport,
-  selectPrimary,
-  supersedes,
-  whyIneligible,
-} from "../../core/cluster/primary.ts";
+import { type PrimarySelection, type RoleReport, selectPrimary, supersedes, whyIneligible } from "../../core/cluster/primary.ts";
 import { detectPrimaryChange, type PrimaryChange } from "../../core/cluster/primary_change.ts";
 import type { ProbedRole } from "../../core/cluster/reattach.ts";
 import { serverIdSql, standbyTimelineSql, TimelineCheck } from "../../core/cluster/timeline.ts";
@@ -41,6 +33,8 @@ import { type Address, backendAt } from "./backend_lookup.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { queryStatsReaders } from "./stats_readers.ts";
+import type { Lineage } from "../../core/base/state.ts";
+import type { ServerIdentity } from "../../core/base/state.ts";
 
 /** One node's results in one round. */
 export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {

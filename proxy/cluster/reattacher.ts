@@ -6,7 +6,6 @@
 import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { AdminResult } from "../../core/cluster/control.ts";
-import type { Lineage } from "../../core/cluster/primary.ts";
 import {
   type LostNodes,
   nodesToProbe,
@@ -16,6 +15,7 @@ import {
   type ReattachInput,
   updateLostNodes,
 } from "../../core/cluster/reattach.ts";
+import type { Lineage } from "../../core/base/state.ts";
 
 export type ReattacherPorts = {
   readonly state: () => ClusterState;

@@ -7,13 +7,13 @@ import type { ConnHandler } from "../transport/conn.ts";
 
 interface ServedClient {
   readonly session: Session;
-  readonly meter: Meter;
+  readonly meter: Meter<NodeLink>;
   serverClosed(link: NodeLink, error: Error | undefined): void;
 }
 
 export class ServerHandler implements ConnHandler {
   readonly #client: ServedClient;
-  readonly #meter: Meter;
+  readonly #meter: Meter<NodeLink>;
   readonly #link: NodeLink;
   readonly #backend: Backend;
 

@@ -7,12 +7,11 @@
  * them on ALTER ROLE, so an extra index scan reveals a change. This misses a change during the
  * connection's login, so `auth_user` rereads the password before reuse.
  */
-import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
-import { queryRows } from "../backend/backend_query.ts";
 import { EQUALS } from "../cache/catalog_names.ts";
+import { queryRow } from "../backend/backend_query.ts";
 
 /** The result of the last checks for a user and a database. */
 type CheckResult = {
@@ -74,8 +73,6 @@ const UNVERIFIABLE_TTL_MS = 10_000;
  * committed.
  */
 const CACHE_BYPASS_MS = 1000;
-const QUERY_TIMEOUT_MS = 10_000;
-const FEATURE_NOT_SUPPORTED = "0A000";
 const CACHE_SIZE_MAX = 10_000;
 
 export class AccessValidator {
@@ -268,16 +265,3 @@ async function queryFingerprint(backend: Backend, query: string): Promise<string
 const fingerprintOf = ([before, mayConnect, after, ...rest]: Row): string =>
   JSON.stringify([Number(after) - Number(before), mayConnect, ...rest]);
 
-/**
- * Undefined on failure. Unless the server returned an error, closes the connection, since a
- * response may still arrive.
- */
-export async function queryRow(backend: Backend, query: string): Promise<Row | undefined> {
-  try {
-    return (await queryRows(backend, query, QUERY_TIMEOUT_MS))[0];
-  } catch (error) {
-    if (!(error instanceof BackendRefused)) backend.close();
-    else if (error.code === FEATURE_NOT_SUPPORTED) backend.refusesReads = true;
-    return undefined;
-  }
-}

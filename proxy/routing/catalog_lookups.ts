@@ -69,3 +69,18 @@ export type CatalogLookup =
   | { readonly kind: "columns"; readonly relation: WrittenTable }
   /** The current transaction's isolation level and, if reported, its read-only flag. */
   | { readonly kind: "isolation" };
+
+export type CacheLookup =
+  /** The user and the settings of the session, on the node for the read. */
+  | { readonly kind: "settings" }
+  /** Database-wide metadata. */
+  | { readonly kind: "database" }
+  | { readonly kind: "relation"; readonly relation: RelationName }
+  | { readonly kind: "function"; readonly function: FunctionName }
+  /** Whether the session can read pg_proc, which database and function lookups need. */
+  | { readonly kind: "catalog_access" }
+  /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
+  | { readonly kind: "position" }
+  | { readonly kind: "replayed" }
+  /** Which of these server processes still exist; null for none. */
+  | { readonly kind: "processes"; readonly pids: readonly number[] };

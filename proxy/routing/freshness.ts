@@ -1,6 +1,6 @@
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import type { CacheLookup } from "../cache/cache_lookups.ts";
+import type { CacheLookup } from "./catalog_lookups.ts";
 
 /** Lookups that must run first, and their node: a standby, or the primary by default. */
 export type FreshnessLookups = {

@@ -4,7 +4,6 @@
  */
 import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 import { RequestSample } from "./request_sample.ts";
 
@@ -112,17 +111,17 @@ const lacksSync = (chunk: Uint8Array): boolean =>
   !endsAt(chunk, chunk.length - HEADER_SIZE, FRONTEND.Sync) &&
   chunk[0] !== FRONTEND.Query;
 
-type MeteredSession = {
+type MeteredSession<Link> = {
   readonly busy: boolean;
   readonly inTransaction: boolean;
   readonly stream: { readonly hasPartialMessage: boolean };
   fromClient(chunk: Uint8Array): void;
-  fromNode(link: NodeLink, chunk: Uint8Array): void;
+  fromNode(link: Link, chunk: Uint8Array): void;
 };
 
 /** Forwards messages to a session and measures their latency. */
-export class Meter {
-  readonly #session: MeteredSession;
+export class Meter<Link = unknown> {
+  readonly #session: MeteredSession<Link>;
   readonly #all: Meters;
   readonly #traffic: Float64Array;
   /** The current request's sample weight; 0 if not sampled. */
@@ -137,7 +136,7 @@ export class Meter {
   /** Whether the last message was a Flush. Its implicit transaction lasts until a Sync. */
   #awaitsSync = false;
 
-  constructor(session: MeteredSession, all: Meters, database: string) {
+  constructor(session: MeteredSession<Link>, all: Meters, database: string) {
     this.#session = session;
     this.#all = all;
     this.#traffic = all.of(database);
@@ -178,7 +177,7 @@ export class Meter {
     this.#transactionSince = this.#since;
   }
 
-  fromNode(link: NodeLink, chunk: Uint8Array): void {
+  fromNode(link: Link, chunk: Uint8Array): void {
     const session = this.#session;
     add(this.#traffic, TRAFFIC.sent, chunk.length);
     const startedAt = this.#weight > 0 ? this.#all.now() : 0;

@@ -1,6 +1,8 @@
 /** TLS options and errors shared by all transports. */
 import { constants } from "node:crypto";
 import type { ServerTls } from "./conn.ts";
+import type { Config } from "../../core/config/schema.ts";
+import type { ClientTls } from "./conn.ts";
 
 /** The ALPN name PostgreSQL registered (protocol chapter, "SSL Session Encryption"). */
 export const postgresqlAlpn = "postgresql";
@@ -43,3 +45,12 @@ export function alpnMissing(): Error {
 export function plainBytesBeforeTls(): Error {
   return tlsFailure(new Error("received unencrypted data before the handshake"));
 }
+
+export type BackendTls = Omit<ClientTls, "serverName" | "verifyName"> & {
+  /** Undefined for Pgpool-II's `ssl = on`: like `prefer`, but a failure is never retried without TLS. */
+  readonly mode?: Exclude<Config["backend_sslmode"], "" | "disable">;
+  readonly sendsSni?: boolean;
+};
+
+export const isTlsOptional = ({ mode }: BackendTls): boolean =>
+  mode === undefined || mode === "allow" || mode === "prefer";

@@ -8,9 +8,10 @@ import { ConfigError } from "../../core/base/errors.ts";
 import type { Validity } from "../../core/config/certificate_expiry.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { type BackendTls, isTlsOptional } from "../backend/backend_tls.ts";
 import { channelBindingHash } from "./certificate.ts";
 import type { ClientTls, ServerTls } from "./conn.ts";
+import type { BackendTls } from "./handshake.ts";
+import { isTlsOptional } from "./handshake.ts";
 
 /** The parameters this file reads. */
 export type TlsConfig = Pick<

@@ -7,7 +7,6 @@ import { ConfigError } from "../../../core/base/errors.ts";
 import type { Validity } from "../../../core/config/certificate_expiry.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { BackendTls } from "../../../proxy/backend/backend_tls.ts";
 import type { ClientTls, ServerTls } from "../../../proxy/transport/conn.ts";
 import {
   backendTlsOf,
@@ -23,6 +22,7 @@ import {
   validitiesOf,
 } from "../../../proxy/transport/tls.ts";
 import { accountName, fileProblem } from "../../cli/file_problem.ts";
+import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 
 export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_command">;
 

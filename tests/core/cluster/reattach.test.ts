@@ -8,7 +8,6 @@ import {
   withNode,
   withPrimary,
 } from "../../../core/base/state.ts";
-import type { Lineage } from "../../../core/cluster/primary.ts";
 import {
   type LostNodes,
   nodesToProbe,
@@ -18,6 +17,7 @@ import {
   type ReattachInput,
   updateLostNodes,
 } from "../../../core/cluster/reattach.ts";
+import type { Lineage } from "../../../core/base/state.ts";
 
 /** `u` up, `w` waiting, `d` down, `r` down by order, `a` down and awaited; and the primary: "uu 0". */
 function clusterOf(text: string, mode: ClusteringMode, at: number): ClusterState {

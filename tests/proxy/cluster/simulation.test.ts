@@ -13,12 +13,7 @@ import {
   nodeId,
 } from "../../../core/base/state.ts";
 import type { LostPrimary } from "../../../core/cluster/failover.ts";
-import {
-  type Lineage,
-  type RoleReport,
-  selectPrimary,
-  supersedes,
-} from "../../../core/cluster/primary.ts";
+import { type RoleReport, selectPrimary, supersedes } from "../../../core/cluster/primary.ts";
 import { detectPrimaryChange } from "../../../core/cluster/primary_change.ts";
 import { decidePromotion } from "../../../core/cluster/promotion.ts";
 import type { Fence } from "../../../core/cluster/promotion_input.ts";
@@ -28,6 +23,7 @@ import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health_check.ts";
 import { Reattacher } from "../../../proxy/cluster/reattacher.ts";
 import { randomOf } from "../../random.ts";
+import type { Lineage } from "../../../core/base/state.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */
 type Method = "command" | "promote" | "promote after fencing" | "native replication";
