@@ -353,7 +353,7 @@ function* detachSecondPrimary(node: BackendNode, primary: NodeId | undefined): S
   yield { kind: "change", statuses: new Map([[node.id, "down"]]) };
   yield { kind: "record" };
   yield* finishTransition(primary);
-  return "rival";
+  return "second_primary";
 }
 
 function* restore(id: NodeId, before: ClusterState): Steps<Outcome> {

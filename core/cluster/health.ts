@@ -77,15 +77,15 @@ export type HealthInput = {
 export type HealthEvent =
   /** `wakeAt` was reached, or the node or its settings changed. */
   | { readonly kind: "tick" }
-  | { readonly kind: "answered" }
+  | { readonly kind: "succeeded" }
   /** Local resource exhaustion, such as no file descriptors. Implies nothing about the server. */
-  | { readonly kind: "lacking"; readonly why: string }
+  | { readonly kind: "resource_error"; readonly why: string }
   | { readonly kind: "failed"; readonly why: string; readonly timedOut: boolean };
 
 export type HealthEffect =
   /**
-   * Connect once with this timeout (0 disables it). The next event must be "answered", "failed" or
-   * "lacking".
+   * Connect once with this timeout (0 disables it). The next event must be "succeeded", "failed" or
+   * "resource_error".
    */
   | { readonly kind: "try"; readonly timeoutMs: number }
   | {
@@ -103,15 +103,15 @@ export type HealthEffect =
   | { readonly kind: "attach"; readonly restore: boolean };
 
 type HealthPhase =
-  | { readonly name: "resting"; readonly wakeAt: number }
+  | { readonly name: "idle"; readonly wakeAt: number }
   | Round<"trying">
   | (Round<"pausing"> & { readonly wakeAt: number });
 
 /**
- * For a down node, "failback" attaches it because it streams again, and "look" only updates its
+ * For a down node, "failback" attaches it because it streams again, and "probe" only updates its
  * reachability.
  */
-type Purpose = "check" | "failback" | "look";
+type Purpose = "check" | "failback" | "probe";
 
 type Round<N extends string> = {
   readonly name: N;
@@ -154,7 +154,7 @@ const DOWN_PROBE_TIMEOUT_MS = 10_000;
 
 /** The first step starts a check immediately. */
 export const initialHealth: HealthState = {
-  phase: { name: "resting", wakeAt: 0 },
+  phase: { name: "idle", wakeAt: 0 },
   isReachable: undefined,
   resourceError: undefined,
   nextFailbackAt: 0,
@@ -164,15 +164,15 @@ export const initialHealth: HealthState = {
 export function stepHealth(state: HealthState, event: HealthEvent, input: HealthInput): Step {
   const { phase } = state;
   switch (phase.name) {
-    case "resting":
+    case "idle":
       if (event.kind !== "tick" || input.now < phase.wakeAt) return [state, []];
       return beginRound(state, input);
     case "pausing":
       if (event.kind !== "tick" || input.now < phase.wakeAt) return [state, []];
       return [{ ...state, phase: retryPhase(phase) }, [tryOnce(input, phase.purpose)]];
     case "trying":
-      if (event.kind === "lacking") return onResourceError(state, phase, event.why, input);
-      if (event.kind === "answered") return onSuccess(clearResourceError(state), phase, input);
+      if (event.kind === "resource_error") return onResourceError(state, phase, event.why, input);
+      if (event.kind === "succeeded") return onSuccess(clearResourceError(state), phase, input);
       if (event.kind === "failed") return onFailure(clearResourceError(state), phase, event, input);
       return [state, []];
   }
@@ -180,7 +180,7 @@ export function stepHealth(state: HealthState, event: HealthEvent, input: Health
 
 /** Called when the node or its settings change. */
 export const scheduleNow = (state: HealthState): HealthState =>
-  state.phase.name === "resting" ? { ...state, phase: { name: "resting", wakeAt: 0 } } : state;
+  state.phase.name === "idle" ? { ...state, phase: { name: "idle", wakeAt: 0 } } : state;
 
 /** Overrides the last successful check after a client's connection was refused. */
 export const markUnreachable = (state: HealthState): HealthState =>
@@ -198,7 +198,7 @@ function beginRound(state: HealthState, input: HealthInput): Step {
       {
         ...state,
         isReachable: undefined,
-        phase: { name: "resting", wakeAt: now + DISABLED_POLL_MS },
+        phase: { name: "idle", wakeAt: now + DISABLED_POLL_MS },
       },
       [],
     ];
@@ -216,7 +216,7 @@ function beginRound(state: HealthState, input: HealthInput): Step {
 
 function purposeOf(state: HealthState, { status, streamsAgain, now }: HealthInput): Purpose {
   if (status !== "down") return "check";
-  return streamsAgain && now >= state.nextFailbackAt ? "failback" : "look";
+  return streamsAgain && now >= state.nextFailbackAt ? "failback" : "probe";
 }
 
 function onSuccess(state: HealthState, phase: Round<"trying">, input: HealthInput): Step {
@@ -226,7 +226,7 @@ function onSuccess(state: HealthState, phase: Round<"trying">, input: HealthInpu
     effects.push(log("LOG", `health check retrying on DB node: ${node} succeeded`));
   }
   const healthy = { ...state, isReachable: true };
-  if (phase.purpose === "look") return [finishRound(healthy, phase, input), effects];
+  if (phase.purpose === "probe") return [finishRound(healthy, phase, input), effects];
   if (phase.purpose === "failback") {
     if (status !== "down") return [scheduleNext(healthy, input), effects]; // it was attached meanwhile
     effects.push(log("LOG", `request auto failback, node id:${node}`));
@@ -264,7 +264,7 @@ function onFailure(
 ): Step {
   const { node, now, settings } = input;
   const unhealthy = { ...state, isReachable: false };
-  if (phase.purpose === "look") return [finishRound(unhealthy, phase, input), []];
+  if (phase.purpose === "probe") return [finishRound(unhealthy, phase, input), []];
   // With health checks disabled, a probe can only end a quarantine, even if the node was attached
   // meanwhile.
   const isOn = settings.health_check_period > 0;
@@ -313,7 +313,7 @@ const retryPhase = ({ since, retries, purpose }: Round<"pausing">): Round<"tryin
 const scheduleNext = (state: HealthState, { settings, now }: HealthInput): HealthState => ({
   ...state,
   phase: {
-    name: "resting",
+    name: "idle",
     wakeAt: now + (settings.health_check_period * 1000 || QUARANTINE_INTERVAL_MS),
   },
 });
@@ -327,9 +327,9 @@ function finishRound(
   input: HealthInput,
 ): HealthState {
   const next = purposeOf(state, input);
-  return next === purpose || next === "look"
+  return next === purpose || next === "probe"
     ? scheduleNext(state, input)
-    : { ...state, phase: { name: "resting", wakeAt: input.now } };
+    : { ...state, phase: { name: "idle", wakeAt: input.now } };
 }
 
 /** An informational probe always has a timeout, so it cannot block the next check. */
@@ -337,7 +337,7 @@ function tryOnce({ settings }: HealthInput, purpose: Purpose): HealthEffect {
   const timeoutMs = settings.health_check_timeout * 1000;
   return {
     kind: "try",
-    timeoutMs: purpose === "look" && timeoutMs === 0 ? DOWN_PROBE_TIMEOUT_MS : timeoutMs,
+    timeoutMs: purpose === "probe" && timeoutMs === 0 ? DOWN_PROBE_TIMEOUT_MS : timeoutMs,
   };
 }
 
@@ -362,4 +362,3 @@ function log(severity: LogSeverity, message: string, detail?: string): HealthEff
     ? { kind: "log", severity, message }
     : { kind: "log", severity, message, detail };
 }
-

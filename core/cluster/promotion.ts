@@ -48,7 +48,7 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
     if (input.mayReturn) return { kind: "return" };
     return wait(`node ${lost} was detached by order and still serves as the primary`);
   }
-  if (oldPrimary.kind === "unseen" && fence !== "done") {
+  if (oldPrimary.kind === "unknown" && fence !== "done") {
     return wait(`it is not known whether node ${lost} is gone: ${oldPrimary.why}`);
   }
   if (oldPrimary.kind === "unclear" && (fence === "none" || oldPrimary.isAlive)) {

@@ -9,7 +9,7 @@ export type OldPrimary =
   | { readonly kind: "primary" }
   | { readonly kind: "standby" }
   /** pgpool could not connect because of local resource exhaustion. */
-  | { readonly kind: "unseen"; readonly why: string }
+  | { readonly kind: "unknown"; readonly why: string }
   /** No usable response. `isAlive` is true if a server rejected the login. */
   | { readonly kind: "unclear"; readonly why: string; readonly isAlive: boolean };
 

@@ -84,8 +84,8 @@ function awaitedNow(
   return hasPrimary(state) || !wasWritten ? ids : ids.slice(-1);
 }
 
-/** "streaming" is a standby that receives WAL. "there" means reachable, role unknown. */
-export type ProbedRole = "primary" | "standby" | "streaming" | "there";
+/** "streaming" is a standby that receives WAL. "reachable" has an unknown role. */
+export type ProbedRole = "primary" | "standby" | "streaming" | "reachable";
 
 export type ReattachInput = {
   readonly lost: LostNodes;
@@ -178,10 +178,10 @@ function reattachableLostNodes(input: ReattachInput): readonly NodeId[] {
 
 /** In logical replication every server reports itself as primary. */
 const roleOf = (node: NodeId, { state, roles }: ReattachInput): ProbedRole | undefined =>
-  state.mode === "logical_replication" ? "there" : roles.get(node);
+  state.mode === "logical_replication" ? "reachable" : roles.get(node);
 
 /** A node whose role is unknown keeps its previous role. */
 function isPrimary(node: NodeId, input: ReattachInput): boolean {
   const role = roleOf(node, input);
-  return role === "primary" || (role === "there" && node === input.lost.lastPrimary);
+  return role === "primary" || (role === "reachable" && node === input.lost.lastPrimary);
 }

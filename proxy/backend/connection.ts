@@ -170,7 +170,7 @@ export type FailureKind =
   /** The server is healthy but rejected the login. */
   | "alive"
   /** Unknown, because of local resource exhaustion. */
-  | "unseen"
+  | "unknown"
   /**
    * The server is starting, stopping, recovering or unreachable, timed out, or violated the
    * protocol.
@@ -181,7 +181,7 @@ export function classifyFailure(error: unknown): FailureKind {
   if (error instanceof BackendRefused) return isServerHealthy(error) ? "alive" : "failing";
   // The password is missing in pgpool, the authentication method is not supported, or TLS is misconfigured.
   if (error instanceof AuthenticationFailed) return "alive";
-  if (resourceErrorOf(error) !== undefined) return "unseen";
+  if (resourceErrorOf(error) !== undefined) return "unknown";
   const cause = error instanceof Error ? error.cause : undefined;
   const { code } = (cause ?? {}) as { readonly code?: unknown };
   return code === "ECONNREFUSED" || code === "ENOENT" ? "refused" : "failing";

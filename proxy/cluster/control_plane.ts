@@ -145,7 +145,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       findSuccessor: (lost) => this.#streaming.findSuccessor(lost),
       mayBePrimary: async (node) => {
         const role = this.#isSimulatedDown(node) ? undefined : await this.#streaming.roleOf(node);
-        return role === "primary" || role === "there";
+        return role === "primary" || role === "reachable";
       },
       elect: async (lost) => (this.#isLeader ? await this.#promotion.elect(lost) : undefined),
       run: async (text) => void (await runCommand(text, log, this.#stop.signal)),
@@ -361,7 +361,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       const timeoutMs = this.#options.deps.addressOf(node).connectTimeoutMs;
       const { signal } = this.#stop;
       let result = await this.#probe(node, timeoutMs, signal);
-      while (result.kind === "lacking" && !signal.aborted) {
+      while (result.kind === "resource_error" && !signal.aborted) {
         await sleep(RESOURCE_RETRY_MS, signal);
         result = await this.#probe(node, timeoutMs, signal);
       }
@@ -460,7 +460,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   /** Returns the reason for a refusal. The node's status may be stale, as health checks are optional. */
   async #probeSwitchoverTarget(node: NodeId): Promise<string | undefined> {
     const result = await this.#probe(node, SWITCHOVER_PROBE_MS, this.#stop.signal);
-    if (result.kind === "answered") return undefined;
+    if (result.kind === "succeeded") return undefined;
     return `cannot switch over to node ${node}, which is unreachable: ${result.why}`;
   }
 
@@ -543,11 +543,11 @@ export class ControlPlane implements ClusterControl, EngineControl {
     };
     try {
       await withBackend(deps, node, login, { timeoutMs: limitMs, signal }, async () => {});
-      return { kind: "answered" };
+      return { kind: "succeeded" };
     } catch (error) {
       const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
-      if (failureKind === "alive") return { kind: "answered", warning: why };
-      if (failureKind === "unseen") return { kind: "lacking", why };
+      if (failureKind === "alive") return { kind: "succeeded", warning: why };
+      if (failureKind === "unknown") return { kind: "resource_error", why };
       return { kind: "failed", why, timedOut: error instanceof ProbeTimeout };
     }
   }

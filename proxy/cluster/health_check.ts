@@ -18,8 +18,8 @@ import {
 import type { HealthCheckView } from "../../core/cluster/health.ts";
 
 export type ProbeResult =
-  | { readonly kind: "answered"; readonly warning?: string }
-  | { readonly kind: "lacking"; readonly why: string }
+  | { readonly kind: "succeeded"; readonly warning?: string }
+  | { readonly kind: "resource_error"; readonly why: string }
   | { readonly kind: "failed"; readonly why: string; readonly timedOut: boolean };
 
 export type HealthPorts = {
@@ -143,7 +143,7 @@ class NodeCheck {
 
   async #probe(timeoutMs: number): Promise<void> {
     const result = await this.#ports.attempt(this.#node, timeoutMs, this.#signal);
-    if (result.kind === "answered") this.#warnLoginFailure(result.warning);
+    if (result.kind === "succeeded") this.#warnLoginFailure(result.warning);
     this.#step(result);
   }
 

@@ -14,7 +14,13 @@ import {
 import { clampDelay } from "../../core/base/timer.ts";
 import { parseConninfo, serversOf } from "../../core/cluster/conninfo.ts";
 import { formatLsn, parseLsn } from "../../core/cluster/lsn.ts";
-import { type PrimarySelection, type RoleReport, selectPrimary, supersedes, whyIneligible } from "../../core/cluster/primary.ts";
+import {
+  type PrimarySelection,
+  type RoleReport,
+  selectPrimary,
+  supersedes,
+  whyIneligible,
+} from "../../core/cluster/primary.ts";
 import { detectPrimaryChange, type PrimaryChange } from "../../core/cluster/primary_change.ts";
 import type { ProbedRole } from "../../core/cluster/reattach.ts";
 import { serverIdSql, standbyTimelineSql, TimelineCheck } from "../../core/cluster/timeline.ts";
@@ -194,7 +200,7 @@ async function probeRole(
       return { result: "primary", lineage: await lineageOf(backend).catch(() => undefined) };
     });
   } catch (error) {
-    return classifyFailure(error) === "alive" ? { result: "there" } : undefined;
+    return classifyFailure(error) === "alive" ? { result: "reachable" } : undefined;
   }
 }
 

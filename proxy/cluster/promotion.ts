@@ -284,7 +284,7 @@ export class Promotion {
     } catch (error) {
       const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
       if (failureKind === "refused") return { kind: "refused" };
-      if (failureKind === "unseen") return { kind: "unseen", why };
+      if (failureKind === "unknown") return { kind: "unknown", why };
       return { kind: "unclear", why, isAlive: failureKind === "alive" };
     }
   }

@@ -93,7 +93,7 @@ export function expireVotes(
 
 /** What the requesting pgpool does with the response. */
 export type RequesterAction =
-  | "do_it"
+  | "execute"
   /** Stop using the backend until quorum is restored or the backend recovers. */
   | "quarantine"
   /** A peer executes it, or may still agree. The result arrives with the leader's status. */
@@ -108,7 +108,7 @@ export function requesterAction(name: FailoverFunction, result: FailoverResult):
   const isFailback = name === "FAILBACK_REQUEST";
   switch (result) {
     case "PROCEED":
-      return "do_it";
+      return "execute";
     case "NO_QUORUM":
     case "CONSENSUS_MAY_FAIL":
       if (name === "DEGENERATE_BACKEND_REQUEST") return "quarantine";

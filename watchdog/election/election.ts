@@ -49,7 +49,7 @@ function dispatch(step: ElectionStep, event: WatchdogEvent): void {
   switch (event.kind) {
     case "start":
       for (const remote of step.remotes) step.dial(remote);
-      step.transition("it listens");
+      step.transition("started");
       return;
     case "moved":
       for (const remote of step.active()) step.dial(remote);
@@ -62,10 +62,10 @@ function dispatch(step: ElectionStep, event: WatchdogEvent): void {
       if (remote !== undefined) receive(step, remote, event.id, event.message);
       return;
     }
-    case "stranger":
+    case "unidentified_peer":
       admit(step, event);
       return;
-    case "doubted":
+    case "challenged":
       respondToChallenges(step, event.node, event.ids);
       return;
     case "outbound_opened":
@@ -158,10 +158,10 @@ function reconnect(step: ElectionStep, remote: Remote): void {
 
 function networkChanged(step: ElectionStep, up: boolean, hasDelegateIp: boolean): void {
   if (!up) {
-    step.transition("its network is down");
+    step.transition("network down");
     return;
   }
-  step.transition("others are found");
+  step.transition("peers found");
   if (step.node.escalated && !hasDelegateIp) step.emit({ kind: "restore_delegate_ip" });
 }
 
@@ -211,7 +211,7 @@ function onTimeout(step: ElectionStep): void {
       pollUnsettled(step);
       return;
     default:
-      step.transition("its time is up");
+      step.transition("timeout");
   }
 }
 
@@ -227,7 +227,7 @@ function electionCondition(step: ElectionStep) {
 function watchLeader(step: ElectionStep): void {
   const { leader, node } = step;
   if (leader === undefined) {
-    step.transition("its leader is lost");
+    step.transition("leader lost");
     return;
   }
   const silentMs = step.since(leader.receivedAt);

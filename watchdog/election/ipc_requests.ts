@@ -72,7 +72,7 @@ export function reportStatus(
   if (remote === undefined && id !== step.self) return "bad";
   switch (status) {
     case "DEAD":
-      if (remote === undefined) step.transition("its life check reports it dead");
+      if (remote === undefined) step.transition("lifecheck failed");
       else if (remote.state !== "SHUTDOWN") markLost(step, remote, "REPORTED BY LIFECHECK");
       break;
     case "ALIVE":
@@ -280,7 +280,7 @@ export function dropOldVotes(step: ElectionStep): void {
   if (!isIsolated) return;
   node.priority = -1;
   step.broadcastService("resigning");
-  step.transition("it resigns");
+  step.transition("resigned");
 }
 
 type ForwardedMessage =

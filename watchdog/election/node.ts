@@ -265,7 +265,7 @@ export type WatchdogEvent =
     }
   /** The first message on an incoming connection. */
   | {
-      readonly kind: "stranger";
+      readonly kind: "unidentified_peer";
       readonly connection: number;
       readonly address: string;
       readonly id: number;
@@ -279,7 +279,7 @@ export type WatchdogEvent =
    * An unverified connection claiming to be `node` sent challenges with these ids. Responses must
    * go to the real node.
    */
-  | { readonly kind: "doubted"; readonly node: number; readonly ids: readonly number[] }
+  | { readonly kind: "challenged"; readonly node: number; readonly ids: readonly number[] }
   /** `refused` is true when the host has refused the connection. */
   | { readonly kind: "outbound_failed"; readonly node: number; readonly refused: boolean }
   | { readonly kind: "send_failed"; readonly node: number }

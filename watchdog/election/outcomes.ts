@@ -24,7 +24,7 @@ export function commandFinished(step: ElectionStep, { command, outcome }: Finish
     case "detachment":
       return;
     case "request_info":
-      step.transition("all have answered");
+      step.transition("all responded");
       return;
     case "stand":
       step.transition(eventOf(outcome));
@@ -44,11 +44,11 @@ function eventOf(outcome: CommandOutcome) {
   switch (outcome.kind) {
     case "all_replied":
     case "timeout":
-      return "all accept";
+      return "all accepted";
     case "rejected":
-      return outcome.with === "error" ? "one answers with an error" : "one rejects";
+      return outcome.with === "error" ? "error response" : "rejected";
     case "nobody_left":
-      return "nobody is left";
+      return "all peers lost";
   }
 }
 
@@ -86,7 +86,7 @@ function onDeclareFinished(step: ElectionStep, outcome: CommandOutcome): void {
 function onJoinFinished(step: ElectionStep, outcome: CommandOutcome): void {
   const { leader } = step;
   if (outcome.kind === "rejected") {
-    step.transition(leader?.hasLostUs === true ? "its leader has lost it" : eventOf(outcome));
+    step.transition(leader?.hasLostUs === true ? "reported lost by leader" : eventOf(outcome));
     return;
   }
   const name = leader === undefined ? "" : step.nameOf(leader);

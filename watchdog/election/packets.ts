@@ -82,7 +82,7 @@ function receiveInState(
       receiveBeforeElection(step, remote, id, message);
       return;
     case "PARTICIPATING IN ELECTION":
-      if (message.kind === "beacon") step.transition("a beacon is heard");
+      if (message.kind === "beacon") step.transition("beacon received");
       else receiveDefault(step, remote, id, message);
       return;
     case "LEADER":
@@ -115,9 +115,9 @@ function onCandidate(step: ElectionStep, packet: DeferredPacket): void {
     return;
   }
   const isCandidacy = message.kind === "stand_for_coordinator";
-  const rank = remoteOutranks(step, remote, isCandidacy) ? "better" : "worse";
-  step.transition(`a ${rank} one ${isCandidacy ? "stands" : "leads"}`, { remote, id });
-  const shouldCheckLeader = node.state === "STANDBY" && rank === "worse" && leader !== undefined;
+  const rank = remoteOutranks(step, remote, isCandidacy) ? "higher" : "lower";
+  step.transition(`${rank}-ranked ${isCandidacy ? "candidate" : "leader"}`, { remote, id });
+  const shouldCheckLeader = node.state === "STANDBY" && rank === "lower" && leader !== undefined;
   if (shouldCheckLeader) step.send(leader, { kind: "request_info" });
 }
 
@@ -191,7 +191,7 @@ function receiveAsLeader(
         return;
       }
       step.service("needs_election", remote, id);
-      step.transition("an election is wanted");
+      step.transition("election requested");
       return;
     case "config":
       compareConfig(step, remote, message);

@@ -39,7 +39,7 @@ export function markLost(step: ElectionStep, remote: Remote, reason: LostReason)
   step.log("LOG", "watchdog cluster has lost the coordinator node");
   step.node.leader = undefined;
   step.node.mayStillLead = !isGone;
-  step.transition("its leader is lost");
+  step.transition("leader lost");
 }
 
 function stopWaitingFor({ node }: ElectionStep, id: number): void {
@@ -69,7 +69,7 @@ export function markFound(step: ElectionStep, remote: Remote): void {
     step.send(remote, { kind: "request_info" });
     requireReload(step, remote);
   }
-  step.transition("others are found");
+  step.transition("peers found");
 }
 
 /** Makes a standby join again. Nodes with a data version before 1.1 can do this only by an election. */
@@ -299,7 +299,7 @@ export function endLoading(step: ElectionStep): void {
   if (step.node.state !== "LOADING") return;
   const hasResponded = ({ state }: Remote) => state !== "DEAD" && state !== "ADD MESSAGE SENT";
   if (step.node.leader === undefined && !step.remotes.every(hasResponded)) return;
-  step.transition("the leader was heard, or everybody");
+  step.transition("leader or all peers responded");
   // Peers do not send state changes to a LOADING node, so request them.
   step.broadcast({ kind: "request_info" });
 }
@@ -317,7 +317,7 @@ export function resync(step: ElectionStep, remote: Remote): void {
 export function respondToAddNode(step: ElectionStep, remote: Remote, id: number): void {
   if (step.node.state === "LEADER") step.dropStandby(remote.id);
   step.sendInfo(remote, id);
-  if (step.node.leader === remote.id) step.transition("its leader is lost");
+  if (step.node.leader === remote.id) step.transition("leader lost");
 }
 
 // ---------------------------------------------------------------- node info
@@ -370,7 +370,7 @@ export function applyInfo(step: ElectionStep, remote: Remote, info: NodeInfo, id
   node.leader = undefined;
   // A candidate keeps standing. In Pgpool-II 4.3.5 it withdraws here, so two candidates can
   // livelock.
-  step.transition("its leader leads no more");
+  step.transition("leader changed state");
 }
 
 function applyLeader(step: ElectionStep, remote: Remote, before: Remote, id: number): void {
@@ -413,11 +413,11 @@ export function resolveSplitBrain(step: ElectionStep, remote: Remote, id: number
       return;
     case "other":
       step.broadcastService("not_true_leader", id);
-      step.transition("a better leader is there");
+      step.transition("split brain, peer wins");
       return;
     case "open":
       step.service("needs_election", remote, id);
-      step.transition("an election is wanted");
+      step.transition("election requested");
       return;
   }
 }

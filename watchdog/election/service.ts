@@ -21,14 +21,14 @@ export function receiveService(
       onSplitBrain(step);
       return;
     case "needs_election":
-      step.transition("an election is wanted");
+      step.transition("election requested");
       return;
     case "true_leader":
       onTrueLeader(step, remote, id);
       return;
     case "not_true_leader":
     case "resigning":
-      if (node.leader === remote.id) step.transition("its leader resigns");
+      if (node.leader === remote.id) step.transition("leader resigned");
       return;
     case "invalid_version":
       // Pgpool-II shuts down here. We do not let a peer's message cause that.
@@ -36,7 +36,7 @@ export function receiveService(
       return;
     case "reload_state":
       if (node.state === "STANDBY") rejoin(step);
-      else step.transition("others are found");
+      else step.transition("peers found");
       return;
     case "appears_lost":
       onAppearsLost(step, remote);
@@ -78,18 +78,18 @@ function onTrueLeader(step: ElectionStep, remote: Remote, id: number): void {
   const { node } = step;
   if (node.state === "LEADER") {
     step.broadcastService("resigning", id);
-    step.transition("a better leader is there");
+    step.transition("split brain, peer wins");
     return;
   }
   if (node.leader === undefined || node.leader === remote.id) return;
   step.broadcastService("needs_election", id);
-  step.transition("an election is wanted");
+  step.transition("election requested");
 }
 
 function onAppearsLost(step: ElectionStep, remote: Remote): void {
   remote.hasLostUs = true;
   if (step.node.state === "LEADER") step.dropStandby(remote.id);
-  if (step.node.leader === remote.id) step.transition("its leader is lost");
+  if (step.node.leader === remote.id) step.transition("leader lost");
 }
 
 function onAppearsFound(step: ElectionStep, remote: Remote, id: number): void {
@@ -102,7 +102,7 @@ function onAppearsFound(step: ElectionStep, remote: Remote, id: number): void {
       step.sendInfo(remote, id);
       return;
     default:
-      step.transition("others are found");
+      step.transition("peers found");
   }
 }
 
@@ -110,7 +110,7 @@ function onAppearsFound(step: ElectionStep, remote: Remote, id: number): void {
 function rejoin(step: ElectionStep): void {
   const { leader } = step;
   if (leader === undefined) {
-    step.transition("its leader is lost");
+    step.transition("leader lost");
     return;
   }
   step.command({ kind: "join" }, { kind: "join_coordinator" }, [leader], 5);

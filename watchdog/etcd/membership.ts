@@ -60,7 +60,7 @@ export function onEtcdLost(step: Step, why: string): void {
   node.place = undefined;
   node.isResigning = false;
   node.quorum = -1;
-  step.transition("etcd is lost");
+  step.transition("etcd lost");
 }
 
 /**
@@ -177,7 +177,7 @@ export function updateRole(step: Step): void {
     return;
   }
   node.isResigning = false;
-  step.transition("nobody leads"); // the record was deleted externally
+  step.transition("no leader"); // the record was deleted externally
   node.vacantSince ??= now;
   const isDue = now >= node.vacantSince + RANK_MS * rankOf(step, store) && now >= node.restsUntil;
   if (!isDue || step.isPending("stand")) return;
@@ -208,7 +208,7 @@ function becomeStandby(step: Step, store: Store): void {
   node.isResigning = false;
   node.hasLed = false;
   node.hasNews = false;
-  if (!step.transition("another one leads") && !hasLed) return;
+  if (!step.transition("peer elected") && !hasLed) return;
   node.adopted = 0;
   node.mentioned = store.backends?.modified ?? 0;
   step.notify("state_changed");
@@ -216,7 +216,7 @@ function becomeStandby(step: Step, store: Store): void {
 
 function becomeLeader(step: Step, store: Store): void {
   const { node } = step;
-  if (step.transition("it leads")) {
+  if (step.transition("elected")) {
     step.log("LOG", "I am the cluster leader node");
     node.hasLed = true;
     node.doubtful = [];
@@ -238,7 +238,7 @@ function becomeLeader(step: Step, store: Store): void {
 export function resign(step: Step, cooldownMs: number): void {
   step.node.isResigning = true;
   step.node.restsUntil = step.now + cooldownMs;
-  step.transition("it resigns");
+  step.transition("resigned");
 }
 
 export function onDelegateIpReleased(step: Step): void {

@@ -17,21 +17,21 @@ import { type Change, type Condition, KEYS, type Store, type StoreRequest } from
 
 /** The member's state transition table; compare `TRANSITIONS` (transitions.ts). */
 export const MEMBER_TRANSITIONS = [
-  ["JOINING", "it leads", "LEADER"],
-  ["JOINING", "another one leads", "STANDBY"],
+  ["JOINING", "elected", "LEADER"],
+  ["JOINING", "peer elected", "STANDBY"],
 
-  ["STANDBY", "it leads", "LEADER"],
-  ["STANDBY", "etcd is lost", "NETWORK ISOLATION"],
+  ["STANDBY", "elected", "LEADER"],
+  ["STANDBY", "etcd lost", "NETWORK ISOLATION"],
 
-  ["LEADER", "another one leads", "STANDBY"],
-  ["LEADER", "nobody leads", "STANDBY"],
-  ["LEADER", "it resigns", "STANDBY"],
-  ["LEADER", "etcd is lost", "NETWORK ISOLATION"],
+  ["LEADER", "peer elected", "STANDBY"],
+  ["LEADER", "no leader", "STANDBY"],
+  ["LEADER", "resigned", "STANDBY"],
+  ["LEADER", "etcd lost", "NETWORK ISOLATION"],
 
-  ["NETWORK ISOLATION", "it leads", "LEADER"],
-  ["NETWORK ISOLATION", "another one leads", "STANDBY"],
+  ["NETWORK ISOLATION", "elected", "LEADER"],
+  ["NETWORK ISOLATION", "peer elected", "STANDBY"],
 
-  ["any", "it is stopped", "SHUTDOWN"],
+  ["any", "stopped", "SHUTDOWN"],
 ] as const satisfies readonly TransitionRow<MemberState>[];
 
 const transitionOf = createLookup(MEMBER_TRANSITIONS);

@@ -114,7 +114,7 @@ function dispatch(step: Step, event: MemberEvent): void {
       onDelegateIpReleased(step);
       return;
     case "stop":
-      step.transition("it is stopped");
+      step.transition("stopped");
   }
 }
 

@@ -103,7 +103,7 @@ export class Links {
       admit: (caller, packets) => this.#admit(caller, packets),
       reject: ({ number }, refusal) => this.#reject(number, refusal),
       sendChallenges: (node, ids) => this.#sendChallenges(node, ids),
-      respondToChallenges: (node, ids) => dispatch({ kind: "doubted", node, ids }),
+      respondToChallenges: (node, ids) => dispatch({ kind: "challenged", node, ids }),
     });
   }
 
@@ -338,7 +338,7 @@ export class Links {
         this.#options.onObserver(link.socket, first.message.info, address);
       return;
     }
-    dispatch({ kind: "stranger", connection: number, address, ...first });
+    dispatch({ kind: "unidentified_peer", connection: number, address, ...first });
     for (const packet of others) {
       if (link.node !== undefined && !link.isClosed) {
         dispatch({ kind: "packet", from: link.node, ...packet });

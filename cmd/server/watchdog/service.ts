@@ -378,10 +378,10 @@ export class Watchdog implements WatchdogPeers {
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
         continue;
       }
-      if (action !== "do_it")
+      if (action !== "execute")
         this.#log.write("LOG", decisionMessage(call, result, details, process.pid));
       switch (action) {
-        case "do_it":
+        case "execute":
           return "proceed";
         case "quarantine":
           return "quarantine";

@@ -58,7 +58,7 @@ class Bench {
 
   response(afterMs = 5): readonly HealthEffect[] {
     this.now += afterMs;
-    return this.step({ kind: "answered" });
+    return this.step({ kind: "succeeded" });
   }
 
   fail(afterMs = 5, timedOut = false): readonly HealthEffect[] {
@@ -74,7 +74,7 @@ const kinds = (effects: readonly HealthEffect[]) => effects.map(({ kind }) => ki
 describe("the health check of a node", () => {
   test("retries during local resource exhaustion without detaching the node", () => {
     const bench = new Bench();
-    const lack = (why: string) => bench.step({ kind: "lacking", why });
+    const lack = (why: string) => bench.step({ kind: "resource_error", why });
     bench.tick();
     expect(messages(lack("no descriptors"))).toEqual(["health check of node 1 could not be made"]);
     for (let round = 0; round < 20; round++) {
@@ -177,7 +177,7 @@ describe("the health check of a node", () => {
     bench.status = "waiting";
     expect(bench.fail()).toEqual([]);
     const { phase } = bench.state;
-    expect(phase.name === "resting" && phase.wakeAt).toBe(bench.now);
+    expect(phase.name === "idle" && phase.wakeAt).toBe(bench.now);
   });
 
   test("a node that was detached while it was checked is not detached again", () => {
@@ -301,7 +301,7 @@ describe("the health check of a node", () => {
           const detached = effects.some(({ kind }) => kind === "detach");
           if (detached) expect(["up", "waiting"]).toContain(status);
           const { total, success, fail, skip, maxRetry, retry } = bench.state.stats;
-          const underWay = bench.state.phase.name === "resting" ? 0 : 1;
+          const underWay = bench.state.phase.name === "idle" ? 0 : 1;
           expect(total).toBeGreaterThanOrEqual(success + fail + skip);
           expect(total - success - fail - skip).toBeLessThanOrEqual(underWay);
           expect(maxRetry).toBeLessThanOrEqual(retry);

@@ -96,7 +96,7 @@ describe("candidate selection", () => {
     ["nobody when nobody answers", { standbys: [] }, /no standby answers/],
     [
       "nobody, and nothing is fenced, while the old primary cannot even be looked for",
-      { oldPrimary: { kind: "unseen", why: "no descriptors" }, fence: "possible" },
+      { oldPrimary: { kind: "unknown", why: "no descriptors" }, fence: "possible" },
       /it is not known whether node 0 is gone: no descriptors/,
     ],
     [

@@ -71,7 +71,7 @@ function returned(
     p: "primary",
     s: "standby",
     f: "streaming",
-    t: "there",
+    t: "reachable",
   };
   const responses = new Map(
     [...output].flatMap((letter, id) => {

@@ -258,7 +258,7 @@ class Deps {
   async #attempt(node: NodeId, timeoutMs: number) {
     await this.time.sleep(5 + this.random() * 20);
     const { life } = this.#server(node);
-    if (life === "up") return { kind: "answered" } as const;
+    if (life === "up") return { kind: "succeeded" } as const;
     if (life === "dead") return { kind: "failed", why: "refused", timedOut: false } as const;
     await this.time.sleep(timeoutMs);
     return { kind: "failed", why: "too slow", timedOut: true } as const;

@@ -213,11 +213,11 @@ describe("a standby", () => {
       (testNode) => testNode.packet(0, { kind: "add_node", info: infoOf(0, "LOADING") }),
     ],
     [
-      "its leader has lost it",
+      "reported lost by leader",
       (testNode) => testNode.packet(0, { kind: "service", service: "appears_lost" }),
     ],
     [
-      "its leader resigns",
+      "leader resigned",
       (testNode) => testNode.packet(0, { kind: "service", service: "resigning" }),
     ],
     [
@@ -399,7 +399,7 @@ describe("two leaders", () => {
 describe("unknown peers", () => {
   const address = "192.0.2.7";
   const stranger = (message: ReceivedMessage, from = address) =>
-    ({ kind: "stranger", connection: 5, address: from, id: 3, message }) as const;
+    ({ kind: "unidentified_peer", connection: 5, address: from, id: 3, message }) as const;
   const add = (more: Partial<ReturnType<typeof infoOf>> = {}) =>
     ({ kind: "add_node", info: infoOf(0, "LOADING", more) }) as const;
 
@@ -528,7 +528,7 @@ describe("membership", () => {
     leaving.packet(2, { kind: "going_down" });
     expect(leaving.node.remotes[1]?.membership).toBe("REVOKED-SHUTDOWN");
     const message = { kind: "add_node", info: infoOf(2, "LOADING") } as const;
-    leaving.on({ kind: "stranger", connection: 1, address: "h2", id: 1, message });
+    leaving.on({ kind: "unidentified_peer", connection: 1, address: "h2", id: 1, message });
     expect(leaving.node.remotes[1]?.membership).toBe("MEMBER");
   });
 });

@@ -167,7 +167,7 @@ describe("judge()", () => {
 describe("requesterAction()", () => {
   // What a pgpool does about a server that is lost, comes back, or is to be promoted.
   test.each([
-    ["PROCEED", "do_it", "do_it", "do_it"],
+    ["PROCEED", "execute", "execute", "execute"],
     ["NO_QUORUM", "quarantine", "refused", "cancelled"],
     ["CONSENSUS_MAY_FAIL", "quarantine", "refused", "cancelled"],
     ["BUILDING_CONSENSUS", "wait", "refused", "wait"],

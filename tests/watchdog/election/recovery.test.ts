@@ -184,7 +184,7 @@ describe("online recovery", () => {
     const introduces = (startup: number) => {
       const info = infoOf(2, "LOADING", { age: { kind: "ages", startup, state: 0 } });
       const message = { kind: "add_node", info } as const;
-      return { kind: "stranger", connection: 5, address: "h2", id: 3, message } as const;
+      return { kind: "unidentified_peer", connection: 5, address: "h2", id: 3, message } as const;
     };
     const ends = () => {
       const testNode = begun();
@@ -419,7 +419,13 @@ describe("online recovery", () => {
     testNode.now += 2000;
     const info = infoOf(2, "LOADING", { age: { kind: "ages", startup: 1, state: 0 } });
     const message = { kind: "add_node", info } as const;
-    const words = testNode.on({ kind: "stranger", connection: 5, address: "h2", id: 3, message });
+    const words = testNode.on({
+      kind: "unidentified_peer",
+      connection: 5,
+      address: "h2",
+      id: 3,
+      message,
+    });
     expect(words).toContain("leave_recovery");
   });
 });

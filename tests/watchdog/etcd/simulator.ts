@@ -390,7 +390,7 @@ export class EtcdSimulator {
     this.#ask(host, { kind: "failover", call }, (response) => {
       if (response.kind !== "failover_result") return;
       const action = requesterAction(name, response.result);
-      if (action === "do_it") this.#execute(host, [backend]);
+      if (action === "execute") this.#execute(host, [backend]);
       if (action === "quarantine") this.#quarantine(host, backend);
     });
   }

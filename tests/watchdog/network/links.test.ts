@@ -50,7 +50,7 @@ test("a node's messages cannot be replayed with another host's certificate", asy
   const observed: string[] = [];
   const links = linksOf(certificates.server, port, (event) => {
     observed.push(event.kind);
-    if (event.kind === "stranger") links.applyEffect({ ...event, kind: "hang_up" });
+    if (event.kind === "unidentified_peer") links.applyEffect({ ...event, kind: "hang_up" });
   });
   await links.listen();
   const recorded = encodePacket({
@@ -68,7 +68,7 @@ test("a node's messages cannot be replayed with another host's certificate", asy
   await send(certificates.client);
   expect(observed).toEqual([]);
   await send(certificates.server);
-  expect(observed).toEqual(["stranger"]);
+  expect(observed).toEqual(["unidentified_peer"]);
 });
 
 test("a peer at a node's address with another host's certificate is rejected", async () => {

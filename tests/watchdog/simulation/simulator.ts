@@ -481,7 +481,13 @@ export class Simulator {
     }
     this.#strangers.set(connection.id, connection);
     const address = `10.0.0.${from}`;
-    this.#dispatch(host, { kind: "stranger", connection: connection.id, address, id, message });
+    this.#dispatch(host, {
+      kind: "unidentified_peer",
+      connection: connection.id,
+      address,
+      id,
+      message,
+    });
     this.#strangers.delete(connection.id);
   }
 
@@ -672,7 +678,7 @@ export class Simulator {
     this.#ask(host, { kind: "failover", call }, (response) => {
       if (response.kind !== "failover_result") return;
       switch (requesterAction(name, response.result)) {
-        case "do_it":
+        case "execute":
           this.#execute(host, [backend]);
           break;
         case "quarantine":
