@@ -5,7 +5,7 @@
  *
  * `--runtime` names the bun executable of the target when it cannot be downloaded.
  */
-import { mkdirSync, renameSync, statSync } from "node:fs";
+import { mkdirSync, renameSync, rmSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { parseArgs } from "node:util";
 import { dashboard } from "./cmd/server/dashboard.ts";
@@ -23,37 +23,24 @@ if (values.target !== undefined && !isTarget(values.target)) {
   console.error(`unknown target "${values.target}"; such as bun-linux-x64 or bun-linux-arm64`);
   process.exit(1);
 }
-/** Embeds the parser's WebAssembly, since the binary has no node_modules. */
-const embeddedParser: Bun.BunPlugin = {
-  name: "embedded parser",
-  setup(build) {
-    build.onLoad({ filter: /\/cmd\/server\/load_parser\.ts$/ }, () => ({
-      contents: `export { loadEmbeddedParser as loadParser } from "../../proxy/parser/parser_embedded.ts";`,
-      loader: "ts",
-    }));
-  },
-};
 
-/** Embeds the scripts in samples/ as strings. */
-const embeddedScripts: Bun.BunPlugin = {
-  name: "embedded scripts",
-  setup(build) {
-    build.onLoad({ filter: /\/cmd\/setup\/sample_scripts\.ts$/ }, () => ({
-      contents: `export const sampleScripts = ${JSON.stringify(sampleScripts)};`,
-      loader: "ts",
-    }));
-  },
+/** Replacements for the modules that read files which the binary does not have. */
+const embeddedModules = {
+  "cmd/server/load_parser.ts": `export { loadEmbeddedParser as loadParser } from "../../proxy/parser/parser_embedded.ts";`,
+  "cmd/setup/sample_scripts.ts": `export const sampleScripts = ${JSON.stringify(sampleScripts)};`,
+  // Built first, because a nested `Bun.build` hangs.
+  "cmd/server/dashboard.ts": `const page = ${JSON.stringify(await dashboard())}; export const dashboard = async () => page;`,
 };
-
-/** Embeds the dashboard. It is built first, because a nested `Bun.build` hangs. */
-const page = JSON.stringify(await dashboard());
-const embeddedDashboard: Bun.BunPlugin = {
-  name: "embedded dashboard",
+const unmatched = new Set(Object.keys(embeddedModules));
+const embed: Bun.BunPlugin = {
+  name: "embed",
   setup(build) {
-    build.onLoad({ filter: /\/cmd\/server\/dashboard\.ts$/ }, () => ({
-      contents: `const page = ${page}; export const dashboard = async () => page;`,
-      loader: "ts",
-    }));
+    for (const [path, contents] of Object.entries(embeddedModules)) {
+      build.onLoad({ filter: new RegExp(`/${path.replaceAll(".", "\\.")}$`) }, () => {
+        unmatched.delete(path);
+        return { contents, loader: "ts" };
+      });
+    }
   },
 };
 
@@ -69,7 +56,7 @@ const result = await Bun.build({
   // each command loads only its own modules, so that the PCP programs start sooner
   splitting: true,
   target: "bun",
-  plugins: [embeddedParser, embeddedScripts, embeddedDashboard],
+  plugins: [embed],
   compile: {
     outfile: tempFile,
     // the current directory may hold an application's .env and bunfig.toml
@@ -82,6 +69,13 @@ const result = await Bun.build({
 });
 for (const log of result.logs) console.error(String(log));
 if (!result.success) process.exit(1);
+if (unmatched.size > 0) {
+  rmSync(tempFile, { force: true });
+  console.error(
+    `no module matches ${[...unmatched].join(", ")}: update embeddedModules in build.ts`,
+  );
+  process.exit(1);
+}
 renameSync(tempFile, values.outfile);
 const sizeMb = statSync(values.outfile).size / 1_000_000;
 const elapsedSeconds = (performance.now() - startedMs) / 1000;
