@@ -96,6 +96,9 @@ class Server {
   readonly #runtimeState: RuntimeStateFile;
   readonly #sendDeferredSignals = deferSignals();
   #loaded: Loaded;
+  #watchdogStopped: Promise<void> | undefined;
+  #recordCleanStop: (() => void) | undefined;
+  #hasFailed = false;
 
   constructor(options: ServeOptions) {
     this.#options = options;
@@ -207,8 +210,20 @@ class Server {
     }
   }
 
-  /** Creates all components and runs until shutdown. */
   async #serveWith(log: Log, resources: Resources): Promise<number> {
+    const components = await this.#build(log, resources);
+    if (components === undefined) {
+      await resources.sockets.close();
+      return 0;
+    }
+    await this.#start(log, resources, components);
+    await this.#stopOnRequest(resources, components);
+    log.write("LOG", "Pgpool-II system is shutdown");
+    return this.#hasFailed ? FATAL_EXIT : 0;
+  }
+
+  /** Undefined if the server is stopped while it waits for `cluster_source`. */
+  async #build(log: Log, resources: Resources): Promise<Components | undefined> {
     const { sockets, pcpSockets, http, destination } = resources;
     const { predecessor } = this.#options;
     const transport = withDnsCache(resources.transport, log);
@@ -220,10 +235,71 @@ class Server {
       workDir: this.#workDir,
       log,
     });
-    if (!(await waitForServers(this.#members, () => this.#reread(log), log))) {
-      await sockets.close();
-      return 0;
-    }
+    if (!(await waitForServers(this.#members, () => this.#reread(log), log))) return undefined;
+    const proxy = await this.#buildProxy(log, { transport, destination }, tls, (text, operator) =>
+      handleConsoleQuery(text, operator, services),
+    );
+    const { deps, watchdog, cluster, engine, clients, allClients, recovery } = proxy;
+    const control = new ServerControl({
+      log,
+      refuseClients: async (mode) => {
+        const isServing = http.phase === "serving";
+        http.phase = "stopping";
+        await upgrades.abort();
+        void sdNotify("STOPPING=1", log);
+        this.#watchdogStopped ??= watchdog?.stop();
+        if (mode === "smart" && isServing) watchdog?.observe();
+        recovery.stop();
+        this.#members?.stop();
+        cluster.stop();
+        sockets.clients.close();
+      },
+      untilEmpty: () => allClients.untilEmpty(),
+      terminateClients: () => allClients.terminateAll(),
+      reload: () => {
+        this.#reload(log, transport, clients, cluster);
+        predecessor?.send({ kind: "reload" });
+        upgrades.onReload();
+        if (!control.stopping) http.reloadTls(engine.login.tls);
+      },
+      onReloadResult: (error) => this.#runtimeState.recordReload(error),
+      rotateLog: () => destination.rotate(),
+    });
+    control.handleSignals(); // the search for the primary, which comes later, may take long
+    this.#sendDeferredSignals();
+    this.#runtimeState.recordCluster(cluster.state);
+    cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
+    const upgrades: UpgradeRequests = this.#buildUpgrades(log, resources, proxy, control);
+    const pcpDeps: PcpServiceDeps = {
+      config: () => this.#config,
+      pcpFile: this.#options.pcpFile,
+      clients,
+      act: async (action, database, signal) => {
+        upgrades.requireNewest();
+        await allClients.act(action, database, signal);
+      },
+      requireReloadable: () => upgrades.requireReloadable(),
+      runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
+      cluster,
+      recovery,
+      process: control,
+      watchdog,
+      probeDeps: deps,
+      log,
+    };
+    const services = createPcpServices(pcpDeps);
+    const pcp = servePcp(pcpSockets, services, pcpDeps);
+    http.services = services;
+    return { ...proxy, control, pcp };
+  }
+
+  async #buildProxy(
+    log: Log,
+    { transport, destination }: Pick<Resources, "transport" | "destination">,
+    tls: ReturnType<AuthContext["tlsFiles"]>,
+    onConsoleQuery: ClientServiceDeps["console"],
+  ): Promise<ProxyComponents> {
+    const { predecessor } = this.#options;
     const config = this.#config;
     const hba = this.#auth.hbaRulesAtStart(log);
     const backendDeps = this.#auth.backend(transport, tls, log);
@@ -275,7 +351,7 @@ class Server {
         ),
       ...otherProcesses,
       hasClientsElsewhere: () => predecessor?.isRunning === true,
-      console: (text, operator) => handleConsoleQuery(text, operator, services),
+      console: onConsoleQuery,
       log,
       clock: engineClock(),
       timeOfDay: Date.now,
@@ -290,7 +366,7 @@ class Server {
       engine,
       cluster,
       transport,
-      console: (text, operator) => handleConsoleQuery(text, operator, services),
+      console: onConsoleQuery,
       ...otherProcesses,
       poolKey: () => this.#auth.passwords.key,
       processSecret: this.#processSecret,
@@ -309,39 +385,18 @@ class Server {
       clock: () => performance.now(),
       quiesce: (timeoutMs) => watchdog?.quiesce(timeoutMs) ?? clients.quiesce(timeoutMs),
     });
-    let watchdogStopped: Promise<void> | undefined;
-    const control = new ServerControl({
+    return { deps, watchdog, decisions, cluster, engine, clients, allClients, recovery };
+  }
+
+  #buildUpgrades(
+    log: Log,
+    { sockets, pcpSockets, http }: Resources,
+    { watchdog, decisions, cluster, allClients, recovery }: ProxyComponents,
+    control: ServerControl,
+  ): UpgradeRequests {
+    return new UpgradeRequests({
       log,
-      refuseClients: async (mode) => {
-        const isServing = http.phase === "serving";
-        http.phase = "stopping";
-        await upgrades.abort();
-        void sdNotify("STOPPING=1", log);
-        watchdogStopped ??= watchdog?.stop();
-        if (mode === "smart" && isServing) watchdog?.observe();
-        recovery.stop();
-        this.#members?.stop();
-        cluster.stop();
-        sockets.clients.close();
-      },
-      untilEmpty: () => allClients.untilEmpty(),
-      terminateClients: () => allClients.terminateAll(),
-      reload: () => {
-        this.#reload(log, transport, clients, cluster);
-        predecessor?.send({ kind: "reload" });
-        upgrades.onReload();
-        if (!control.stopping) http.reloadTls(engine.login.tls);
-      },
-      onReloadResult: (error) => this.#runtimeState.recordReload(error),
-      rotateLog: () => destination.rotate(),
-    });
-    control.handleSignals(); // the search for the primary, which comes later, may take long
-    this.#sendDeferredSignals();
-    this.#runtimeState.recordCluster(cluster.state);
-    cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
-    const upgrades: UpgradeRequests = new UpgradeRequests({
-      log,
-      pidFile: this.#path(config.pid_file_name),
+      pidFile: this.#path(this.#config.pid_file_name),
       clients: allClients,
       cluster,
       process: control,
@@ -362,45 +417,27 @@ class Server {
         if (watchdog === undefined) void cluster.revote();
         await watchdog?.reclaim().catch((error: unknown) => {
           log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
-          giveUp();
+          this.#fail(control);
         });
       },
       retire: (pid) => {
         void sdNotify(`MAINPID=${pid}`, log);
         decisions.hasControl = false;
-        watchdogStopped ??= watchdog?.stop();
+        this.#watchdogStopped ??= watchdog?.stop();
         recovery.stop();
         const stoppedAccepting = Promise.all([sockets.stopAccepting(), pcpSockets.stopAccepting()]);
         control.retire(pid, Promise.all([stoppedAccepting, http.close()]));
         return stoppedAccepting;
       },
     });
-    const pcpDeps: PcpServiceDeps = {
-      config: () => this.#config,
-      pcpFile: this.#options.pcpFile,
-      clients,
-      act: async (action, database, signal) => {
-        upgrades.requireNewest();
-        await allClients.act(action, database, signal);
-      },
-      requireReloadable: () => upgrades.requireReloadable(),
-      runNodeCommand: (execute) => upgrades.runNodeCommand(execute),
-      cluster,
-      recovery,
-      process: control,
-      watchdog,
-      probeDeps: deps,
-      log,
-    };
-    const services = createPcpServices(pcpDeps);
-    const pcp = servePcp(pcpSockets, services, pcpDeps);
-    http.services = services;
-    let recordCleanStop: (() => void) | undefined;
-    let hasFailed = false;
-    const giveUp = () => {
-      hasFailed = true;
-      control.stop("fast");
-    };
+  }
+
+  /** Joins the watchdog cluster, finds the primary and accepts clients, unless a stop comes first. */
+  async #start(log: Log, { sockets, http }: Resources, components: Components): Promise<void> {
+    const { watchdog, decisions, cluster, engine, clients, control } = components;
+    const { predecessor } = this.#options;
+    const config = this.#config;
+    const giveUp = () => this.#fail(control);
     const handover = watchdog && (await predecessor?.takeNode());
     try {
       await watchdog?.open({ clients, cluster, process: control, giveUp }, handover, (why) =>
@@ -425,7 +462,7 @@ class Server {
       }
       if (!control.stopping) await clients.start();
       if (!control.stopping) {
-        recordCleanStop = trackUncleanStop(config, this.#workDir, log);
+        this.#recordCleanStop = trackUncleanStop(config, this.#workDir, log);
         sockets.clients.serve((client) => clients.accept(client));
         http.phase = "serving";
         if (predecessor === undefined) void sdNotify("READY=1", log);
@@ -445,18 +482,26 @@ class Server {
       await watchdog?.stop(error instanceof Error ? error.message : String(error));
       throw error;
     }
+  }
+
+  /** Waits until `ServerControl` has ended the sessions, then closes the components. */
+  async #stopOnRequest({ sockets }: Resources, components: Components): Promise<void> {
+    const { watchdog, clients, control, pcp } = components;
     try {
       await control.stopped;
       // An immediate stop does not wait for sessions that are committing.
-      if (control.stopMode !== "immediate" || clients.clientCount === 0) recordCleanStop?.();
+      if (control.stopMode !== "immediate" || clients.clientCount === 0) this.#recordCleanStop?.();
     } finally {
-      await Promise.all([watchdogStopped, watchdog?.close()]);
+      await Promise.all([this.#watchdogStopped, watchdog?.close()]);
       await sockets.close();
       await clients.close();
     }
     pcp.close();
-    log.write("LOG", "Pgpool-II system is shutdown");
-    return hasFailed ? FATAL_EXIT : 0;
+  }
+
+  #fail(control: ServerControl): void {
+    this.#hasFailed = true;
+    control.stop("fast");
   }
 
   /** Without a configuration file, node status is saved only if work_dir is set. */
@@ -545,6 +590,23 @@ type Resources = {
   readonly pcpSockets: ListenSockets;
   readonly http: HttpService;
   readonly destination: LogDestination;
+};
+
+/** The components that serve clients and monitor the servers. */
+type ProxyComponents = {
+  readonly deps: ProbeDeps;
+  readonly watchdog: Watchdog | undefined;
+  readonly decisions: FailoverDecisions;
+  readonly cluster: ControlPlane;
+  readonly engine: Engine;
+  readonly clients: ClientService;
+  readonly allClients: AllClients;
+  readonly recovery: OnlineRecovery;
+};
+
+type Components = ProxyComponents & {
+  readonly control: ServerControl;
+  readonly pcp: ReturnType<typeof servePcp>;
 };
 
 /** Undefined when one of them cannot be shared. */
