@@ -157,6 +157,7 @@ class Server {
     destination.announce(log);
     writeMessages(log, [...this.#loaded.messages, ...openFileWarnings(config)]);
     logUncaughtErrors(log);
+    this.#options.predecessor?.useLog(log);
     const pidFile = this.#path(config.pid_file_name);
     if (this.#options.predecessor === undefined) writePidFile(pidFile);
     try {

@@ -2,9 +2,12 @@
  * The protocol between the old and new process of `pgpool upgrade`: JSON lines over a socket pair.
  */
 
-import type { DatabaseAction } from "../../../core/admin/console_command.ts";
+import { z } from "zod";
+import { PgpoolError } from "../../../core/base/errors.ts";
+import { backendStatusSchema } from "../../../watchdog/protocol/backend_status.ts";
+import { type DatabaseAction, databaseActions } from "../../../core/admin/console_command.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
-import type { NodeId } from "../../../core/base/state.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { PoolEffects } from "../../../core/sql/analysis/pool_effects.ts";
 import type { CancelKey } from "../../../proxy/backend/cancel_keys.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
@@ -72,12 +75,94 @@ export type InheritedState = {
   /** The databases that an operator has disabled. */
   readonly disabled?: readonly string[];
   /** The commands that the old process supports. */
-  readonly orders?: readonly UpgradeCommand["kind"][];
+  readonly orders?: readonly string[];
   /** The old process has no watchdog, and releases failover control on `node_wanted`. */
   readonly givesUpCharge?: boolean;
 };
 
+// Other releases write this JSON: never rename a field or kind, and make new fields optional.
+
+const inheritedState = z.object({
+channel: z.int(),
+sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
+disabled: z.array(z.string()).exactOptional(),
+orders: z.array(z.string()).exactOptional(),
+givesUpCharge: z.boolean().exactOptional(),
+});
+
+const backendView = z.object({ status: backendStatusSchema, quarantined: z.array(z.int()), quarantinedPrimary: z.int().optional() })
+.transform((view): BackendView => ({ ...view, quarantinedPrimary: view.quarantinedPrimary }));
+
+const watchdogHandover = z.object({
+self: z.object({ id: z.int(), hostname: z.string(), wdPort: z.int(), pgpoolPort: z.int(), delegateIp: z.string(), prefix: z.string().optional() }),
+// The other fields depend on `wd_store` and are passed through.
+node: z.looseObject({ backends: backendView }),
+now: z.number(),
+movedAt: z.number(),
+origin: z.number().exactOptional(),
+});
+
+const id = z.int();
+const nodes = z.array(z.int().transform(nodeId));
+const database = z.string().optional();
+
+/** The compiler checks that every kind has a schema of the right type. */
+const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<Omit<M, "kind">> } = {
+node_wanted: z.object({}),
+node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean().exactOptional() }),
+node_stays: z.object({ why: z.string() }),
+started: z.object({}),
+failed: z.object({ why: z.string() }),
+servers: z.object({ status: backendStatusSchema }),
+primary_lost: z.object({ status: backendStatusSchema }),
+lost: z.object({ nodes }),
+reload: z.object({}),
+act: z.object({ id, action: z.enum([...databaseActions, "withdraw_pause"]), database }),
+drain: z.object({ id, nodes, timeoutMs: z.number() }),
+cancel: z.object({ id, processId: z.int(), secret: z.string() }),
+done: z.object({ id, isComplete: z.boolean() }),
+release: z.object({ id }),
+redefined: z.object({ database }),
+kept: z.object({ facts: z.object({ vacates: z.array(z.string()), altersRoles: z.boolean() }) }),
+stop: z.object({ mode: z.enum(["smart", "fast", "immediate"]) }),
+};
+
+const envelope = z.object({ kind: z.string(), id: id.optional().catch(undefined) });
+const isKnownKind = (kind: string): kind is UpgradeMessage["kind"] => Object.hasOwn(MESSAGE_FIELDS, kind);
+
+/** `id` lets the receiver fail a command that would otherwise stay pending. */
+export type InvalidMessage = { readonly kind: "invalid"; readonly why: string; readonly id?: number | undefined };
+
+/** Returns undefined for an unknown kind, and ignores unknown fields. */
+export function parseMessage(line: string): UpgradeMessage | InvalidMessage | undefined {
+try {
+const json: unknown = JSON.parse(line);
+const { kind, id } = envelope.parse(json);
+if (!isKnownKind(kind)) return undefined;
+const { data, error } = MESSAGE_FIELDS[kind].safeParse(json);
+if (error === undefined) return { ...data, kind } as UpgradeMessage;
+return { kind: "invalid", id, why: `invalid upgrade message "${kind}": ${describe(error)}` };
+} catch (error) {
+return { kind: "invalid", why: `invalid upgrade message: ${describe(error)}` };
+}
+}
+
+/** @throws PgpoolError if the text is not a valid `InheritedState` */
+export function parseInheritedState(text: string): InheritedState {
+try {
+return inheritedState.parse(JSON.parse(text));
+} catch (error) {
+throw new PgpoolError(`invalid value for environment variable ${inheritanceVariable}`, {
+detail: describe(error),
+hint: "Only pgpool upgrade may set it. Unset it, or restart pgpool instead of upgrading.",
+});
+}
+}
+
+const describe = (error: unknown): string => error instanceof z.ZodError ? error.issues.map(({ path, message }) => `${path.join(".") || "value"}: ${message}`).join("; ") : String(error);
+
 type MessageHandler = {
+readonly onInvalid: (message: InvalidMessage) => void;
   readonly onMessage: (message: UpgradeMessage) => void;
   readonly onClose: () => void;
 };
@@ -103,7 +188,11 @@ export async function openChannel(descriptor: number, handler: MessageHandler): 
     data(_socket: unknown, chunk: Uint8Array) {
       const lines = (rest + decoder.decode(chunk, { stream: true })).split("\n");
       rest = lines.pop() ?? "";
-      for (const line of lines) handler.onMessage(JSON.parse(line) as UpgradeMessage);
+      for (const line of lines) {
+const message = parseMessage(line);
+if (message?.kind === "invalid") handler.onInvalid(message);
+else if (message !== undefined) handler.onMessage(message);
+}
     },
     drain: flush,
     close: handler.onClose,

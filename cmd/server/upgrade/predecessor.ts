@@ -17,10 +17,11 @@ import {
   cancelCommand,
   type InheritedState,
   inheritanceVariable,
-  openChannel,
+  openChannel, parseInheritedState, type InvalidMessage,
   type UpgradeCommand,
   type UpgradeMessage,
 } from "./handover.ts";
+import type { Log } from "../../../core/base/ports.ts";
 
 /** Whether `pgpool upgrade` has started this process. */
 export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
@@ -37,9 +38,10 @@ export class Predecessor {
   readonly #accept: () => void;
   readonly #exited = Promise.withResolvers<void>();
   readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
-  readonly #supportedCommands: readonly UpgradeCommand["kind"][];
+  readonly #supportedCommands: readonly string[];
   /** Commands with a pending response, by id. */
   readonly #pending = new Map<number, (isComplete: boolean) => void>();
+  #log: Log | undefined;
   #lastId = 0;
   #hadPrimary = false;
   readonly #releasesControl: boolean;
@@ -91,10 +93,11 @@ export class Predecessor {
     const text = env[inheritanceVariable];
     if (text === undefined) return undefined;
     delete env[inheritanceVariable]; // the server's commands must not inherit it
-    const inheritance = JSON.parse(text) as InheritedState;
+    const inheritance = parseInheritedState(text);
     const old = new Predecessor(inheritance);
     old.#channel = await openChannel(inheritance.channel, {
       onMessage: (message) => old.#onMessage(message),
+onInvalid: (message) => old.#onInvalid(message),
       onClose: () => old.#onExit(),
     });
     return old;
@@ -107,6 +110,16 @@ export class Predecessor {
     else if (message.kind === "redefined" || message.kind === "kept") this.onChange?.(message);
     else if (message.kind === "lost") this.#onLost?.(message.nodes);
   }
+
+/** Before the handover this fails the upgrade, and the old process continues. */
+#onInvalid({ why, id }: InvalidMessage): void {
+this.#log?.write("WARNING", why);
+this.#nodeResponse.resolve({ kind: "node_stays", why });
+if (id !== undefined) this.#pending.get(id)?.(false);
+}
+
+/** The channel opens before the log does. */
+useLog(log: Log): void { this.#log = log; }
 
   #onExit(): void {
     this.#channel = undefined;

@@ -1,0 +1,11 @@
+/** The JSON form of `BackendStatus` in etcd and in the upgrade handover. */
+import { z } from "zod";
+
+const detachedPrimary = z.object({ node: z.int(), byOperator: z.boolean() });
+
+export const backendStatusSchema = z.object({
+  statuses: z.array(z.int()).readonly(),
+  primary: z.int(),
+  detached: detachedPrimary.exactOptional(),
+  unreplaced: detachedPrimary.exactOptional(),
+});
