@@ -1,11 +1,11 @@
 /** `pgpool check --connect` logs in to every server as the running pgpool's own checks do. */
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
-import { findLoginBlocker } from "../../core/auth/login_blocker.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { type AuthQuerySpec, authQuerySpecOf, hasAuthUser } from "../../core/config/auth_query.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import type { Loaded } from "../../core/config/load.ts";
+import { findLoginBlocker } from "../../core/config/login_blocker.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";

@@ -4,6 +4,7 @@ import { readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
+import type { Lineage } from "../../core/base/state.ts";
 import { supersedes } from "../../core/cluster/primary.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
@@ -22,7 +23,6 @@ import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
-import type { Lineage } from "../../core/base/state.ts";
 
 export function readUrlSetup(urls: readonly string[], call: Invocation): UrlSetup {
   const account = findAccountSync();

@@ -4,8 +4,8 @@
  */
 
 import type { ClusterState, NodeId } from "../base/state.ts";
-import type { Config } from "../config/schema.ts";
 import type { HealthCheckView } from "../cluster/health.ts";
+import type { Config } from "../config/schema.ts";
 
 export type AdminView = {
   /** Includes the session's overrides. */

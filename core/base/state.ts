@@ -7,7 +7,6 @@
  * **replicas**.
  */
 
-
 declare const nodeIdBrand: unique symbol;
 /** Index of a backend in pgpool.conf (`backend_hostname0` is node 0). */
 export type NodeId = number & { readonly [nodeIdBrand]: true };

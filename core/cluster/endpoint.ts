@@ -3,8 +3,8 @@
  * another server or balance over several, and only new connections show where it leads.
  */
 
-import { supersedes } from "./primary.ts";
 import type { ServerIdentity } from "../base/state.ts";
+import { supersedes } from "./primary.ts";
 
 /** Shared by all connections to one server. */
 export type EndpointServer = { readonly retiredAt: number | undefined };

@@ -1,7 +1,6 @@
 /** Selects the primary from the servers' pg_is_in_recovery() results. */
 
-import type { NodeId } from "../base/state.ts";
-import type { Lineage } from "../base/state.ts";
+import type { Lineage, NodeId } from "../base/state.ts";
 
 export type RoleReport = {
   readonly node: NodeId;

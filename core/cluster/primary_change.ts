@@ -3,10 +3,10 @@
  * two primaries, the most recently promoted wins.
  */
 
+import type { Lineage } from "../base/state.ts";
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../base/state.ts";
 import type { BackendConfig } from "../config/schema.ts";
 import { type RoleReport, supersedes } from "./primary.ts";
-import type { Lineage } from "../base/state.ts";
 
 export type PrimaryChange = {
   /** Undefined: the primary has become a standby, and there is no other primary yet. */

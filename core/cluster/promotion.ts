@@ -4,7 +4,7 @@
  * worse than none. See docs/reference/failover.md for limitations.
  */
 
-import type { NodeId } from "../base/state.ts";
+import type { Lineage, NodeId } from "../base/state.ts";
 import { formatLsn } from "./lsn.ts";
 import type {
   DetachedStandby,
@@ -14,7 +14,6 @@ import type {
   StandbyReport,
 } from "./promotion_input.ts";
 import { dataLossRisk } from "./synchronous.ts";
-import type { Lineage } from "../base/state.ts";
 
 type PromotionDecision =
   /** `isContested`: another pgpool may prefer a standby that must stay detached here. */

@@ -4,6 +4,7 @@
  * promoted, neither happened and clients are waiting. Nodes detached by an operator stay detached.
  */
 
+import type { Lineage } from "../base/state.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -13,7 +14,6 @@ import {
   type NodeId,
 } from "../base/state.ts";
 import { supersedes } from "./primary.ts";
-import type { Lineage } from "../base/state.ts";
 
 /** A node that was lost. Times are milliseconds since the epoch. */
 type Loss = { readonly node: NodeId; readonly at: number; readonly wasUsed: boolean };

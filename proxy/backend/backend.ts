@@ -18,8 +18,8 @@ import {
   noopHandler,
   type Transport,
 } from "../transport/conn.ts";
-import { negotiateTls } from "./backend_tls.ts";
 import type { BackendTls } from "../transport/handshake.ts";
+import { negotiateTls } from "./backend_tls.ts";
 
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
 

@@ -11,6 +11,8 @@ import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../../core/wire/frame.ts";
 import { Channel, ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
 import type { Conn, ConnectTarget } from "../transport/conn.ts";
+import type { BackendTls } from "../transport/handshake.ts";
+import { isTlsOptional } from "../transport/handshake.ts";
 import {
   Backend,
   type BackendAddress,
@@ -19,8 +21,6 @@ import {
   type LoginResponse,
 } from "./backend.ts";
 import { BackendTlsFailed, handshakeRejection, negotiateTls } from "./backend_tls.ts";
-import type { BackendTls } from "../transport/handshake.ts";
-import { isTlsOptional } from "../transport/handshake.ts";
 
 /** Limit on notices during login. */
 const noticeCountMax = 64;

@@ -5,9 +5,8 @@ import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type Channel, ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
-import { CertificateRejected, postgresqlAlpn } from "../transport/handshake.ts";
 import type { BackendTls } from "../transport/handshake.ts";
-import { isTlsOptional } from "../transport/handshake.ts";
+import { CertificateRejected, isTlsOptional, postgresqlAlpn } from "../transport/handshake.ts";
 
 type Server = { readonly id: NodeId; readonly hostname: string; readonly port: number };
 

@@ -6,6 +6,7 @@
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { ServerIdentity } from "../../core/base/state.ts";
 import {
   type ClusterState,
   isLive,
@@ -21,7 +22,6 @@ import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
-import type { ServerIdentity } from "../../core/base/state.ts";
 
 interface EndpointEngine {
   readonly config: Config;

@@ -1,11 +1,9 @@
 /** Finds out which server a new connection has reached. */
 
+import type { Lineage, ServerIdentity } from "../../core/base/state.ts";
 import { primaryTimelineSql, serverIdSql } from "../../core/cluster/timeline.ts";
 import type { Backend } from "./backend.ts";
-import { queryRows } from "./backend_query.ts";
-import type { Lineage } from "../../core/base/state.ts";
-import type { ServerIdentity } from "../../core/base/state.ts";
-import { queryRow } from "./backend_query.ts";
+import { queryRow, queryRows } from "./backend_query.ts";
 
 /** Needs no privilege. */
 const IDENTITY_SQL = `SELECT pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), ${serverIdSql}`;

@@ -17,6 +17,7 @@ import { convertNames, fromHex, inHexIf } from "../../core/sql/syntax/any_encodi
 import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
+import type { CacheLookup } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
 import {
   catalogOid,
@@ -28,7 +29,6 @@ import {
 } from "./catalog_names.ts";
 import { underlyingRelationsSql } from "./catalog_sql.ts";
 import { ddlNamesSql } from "./ddl_functions.ts";
-import type { CacheLookup } from "../routing/catalog_lookups.ts";
 
 /**
  * The properties of the relations of this name. For a view or a parent table they include those of all

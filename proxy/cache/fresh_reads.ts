@@ -7,13 +7,13 @@
 import type { NodeId } from "../../core/base/state.ts";
 import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
+import type { CacheLookup } from "../routing/catalog_lookups.ts";
 import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
 import type { CachedDatabase, DatabaseCatalog, ReadSet } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";
 import type { ReadingSession } from "./strict_reads.ts";
-import type { CacheLookup } from "../routing/catalog_lookups.ts";
 
 /** "anything" for a read of unknown tables. */
 type Dependencies = ReadSet | "anything";

@@ -4,6 +4,7 @@
  */
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import type { HealthCheckView } from "../../core/cluster/health.ts";
 import {
   type HealthEffect,
   type HealthEvent,
@@ -15,7 +16,6 @@ import {
   stepHealth,
   wakeAt,
 } from "../../core/cluster/health.ts";
-import type { HealthCheckView } from "../../core/cluster/health.ts";
 
 export type ProbeResult =
   | { readonly kind: "succeeded"; readonly warning?: string }

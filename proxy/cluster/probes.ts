@@ -3,6 +3,7 @@
  * replication lag. Each probe uses a short-lived connection as `sr_check_user`.
  */
 import { BackendRefused } from "../../core/auth/client.ts";
+import type { Lineage, ServerIdentity } from "../../core/base/state.ts";
 import {
   type BackendNode,
   type ClusterState,
@@ -39,8 +40,6 @@ import { type Address, backendAt } from "./backend_lookup.ts";
 import type { Controller } from "./controller.ts";
 import { delaysByCommand } from "./delay_command.ts";
 import { queryStatsReaders } from "./stats_readers.ts";
-import type { Lineage } from "../../core/base/state.ts";
-import type { ServerIdentity } from "../../core/base/state.ts";
 
 /** One node's results in one round. */
 export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {

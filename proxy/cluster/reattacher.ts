@@ -4,7 +4,7 @@
  */
 
 import type { Log } from "../../core/base/ports.ts";
-import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import type { ClusterState, Lineage, NodeId } from "../../core/base/state.ts";
 import type { AdminResult } from "../../core/cluster/control.ts";
 import {
   type LostNodes,
@@ -15,7 +15,6 @@ import {
   type ReattachInput,
   updateLostNodes,
 } from "../../core/cluster/reattach.ts";
-import type { Lineage } from "../../core/base/state.ts";
 
 export type ReattacherPorts = {
   readonly state: () => ClusterState;

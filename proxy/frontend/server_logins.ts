@@ -6,6 +6,7 @@ import { isLive, type NodeId, primaryOrMain, replicates } from "../../core/base/
 import { AuthQueryUnavailable } from "../auth/auth_query.ts";
 import { Authenticator, type StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";
+import { queryRow } from "../backend/backend_query.ts";
 import { openNode } from "../pool/open_node.ts";
 import { connectAllNodes, ParallelConnect } from "../pool/parallel_connect.ts";
 import { BackendSet } from "../pool/pool.ts";
@@ -13,7 +14,6 @@ import type { Channel } from "../transport/channel.ts";
 import { requireFreeDescriptor } from "../util/resource_exhaustion.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";
 import { allNodesDown } from "./session_start.ts";
-import { queryRow } from "../backend/backend_query.ts";
 
 const neverPooled = new Set(["template0", "template1", "postgres", "regression"]);
 

@@ -10,8 +10,8 @@
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
-import { EQUALS } from "../cache/catalog_names.ts";
 import { queryRow } from "../backend/backend_query.ts";
+import { EQUALS } from "../cache/catalog_names.ts";
 
 /** The result of the last checks for a user and a database. */
 type CheckResult = {
@@ -264,4 +264,3 @@ async function queryFingerprint(backend: Backend, query: string): Promise<string
 
 const fingerprintOf = ([before, mayConnect, after, ...rest]: Row): string =>
   JSON.stringify([Number(after) - Number(before), mayConnect, ...rest]);
-

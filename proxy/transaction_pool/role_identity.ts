@@ -3,8 +3,8 @@
  * lifetime, since restoring a dump changes them.
  */
 import type { Backend } from "../backend/backend.ts";
-import { type LoginInfo } from "../pool/access_validator.ts";
 import { queryRow } from "../backend/backend_query.ts";
+import type { LoginInfo } from "../pool/access_validator.ts";
 
 const startTimeSql = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())";
 

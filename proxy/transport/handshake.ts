@@ -1,8 +1,7 @@
 /** TLS options and errors shared by all transports. */
 import { constants } from "node:crypto";
-import type { ServerTls } from "./conn.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { ClientTls } from "./conn.ts";
+import type { ClientTls, ServerTls } from "./conn.ts";
 
 /** The ALPN name PostgreSQL registered (protocol chapter, "SSL Session Encryption"). */
 export const postgresqlAlpn = "postgresql";

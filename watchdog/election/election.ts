@@ -199,7 +199,7 @@ function tick(step: ElectionStep): void {
 function onTimeout(step: ElectionStep): void {
   switch (step.node.state) {
     case "INITIALIZING":
-      step.transition(`its time is up, and ${electionCondition(step)}`);
+      step.transition(`timeout, ${electionCondition(step)}`);
       receivePostponed(step);
       return;
     case "LEADER":
@@ -216,11 +216,11 @@ function onTimeout(step: ElectionStep): void {
 }
 
 function electionCondition(step: ElectionStep) {
-  if (step.leader !== undefined) return "a leader is known";
+  if (step.leader !== undefined) return "leader known";
   const active = step.active();
-  if (active.length === 0) return "nobody else is there";
+  if (active.length === 0) return "no peers";
   const isContested = active.some(({ state }) => state === "STANDING FOR LEADER");
-  return isContested ? "another one stands" : "nobody stands";
+  return isContested ? "candidate known" : "no candidate";
 }
 
 /** Polls an unresponsive leader and eventually marks it lost, as Pgpool-II 4.3.17 does. */

@@ -3,10 +3,14 @@
  * records, so a member always sees a consistent snapshot.
  */
 
-import type { VoteRecord } from "../election/consensus.ts";
 import { z } from "zod";
+import type { VoteRecord } from "../election/consensus.ts";
 import { backendStatusSchema } from "../protocol/backend_status.ts";
-import { type BackendStatus, FAILOVER_FUNCTIONS, type FailoverFunction } from "../protocol/bodies.ts";
+import {
+  type BackendStatus,
+  FAILOVER_FUNCTIONS,
+  type FailoverFunction,
+} from "../protocol/bodies.ts";
 
 export type Entry = {
   /** The key without the prefix. */
@@ -134,39 +138,54 @@ const proposal = z.object({ name: z.enum(FAILOVER_FUNCTIONS), nodes: integers, f
 
 /** Members may run different releases: never rename a field, and make new ones optional. */
 const SCHEMAS = {
-leader: z.object({ node: z.int(), delegateIp: z.string() }),
-backends: backendStatusSchema.extend({ nodeName: z.string(), changes: integers.default([]) }),
-recovery: z.object({ by: z.int(), number: z.number() }),
-nodes: z.object({ id: z.int(), nodeName: z.string(), delegateIp: z.string(), priority: z.int(), lease: z.string() }),
-held: z.object({ number: z.number(), isEmpty: z.boolean(), isNew: z.boolean() }),
-informed: z.object({ revision: z.int() }),
-observers: z.object({ nodeName: z.string(), revision: z.int() }),
-votes: proposal.extend({ voters: integers, since: z.number() }),
-orders: proposal.extend({ question: z.string().exactOptional(), requestedBy: z.int() }),
-commands: z.object({ by: z.int(), name: z.string(), args: z.array(z.object({ name: z.string(), value: z.string() })) }),
+  leader: z.object({ node: z.int(), delegateIp: z.string() }),
+  backends: backendStatusSchema.extend({ nodeName: z.string(), changes: integers.default([]) }),
+  recovery: z.object({ by: z.int(), number: z.number() }),
+  nodes: z.object({
+    id: z.int(),
+    nodeName: z.string(),
+    delegateIp: z.string(),
+    priority: z.int(),
+    lease: z.string(),
+  }),
+  held: z.object({ number: z.number(), isEmpty: z.boolean(), isNew: z.boolean() }),
+  informed: z.object({ revision: z.int() }),
+  observers: z.object({ nodeName: z.string(), revision: z.int() }),
+  votes: proposal.extend({ voters: integers, since: z.number() }),
+  orders: proposal.extend({ question: z.string().exactOptional(), requestedBy: z.int() }),
+  commands: z.object({
+    by: z.int(),
+    name: z.string(),
+    args: z.array(z.object({ name: z.string(), value: z.string() })),
+  }),
 };
 
 /** Reads the records. Unknown keys, unknown fields and invalid records are ignored. */
 export function storeOf({ revision, entries }: Contents): Store {
-const one = <T>(key: string, schema: z.ZodType<T>) => recordOf(entries.find((entry) => entry.key === key), schema);
-const all = <T>(prefix: string, schema: z.ZodType<T>) => entries.flatMap((entry) => {
-const record = entry.key.startsWith(prefix) ? recordOf(entry, schema) : undefined;
-return record === undefined ? [] : [record];
-});
-return {
-revision,
-leader: one(KEYS.leader, SCHEMAS.leader),
-backends: one(KEYS.backends, SCHEMAS.backends),
-recovery: one(KEYS.recovery, SCHEMAS.recovery),
-isFollowing: entries.some(({ key }) => key === KEYS.following),
-nodes: all("nodes/", SCHEMAS.nodes),
-held: all("held/", SCHEMAS.held),
-informed: all("informed/", SCHEMAS.informed),
-observers: all("observers/", SCHEMAS.observers),
-votes: all("votes/", SCHEMAS.votes),
-orders: all("orders/", SCHEMAS.orders),
-commands: all("commands/", SCHEMAS.commands),
-};
+  const one = <T>(key: string, schema: z.ZodType<T>) =>
+    recordOf(
+      entries.find((entry) => entry.key === key),
+      schema,
+    );
+  const all = <T>(prefix: string, schema: z.ZodType<T>) =>
+    entries.flatMap((entry) => {
+      const record = entry.key.startsWith(prefix) ? recordOf(entry, schema) : undefined;
+      return record === undefined ? [] : [record];
+    });
+  return {
+    revision,
+    leader: one(KEYS.leader, SCHEMAS.leader),
+    backends: one(KEYS.backends, SCHEMAS.backends),
+    recovery: one(KEYS.recovery, SCHEMAS.recovery),
+    isFollowing: entries.some(({ key }) => key === KEYS.following),
+    nodes: all("nodes/", SCHEMAS.nodes),
+    held: all("held/", SCHEMAS.held),
+    informed: all("informed/", SCHEMAS.informed),
+    observers: all("observers/", SCHEMAS.observers),
+    votes: all("votes/", SCHEMAS.votes),
+    orders: all("orders/", SCHEMAS.orders),
+    commands: all("commands/", SCHEMAS.commands),
+  };
 }
 
 /** Whether the status is waiting (1) or up (2). */
@@ -178,7 +197,7 @@ export const hasLiveBackend = ({ backends }: Store): boolean =>
 function recordOf<T>(entry: Entry | undefined, schema: z.ZodType<T>): Versioned<T> | undefined {
   if (entry === undefined) return undefined;
   try {
-return { ...schema.parse(JSON.parse(entry.value)), key: entry.key, modified: entry.modified };
+    return { ...schema.parse(JSON.parse(entry.value)), key: entry.key, modified: entry.modified };
   } catch {
     return undefined;
   }

@@ -8,6 +8,7 @@ import type { Validity } from "../../../core/config/certificate_expiry.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { ClientTls, ServerTls } from "../../../proxy/transport/conn.ts";
+import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 import {
   backendTlsOf,
   backendValiditiesOf,
@@ -22,7 +23,6 @@ import {
   validitiesOf,
 } from "../../../proxy/transport/tls.ts";
 import { accountName, fileProblem } from "../../cli/file_problem.ts";
-import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 
 export type TlsParameters = TlsConfig & Pick<Config, "ssl" | "ssl_passphrase_command">;
 

@@ -3,9 +3,8 @@
  */
 
 import { z } from "zod";
-import { PgpoolError } from "../../../core/base/errors.ts";
-import { backendStatusSchema } from "../../../watchdog/protocol/backend_status.ts";
 import { type DatabaseAction, databaseActions } from "../../../core/admin/console_command.ts";
+import { PgpoolError } from "../../../core/base/errors.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import type { PoolEffects } from "../../../core/sql/analysis/pool_effects.ts";
@@ -13,6 +12,7 @@ import type { CancelKey } from "../../../proxy/backend/cancel_keys.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { BackendView } from "../../../watchdog/election/node.ts";
 import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
+import { backendStatusSchema } from "../../../watchdog/protocol/backend_status.ts";
 
 /** An admin or client request that the new process forwards to the old one. */
 export type UpgradeCommand =
@@ -83,23 +83,35 @@ export type InheritedState = {
 // Other releases write this JSON: never rename a field or kind, and make new fields optional.
 
 const inheritedState = z.object({
-channel: z.int(),
-sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
-disabled: z.array(z.string()).exactOptional(),
-orders: z.array(z.string()).exactOptional(),
-givesUpCharge: z.boolean().exactOptional(),
+  channel: z.int(),
+  sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
+  disabled: z.array(z.string()).exactOptional(),
+  orders: z.array(z.string()).exactOptional(),
+  givesUpCharge: z.boolean().exactOptional(),
 });
 
-const backendView = z.object({ status: backendStatusSchema, quarantined: z.array(z.int()), quarantinedPrimary: z.int().optional() })
-.transform((view): BackendView => ({ ...view, quarantinedPrimary: view.quarantinedPrimary }));
+const backendView = z
+  .object({
+    status: backendStatusSchema,
+    quarantined: z.array(z.int()),
+    quarantinedPrimary: z.int().optional(),
+  })
+  .transform((view): BackendView => ({ ...view, quarantinedPrimary: view.quarantinedPrimary }));
 
 const watchdogHandover = z.object({
-self: z.object({ id: z.int(), hostname: z.string(), wdPort: z.int(), pgpoolPort: z.int(), delegateIp: z.string(), prefix: z.string().optional() }),
-// The other fields depend on `wd_store` and are passed through.
-node: z.looseObject({ backends: backendView }),
-now: z.number(),
-movedAt: z.number(),
-origin: z.number().exactOptional(),
+  self: z.object({
+    id: z.int(),
+    hostname: z.string(),
+    wdPort: z.int(),
+    pgpoolPort: z.int(),
+    delegateIp: z.string(),
+    prefix: z.string().optional(),
+  }),
+  // The other fields depend on `wd_store` and are passed through.
+  node: z.looseObject({ backends: backendView }),
+  now: z.number(),
+  movedAt: z.number(),
+  origin: z.number().exactOptional(),
 });
 
 const id = z.int();
@@ -107,62 +119,71 @@ const nodes = z.array(z.int().transform(nodeId));
 const database = z.string().optional();
 
 /** The compiler checks that every kind has a schema of the right type. */
-const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<Omit<M, "kind">> } = {
-node_wanted: z.object({}),
-node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean().exactOptional() }),
-node_stays: z.object({ why: z.string() }),
-started: z.object({}),
-failed: z.object({ why: z.string() }),
-servers: z.object({ status: backendStatusSchema }),
-primary_lost: z.object({ status: backendStatusSchema }),
-lost: z.object({ nodes }),
-reload: z.object({}),
-act: z.object({ id, action: z.enum([...databaseActions, "withdraw_pause"]), database }),
-drain: z.object({ id, nodes, timeoutMs: z.number() }),
-cancel: z.object({ id, processId: z.int(), secret: z.string() }),
-done: z.object({ id, isComplete: z.boolean() }),
-release: z.object({ id }),
-redefined: z.object({ database }),
-kept: z.object({ facts: z.object({ vacates: z.array(z.string()), altersRoles: z.boolean() }) }),
-stop: z.object({ mode: z.enum(["smart", "fast", "immediate"]) }),
-};
+const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<Omit<M, "kind">> } =
+  {
+    node_wanted: z.object({}),
+    node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean().exactOptional() }),
+    node_stays: z.object({ why: z.string() }),
+    started: z.object({}),
+    failed: z.object({ why: z.string() }),
+    servers: z.object({ status: backendStatusSchema }),
+    primary_lost: z.object({ status: backendStatusSchema }),
+    lost: z.object({ nodes }),
+    reload: z.object({}),
+    act: z.object({ id, action: z.enum([...databaseActions, "withdraw_pause"]), database }),
+    drain: z.object({ id, nodes, timeoutMs: z.number() }),
+    cancel: z.object({ id, processId: z.int(), secret: z.string() }),
+    done: z.object({ id, isComplete: z.boolean() }),
+    release: z.object({ id }),
+    redefined: z.object({ database }),
+    kept: z.object({ facts: z.object({ vacates: z.array(z.string()), altersRoles: z.boolean() }) }),
+    stop: z.object({ mode: z.enum(["smart", "fast", "immediate"]) }),
+  };
 
 const envelope = z.object({ kind: z.string(), id: id.optional().catch(undefined) });
-const isKnownKind = (kind: string): kind is UpgradeMessage["kind"] => Object.hasOwn(MESSAGE_FIELDS, kind);
+const isKnownKind = (kind: string): kind is UpgradeMessage["kind"] =>
+  Object.hasOwn(MESSAGE_FIELDS, kind);
 
 /** `id` lets the receiver fail a command that would otherwise stay pending. */
-export type InvalidMessage = { readonly kind: "invalid"; readonly why: string; readonly id?: number | undefined };
+export type InvalidMessage = {
+  readonly kind: "invalid";
+  readonly why: string;
+  readonly id?: number | undefined;
+};
 
 /** Returns undefined for an unknown kind, and ignores unknown fields. */
 export function parseMessage(line: string): UpgradeMessage | InvalidMessage | undefined {
-try {
-const json: unknown = JSON.parse(line);
-const { kind, id } = envelope.parse(json);
-if (!isKnownKind(kind)) return undefined;
-const { data, error } = MESSAGE_FIELDS[kind].safeParse(json);
-if (error === undefined) return { ...data, kind } as UpgradeMessage;
-return { kind: "invalid", id, why: `invalid upgrade message "${kind}": ${describe(error)}` };
-} catch (error) {
-return { kind: "invalid", why: `invalid upgrade message: ${describe(error)}` };
-}
+  try {
+    const json: unknown = JSON.parse(line);
+    const { kind, id } = envelope.parse(json);
+    if (!isKnownKind(kind)) return undefined;
+    const { data, error } = MESSAGE_FIELDS[kind].safeParse(json);
+    if (error === undefined) return { ...data, kind } as UpgradeMessage;
+    return { kind: "invalid", id, why: `invalid upgrade message "${kind}": ${describe(error)}` };
+  } catch (error) {
+    return { kind: "invalid", why: `invalid upgrade message: ${describe(error)}` };
+  }
 }
 
 /** @throws PgpoolError if the text is not a valid `InheritedState` */
 export function parseInheritedState(text: string): InheritedState {
-try {
-return inheritedState.parse(JSON.parse(text));
-} catch (error) {
-throw new PgpoolError(`invalid value for environment variable ${inheritanceVariable}`, {
-detail: describe(error),
-hint: "Only pgpool upgrade may set it. Unset it, or restart pgpool instead of upgrading.",
-});
-}
+  try {
+    return inheritedState.parse(JSON.parse(text));
+  } catch (error) {
+    throw new PgpoolError(`invalid value for environment variable ${inheritanceVariable}`, {
+      detail: describe(error),
+      hint: "Only pgpool upgrade may set it. Unset it, or restart pgpool instead of upgrading.",
+    });
+  }
 }
 
-const describe = (error: unknown): string => error instanceof z.ZodError ? error.issues.map(({ path, message }) => `${path.join(".") || "value"}: ${message}`).join("; ") : String(error);
+const describe = (error: unknown): string =>
+  error instanceof z.ZodError
+    ? error.issues.map(({ path, message }) => `${path.join(".") || "value"}: ${message}`).join("; ")
+    : String(error);
 
 type MessageHandler = {
-readonly onInvalid: (message: InvalidMessage) => void;
+  readonly onInvalid: (message: InvalidMessage) => void;
   readonly onMessage: (message: UpgradeMessage) => void;
   readonly onClose: () => void;
 };
@@ -189,10 +210,10 @@ export async function openChannel(descriptor: number, handler: MessageHandler): 
       const lines = (rest + decoder.decode(chunk, { stream: true })).split("\n");
       rest = lines.pop() ?? "";
       for (const line of lines) {
-const message = parseMessage(line);
-if (message?.kind === "invalid") handler.onInvalid(message);
-else if (message !== undefined) handler.onMessage(message);
-}
+        const message = parseMessage(line);
+        if (message?.kind === "invalid") handler.onInvalid(message);
+        else if (message !== undefined) handler.onMessage(message);
+      }
     },
     drain: flush,
     close: handler.onClose,

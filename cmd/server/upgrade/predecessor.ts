@@ -4,6 +4,7 @@
  */
 import { closeSync, rmSync } from "node:fs";
 import { PgpoolError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/backend/cancel_keys.ts";
@@ -16,12 +17,13 @@ import {
   type Channel,
   cancelCommand,
   type InheritedState,
+  type InvalidMessage,
   inheritanceVariable,
-  openChannel, parseInheritedState, type InvalidMessage,
+  openChannel,
+  parseInheritedState,
   type UpgradeCommand,
   type UpgradeMessage,
 } from "./handover.ts";
-import type { Log } from "../../../core/base/ports.ts";
 
 /** Whether `pgpool upgrade` has started this process. */
 export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
@@ -97,7 +99,7 @@ export class Predecessor {
     const old = new Predecessor(inheritance);
     old.#channel = await openChannel(inheritance.channel, {
       onMessage: (message) => old.#onMessage(message),
-onInvalid: (message) => old.#onInvalid(message),
+      onInvalid: (message) => old.#onInvalid(message),
       onClose: () => old.#onExit(),
     });
     return old;
@@ -111,15 +113,17 @@ onInvalid: (message) => old.#onInvalid(message),
     else if (message.kind === "lost") this.#onLost?.(message.nodes);
   }
 
-/** Before the handover this fails the upgrade, and the old process continues. */
-#onInvalid({ why, id }: InvalidMessage): void {
-this.#log?.write("WARNING", why);
-this.#nodeResponse.resolve({ kind: "node_stays", why });
-if (id !== undefined) this.#pending.get(id)?.(false);
-}
+  /** Before the handover this fails the upgrade, and the old process continues. */
+  #onInvalid({ why, id }: InvalidMessage): void {
+    this.#log?.write("WARNING", why);
+    this.#nodeResponse.resolve({ kind: "node_stays", why });
+    if (id !== undefined) this.#pending.get(id)?.(false);
+  }
 
-/** The channel opens before the log does. */
-useLog(log: Log): void { this.#log = log; }
+  /** The channel opens before the log does. */
+  useLog(log: Log): void {
+    this.#log = log;
+  }
 
   #onExit(): void {
     this.#channel = undefined;

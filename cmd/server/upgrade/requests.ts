@@ -225,10 +225,10 @@ export class UpgradeRequests {
             return orders.onMessage(message);
         }
       },
-onInvalid({ why, id }) {
-log.write("WARNING", why);
-if (id !== undefined) channel.send({ kind: "done", id, isComplete: false });
-},
+      onInvalid({ why, id }) {
+        log.write("WARNING", why);
+        if (id !== undefined) channel.send({ kind: "done", id, isComplete: false });
+      },
       onClose() {
         if (state === "serving") orders.releaseAll();
       },

@@ -6,18 +6,26 @@
 import { parseWalPosition } from "../../../core/cluster/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
-import { cacheSql, decodeColumn, exitedProcesses, mayReadDatabase, parseDatabaseInfo, parseFunctionEffect, parseRelationTraits, settingsKey } from "../../cache/cache_lookups.ts";
+import {
+  cacheSql,
+  decodeColumn,
+  exitedProcesses,
+  mayReadDatabase,
+  parseDatabaseInfo,
+  parseFunctionEffect,
+  parseRelationTraits,
+  settingsKey,
+} from "../../cache/cache_lookups.ts";
 import type { Cacheability, CachedDatabase, DatabaseCatalog } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
-import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
+import type { CacheLookup, CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import { RETRY_AFTER_MS } from "../routing/catalog_queries.ts";
 import type { BackgroundQueries } from "./post_commit_queries.ts";
 import type { CachedSession } from "./session_changes.ts";
-import type { CacheLookup } from "../../routing/catalog_lookups.ts";
 
 /**
  * Runs an internal query on the session's connection to one node. Client input is paused meanwhile.

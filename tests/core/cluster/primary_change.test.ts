@@ -1,9 +1,9 @@
 import { expect, test } from "bun:test";
+import type { Lineage } from "../../../core/base/state.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import type { RoleReport } from "../../../core/cluster/primary.ts";
 import { detectPrimaryChange, stalePrimaries } from "../../../core/cluster/primary_change.ts";
 import { clusterOf, configOf } from "../../proxy/routing/rules.ts";
-import type { Lineage } from "../../../core/base/state.ts";
 
 const lineage = (timeline: number, systemIdentifier = "1"): Lineage => ({
   systemIdentifier,

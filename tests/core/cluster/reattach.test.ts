@@ -1,4 +1,5 @@
 import { describe, expect, test } from "bun:test";
+import type { Lineage } from "../../../core/base/state.ts";
 import {
   type ClusteringMode,
   type ClusterState,
@@ -17,7 +18,6 @@ import {
   type ReattachInput,
   updateLostNodes,
 } from "../../../core/cluster/reattach.ts";
-import type { Lineage } from "../../../core/base/state.ts";
 
 /** `u` up, `w` waiting, `d` down, `r` down by order, `a` down and awaited; and the primary: "uu 0". */
 function clusterOf(text: string, mode: ClusteringMode, at: number): ClusterState {

@@ -11,9 +11,9 @@ import { nodeId } from "../../../core/base/state.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { acceptsConnections, openBackend } from "../../../proxy/backend/backend_login.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
+import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 import { nodeTransport } from "../../../proxy/transport/node.ts";
 import { createCertificates } from "../../runtime/certificates.ts";
-import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "backend-tls-"));
 afterAll(() => rmSync(directory, { recursive: true }));

@@ -5,6 +5,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { Log } from "../../../core/base/ports.ts";
+import type { Lineage } from "../../../core/base/state.ts";
 import {
   type ClusterState,
   changeOf,
@@ -23,7 +24,6 @@ import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health_check.ts";
 import { Reattacher } from "../../../proxy/cluster/reattacher.ts";
 import { randomOf } from "../../random.ts";
-import type { Lineage } from "../../../core/base/state.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */
 type Method = "command" | "promote" | "promote after fencing" | "native replication";

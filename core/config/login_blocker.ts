@@ -1,9 +1,10 @@
 /** Finds configurations in which no client can log in, for `check --connect` and `doctor`. See access.ts. */
-import { hasAuthUser } from "../config/auth_query.ts";
-import type { ConfigMessage } from "../config/conf_file.ts";
-import { type Config, isUsed } from "../config/schema.ts";
-import type { RequestedAuth } from "./exchange.ts";
-import type { HbaRule } from "./hba.ts";
+
+import type { RequestedAuth } from "../auth/exchange.ts";
+import type { HbaRule } from "../auth/hba.ts";
+import { hasAuthUser } from "./auth_query.ts";
+import type { ConfigMessage } from "./conf_file.ts";
+import { type Config, isUsed } from "./schema.ts";
 
 export type LoginSetup = {
   /** Undefined when enable_pool_hba is off. */

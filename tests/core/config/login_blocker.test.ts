@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
-import { findLoginBlocker, type LoginSetup } from "../../../core/auth/login_blocker.ts";
-import { load } from "../config/files.ts";
+import { findLoginBlocker, type LoginSetup } from "../../../core/config/login_blocker.ts";
+import { load } from "./files.ts";
 
 const hba = (...methods: readonly HbaMethod[]) => ({
   rules: methods.map((method) => ({ method, options: new Map() })),
