@@ -206,7 +206,7 @@ test("a recovery that has begun when etcd is lost is rejected, and its clients c
 test("the leader executes a command once, even if etcd's response was lost", () => {
   const alone = new Alone().wait(5);
   const order = {
-    lookup: "DEGENERATE_BACKEND_REQUEST:1",
+    question: "DEGENERATE_BACKEND_REQUEST:1",
     name: "DEGENERATE_BACKEND_REQUEST",
     nodes: [1],
     flags: 0,
@@ -229,7 +229,7 @@ test("the leader executes a command once, even if etcd's response was lost", () 
 test("the leader does not execute a command with expired votes", () => {
   const alone = new Alone().wait(5);
   const name = "DEGENERATE_BACKEND_REQUEST";
-  const order = { lookup: `${name}:1`, name, nodes: [1], flags: 0, requestedBy: 2 };
+  const order = { question: `${name}:1`, name, nodes: [1], flags: 0, requestedBy: 2 };
   const key = KEYS.order("2");
   const put = { kind: "put", key, value: JSON.stringify(order), lease: undefined } as const;
   alone.etcd.responseTo({ kind: "write", conditions: [], changes: [put] });
@@ -287,9 +287,9 @@ function attachingAgain() {
 
 test("a majority vote from before a backend was reattached does not detach it", () => {
   const { alone, attach } = attachingAgain();
-  const leave = (name: string, lookup: string) => {
+  const leave = (name: string, question: string) => {
     const order = { name: "DEGENERATE_BACKEND_REQUEST", nodes: [1], flags: 0, requestedBy: 2 };
-    const value = JSON.stringify({ ...order, lookup });
+    const value = JSON.stringify({ ...order, question });
     const change = { kind: "put", key: `orders/${name}`, value, lease: undefined } as const;
     alone.etcd.responseTo({ kind: "write", conditions: [], changes: [change] });
     alone.wait(5);
