@@ -197,12 +197,12 @@ function states(rows: readonly TransitionRow<StateName>[]): string {
     const requested =
       next === "stays" || rows !== TRANSITIONS ? undefined : ENTRY_ACTIONS[next]?.request;
     return [
-      ...(response === undefined ? [] : [`answers ${response.toUpperCase()}`]),
-      ...(state === "LEADER" && next !== "stays" ? ["gives up the virtual address"] : []),
-      ...(next === "LEADER" && rows !== TRANSITIONS ? ["brings up the virtual address"] : []),
+      ...(response === undefined ? [] : [`respond ${response.toUpperCase()}`]),
+      ...(state === "LEADER" && next !== "stays" ? ["release the virtual IP"] : []),
+      ...(next === "LEADER" && rows !== TRANSITIONS ? ["acquire the virtual IP"] : []),
       ...(requested === undefined
         ? []
-        : [`says ${requested.message.replaceAll("_", " ").toUpperCase()}`]),
+        : [`send ${requested.message.replaceAll("_", " ").toUpperCase()}`]),
     ].join(", ");
   };
   const lines = rows.map((row) => [row[0], row[1], row[2], effects(row)]);
