@@ -23,13 +23,8 @@ const WARN_INTERVAL_MS = 60_000;
 /** Backoff after a failed request while unregistered. */
 const REFUSED_MS = 1000;
 
-/** The record of a leader. `place` differs after a restart. */
-type LeaderRegistration = LeaderRecord & { readonly place: number };
-
 export const isLocalLeader = ({ node, self }: Step, leader: LeaderRecord | undefined): boolean =>
-  leader?.node === self &&
-  (leader as LeaderRegistration).place === node.place &&
-  node.place !== undefined;
+  leader?.node === self && leader.place === node.place && node.place !== undefined;
 
 /** Leaves the cluster before the lease can expire. */
 export function checkLeaseExpiry(step: Step): void {
@@ -181,7 +176,7 @@ export function updateRole(step: Step): void {
   node.vacantSince ??= now;
   const isDue = now >= node.vacantSince + RANK_MS * rankOf(step, store) && now >= node.restsUntil;
   if (!isDue || step.isPending("stand")) return;
-  const record: LeaderRegistration = { node: self, delegateIp: step.rules.self.delegateIp, place };
+  const record: LeaderRecord = { node: self, delegateIp: step.rules.self.delegateIp, place };
   step.write(
     { kind: "stand" },
     [

@@ -79,7 +79,12 @@ export type NodeRecord = {
   readonly lease: string;
 };
 /** The leader, which has the delegate IP. */
-export type LeaderRecord = { readonly node: number; readonly delegateIp: string };
+export type LeaderRecord = {
+  readonly node: number;
+  readonly delegateIp: string;
+  /** The revision of its node record, which changes when it registers again. */
+  readonly place: number;
+};
 export type RecoveryRecord = { readonly by: number; readonly number: number };
 /**
  * Written during a peer's online recovery. `isEmpty`: all clients have disconnected and new ones
@@ -134,33 +139,39 @@ export type Store = {
 };
 
 const integers = z.array(z.int());
-const proposal = z.object({ name: z.enum(FAILOVER_FUNCTIONS), nodes: integers, flags: z.int() });
+const proposal = z.looseObject({
+  name: z.enum(FAILOVER_FUNCTIONS),
+  nodes: integers,
+  flags: z.int(),
+});
 
 /** Members may run different releases: never rename a field, and make new ones optional. */
 const SCHEMAS = {
-  leader: z.object({ node: z.int(), delegateIp: z.string() }),
-  backends: backendStatusSchema.extend({ nodeName: z.string(), changes: integers.default([]) }),
-  recovery: z.object({ by: z.int(), number: z.number() }),
-  nodes: z.object({
+  leader: z.looseObject({ node: z.int(), delegateIp: z.string(), place: z.int() }),
+  backends: backendStatusSchema
+    .loose()
+    .extend({ nodeName: z.string(), changes: integers.default([]) }),
+  recovery: z.looseObject({ by: z.int(), number: z.number() }),
+  nodes: z.looseObject({
     id: z.int(),
     nodeName: z.string(),
     delegateIp: z.string(),
     priority: z.int(),
     lease: z.string(),
   }),
-  held: z.object({ number: z.number(), isEmpty: z.boolean(), isNew: z.boolean() }),
-  informed: z.object({ revision: z.int() }),
-  observers: z.object({ nodeName: z.string(), revision: z.int() }),
+  held: z.looseObject({ number: z.number(), isEmpty: z.boolean(), isNew: z.boolean() }),
+  informed: z.looseObject({ revision: z.int() }),
+  observers: z.looseObject({ nodeName: z.string(), revision: z.int() }),
   votes: proposal.extend({ voters: integers, since: z.number() }),
   orders: proposal.extend({ question: z.string().exactOptional(), requestedBy: z.int() }),
-  commands: z.object({
+  commands: z.looseObject({
     by: z.int(),
     name: z.string(),
-    args: z.array(z.object({ name: z.string(), value: z.string() })),
+    args: z.array(z.looseObject({ name: z.string(), value: z.string() })),
   }),
 };
 
-/** Reads the records. Unknown keys, unknown fields and invalid records are ignored. */
+/** Reads the records. Unknown fields are allowed; unknown keys and invalid records are ignored. */
 export function storeOf({ revision, entries }: Contents): Store {
   const one = <T>(key: string, schema: z.ZodType<T>) =>
     recordOf(

@@ -53,7 +53,10 @@ test("a node stays in quarantine, unless it is detached or the primary", () => {
 /** The record of the backends has the revision 5. */
 function storeWith(records: { readonly [key: string]: object }) {
   const detached = { node: 0, byOperator: false };
-  const all = { [KEYS.backends]: { statuses: [3, 2], primary: -1, detached }, ...records };
+  const all = {
+    [KEYS.backends]: { statuses: [3, 2], primary: -1, detached, nodeName: "n0" },
+    ...records,
+  };
   const entries = Object.entries(all).map(([key, record]) => {
     return { key, value: JSON.stringify(record), modified: 5 };
   });
@@ -67,7 +70,7 @@ test.each<[string, Partial<Observed>, number, boolean]>([
   ["a former leader keeps its own status", { hasLed: true }, 0, false],
   ["until another one leads", { hasLed: true }, 1, true],
 ])("in etcd %s", (_, before, leader, expected) => {
-  const store = storeWith({ [KEYS.leader]: { node: leader } });
+  const store = storeWith({ [KEYS.leader]: { node: leader, delegateIp: "", place: 1 } });
   const start = { adopted: 5, revision: 8, hasLed: false, ...before };
   const [after, status] = observeStore(start, store, 0);
   expect([status !== undefined, observeStore(after, store, 0)[1]]).toEqual([expected, undefined]);
