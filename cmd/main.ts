@@ -33,12 +33,12 @@ type Program = {
   readonly words: readonly string[];
   readonly run: (args: readonly string[], call: Invocation) => Promise<number>;
   /** For completions and the manual page. */
-  readonly options?: () => Promise<CommandSpec>;
+  readonly options: () => Promise<CommandSpec>;
 };
 
 const lazyCommand = <F extends Flags>(
   load: () => Promise<Command<F>>,
-): Required<Pick<Program, "run" | "options">> => ({
+): Pick<Program, "run" | "options"> => ({
   run: async (args, call) => await runCommand(await load(), args, call),
   options: load,
 });
@@ -81,6 +81,7 @@ const programs: readonly Program[] = [
   {
     classic: "watchdog_setup",
     words: ["watchdog", "setup"],
+    options: async () => (await import("./setup/watchdog_setup.ts")).watchdogSetupCommand,
     run: async (args, call) => {
       const { watchdogSetupCommand, withDelegateIp } = await import("./setup/watchdog_setup.ts");
       return await runCommand(watchdogSetupCommand, withDelegateIp(args), call);
@@ -129,10 +130,9 @@ export const describeCommands = async (): Promise<readonly CommandEntry[]> => {
     { words: ["install-functions"], ...installFunctionsProgram },
     ...programs,
   ];
-  const found = all.map(async ({ words, classic, options }) => {
-    return options === undefined ? [] : [{ words, classic, command: await options() }];
-  });
-  return (await Promise.all(found)).flat();
+  return await Promise.all(
+    all.map(async ({ words, classic, options }) => ({ words, classic, command: await options() })),
+  );
 };
 
 const completion = lazyCommand(async () => completionCommand(describeCommands));
@@ -153,10 +153,19 @@ const subcommandsOf = (group: Group): readonly string[] =>
 const groupList =
   (group: Group): Program["run"] =>
   async (args, call) => {
-    const list = subcommandsOf(group).map((name) => `  pgpool ${group} ${name}\n`);
-    call.err(
-      `Programs that talk to a running server; each tells more with --help:\n${list.join("")}`,
-    );
+    const rows = (await describeCommands())
+      .filter(({ words }) => words[0] === group)
+      .map(({ words: [, name = ""], command }) => `  ${name.padEnd(24)}${command.brief}\n`);
+    const print = args.length === 0 ? call.err : call.out;
+    print(`${call.program} - administration commands
+
+Usage:
+  ${call.program} COMMAND [OPTION]...
+
+Commands:
+${rows.sort().join("")}
+Run "${call.program} COMMAND --help" for the options of a command.
+`);
     return args.length === 0 ? 1 : 0;
   };
 
@@ -166,8 +175,13 @@ const invalidWatchdog: Program["run"] = async ([word = ""], call) => {
   return 1;
 };
 
-const version: Program["run"] = async (_, call) => {
-  call.out(`${versionLine}\n`);
+/** `-h` with an argument is a misplaced host option, which must not exit with 0. */
+const isHelpOption = ([first, next]: readonly string[]): boolean =>
+  first === "--help" || first === "-?" || (first === "-h" && next === undefined);
+
+const version: Program["run"] = async (args, call) => {
+  const spec = { brief: "print the version", usage: [""], flags: {} };
+  call.out(isHelpOption(args) ? helpText(spec, call.program) : `${versionLine}\n`);
   return 0;
 };
 
@@ -232,7 +246,7 @@ export function resolveProgram(argv0: string, args: readonly string[]): Resolved
     case "watchdog": {
       const group = args[0];
       const program = `pgpool ${group}`;
-      const lists = rest.length === 0 || rest[0] === "--help" || rest[0] === "-?";
+      const lists = rest.length === 0 || isHelpOption(rest);
       if (lists) return { program, run: groupList(group), args: rest, style: "plain" };
       if (group === "watchdog")
         return { program, run: invalidWatchdog, args: rest, style: "plain" };

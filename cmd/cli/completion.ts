@@ -155,7 +155,6 @@ export const completionCommand = (
     brief: "print completions for a shell, or the manual page",
     usage: ["bash|zsh|fish|man"],
     flags,
-    help: { to: "stdout", exitCode: 0 },
     misuse: { show: "hint", to: "stderr", exitCode: 2 },
     async run(_values, [format = ""], call) {
       const write = Object.hasOwn(writers, format)

@@ -7,7 +7,7 @@ import { parseArgs } from "node:util";
 import { closestMatch } from "../../core/base/closest_match.ts";
 
 type Flag = {
-  /** One character. Only an option named `help` prints help, and `-h` may be another one. */
+  /** One character. `-h` prints the help unless another option uses it. */
   readonly short?: string;
   /** The argument's name in help; absent when the option takes none. */
   readonly arg?: string;
@@ -50,11 +50,14 @@ export type Command<F extends Flags> = {
   readonly notes?: string;
   /** Output of the `version` option, without the newline. */
   readonly version?: string;
-  readonly help: OutputSpec;
+  /** Some of Pgpool-II's programs print their version to stderr, where scripts read it. */
+  readonly versionTo?: "stderr";
+  /** Pgpool-II's setup scripts exit with 1 after --help. */
+  readonly helpExitCode?: 1;
   /** What to print after an option error (itself always on stderr): the usage or a hint. */
   readonly misuse: OutputSpec & {
-    /** "hint and a line" adds an empty line, as Pgpool-II's pcp programs do. */
-    readonly show: "usage" | "hint" | "hint and a line";
+    /** "hint_and_newline" adds an empty line, as Pgpool-II's pcp programs do. */
+    readonly show: "usage" | "hint" | "hint_and_newline";
   };
   /** Whether option errors follow glibc's getopt (the default) or BSD's. */
   readonly errorStyle?: "gnu" | "bsd";
@@ -81,11 +84,11 @@ export async function runCommand<F extends Flags>(
     case "run":
       return await command.run(parsed.values, parsed.operands, call);
     case "help":
-      print(call, command.help, helpText(command, call.program));
-      return command.help.exitCode;
+      call.out(helpText(command, call.program));
+      return command.helpExitCode ?? 0;
     case "version":
-      print(call, command.help, `${command.version ?? command.name}\n`);
-      return command.help.exitCode;
+      print(call, command.versionTo ?? "stdout", `${command.version ?? command.name}\n`);
+      return 0;
     case "misuse":
       return usageError(command, call, parsed.message);
   }
@@ -100,7 +103,7 @@ export function usageError<F extends Flags>(
   if (message !== undefined) call.err(`${call.program}: ${message}\n`);
   print(
     call,
-    command.misuse,
+    command.misuse.to,
     command.misuse.show === "usage"
       ? helpText(command, call.program)
       : `Try "${call.program} --help" for more information.\n${command.misuse.show === "hint" ? "" : "\n"}`,
@@ -118,8 +121,8 @@ export function unknownCommand(program: string, word: string, known: readonly st
   ].join("\n");
 }
 
-function print(call: Invocation, output: OutputSpec, text: string): void {
-  if (output.to === "stdout") call.out(text);
+function print(call: Invocation, to: OutputSpec["to"], text: string): void {
+  if (to === "stdout") call.out(text);
   else call.err(text);
 }
 
@@ -137,6 +140,7 @@ export function parseOptions<F extends Flags>(
   for (const token of read) {
     if (token.kind === "positional") operands.push(token.value);
     if (token.kind !== "option") continue;
+    if (token.rawName === "-h" && flagOf(flags, token) === undefined) return { kind: "help" };
     const error = bsd ? bsdOptionError(flags, token) : gnuOptionError(flags, token);
     if (error !== undefined) return { kind: "misuse", message: error };
     if (token.name === "help") return { kind: "help" };

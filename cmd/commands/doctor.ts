@@ -55,7 +55,6 @@ password for -U comes from PGPASSWORD or pool_passwd. --compare reads every tabl
 the warning about an unclean stop if the nodes match. The exit code is 1 after a finding under Outage,
 Data integrity or Failover.
 `,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
     for (const argument of [...operands, values.dbname]) rejectUrl(argument);

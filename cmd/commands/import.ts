@@ -22,7 +22,6 @@ export const importCommand = defineCommand({
     help: { short: "?", brief: "print this help" },
   },
   notes: "Existing files are not overwritten. Unsupported settings are listed.\n",
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
     const [ini, ...more] = operands;

@@ -26,7 +26,6 @@ export const initCommand: Command<typeof flags> = defineCommand({
   notes: `The configuration is the one that "pgpool serve URL..." runs. The files have mode 0600.
 Existing files are never overwritten.
 `,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, urls, call) {
     maskProcessTitle();

@@ -81,7 +81,6 @@ export function createMd5Command(deps: PasswordDeps): Command<Md5Flags> {
     usage: ["[OPTION]... PASSWORD", "[OPTION]... -p", "[OPTION]... -i FILE"],
     flags: md5Flags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
-    help: { to: "stdout", exitCode: 0 },
     misuse: { show: "usage", to: "stdout", exitCode: 0 },
     run: withBareErrors(async (values, operands, call) => {
       const input = values["input-file"];
@@ -179,7 +178,6 @@ export function createEncCommand(deps: PasswordDeps): Command<EncFlags> {
     usage: ["[OPTION]... [PASSWORD]", "[OPTION]... -i FILE"],
     flags: encFlags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
-    help: { to: "stdout", exitCode: 0 },
     misuse: { show: "usage", to: "stdout", exitCode: 0 },
     run: withBareErrors(async (values, operands, call) => {
       const input = values["input-file"];

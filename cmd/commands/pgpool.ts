@@ -146,7 +146,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   version    this program's version and the Pgpool-II that it follows
 
 ${pathsNote}`,
-  help: { to: "stderr", exitCode: 0 },
+  versionTo: "stderr",
   misuse: { show: "usage", to: "stderr", exitCode: 1 },
   errorStyle: "bsd",
   async run(values, operands, call) {
@@ -223,7 +223,6 @@ export const serveCommand: Command<typeof serverFlags & typeof commonFlags> = de
 user. Further URLs add standbys. PGPASSWORD, ~/.pgpass and PGSSLMODE work as in libpq.
 
 ${pathsNote}`,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     maskProcessTitle();

@@ -32,7 +32,6 @@ export const upgradeCommand: Command<typeof flags> = defineCommand({
   notes: `A new process reads the files and takes over the addresses, the pid file and the port for HTTP. The old
 one serves its clients to their end, and goes. If the new one cannot start, the old one goes on.
 `,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;

@@ -89,8 +89,8 @@ when it could not be, and 255 when the watchdog cannot be asked.
 const shared = {
   notes,
   version: `wd_cli (pgpool-II) ${compatibleVersion.split(" ")[0]}`,
-  help: { to: "stderr", exitCode: 0 },
-  misuse: { show: "hint and a line", to: "stderr", exitCode: 1 },
+  versionTo: "stderr",
+  misuse: { show: "hint_and_newline", to: "stderr", exitCode: 1 },
 } as const;
 
 export const wdCliCommand: Command<typeof flags> = defineCommand({

@@ -66,7 +66,6 @@ that writes through it, and the leader killed by SIGKILL.
 
 Colours are used on a terminal only, and not with NO_COLOR in the environment.
 `,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
@@ -112,7 +111,7 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
   const { signal } = stopping;
   const context: DemoContext = {
     dir: mkdtempSync(join(tmpdir(), "pgpool-demo-")),
-    port: await freePorts(values.watchdog === true ? 16 : nodeCount + 2),
+    port: await freePorts(values.watchdog === true ? 16 : nodeCount + 3),
     user: serverOwner(undefined).name,
     mode: setupModes[letter] ?? "streaming_replication",
     binary,
@@ -127,12 +126,13 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
     }
     heading(`Making ${nodeCount} PostgreSQL clusters and a pgpool, in ${context.dir}`);
     const args = ["setup", "-m", letter, "-n", String(nodeCount), "-p", String(context.port)];
+    args.push("--http-port", String(httpPort(context.port)));
     const exitCode = await run([binary, ...args, "--no-stop"], { cwd: context.dir });
     if (exitCode !== 0 || signal.aborted) return 1;
     const problems = await (values.failover === true ? showFailover(context) : tour(context));
     if (signal.aborted) return 1;
     if (values.check !== true) {
-      for (const problem of problems) console.error(`not as it should be: ${problem}`);
+      for (const problem of problems) console.error(`check failed: ${problem}`);
       await waitForInterrupt(context, hintsOf(context));
       return 0;
     }
@@ -146,12 +146,15 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
 }
 
 function reportResult({ check }: Values<typeof flags>, problems: readonly string[]): number {
-  for (const problem of problems) console.error(`not as it should be: ${problem}`);
+  for (const problem of problems) console.error(`check failed: ${problem}`);
   if (check !== true) return 0;
   const all = problems.length === 0;
-  console.log(`\n${all ? colorize("green", "All is as it should be.") : "The check failed."}`);
+  console.log(`\n${all ? colorize("green", "All checks passed.") : "The check failed."}`);
   return all ? 0 : 1;
 }
+
+/** Follows the ports of pgpool, PCP and the nodes. */
+const httpPort = (port: number): number => port + 2 + nodeCount;
 
 function hintsOf({ dir, port, user }: DemoContext): readonly string[] {
   const pcp = `-h localhost -p ${port + 1} -U ${user}`;
@@ -159,12 +162,13 @@ function hintsOf({ dir, port, user }: DemoContext): readonly string[] {
     `psql -h localhost -p ${port} -U ${user} test`,
     `postgresql://${user}@localhost:${port}/test`,
     `PCPPASSFILE=${dir}/pcppass ${binary} pcp status ${pcp} --watch`,
+    `dashboard: http://localhost:${httpPort(port)}/ (user and password: ${user})`,
     `log: ${dir}/log/pgpool.log`,
   ];
 }
 
 async function waitForInterrupt({ signal }: DemoContext, hints: readonly string[]): Promise<void> {
-  heading("Now you");
+  heading("Try it");
   for (const hint of hints) console.log(`  ${hint}`);
   console.log("\nCtrl-C stops everything and removes it.");
   const keepAlive = setInterval(() => {}, 60_000);

@@ -174,7 +174,9 @@ async function reportWrites(context: DemoContext, writer: Writer): Promise<reado
     if (duplicates > 0) problems.push(`node ${id} has ${duplicates} writes twice`);
   }
   const failures = failed.length === 1 ? "1 write" : `${failed.length} writes`;
-  console.log(`  the writer: ${failures} failed, and it kept its session`);
+  console.log(
+    `  the writer: ${failures} failed, and it ${sessionsLost === 0 ? "kept" : "lost"} its session`,
+  );
   if (sessionsLost === 0) return problems;
   return [...problems, `the writing client lost its session ${sessionsLost} times`];
 }

@@ -51,6 +51,16 @@ export const defaultClientDeps: PcpClientDeps = {
   prompt: new PasswordPrompt(),
 };
 
+/** Prompts only once, even if a command opens several connections. */
+export function withCachedPassword(deps: PcpClientDeps): PcpClientDeps {
+  let password: Promise<string> | undefined;
+  const ask = (question: string) => {
+    password ??= deps.prompt.ask(question);
+    return password;
+  };
+  return { ...deps, prompt: { ask } };
+}
+
 const DEFAULT_PORT = 9898;
 /** Searched without -h: Pgpool-II's default, then Debian's. */
 const SOCKET_DIRS = ["/tmp", "/var/run/postgresql"] as const;

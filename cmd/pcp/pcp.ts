@@ -34,6 +34,7 @@ import {
   type PcpClientDeps,
   portOf,
   reportFlags,
+  withCachedPassword,
 } from "./connect.ts";
 import {
   healthCheckText,
@@ -289,8 +290,8 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
     flags,
     notes: NOTES,
     version: `pcp_${name} (pgpool-II) ${compatibleVersion.split(" ")[0]}`,
-    help: { to: "stderr", exitCode: 0 },
-    misuse: { show: "hint and a line", to: "stderr", exitCode: 1 },
+    versionTo: "stderr",
+    misuse: { show: "hint_and_newline", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
       const args = withOperand(program, values as Args, operands, call);
       const error = validateArgs(program, args);
@@ -412,16 +413,6 @@ async function execute(
     if (!(error instanceof PcpFailure)) throw error;
     return reportFailure(error, args, call, loggedIn ? 0 : 1);
   }
-}
-
-/** Prompts only once, even if a command opens two connections. */
-function withCachedPassword(deps: PcpClientDeps): PcpClientDeps {
-  let password: Promise<string> | undefined;
-  const ask = (question: string) => {
-    password ??= deps.prompt.ask(question);
-    return password;
-  };
-  return { ...deps, prompt: { ask } };
 }
 
 /** Shows progress on stderr while the response is pending. */

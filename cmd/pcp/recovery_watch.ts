@@ -1,4 +1,5 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
+import { setTimeout as delay } from "node:timers/promises";
 import { parseProgress } from "../../core/cluster/recovery_progress.ts";
 import { overviewOf } from "../../core/pcp/overview.ts";
 import type { PcpClient } from "../../pcp/client.ts";
@@ -22,13 +23,8 @@ export async function watchRecovery(
       const last = overviewOf([], [], texts).events.findLast((event) => event.node === node);
       const found = last && parseProgress(last.text);
       if (found !== undefined && !signal.aborted) progress.show(found.step, found.share);
-      await new Promise<void>((resolve) => {
-        const timer = setTimeout(resolve, POLL_INTERVAL_MS);
-        signal.addEventListener("abort", () => {
-          clearTimeout(timer);
-          resolve();
-        });
-      });
+      // Rejects only on abort, which ends the loop.
+      await delay(POLL_INTERVAL_MS, undefined, { signal }).catch(() => {});
     }
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;

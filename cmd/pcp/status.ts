@@ -7,6 +7,7 @@ import {
   type Overview,
   type OverviewCache,
   type OverviewNode,
+  type OverviewShared,
   overviewOf,
 } from "../../core/pcp/overview.ts";
 import { decodeProcessRecord } from "../../core/pcp/records.ts";
@@ -27,6 +28,7 @@ import {
   type PcpClientDeps,
   portOf,
   reportFlags,
+  withCachedPassword,
 } from "./connect.ts";
 import { reportFailure } from "./pcp.ts";
 
@@ -61,14 +63,13 @@ const defaultScreen: Screen = {
   pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), clampDelay(ms))),
 };
 
-function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
+export function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
   const command: Command<typeof statusFlags> = defineCommand({
     name: "pcp_status",
     brief: "nodes, sessions, pool and last events on one screen",
     usage: ["[OPTION]..."],
     flags: statusFlags,
     notes: "Works with servers of Pgpool-II as well, which keep no events.\n",
-    help: { to: "stderr", exitCode: 0 },
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
       const [extra] = operands;
@@ -81,7 +82,10 @@ function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
         return usageError(command, call, `invalid interval "${values.interval}"`);
       }
       return values.watch
-        ? await watch(values, seconds * 1000, call, screen)
+        ? await watch(values, seconds * 1000, call, {
+            ...screen,
+            deps: withCachedPassword(screen.deps),
+          })
         : await showOnce(values, call, screen);
     },
   });
@@ -176,15 +180,23 @@ export function screenText(overview: Overview, screen: Pick<Screen, "now" | "col
       ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
         return `           ${count} ${printable(user)} in ${printable(database)}`;
       }),
-      `pool       ${pool.used} of ${pool.places} places hold connections, ${pool.inUse} in use`,
-      ...(shared
-        ? [`shared     ${shared.clients} clients, ${shared.waiting} waiting for a connection`]
-        : []),
+      ...(shared && pool.used === 0
+        ? []
+        : [
+            `pool       session mode: ${pool.inUse} in use, ${pool.used - pool.inUse} idle, limit ${pool.places}`,
+          ]),
+      ...(shared ? [transactionPoolLine(shared)] : []),
       ...(overview.cache === undefined ? [] : [cacheLine(overview.cache)]),
     ].join("\n"),
     ...(server === undefined ? [] : [eventLines(overview)]),
   ];
   return `${sections.join("\n\n")}\n`;
+}
+
+function transactionPoolLine({ clients, waiting, nodes }: OverviewShared): string {
+  const inUse = nodes.reduce((sum, node) => sum + node.inUse, 0);
+  const idle = nodes.reduce((sum, node) => sum + node.idle, 0);
+  return `pool       transaction mode: ${inUse} in use, ${idle} idle; ${clients} clients, ${waiting} waiting`;
 }
 
 function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCache): string {
@@ -209,7 +221,7 @@ function eventLines({ events }: Overview): string {
 }
 
 const nodeColumns = [
-  ...["node", "server", "status", "answers", "role", "weight", "delay", "replication"],
+  ...["node", "server", "status", "backend", "role", "weight", "delay", "replication"],
   ...["connections", "since"],
 ];
 

@@ -25,6 +25,7 @@ export type SetupPlan = {
   readonly user: string;
   readonly port: number;
   readonly pcpPort: number;
+  readonly httpPort?: number | undefined;
   /** One for each node, in order. */
   readonly postgresPorts: readonly number[];
   readonly socketDirs: readonly string[];
@@ -63,6 +64,7 @@ export function pgpoolSettings(plan: SetupPlan): string {
     "listen_addresses = '*'",
     `port = ${plan.port}`,
     `pcp_port = ${plan.pcpPort}`,
+    ...(plan.httpPort === undefined ? [] : [`http_port = ${plan.httpPort}`]),
     `unix_socket_directories = '${sockets}'`,
     `pcp_socket_dir = '${sockets}'`,
     `pid_file_name = '${pidFile(plan)}'`,

@@ -31,7 +31,6 @@ export const installCommand: Command<typeof flags> = defineCommand({
   brief: "lay out DIR/bin (also as DIR/sbin), DIR/etc and DIR/share/pgpool-II",
   usage: ["--prefix DIR"],
   flags,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;

@@ -32,7 +32,6 @@ pgpool_recovery is left as it is. Once is enough: standbys have what the primary
 Environment, as in libpq: PGHOST, PGPORT, PGUSER, PGPASSWORD, PGSSLMODE, PGSSLROOTCERT, PGSSLCRL,
 PGSSLCERT, PGSSLKEY.
 `,
-  help: { to: "stdout", exitCode: 0 },
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, databases, call) {
     if (values.print) {

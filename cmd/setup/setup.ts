@@ -39,6 +39,7 @@ const flags = {
     arg: "PORT",
     brief: "first port of PostgreSQL (two after pgpool's)",
   },
+  "http-port": { arg: "PORT", brief: "serve the dashboard on this port of localhost" },
   "no-stop": { brief: "leave everything running" },
   debug: { short: "d", brief: "start pgpool in debug mode" },
   slots: { short: "s", brief: "use replication slots" },
@@ -78,7 +79,7 @@ export const setupCommand: Command<typeof flags> = defineCommand({
 USE_PG_REWIND, TEST_SAMPLES, ENABLE_TEST, PGPOOLDEBUG, CHECK_TIME_WAIT (seconds to wait for pgpool).
 The user who runs the servers is the superuser and the pcp user; the password is the same word.
 `,
-  help: { to: "stdout", exitCode: 1 },
+  helpExitCode: 1,
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
     if (operands.length > 0) return usageError(setupCommand, call, undefined);
@@ -121,7 +122,14 @@ async function setUp(values: SetupValues, dir: string, call: Invocation): Promis
 /** Taken from the command line, else from the environment. */
 type SetupOptions = Pick<
   files.SetupPlan,
-  "mode" | "port" | "useSlots" | "useRewind" | "debug" | "healthCheckTest" | "useSamples"
+  | "mode"
+  | "port"
+  | "httpPort"
+  | "useSlots"
+  | "useRewind"
+  | "debug"
+  | "healthCheckTest"
+  | "useSamples"
 > & {
   readonly nodeCount: number;
   readonly postgresPort: number;
@@ -140,6 +148,7 @@ export function readOptions(values: SetupValues, env: NodeJS.ProcessEnv): SetupO
   return {
     mode: modeOf(values.mode ?? "s"),
     port,
+    httpPort: values["http-port"] === undefined ? undefined : portOf(values["http-port"]),
     nodeCount,
     postgresPort: values["pg-port"] === undefined ? port + 2 : portOf(values["pg-port"]),
     socketDirs: (PGSOCKET_DIR ?? "/tmp,/var/run/postgresql").split(","),

@@ -68,7 +68,7 @@ export const watchdogSetupCommand: Command<typeof flags> = defineCommand({
 pgpool_setup reads. It leaves pgpool0, pgpool1, …, each with what pgpool_setup leaves, and startall and
 shutdownall for all of them. The clusters are those of pgpool0; the others have links to them.
 `,
-  help: { to: "stdout", exitCode: 1 },
+  helpExitCode: 1,
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
     if (operands.length > 0) return usageError(watchdogSetupCommand, call, undefined);

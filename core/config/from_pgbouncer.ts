@@ -205,6 +205,7 @@ function rulesOf(general: General): string {
   const tls = general.get("client_tls_sslmode")?.toLowerCase() ?? "";
   const needsCertificate = tls.startsWith("verify-");
   const type = needsCertificate || tls === "require" ? "hostssl" : "host";
+  // For clients, PgBouncer's verify-full is the same as verify-ca: it does not check the name.
   const option = needsCertificate ? " clientcert=verify-ca" : "";
   return `${HEADER}\nlocal all all ${method}\n${type} all all all ${method}${option}\n`;
 }
@@ -261,7 +262,7 @@ function convertSetting(
   lines.set(pgpoolName, `${word}${unit}`);
 }
 
-const isOn = (value: string): boolean => ["1", "yes", "on", "true"].includes(value);
+const isOn = (value: string): boolean => ["1", "yes", "on", "true"].includes(value.toLowerCase());
 
 /** A line of [databases] or [users]. */
 type Entry = { readonly name: string; readonly options: ReadonlyMap<string, string> };

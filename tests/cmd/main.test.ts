@@ -2,7 +2,7 @@ import { describe, expect, test } from "bun:test";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/cli/classic_names.ts";
-import { main, resolveProgram } from "../../cmd/main.ts";
+import { describeCommands, main, resolveProgram } from "../../cmd/main.ts";
 import { versionLine } from "../../core/base/version.ts";
 
 /** Everything a call says, and its exit code. */
@@ -65,12 +65,12 @@ describe("main()", () => {
     expect(await send("pgpool", "version")).toEqual({ out: text, err: "", exitCode: 0 });
   });
 
-  test("--help describes both forms on stderr, help on stdout", async () => {
+  test("--help describes both forms on stdout, as help does", async () => {
     const { out, err, exitCode } = await send("pgpool", "--help");
-    expect([out, exitCode]).toEqual(["", 0]);
-    expect(err).toContain("-D, --discard-status");
-    expect(err).toContain("pgpool serve|md5|enc|setup|install");
-    expect(await send("pgpool", "help")).toEqual({ out: err, err: "", exitCode: 0 });
+    expect([err, exitCode]).toEqual(["", 0]);
+    expect(out).toContain("-D, --discard-status");
+    expect(out).toContain("pgpool serve|md5|enc|setup|install");
+    expect(await send("pgpool", "help")).toEqual({ out, err: "", exitCode: 0 });
     const serve = await send("pgpool", "help", "serve");
     expect(serve).toEqual(await send("pgpool", "serve", "--help"));
     expect(serve.out).toStartWith("pgpool serve - ");
@@ -84,7 +84,7 @@ describe("main()", () => {
   ])("%p is rejected with the usage and exit code 1", async (args, message) => {
     const { out, err, exitCode } = await send("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);
-    expect(err).toBe(message + (await send("pgpool", "--help")).err);
+    expect(err).toBe(message + (await send("pgpool", "--help")).out);
   });
 
   const more = 'Try "pgpool --help" for more information.\n';
@@ -111,20 +111,31 @@ describe("main()", () => {
     ["pgpool", ["pcp", "node-info"], "pgpool pcp node_info"],
   ])("%s %p is the same tool under another name", async (argv0, args, name) => {
     const { out, err, exitCode } = await send(argv0, ...args, "--help");
-    expect([out, exitCode]).toEqual(["", 0]);
-    expect(err).toStartWith(`${name} - `);
+    expect([err, exitCode]).toEqual(["", 0]);
+    expect(out).toStartWith(`${name} - `);
   });
 
-  test("pgpool pcp lists its programs, ours among them", async () => {
-    for (const [args, exitCode] of [
-      [["pcp"], 1],
-      [["pcp", "--help"], 0],
-    ] as const) {
-      const output = await send("pgpool", ...args);
-      expect([output.out, output.exitCode]).toEqual(["", exitCode]);
-      for (const name of ["attach_node", "watchdog_info", "status"]) {
-        expect(output.err).toContain(`  pgpool pcp ${name}\n`);
-      }
+  test.each(["pcp", "watchdog"])("%s --help describes its commands", async (group) => {
+    const { out, exitCode } = await send("pgpool", group, "--help");
+    expect(exitCode).toBe(0);
+    for (const { words, command } of await describeCommands()) {
+      if (words[0] === group)
+        expect(out.replaceAll(/ +/g, " ")).toContain(` ${words[1]} ${command.brief}\n`);
+    }
+    expect(await send("pgpool", group)).toEqual({ out: "", err: out, exitCode: 1 });
+  });
+
+  test("every command prints help to stdout for --help, and for -h unless it is the host", async () => {
+    const others = ["check", "stop", "reload", "pcp", "watchdog", "completion", "version", "help"];
+    const commands = [
+      ...(await describeCommands()).map(({ words }) => words),
+      ...others.map((name) => [name]),
+    ];
+    for (const words of commands) {
+      const help = await send("pgpool", ...words, "--help");
+      expect([words, help.err, help.out.includes("\nUsage:\n")]).toEqual([words, "", true]);
+      if (!help.out.includes("-h, --host"))
+        expect(await send("pgpool", ...words, "-h")).toEqual(help);
     }
   });
 

@@ -113,7 +113,7 @@ const calls: readonly (readonly [Place, readonly string[]])[] = [
   ["nothing", ["-i", "-p", "10"]],
   ["nothing", ["-i", "-p", "70000"]],
   ["nothing", ["-i", "-f", "/nowhere/pgpool.conf"]],
-  ["nothing", ["-h"]],
+  ["nothing", ["-z"]],
   ["nothing", ["--inf"]],
   ["nothing", ["--info=3"]],
   ["nothing", ["-I"]],

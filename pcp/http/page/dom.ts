@@ -9,16 +9,16 @@ export const h = <K extends keyof HTMLElementTagNameMap>(
   name: K,
   attributes: Attributes = {},
   ...children: readonly Child[]
-): HTMLElementTagNameMap[K] => filled(document.createElement(name), attributes, children);
+): HTMLElementTagNameMap[K] => populate(document.createElement(name), attributes, children);
 
 export const svg = <K extends keyof SVGElementTagNameMap>(
   name: K,
   attributes: Attributes = {},
   ...children: readonly Child[]
 ): SVGElementTagNameMap[K] =>
-  filled(document.createElementNS("http://www.w3.org/2000/svg", name), attributes, children);
+  populate(document.createElementNS("http://www.w3.org/2000/svg", name), attributes, children);
 
-function filled<E extends Element>(
+function populate<E extends Element>(
   element: E,
   attributes: Attributes,
   children: readonly Child[],
@@ -39,12 +39,12 @@ export function byId(id: string): HTMLElement {
 }
 
 /** Replaces all children, and restores the focus by `data-key`. */
-export function refill(place: Element, ...children: readonly Child[]): void {
-  const focused = place.contains(document.activeElement) ? document.activeElement : null;
+export function replaceContent(container: Element, ...children: readonly Child[]): void {
+  const focused = container.contains(document.activeElement) ? document.activeElement : null;
   const key = focused?.getAttribute("data-key");
-  place.replaceChildren(...children.filter((child) => child !== undefined));
+  container.replaceChildren(...children.filter((child) => child !== undefined));
   if (key === null || key === undefined) return;
-  for (const element of place.querySelectorAll("[data-key]")) {
+  for (const element of container.querySelectorAll("[data-key]")) {
     if (element.getAttribute("data-key") !== key) continue;
     (element as HTMLElement | SVGElement).focus();
     return;

@@ -2,10 +2,10 @@
 
 import type { Overview } from "../schema.ts";
 import { h, svg } from "./dom.ts";
-import { milliseconds, short } from "./units.ts";
+import { formatCount, milliseconds } from "./units.ts";
 
 /** The number of snapshots: one every two seconds for five minutes. */
-const KEPT = 150;
+const HISTORY_LENGTH = 150;
 /** The number of snapshots over which latency is computed. */
 const WINDOW = 5;
 
@@ -16,22 +16,22 @@ type Series = {
 type Plot = {
   readonly title: string;
   readonly series: readonly Series[];
-  readonly print: (value: number) => string;
+  readonly format: (value: number) => string;
 };
 
 export class History {
-  readonly #kept: Overview[] = [];
+  readonly #snapshots: Overview[] = [];
 
   add(overview: Overview): void {
     // A restart resets all counters.
-    if (this.#kept.at(-1)?.started_at !== overview.started_at) this.#kept.length = 0;
-    this.#kept.push(overview);
-    if (this.#kept.length > KEPT + WINDOW) this.#kept.shift();
+    if (this.#snapshots.at(-1)?.started_at !== overview.started_at) this.#snapshots.length = 0;
+    this.#snapshots.push(overview);
+    if (this.#snapshots.length > HISTORY_LENGTH + WINDOW) this.#snapshots.shift();
   }
 
   /** Statements per second by node, since the last snapshot. */
   nodeRates(): ReadonlyMap<number, number> {
-    const [before, now] = this.#kept.slice(-2);
+    const [before, now] = this.#snapshots.slice(-2);
     if (before === undefined || now === undefined) return new Map();
     const seconds = (now.now - before.now) / 1000;
     return new Map(
@@ -43,29 +43,32 @@ export class History {
   }
 
   plots(): readonly Plot[] {
-    const rate = (of: (overview: Overview) => number) =>
-      this.#each((now, before) => (of(now) - of(before)) / ((now.now - before.now) / 1000), 1);
+    const rate = (select: (overview: Overview) => number) =>
+      this.#mapSnapshots(
+        (now, before) => (select(now) - select(before)) / ((now.now - before.now) / 1000),
+        1,
+      );
     const quantile = (part: number) =>
-      this.#each((now, before) => quantileMs(now.requests, before.requests, part), WINDOW);
-    const value = (of: (overview: Overview) => number) => this.#each(of, 1);
-    const own = this.#each((now, before) => meanMs(now.own, before.own), WINDOW);
+      this.#mapSnapshots((now, before) => quantileMs(now.requests, before.requests, part), WINDOW);
+    const value = (select: (overview: Overview) => number) => this.#mapSnapshots(select, 1);
+    const overhead = this.#mapSnapshots((now, before) => meanMs(now.own, before.own), WINDOW);
     return [
       {
-        title: "Per second",
+        title: "Throughput per second",
         series: [
           { name: "statements", values: rate(({ queries }) => queries) },
           { name: "transactions", values: rate(({ transactions }) => transactions) },
         ],
-        print: short,
+        format: formatCount,
       },
       {
-        title: "Time of a request",
+        title: "Request latency",
         series: [
           { name: "median", values: quantile(0.5) },
-          { name: "95 of 100", values: quantile(0.95) },
-          { name: "in pgpool", values: own },
+          { name: "p95", values: quantile(0.95) },
+          { name: "in pgpool", values: overhead },
         ],
-        print: milliseconds,
+        format: milliseconds,
       },
       {
         title: "Clients",
@@ -74,61 +77,66 @@ export class History {
             name: "connected",
             values: value(
               ({ clients }) =>
-                clients.connecting + clients.active + clients.idle + clients.idle_in_transaction,
+                clients.connecting +
+                clients.active +
+                clients.idle +
+                clients.idle_in_transaction +
+                clients.waiting,
             ),
           },
           { name: "active", values: value(({ clients }) => clients.active) },
           { name: "waiting", values: value(({ clients }) => clients.waiting) },
         ],
-        print: short,
+        format: formatCount,
       },
     ];
   }
 
-  #each(
-    of: (now: Overview, before: Overview) => number | undefined,
+  #mapSnapshots(
+    select: (now: Overview, before: Overview) => number | undefined,
     distance: number,
   ): readonly (number | undefined)[] {
-    return this.#kept.slice(1).map((now, at) => {
-      const before = this.#kept[Math.max(0, at + 1 - distance)];
-      return before === undefined ? undefined : of(now, before);
+    return this.#snapshots.slice(1).map((now, at) => {
+      const before = this.#snapshots[Math.max(0, at + 1 - distance)];
+      return before === undefined ? undefined : select(now, before);
     });
   }
 }
 
-type Times = Overview["requests"];
+type Histogram = Overview["requests"];
 
-function meanMs(now: Times, before: Times): number | undefined {
+function meanMs(now: Histogram, before: Histogram): number | undefined {
   const count = sum(now.counts) - sum(before.counts);
   return count <= 0 ? undefined : ((now.sum - before.sum) / count) * 1000;
 }
 
 /** Estimates a quantile as Prometheus does, by linear interpolation within a bucket. */
-function quantileMs(now: Times, before: Times, part: number): number | undefined {
+function quantileMs(now: Histogram, before: Histogram, part: number): number | undefined {
   const counts = now.counts.map((count, at) => count - (before.counts[at] ?? 0));
-  const wanted = sum(counts) * part;
-  if (wanted <= 0) return undefined;
+  const rank = sum(counts) * part;
+  if (rank <= 0) return undefined;
   let seen = 0;
   for (const [at, count] of counts.entries()) {
     const low = now.bounds[at - 1] ?? 0;
     const high = now.bounds[at] ?? low;
-    if (seen + count >= wanted) return (low + ((high - low) * (wanted - seen)) / count) * 1000;
+    if (seen + count >= rank) return (low + ((high - low) * (rank - seen)) / count) * 1000;
     seen += count;
   }
   return undefined;
 }
 
-const sum = (values: readonly number[]): number => values.reduce((so, value) => so + value, 0);
+const sum = (values: readonly number[]): number =>
+  values.reduce((total, value) => total + value, 0);
 
 const SIZE = { width: 300, height: 90 } as const;
 
-export function plotCard({ title, series, print }: Plot): HTMLElement {
+export function plotCard({ title, series, format }: Plot): HTMLElement {
   const known = series.flatMap(({ values }) => values.filter((value) => value !== undefined));
-  const top = niceTop(Math.max(0, ...known));
+  const top = axisMax(Math.max(0, ...known));
   const [first] = series;
   const legend = series.map(({ name, values }, at) => {
     const last = values.at(-1);
-    const shown = last === undefined ? "–" : print(last);
+    const shown = last === undefined ? "–" : format(last);
     return h("span", {}, h("span", { class: `mark-${at}` }, "● "), `${name} ${shown}`);
   });
   const latest = first?.values.at(-1);
@@ -136,7 +144,8 @@ export function plotCard({ title, series, print }: Plot): HTMLElement {
     "div",
     { class: "plot" },
     h("h2", {}, title),
-    h("div", { class: "value" }, latest === undefined ? "–" : print(latest)),
+    h("div", { class: "value" }, latest === undefined ? "–" : format(latest)),
+    h("div", { class: "axis" }, format(top)),
     svg(
       "svg",
       {
@@ -153,15 +162,16 @@ export function plotCard({ title, series, print }: Plot): HTMLElement {
         svg("path", { class: `series-${at}`, d: lineOf(values, top) }),
       ),
     ),
-    h("p", { class: "legend" }, ...legend, h("span", {}, `top ${print(top)}`)),
+    h("div", { class: "axis" }, h("span", {}, "0"), h("span", {}, "last 5 min")),
+    h("p", { class: "legend" }, ...legend),
   );
 }
 
 /** The newest value is at the right edge. */
 function lineOf(values: readonly (number | undefined)[], top: number): string {
-  const step = SIZE.width / (KEPT - 1);
+  const step = SIZE.width / (HISTORY_LENGTH - 1);
   let isOpen = false;
-  const parts = values.slice(-KEPT).map((value, at, all) => {
+  const parts = values.slice(-HISTORY_LENGTH).map((value, at, all) => {
     if (value === undefined) {
       isOpen = false;
       return "";
@@ -176,8 +186,8 @@ function lineOf(values: readonly (number | undefined)[], top: number): string {
 }
 
 /** Rounds up to 1, 2 or 5 times a power of ten, so that the scale changes rarely. */
-function niceTop(most: number): number {
-  if (most <= 0) return 1;
-  const power = 10 ** Math.floor(Math.log10(most));
-  return ([1, 2, 5, 10].find((step) => step * power >= most) ?? 10) * power;
+function axisMax(max: number): number {
+  if (max <= 0) return 1;
+  const power = 10 ** Math.floor(Math.log10(max));
+  return ([1, 2, 5, 10].find((step) => step * power >= max) ?? 10) * power;
 }

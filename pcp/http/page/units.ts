@@ -1,6 +1,6 @@
 /** Formats numbers and times. */
 
-export function short(value: number): string {
+export function formatCount(value: number): string {
   if (value >= 10_000_000) return `${Math.round(value / 1_000_000)}M`;
   if (value >= 10_000) return `${Math.round(value / 1000)}k`;
   if (value >= 100 || Number.isInteger(value)) return String(Math.round(value));
@@ -10,12 +10,12 @@ export function short(value: number): string {
 export function bytes(value: number): string {
   const units = ["B", "kB", "MB", "GB", "TB"];
   let at = 0;
-  let left = value;
-  while (left >= 1024 && at < units.length - 1) {
-    left /= 1024;
+  let scaled = value;
+  while (scaled >= 1024 && at < units.length - 1) {
+    scaled /= 1024;
     at++;
   }
-  return `${at === 0 ? left : left.toPrecision(3)} ${units[at]}`;
+  return `${at === 0 ? scaled : scaled.toPrecision(3)} ${units[at]}`;
 }
 
 /** Formats milliseconds. */
@@ -32,9 +32,9 @@ export function milliseconds(ms: number): string {
   return `${ms >= 10 ? Math.round(ms) : Number(ms.toPrecision(2))} ms`;
 }
 
-export const clock = (at: number): string => {
+export const formatTime = (at: number): string => {
   const time = new Date(at);
-  const two = (value: number) => String(value).padStart(2, "0");
-  const date = `${time.getFullYear()}-${two(time.getMonth() + 1)}-${two(time.getDate())}`;
-  return `${date} ${two(time.getHours())}:${two(time.getMinutes())}:${two(time.getSeconds())}`;
+  const pad2 = (value: number) => String(value).padStart(2, "0");
+  const date = `${time.getFullYear()}-${pad2(time.getMonth() + 1)}-${pad2(time.getDate())}`;
+  return `${date} ${pad2(time.getHours())}:${pad2(time.getMinutes())}:${pad2(time.getSeconds())}`;
 };

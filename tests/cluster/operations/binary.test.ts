@@ -88,7 +88,7 @@ describe("the binary, with sources and node_modules hidden", () => {
     const pcp = await runCommand([join(prefix, "bin/pcp_node_info"), "--version"]);
     expect(pcp.stderr).toStartWith("pcp_node_info (pgpool-II) ");
     const help = await runCommand([join(prefix, "bin/pgpool"), "--help"]);
-    expect(help.stderr).toContain(join(prefix, "etc/pgpool.conf"));
+    expect(help.stdout).toContain(join(prefix, "etc/pgpool.conf"));
   });
 
   hidden(

@@ -38,12 +38,12 @@ async function expectNothingLeft(directory: string): Promise<void> {
 demoTest("--check shows the tour, exits 0 and leaves nothing", async () => {
   const { code, stdout, stderr } = await runCommand([...demo, "--check"], { deadlineMs: 100_000 });
   if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
-  expect(stderr).not.toContain("not as it should be");
+  expect(stderr).not.toContain("check failed");
   expect(stdout).toContain("Building the binary");
   expect(stdout).toContain("10 reads, each in a new session");
   expect(stdout).toMatch(/went to port \d+: node 0 \(primary\)/);
   expect(stdout).toContain("and all 3 nodes have it");
-  expect(stdout).toContain("All is as it should be.");
+  expect(stdout).toContain("All checks passed.");
   await expectNothingLeft(directoryOf(stdout));
 });
 
@@ -53,7 +53,7 @@ systemTest(
     const words = ["--mode", "native", "--check"];
     const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 150_000 });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
-    expect(stderr).not.toContain("not as it should be");
+    expect(stderr).not.toContain("check failed");
     expect(stdout).toMatch(/went to every node; the answer is that of port \d+: node 0 \(main\)/);
     expect(stdout).toMatch(/pgbench_accounts +100000 rows, sum -?\d+ on all 3/);
     await expectNothingLeft(directoryOf(stdout));
@@ -98,13 +98,13 @@ demoTest("--watchdog --check: writes continue when the leader of three dies", as
     deadlineMs: 115_000,
   });
   if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
-  expect(stderr).not.toContain("not as it should be");
+  expect(stderr).not.toContain("check failed");
   expect(stdout).toMatch(/kill -9 \d+: the leader, pgpool \d, is gone/);
   expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has connected again, and writes$/m);
   expect(stdout).toMatch(
     /of \d+ acknowledged writes 0 are missing, 0 are there twice; [1-9]\d* session/,
   );
-  expect(stdout).toContain("All is as it should be.");
+  expect(stdout).toContain("All checks passed.");
   const directory = / and 3 pgpools, in (\S+)\n/.exec(stdout)?.[1] ?? "";
   await expectNothingLeft(directory);
 });
@@ -136,7 +136,7 @@ function expectHealed(stdout: string): void {
   expect(after).toMatch(/writer: \d+ writes? failed, and it kept its session/);
   expect(after).not.toContain("read-only"); // a write waits for the new primary
   expect(after).toMatch(/reader: \d+ reads, 0 failed/);
-  expect(after).toContain("All is as it should be.");
+  expect(after).toContain("All checks passed.");
 }
 
 systemTest(
@@ -155,7 +155,7 @@ systemTest(
       },
     });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
-    expect(stderr).not.toContain("not as it should be");
+    expect(stderr).not.toContain("check failed");
     expectHealed(stdout);
     expect(stdout.split("Bringing the old primary back")[1]).toMatch(/ 0 .*\| up +\|.*\| standby /);
     expect(stdout).not.toContain("\x1b["); // no terminal, no colours

@@ -34,7 +34,6 @@ async function call(args: readonly string[], show: "usage" | "hint" = "hint") {
     flags: { ...flags, version: { short: "V", brief: "print the version" } },
     version: "tool 1.0",
     notes: "A note.",
-    help: { to: "stdout", exitCode: 0 },
     misuse: { show, to: "stderr", exitCode: 7 },
     async run(values, operands) {
       given.push(values, operands);
@@ -213,7 +212,6 @@ test("help keeps to 79 columns and shows every option", () => {
     brief: "does a thing",
     usage: [""],
     flags: long,
-    help: { to: "stdout", exitCode: 0 },
     misuse: { show: "usage", to: "stderr", exitCode: 1 },
     run: async () => 0,
   });

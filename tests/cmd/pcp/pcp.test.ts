@@ -166,9 +166,9 @@ test("a PGCONNECT_TIMEOUT that is no number does not stop a program", async () =
 test("every program prints its options and its version on stderr", async () => {
   for (const name of pcpNames) {
     const help = await send(name, "--help");
-    expect([help.out, help.exitCode]).toEqual(["", 0]);
+    expect([help.err, help.exitCode]).toEqual(["", 0]);
     for (const option of ["-U, --username", "-w, --no-password", "    --json", "-?, --help"]) {
-      expect(help.err).toContain(option);
+      expect(help.out).toContain(option);
     }
     const { err, exitCode } = await send(name, "-V");
     expect(err).toMatch(new RegExp(`^pcp_${name} \\(pgpool-II\\) \\d+\\.\\d+\\.\\d+\n$`));

@@ -1,5 +1,8 @@
 import { describe, expect, test } from "bun:test";
-import { bytes, duration, screenText } from "../../../cmd/pcp/status.ts";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { bytes, createStatusCommand, duration, screenText } from "../../../cmd/pcp/status.ts";
 import { formatTime } from "../../../core/base/time.ts";
 import { overviewOf } from "../../../core/pcp/overview.ts";
 import { decodeProcessRecord, type NodeRecord } from "../../../core/pcp/records.ts";
@@ -90,7 +93,7 @@ test("the screen", () => {
   const now = formatTime(at * 1000);
   expect(text).toBe(`pgpool 1.2.3, streaming_replication, up 1 d 01:01:01    ${now}
 
- node | server  | status | answers |  role   | weight | delay  | replication |  connections  |        since
+ node | server  | status | backend |  role   | weight | delay  | replication |  connections  |        since
 ------+---------+--------+---------+---------+--------+--------+-------------+---------------+---------------------
  0    | db:5432 | up     | up      | primary | 0.50   | 0 B    |             | 2 of 4 in use | ${now}
  1    | db:5432 | up     | up      | standby | 0.50   | 2.0 kB | streaming   | 2 of 4 in use | ${now}
@@ -98,7 +101,7 @@ test("the screen", () => {
 
 sessions   2 of 3: 1 idle in transaction, 1 execute command
            2 ann in app
-pool       4 of 6 places hold connections, 2 in use
+pool       session mode: 2 in use, 2 idle, limit 6
 
 last events
 ${now}  node 2 (db:5432) is down, was up
@@ -140,4 +143,27 @@ test.each([
   [200_000, "2 d 07:33:20"],
 ])("%d seconds are %s", (seconds, text) => {
   expect(duration(seconds)).toBe(text);
+});
+
+test("--watch prompts for the password once", async () => {
+  const host = mkdtempSync(join(tmpdir(), "pgpool-status-"));
+  let prompts = 0;
+  let refreshes = 0;
+  const command = createStatusCommand({
+    deps: { env: {}, account: () => undefined, prompt: { ask: async () => `secret${++prompts}` } },
+    terminal: false,
+    colors: false,
+    now: Date.now,
+    pause: async () => ++refreshes < 3,
+  });
+  try {
+    await command.run({ watch: true, host, username: "admin" }, [], {
+      program: "status",
+      out() {},
+      err() {},
+    });
+  } finally {
+    rmSync(host, { recursive: true });
+  }
+  expect({ prompts, refreshes }).toEqual({ prompts: 1, refreshes: 3 });
 });

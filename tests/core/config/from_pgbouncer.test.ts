@@ -139,6 +139,10 @@ test.each<[string, object]>([
   ["", { port: 6432, listen_addresses: [], num_init_children: 100, pid_file_name: "pgpool.pid" }],
   ["unix_socket_dir =", { unix_socket_directories: [] }],
   ["client_tls_cert_file = a\nclient_tls_key_file = b", { ssl: false }],
+  [
+    "log_connections = Yes\nlog_disconnections = TRUE",
+    { log_connections: true, log_disconnections: true },
+  ],
   ["client_tls_sslmode = allow", { ssl: true }],
   ["", { backend_sslmode: "prefer", server_check_delay: 30, tcp_keepalives_idle: 0 }],
   ["server_tls_sslmode = require\nserver_tls_ca_file = a", { backend_sslrootcert: "" }],

@@ -5,8 +5,8 @@ import type { ActionInput, ActionName, Overview, Sessions } from "../schema.ts";
 import { byId, h } from "./dom.ts";
 import { duration } from "./units.ts";
 
-export const overview = (): Promise<Overview> => get("overview") as Promise<Overview>;
-export const sessions = (search: string): Promise<Sessions> =>
+export const fetchOverview = (): Promise<Overview> => get("overview") as Promise<Overview>;
+export const fetchSessions = (search: string): Promise<Sessions> =>
   get(`sessions?${new URLSearchParams({ search })}`) as Promise<Sessions>;
 
 async function get(path: string): Promise<unknown> {
@@ -26,7 +26,7 @@ async function read(response: Response): Promise<unknown> {
   throw new Error(error.detail === null ? error.message : `${error.message}: ${error.detail}`);
 }
 
-export type Question<N extends ActionName = ActionName> = {
+export type Confirmation<N extends ActionName = ActionName> = {
   readonly title: string;
   /** Describes the effect of the action. */
   readonly text: string;
@@ -38,44 +38,57 @@ export type Question<N extends ActionName = ActionName> = {
 const dialog = byId("dialog") as HTMLDialogElement;
 
 /** Shows the dialog. `onDone` is called after the action, as the state may have changed. */
-export function ask<N extends ActionName>(question: Question<N>, onDone: () => void): void {
+export function confirmAction<N extends ActionName>(
+  confirmation: Confirmation<N>,
+  onDone: () => void,
+): void {
   const status = h("p", { role: "status" });
-  const bar = h("progress", { max: "1", "aria-label": "done" });
+  const bar = h("progress", { max: "1", "aria-label": "progress" });
   bar.hidden = true;
-  const no = h("button", { type: "button", click: () => dialog.close() }, "Cancel");
-  const yes = h("button", { type: "button", class: "main" }, question.verb);
-  yes.addEventListener("click", () => void carryOut());
-  show(question.title, h("p", {}, question.text), status, bar, h("div", { class: "bar" }, no, yes));
-  no.focus();
+  const cancelButton = h("button", { type: "button", click: () => dialog.close() }, "Cancel");
+  const confirmButton = h("button", { type: "button", class: "main" }, confirmation.verb);
+  confirmButton.addEventListener("click", () => void execute());
+  showDialog(
+    confirmation.title,
+    h("p", {}, confirmation.text),
+    status,
+    bar,
+    h("div", { class: "bar" }, cancelButton, confirmButton),
+  );
+  cancelButton.focus();
 
-  async function carryOut(): Promise<void> {
-    yes.disabled = true;
+  async function execute(): Promise<void> {
+    confirmButton.disabled = true;
     const startedAt = Date.now();
-    let isOver = false;
-    const tell = async () => {
-      const how = await progressOf(question);
-      if (isOver) return;
+    let isDone = false;
+    const updateProgress = async () => {
+      const progress = await progressOf(confirmation);
+      if (isDone) return;
       const time = duration(Date.now() - startedAt);
-      status.textContent = `${how?.step ?? "Under way"} for ${time}…`;
-      bar.hidden = how?.share === undefined;
-      bar.value = how?.share ?? 0;
+      status.textContent = `${progress?.step ?? "Running"} for ${time}…`;
+      bar.hidden = progress?.share === undefined;
+      bar.value = progress?.share ?? 0;
     };
-    void tell();
-    const timer = setInterval(() => void tell(), 1000);
+    void updateProgress();
+    const timer = setInterval(() => void updateProgress(), 1000);
     try {
       const headers = { "content-type": "application/json" };
-      const body = JSON.stringify(question.input);
+      const body = JSON.stringify(confirmation.input);
       await read(
-        await fetch(`${location.origin}/api/${question.action}`, { method: "POST", headers, body }),
+        await fetch(`${location.origin}/api/${confirmation.action}`, {
+          method: "POST",
+          headers,
+          body,
+        }),
       );
       status.textContent = "Done.";
-      no.textContent = "Close";
-      no.focus();
+      cancelButton.textContent = "Close";
+      cancelButton.focus();
     } catch (error) {
       status.textContent = error instanceof Error ? error.message : String(error);
-      yes.disabled = false;
+      confirmButton.disabled = false;
     } finally {
-      isOver = true;
+      isDone = true;
       bar.hidden = true;
       clearInterval(timer);
       onDone();
@@ -84,11 +97,11 @@ export function ask<N extends ActionName>(question: Question<N>, onDone: () => v
 }
 
 /** The progress of a recovery; undefined for other actions, or when it is unknown. */
-async function progressOf({ action, input }: Question): Promise<RecoveryProgress | undefined> {
+async function progressOf({ action, input }: Confirmation): Promise<RecoveryProgress | undefined> {
   if (action !== "recovery_node") return undefined;
   const { node_id: recovered } = input as { readonly node_id: number };
   try {
-    const { events } = await overview();
+    const { events } = await fetchOverview();
     const last = events.findLast(({ node_id }) => node_id === recovered);
     return last && parseProgress(last.text);
   } catch {
@@ -97,7 +110,7 @@ async function progressOf({ action, input }: Question): Promise<RecoveryProgress
 }
 
 /** Fills the dialog and opens it. */
-export function show(title: string, ...children: readonly (Node | undefined)[]): void {
+export function showDialog(title: string, ...children: readonly (Node | undefined)[]): void {
   dialog.replaceChildren(
     h("h2", { id: "dialog-title" }, title),
     ...children.filter((child) => child !== undefined),
