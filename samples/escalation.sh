@@ -1,31 +1,31 @@
 #!/bin/sh
-# wd_escalation_command: run on the pgpool that becomes the leader, before it takes the virtual
-# address. A pgpool that died, or was cut off, may have left the address on its host; it is taken away
-# there, as far as the host can still be reached.
-# Settings may stand in scripts.conf beside this file.
+# wd_escalation_command: runs on the new leader before it acquires the virtual IP. A crashed or
+# partitioned pgpool may have left the address configured, so remove it from every other
+# reachable host.
+# Override settings in scripts.conf in this directory.
 set -u
 
 # shellcheck source=/dev/null
 conf=$(dirname "$0")/scripts.conf && [ -r "$conf" ] && . "$conf"
-: "${PGPOOL_HOSTS:=server1 server2 server3}" # of all pgpools, as `hostname` says
-: "${PGPOOL_OS_USER:=postgres}"              # may run `ip` there by sudo
+: "${PGPOOL_HOSTS:=server1 server2 server3}" # all pgpool hosts, as printed by `hostname`
+: "${PGPOOL_OS_USER:=postgres}"              # must be allowed to run `ip` with sudo
 : "${VIP:=192.168.100.50}"                   # delegate_ip
 : "${VIP_PREFIX:=24}"
 : "${VIP_DEVICE:=eth0}"
 : "${SSH:=ssh -T -o BatchMode=yes -o ConnectTimeout=3}"
 
-say() { echo "$(date '+%F %T') escalation.sh: $*"; }
+log() { echo "$(date '+%F %T') escalation.sh: $*"; }
 
-# SSH is a command with its options, so it is split here.
+# SSH includes options, so word splitting is intended.
 # shellcheck disable=SC2086,SC2029
 take_from() {
   $SSH "$PGPOOL_OS_USER@$1" "/sbin/ip -o addr show dev $VIP_DEVICE to $VIP/32 | grep -q . &&
-    sudo -n /sbin/ip addr del $VIP/$VIP_PREFIX dev $VIP_DEVICE" && say "took $VIP away from $1"
+    sudo -n /sbin/ip addr del $VIP/$VIP_PREFIX dev $VIP_DEVICE" && log "removed $VIP from $1"
 }
 
 self=$(hostname)
 for host in $PGPOOL_HOSTS; do
   [ "$host" = "$self" ] || take_from "$host" &
 done
-wait # a host that is gone costs the clients one ConnectTimeout, however many there are
-exit 0 # one that cannot be reached must not keep us from serving
+wait # in parallel, so unreachable hosts cost one ConnectTimeout in total
+exit 0 # an unreachable host must not block the escalation

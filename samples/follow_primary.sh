@@ -1,19 +1,19 @@
 #!/bin/sh
-# follow_primary_command for servers with streaming replication, one to a host.
+# follow_primary_command for servers with streaming replication, one per host.
 #
 #   follow_primary_command = '/etc/pgpool/follow_primary.sh %d %h %p %D %m %H %M %P %r %R'
 #
-# pgpool calls it after a failover for each node that is to follow the new primary. A standby that
-# runs is rewound where it needs it, pointed to the new primary and attached again; where that fails
-# it is copied anew by online recovery. One that does not run, as the old primary, is left to the
-# operator: pcp_recovery_node brings it back once it is known why it died.
+# Runs after a failover for each node that must follow the new primary. A running standby is
+# rewound if necessary, repointed and reattached; if that fails, online recovery rebuilds it.
+# A stopped node, such as the old primary, is skipped: find the cause of the failure, then run
+# pcp_recovery_node.
 # samples/README.md lists the prerequisites. Override settings in scripts.conf in this directory.
 set -u
 
 id=$1 host=$2 port=$3 data=$4 primary_id=$5 primary_host=$6 primary_port=$9
 slot="pgpool_node$id"
 
-# Packages have the version in the data directory's name and in that of the programs.
+# Packaged installations have the version in both the data and the binary directory.
 case $data in
   /var/lib/postgresql/*/*) version=${data#/var/lib/postgresql/} bin=/usr/lib/postgresql/${version%%/*}/bin ;;
   /var/lib/pgsql/[0-9]*/*) version=${data#/var/lib/pgsql/} bin=/usr/pgsql-${version%%/*}/bin ;;
@@ -22,9 +22,9 @@ esac
 # shellcheck source=/dev/null
 conf=$(dirname "$0")/scripts.conf && [ -r "$conf" ] && . "$conf"
 : "${PG_BIN:=$bin}"                         # on every host
-: "${PG_OS_USER:=postgres}"                 # who runs PostgreSQL there
-: "${PG_ETC:=/etc/postgresql/${data#/var/lib/postgresql/}}" # has postgresql.conf where the data has none
-: "${PG_SERVICE:=}"                         # systemd's name of it, when that shall start it
+: "${PG_OS_USER:=postgres}"                 # operating system user of PostgreSQL
+: "${PG_ETC:=/etc/postgresql/${data#/var/lib/postgresql/}}" # used if the data directory has no postgresql.conf
+: "${PG_SERVICE:=}"                         # systemd unit, if systemd starts PostgreSQL
 : "${PG_SUPERUSER:=postgres}"               # passwords are in ~/.pgpass, here and on every host
 : "${REPL_USER:=repl}"
 : "${PCP_BIN:=/opt/pgpool/bin}"             # where pcp_attach_node is, on this host
@@ -34,10 +34,10 @@ conf=$(dirname "$0")/scripts.conf && [ -r "$conf" ] && . "$conf"
 : "${SSH:=ssh -T -o BatchMode=yes -o ConnectTimeout=10}"
 PATH=$PCP_BIN:$PATH:$PG_BIN
 
-say() { echo "$(date '+%F %T') follow_primary.sh: $*"; }
-# One word for a shell at the other end, whatever is in it.
+log() { echo "$(date '+%F %T') follow_primary.sh: $*"; }
+# Quotes one argument for the remote shell.
 quote() { printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")"; }
-# SSH is a command with its options, so it is split here.
+# SSH includes options, so word splitting is intended.
 # shellcheck disable=SC2086
 on_node() { $SSH "$PG_OS_USER@$host" "$1"; }
 
@@ -49,15 +49,15 @@ start="options=
 [ -z "$PG_SERVICE" ] || start="sudo -n systemctl start $PG_SERVICE"
 
 if ! on_node "$pg_ctl $(quote "$data") status" > /dev/null; then
-  say "node $id on $host does not run; bring it back with pcp_recovery_node -n $id"
+  log "node $id on $host is not running; recover it with pcp_recovery_node -n $id"
   exit 0
 fi
-say "node $id on $host shall follow node $primary_id on $primary_host"
+log "node $id on $host will follow node $primary_id on $primary_host"
 
 psql -h "$primary_host" -p "$primary_port" -U "$PG_SUPERUSER" -d postgres -w -qAt -c "
   SELECT pg_create_physical_replication_slot('$slot')
   WHERE NOT EXISTS (SELECT 1 FROM pg_replication_slots WHERE slot_name = '$slot')" > /dev/null || {
-  say "no replication slot could be made on $primary_host"
+  log "could not create a replication slot on $primary_host"
   exit 1
 }
 
@@ -69,7 +69,7 @@ primary_conninfo = 'host=$primary_host port=$primary_port user=$REPL_USER applic
 primary_slot_name = '$slot'
 recovery_target_timeline = 'latest'"
 
-# postgresql.auto.conf is in the data directory wherever postgresql.conf is, and has the last word.
+# postgresql.auto.conf is always in the data directory, and overrides postgresql.conf.
 if on_node "set -e
   $stop
   $rewind
@@ -80,16 +80,16 @@ if on_node "set -e
   $start"; then
   command=pcp_attach_node
 else
-  say "node $id could not be rewound or started: copying it anew"
+  log "node $id could not be rewound or started: rebuilding it"
   on_node "$stop" > /dev/null 2>&1
   command=pcp_recovery_node
 fi
-# These commands end with 0 also when they are refused: their words tell.
+# PCP commands exit with 0 even when rejected, so check the output.
 answer=$("$command" -w -h "$PCP_HOST" -p "$PCP_PORT" -U "$PCP_USER" -n "$id" 2>&1)
 case $answer in
-  *"Command Successful"*) say "$command -n $id is done" ;;
+  *"Command Successful"*) log "$command -n $id is done" ;;
   *)
-    say "$command -n $id failed: $answer"
+    log "$command -n $id failed: $answer"
     exit 1
     ;;
 esac
