@@ -140,7 +140,7 @@ const completion = lazyCommand(async () => completionCommand(describeCommands));
 const invalidPcp: Program["run"] = async (_, call) => {
   call.err(`${call.program} is a invalid PCP utility\n`);
   const suggestion = closestMatch(call.program.slice("pcp_".length), subcommandsOf("pcp"));
-  if (suggestion !== undefined) call.err(`Perhaps "pgpool pcp ${suggestion}" is meant.\n`);
+  if (suggestion !== undefined) call.err(`Perhaps you meant "pgpool pcp ${suggestion}".\n`);
   return 1;
 };
 

@@ -64,9 +64,7 @@ export class PcpSession implements PcpConnHandler {
     this.#onClose = options.onClose;
     const timeoutMs = deps.loginTimeoutMs();
     this.#cancelTimer =
-      timeoutMs === 0
-        ? () => {}
-        : deps.setTimer(timeoutMs, () => this.refuse("log-in took too long"));
+      timeoutMs === 0 ? () => {} : deps.setTimer(timeoutMs, () => this.refuse("login timed out"));
     conn.handler = this;
   }
 

@@ -153,7 +153,7 @@ export class WatchdogService implements ClusterService {
 
   /** Why a handover is not possible now; undefined if it is. */
   get handoverBlocker(): string | undefined {
-    if (!this.#host.delegateIp.isSettled) return "the delegate IP is about to come or to go";
+    if (!this.#host.delegateIp.isSettled) return "the delegate IP is being acquired or released";
     return handoverBlocker(this.#options.rules(), this.#node);
   }
 

@@ -161,7 +161,7 @@ export const completionCommand = (
         ? writers[format as keyof typeof writers]
         : undefined;
       if (write === undefined) {
-        call.err(`${call.program}: one of ${Object.keys(writers).join(", ")} is wanted\n`);
+        call.err(`${call.program}: expected one of ${Object.keys(writers).join(", ")}\n`);
         return 2;
       }
       call.out(write(await loadCommands()));

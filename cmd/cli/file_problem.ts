@@ -24,9 +24,9 @@ function permissionHint(path: string): string {
   try {
     const { uid, mode } = statSync(path);
     const octal = (mode & 0o7777).toString(8).padStart(4, "0");
-    return `It belongs to ${accountName(uid)} and has mode ${octal}, and pgpool runs as ${reader}: chown ${reader} ${path}`;
+    return `It is owned by ${accountName(uid)} with mode ${octal}, but pgpool runs as ${reader}: chown ${reader} ${path}`;
   } catch {
-    return `pgpool runs as ${reader}, who may not enter one of the directories above the file.`;
+    return `pgpool runs as ${reader}, which lacks search permission on a parent directory.`;
   }
 }
 

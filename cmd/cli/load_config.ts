@@ -147,7 +147,7 @@ export function unreadableFile(file: string, input?: ConfigInput): ConfigError |
     readFileSync(file);
     return undefined;
   } catch (error) {
-    const { reason, hint = "The option -f names another file." } = fileProblem(file, error);
+    const { reason, hint = "Use -f to specify another file." } = fileProblem(file, error);
     return new ConfigError(`could not open configuration file "${file}": ${reason}`, { hint });
   }
 }

@@ -116,7 +116,7 @@ export function unknownCommand(program: string, word: string, known: readonly st
   const suggestion = closestMatch(word, known);
   return [
     `${program}: unknown command "${word}"`,
-    ...(suggestion === undefined ? [] : [`Perhaps "${program} ${suggestion}" is meant.`]),
+    ...(suggestion === undefined ? [] : [`Perhaps you meant "${program} ${suggestion}".`]),
     `Try "${program} --help" for more information.\n`,
   ].join("\n");
 }

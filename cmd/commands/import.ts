@@ -15,10 +15,14 @@ import { defineCommand } from "../cli/options.ts";
 
 export const importCommand = defineCommand({
   name: "pgpool import",
-  brief: "make pgpool.conf, pool_hba.conf and pool_passwd of PgBouncer's files",
+  brief: "convert a PgBouncer configuration to pgpool.conf, pool_hba.conf and pool_passwd",
   usage: ["[-d DIRECTORY] PGBOUNCER_INI"],
   flags: {
-    directory: { short: "d", arg: "DIRECTORY", brief: "where to write (default: here)" },
+    directory: {
+      short: "d",
+      arg: "DIRECTORY",
+      brief: "output directory (default: the current one)",
+    },
     help: { short: "?", brief: "print this help" },
   },
   notes: "Existing files are not overwritten. Unsupported settings are listed.\n",
@@ -26,7 +30,7 @@ export const importCommand = defineCommand({
   async run(values, operands, call) {
     const [ini, ...more] = operands;
     if (ini === undefined || more.length > 0) {
-      call.err(`${call.program}: one pgbouncer.ini is wanted\n`);
+      call.err(`${call.program}: expected one pgbouncer.ini file\n`);
       return 2;
     }
     const readRelative = (name: string) => read(resolve(dirname(ini), name));
@@ -50,7 +54,7 @@ export const importCommand = defineCommand({
       call.out(`${file.path} written\n`);
     }
     for (const warning of warnings) call.out(`  * ${warning}\n`);
-    call.out(`Look at them, and run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
+    call.out(`Review the files, then run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
     return 0;
   },
 });

@@ -50,7 +50,7 @@ const defaultDeps: PasswordDeps = {
 
 const entryFlags = (configDir: string) =>
   ({
-    username: { short: "u", arg: "USER", brief: "user of the entry (default: who runs this)" },
+    username: { short: "u", arg: "USER", brief: "user name for the entry (default: current user)" },
     "config-file": {
       short: "f",
       arg: "FILE",
@@ -60,14 +60,13 @@ const entryFlags = (configDir: string) =>
     help: { short: "h", brief: "print this help" },
   }) as const;
 
-const argumentNote =
-  "A password given as an argument can be seen by everybody on the machine: prefer -p or -i.\n";
+const argumentNote = "Command-line passwords are visible to other local users: prefer -p or -i.\n";
 
 // --- pg_md5 ----------------------------------------------------------------------------------
 
 const md5Flags = (configDir: string) =>
   ({
-    prompt: { short: "p", brief: "ask for the password on the terminal" },
+    prompt: { short: "p", brief: "prompt for the password" },
     md5auth: { short: "m", brief: "write an entry to pool_passwd instead of printing" },
     ...entryFlags(configDir),
   }) as const;
@@ -77,7 +76,7 @@ type Md5Flags = ReturnType<typeof md5Flags>;
 export function createMd5Command(deps: PasswordDeps): Command<Md5Flags> {
   const command = defineCommand({
     name: "pg_md5",
-    brief: "MD5 passwords for pcp.conf and pool_passwd",
+    brief: "hash a password for pcp.conf or pool_passwd",
     usage: ["[OPTION]... PASSWORD", "[OPTION]... -p", "[OPTION]... -i FILE"],
     flags: md5Flags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
@@ -162,9 +161,9 @@ const encFlags = (configDir: string) =>
       arg: "FILE",
       brief: "file with the key (default: $PGPOOLKEYFILE, else ~/.pgpoolkey)",
     },
-    "enc-key": { short: "K", arg: "KEY", brief: "the key itself" },
-    "prompt-for-key": { short: "P", brief: "ask for the key on the terminal" },
-    prompt: { short: "p", brief: "ask for the password on the terminal, as without PASSWORD" },
+    "enc-key": { short: "K", arg: "KEY", brief: "encryption key" },
+    "prompt-for-key": { short: "P", brief: "prompt for the key" },
+    prompt: { short: "p", brief: "prompt for the password (the default without PASSWORD)" },
     "update-pass": { short: "m", brief: "write an entry to pool_passwd instead of printing" },
     ...entryFlags(configDir),
   }) as const;
@@ -174,7 +173,7 @@ type EncFlags = ReturnType<typeof encFlags>;
 export function createEncCommand(deps: PasswordDeps): Command<EncFlags> {
   const command = defineCommand({
     name: "pg_enc",
-    brief: "AES-encrypted passwords for pool_passwd",
+    brief: "encrypt a password for pool_passwd with AES",
     usage: ["[OPTION]... [PASSWORD]", "[OPTION]... -i FILE"],
     flags: encFlags(deps.configDir),
     notes: `At most ${passwordSizeMax} bytes are allowed for a password, as in PostgreSQL. ${argumentNote}`,
@@ -306,7 +305,7 @@ function currentUserName(deps: PasswordDeps): string {
   const account = deps.account();
   if (account !== undefined) return account.name;
   throw new CommandFailure("the current user has no name", {
-    hint: "Name the user of the entry: -u USER",
+    hint: "Specify a user with -u USER.",
     exitCode: 1,
   });
 }

@@ -73,7 +73,7 @@ export const serverFlags = {
   set: { ...setFlag, group: "Start" },
   "clear-oidmaps": {
     short: "C",
-    brief: "clear the query cache's oid maps in memcached (those in memory are always new)",
+    brief: "clear the query cache's OID maps in memcached",
     group: "Start",
   },
   "discard-status": {
@@ -87,8 +87,8 @@ export const serverFlags = {
 } as const;
 
 const checkFlags = {
-  check: { short: "t", brief: "the same as the command check", group: "Check" },
-  connect: { brief: "try to log in to the servers too", group: "Check" },
+  check: { short: "t", brief: "same as the check command", group: "Check" },
+  connect: { brief: "also test the login to each server", group: "Check" },
 } as const;
 
 const commonFlags = {
@@ -101,7 +101,7 @@ const pgpoolFlags = {
   mode: {
     short: "m",
     arg: "MODE",
-    brief: "smart (wait for clients to leave), fast or immediate (do not wait)",
+    brief: "smart (wait for clients to disconnect), fast or immediate (do not wait)",
     group: "Stop",
   },
   ...checkFlags,
@@ -111,9 +111,8 @@ const pgpoolFlags = {
 type ServerValues = Values<typeof serverFlags>;
 type PgpoolValues = Values<typeof pgpoolFlags>;
 
-const pathsNote = `Files are looked for in PREFIX/etc when this program is PREFIX/bin/pgpool and that directory
-exists, else in /etc/pgpool2 when that exists, else in /usr/local/etc. Relative names inside
-pgpool.conf are relative to its directory.
+const pathsNote = `The default configuration directory is the first that exists of PREFIX/etc (for PREFIX/bin/pgpool),
+/etc/pgpool2 and /usr/local/etc. Paths in pgpool.conf are relative to its directory.
 `;
 
 export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
@@ -130,20 +129,23 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   flags: pgpoolFlags,
   version: versionLine,
   notes: `Commands:
-  check      report the errors that would make a start or a reload fail
   serve      run the server in the foreground, from connection URLs or from files
   init       write a configuration for connection URLs
+  check      validate the configuration
   doctor     diagnose the configuration, the servers and the running pgpool
-  upgrade    put this program in the place of the running one, without a client that notices
-  import     make pgpool's configuration of PgBouncer's files
-  md5, enc   pg_md5 and pg_enc: passwords for pcp.conf and pool_passwd
-  setup      pgpool_setup: a test cluster in the current directory
-  install    lay out a directory with this program under all its names
+  reload     reload the configuration
+  stop       stop the server
+  upgrade    restart without dropping clients
+  import     convert a PgBouncer configuration
+  md5, enc   hash or encrypt passwords for pcp.conf and pool_passwd
+  setup      create a test cluster in the current directory
+  install    install the binary, command links and sample files
   install-functions
-             make online recovery's functions in a database, without a C library
-  pcp NAME   pcp_NAME, such as node_info
-  watchdog   info and inform (both are wd_cli), and setup (watchdog_setup)
-  version    this program's version and the Pgpool-II that it follows
+             create the SQL functions for online recovery
+  pcp        administer a running pgpool
+  watchdog   inspect or set up a watchdog cluster
+  completion print shell completions or the manual page
+  version    print the version and the compatible Pgpool-II version
 
 ${pathsNote}`,
   versionTo: "stderr",
@@ -205,10 +207,10 @@ function operandError(program: string, [verb, extra]: readonly string[]): string
   if (verbs.includes(verb)) {
     return extra === undefined
       ? undefined
-      : `${program}: "${extra}" after "${verb}" means nothing\n`;
+      : `${program}: unexpected argument "${extra}" after "${verb}"\n`;
   }
   return commands.includes(verb)
-    ? `${program}: the command "${verb}" stands before all options\n`
+    ? `${program}: the command "${verb}" must precede all options\n`
     : unknownCommand(program, verb, commands);
 }
 
@@ -469,7 +471,7 @@ function serverPid(pidFile: string, failure: (pid: number) => string, exitCode: 
   if (pid === undefined) throw new CommandFailure("could not read pid file", { exitCode });
   if (found.kind === "stale" && isAlive(pid)) {
     throw new CommandFailure(failure(pid), {
-      detail: "another program has this pid now",
+      detail: "the pid now belongs to another program",
       exitCode,
     });
   }

@@ -26,41 +26,42 @@ const flags = {
 
 export const upgradeCommand: Command<typeof flags> = defineCommand({
   name: "upgrade",
-  brief: "put this program in the place of the running one, without a client that notices",
+  brief: "restart without dropping clients",
   usage: ["[-f FILE]"],
   flags,
-  notes: `A new process reads the files and takes over the addresses, the pid file and the port for HTTP. The old
-one serves its clients to their end, and goes. If the new one cannot start, the old one goes on.
+  notes: `A new process loads the configuration and takes over the listening sockets and the pid file. The old
+process exits when its last client disconnects. If the new one fails to start, the old one continues.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return usageError(upgradeCommand, call, `unexpected word "${extra}"`);
+    if (extra !== undefined)
+      return usageError(upgradeCommand, call, `unexpected argument "${extra}"`);
     const { configFile, input } = locateConfig(values);
     const unreadable = unreadableFile(configFile, input);
     if (unreadable !== undefined) throw unreadable;
     const { pidFile } = pidFileOf(configFile, input);
     const found = readPidFile(pidFile);
     if (found.kind !== "running") {
-      const detail = `no process that lives is named in ${pidFile}`;
+      const detail = `no running process found in ${pidFile}`;
       throw new CommandFailure("pgpool is not running", { detail, exitCode: 1 });
     }
     const { pid } = found;
     if (!(await validateFiles(values, pid, call))) {
-      call.err("The running pgpool was not replaced, and goes on as it is.\n");
+      call.err("Upgrade canceled; the running pgpool is unchanged.\n");
       return 1;
     }
     const response = await requestUpgrade(pidFile, pid);
     if (response.kind === "failed") {
-      throw new CommandFailure("the new process did not start, and the old one goes on", {
+      throw new CommandFailure("the new process did not start; the old one is still running", {
         detail: response.why,
-        hint: "The log of pgpool says more.",
+        hint: "See the pgpool log for details.",
         exitCode: 1,
       });
     }
     const { clients } = response;
     const rest = clients === 1 ? "its client" : `its ${clients} clients`;
-    const end = clients === 0 ? "ends" : `serves ${rest} to the end`;
+    const end = clients === 0 ? "is exiting" : `is draining ${rest}`;
     call.out(`process ${response.pid} has taken over from ${pid}, which ${end}\n`);
     return 0;
   },
@@ -89,9 +90,12 @@ async function requestUpgrade(
       const hasExited = !isAlive(pid);
       const response = readResponse(path);
       if (response !== undefined && response.kind !== "starting") return response;
-      if (hasExited) return { kind: "failed", why: `process ${pid} has ended` };
+      if (hasExited) return { kind: "failed", why: `process ${pid} has exited` };
       if (response === undefined && performance.now() > deadline) {
-        return { kind: "failed", why: "the running pgpool is too old to hand over: restart it" };
+        return {
+          kind: "failed",
+          why: "the running pgpool does not support online upgrade: restart it",
+        };
       }
     }
   } finally {

@@ -31,26 +31,26 @@ import {
 } from "../cli/options.ts";
 
 const operationFlags = {
-  info: { short: "i", brief: "show the nodes that fit, or all", group: "Operations" },
+  info: { short: "i", brief: "show the matching nodes (default: all)", group: "Operations" },
   inform: {
     short: "I",
     arg: "STATUS",
-    brief: "tell the watchdog that the node is DEAD or ALIVE",
+    brief: "report the node as DEAD or ALIVE",
     group: "Operations",
   },
 } as const;
 
 const nodeFlags = {
-  all: { short: "a", brief: "every node (for --info only)", group: "Which node" },
-  "node-id": { short: "n", arg: "ID", brief: "by its pgpool_node_id", group: "Which node" },
+  all: { short: "a", brief: "every node (for --info only)", group: "Node selection" },
+  "node-id": { short: "n", arg: "ID", brief: "select by pgpool_node_id", group: "Node selection" },
   "node-name": {
     short: "N",
     arg: "NAME",
-    brief: 'by its name, such as "host:9999 Linux host"',
-    group: "Which node",
+    brief: 'select by node name, such as "host:9999 Linux host"',
+    group: "Node selection",
   },
-  "node-host": { short: "H", arg: "HOST", brief: "by its hostname", group: "Which node" },
-  "node-port": { short: "P", arg: "PORT", brief: "by its wd_port", group: "Which node" },
+  "node-host": { short: "H", arg: "HOST", brief: "select by hostname", group: "Node selection" },
+  "node-port": { short: "P", arg: "PORT", brief: "select by wd_port", group: "Node selection" },
 } as const;
 
 const otherFlags = {
@@ -70,10 +70,10 @@ const otherFlags = {
     arg: "PORT",
     brief: "wd_port of this host's pgpool (default: 9898)",
   },
-  message: { short: "m", arg: "TEXT", brief: "for the log of the watchdog that is informed" },
-  json: { brief: "print one JSON document; a failure is one too" },
+  message: { short: "m", arg: "TEXT", brief: "message for the watchdog log" },
+  json: { brief: "print the result or error as JSON" },
   verbose: { short: "v", brief: "print titles" },
-  debug: { short: "d", brief: "print what is asked and answered" },
+  debug: { short: "d", brief: "print requests and responses" },
   help: { short: "?", brief: "print this help" },
   version: { short: "V", brief: "print the version" },
 } as const;
@@ -82,8 +82,8 @@ const flags = { ...operationFlags, ...nodeFlags, ...otherFlags } as const;
 type Options = Values<typeof flags>;
 type Operation = { readonly kind: "info" } | { readonly kind: "inform"; readonly status: string };
 
-const notes = `Criteria are ANDed; when several nodes fit, the first is meant. The exit code is 0 when it was done, 1
-when it could not be, and 255 when the watchdog cannot be asked.
+const notes = `All criteria must match. If several nodes match, the first is used. The exit code is 0 on success,
+1 on failure, and 255 if the watchdog is unreachable.
 `;
 
 const shared = {
@@ -95,7 +95,7 @@ const shared = {
 
 export const wdCliCommand: Command<typeof flags> = defineCommand({
   name: "wd_cli",
-  brief: "what the watchdog of this host knows, and what it should know",
+  brief: "query or update the local watchdog (wd_cli)",
   usage: ["-i [OPTION]...", "-I DEAD|ALIVE -n ID [OPTION]..."],
   flags,
   ...shared,
@@ -121,7 +121,7 @@ const subcommandFlags = { ...nodeFlags, ...otherFlags } as const;
 
 export const infoCommand: Command<typeof subcommandFlags> = defineCommand({
   name: "watchdog info",
-  brief: "the nodes of the watchdog cluster, as this host's pgpool sees them",
+  brief: "show the watchdog nodes",
   usage: ["[OPTION]..."],
   flags: subcommandFlags,
   ...shared,
@@ -136,7 +136,7 @@ export const infoCommand: Command<typeof subcommandFlags> = defineCommand({
 
 export const informCommand: Command<typeof subcommandFlags> = defineCommand({
   name: "watchdog inform",
-  brief: "tell this host's pgpool that a node of the watchdog cluster is dead or alive",
+  brief: "report a watchdog node as dead or alive",
   usage: ["DEAD|ALIVE -n ID [OPTION]..."],
   flags: subcommandFlags,
   ...shared,
@@ -207,7 +207,7 @@ function validateOptions(
   }
   // The default would be the local node, and reporting it as dead stops pgpool.
   if (criteriaOf(options).length === 0) {
-    return ["Missing node search criteria. Which node is meant must be said", 1];
+    return ["Missing node search criteria. Specify a node", 1];
   }
   return undefined;
 }

@@ -93,7 +93,7 @@ export async function waitFor(
       last = error instanceof Error ? `: ${error.message}` : "";
     }
     if (performance.now() >= end) {
-      throw new Error(`waited ${timeoutMs / 1000} s in vain for ${what}${last}`);
+      throw new Error(`timed out after ${timeoutMs / 1000} s waiting for ${what}${last}`);
     }
     await delay(10);
   }

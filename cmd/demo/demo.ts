@@ -27,11 +27,11 @@ const root = fileURLToPath(new URL("../..", import.meta.url).href);
 const binary = join(root, "dist", "pgpool");
 
 const flags = {
-  failover: { brief: "kill the primary while clients write and read, and show what happens" },
+  failover: { brief: "kill the primary under load and show the failover" },
   watchdog: {
-    brief: "kill the leader of three pgpools while a client writes through their address",
+    brief: "kill the watchdog leader while a client writes through the virtual IP",
   },
-  check: { brief: "do not stay: end with 0 when all was as it should be, else with 1" },
+  check: { brief: "exit after the demo: 0 if all checks passed, otherwise 1" },
   mode: {
     short: "m",
     arg: "MODE",
@@ -43,41 +43,42 @@ const flags = {
 
 const demoCommand: Command<typeof flags> = defineCommand({
   name: "demo",
-  brief: "a cluster with pgpool in front of it, to look at and to try out",
+  brief: "run pgpool with a temporary PostgreSQL cluster",
   usage: ["[--check] [--mode MODE]", "--failover [--check]", "--watchdog [--check]"],
   flags,
-  notes: `It builds the binary, makes three PostgreSQL clusters and a pgpool in a temporary directory, shows
-what they do, tells how to connect, and stays until Ctrl-C, which stops and removes everything.
-PostgreSQL is that of $PGBIN, of pg_config or of /usr/lib/postgresql; where there is none, micromamba,
-mamba or conda gets it from conda-forge, once. As root the servers are run by user postgres, or nobody.
-Ports are chosen freely.
+  notes: `Builds the binary, starts three PostgreSQL servers and pgpool on free ports, runs example queries,
+and prints connection details. Ctrl-C stops everything and removes the temporary directory.
+PostgreSQL is found through $PGBIN, pg_config or /usr/lib/postgresql, or else installed from
+conda-forge with micromamba, mamba or conda. Under root, the servers run as postgres or nobody.
 
---mode native and --mode snapshot make three servers that know nothing of each other, which pgpool keeps
-the same: a database is made and filled through pgpool, and its rows are compared on all of them.
+--mode native and --mode snapshot load a database through pgpool into three independent servers,
+then compare their rows.
 
---failover takes about half a minute: the cluster replicates synchronously, a client writes and
-another reads, the primary is killed by SIGKILL, pgpool promotes a standby (failover_method = promote,
-health_check_period = 1), and every acknowledged write is looked for on the new primary. Then the old
-primary comes back as a standby by online recovery, which needs pg_basebackup.
+--failover (about 30 seconds) kills the primary of a synchronous cluster under load. pgpool promotes
+a standby, and the demo verifies that no acknowledged write was lost. Online recovery then rebuilds
+the old primary as a standby, which requires pg_basebackup.
 
---watchdog takes about half a minute too: three pgpools before one PostgreSQL, each on a host of its own
-(a network namespace, for which it must be run by root; else on the loopback), a delegate IP, a client
-that writes through it, and the leader killed by SIGKILL.
+--watchdog (about 30 seconds) starts three pgpools and kills the leader while a client writes.
+Under root it uses network namespaces and a virtual IP; otherwise it uses the loopback interface.
 
-Colours are used on a terminal only, and not with NO_COLOR in the environment.
+Set NO_COLOR to disable colors.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return usageError(demoCommand, call, `unexpected word "${extra}"`);
+    if (extra !== undefined) return usageError(demoCommand, call, `unexpected argument "${extra}"`);
     const { mode: word = "streaming" } = values;
     const letter = letterOf(word);
     if (letter === undefined) return usageError(demoCommand, call, `unknown mode "${word}"`);
     if (letter !== "s" && values.failover === true) {
-      return usageError(demoCommand, call, "--failover shows streaming replication only");
+      return usageError(demoCommand, call, "--failover requires streaming replication");
     }
     if (values.watchdog === true && (letter !== "s" || values.failover === true)) {
-      return usageError(demoCommand, call, "--watchdog goes with --check only");
+      return usageError(
+        demoCommand,
+        call,
+        "--watchdog cannot be combined with --failover or --mode",
+      );
     }
     return await demo(values, letter);
   },
@@ -124,7 +125,7 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
       });
       return reportResult(values, problems);
     }
-    heading(`Making ${nodeCount} PostgreSQL clusters and a pgpool, in ${context.dir}`);
+    heading(`Creating ${nodeCount} PostgreSQL clusters and a pgpool in ${context.dir}`);
     const args = ["setup", "-m", letter, "-n", String(nodeCount), "-p", String(context.port)];
     args.push("--http-port", String(httpPort(context.port)));
     const exitCode = await run([binary, ...args, "--no-stop"], { cwd: context.dir });
@@ -188,7 +189,7 @@ async function tearDown({ dir }: DemoContext): Promise<void> {
   killAll(dir);
   cleanUpKilled(dir);
   rmSync(dir, { recursive: true, force: true, maxRetries: 20 });
-  console.log("  nothing is left behind");
+  console.log("  temporary files removed");
 }
 
 /** The first of `count` consecutive free ports below the ephemeral range. */
@@ -199,7 +200,7 @@ async function freePorts(count: number): Promise<number> {
     const free = await Promise.all(wanted.map(isFree));
     if (free.every(Boolean)) return first;
   }
-  throw new Error(`no ${count} free ports in a row between 10000 and 19000`);
+  throw new Error(`could not find ${count} consecutive free ports between 10000 and 19000`);
 }
 
 function isFree(port: number): Promise<boolean> {

@@ -29,7 +29,7 @@ export async function showFailover(context: DemoContext): Promise<readonly strin
   await prepare(context);
   heading("Before");
   await showNodes(context);
-  heading("One client writes and one reads, without a pause");
+  heading("Starting one writer and one reader");
   await query(context, "CREATE TABLE places AS SELECT n FROM generate_series(1, 3) n");
   await query(context, "CREATE TABLE visits (number int)");
   show("INSERT INTO visits VALUES (1)", "INSERT INTO visits VALUES (2)", "…");
@@ -83,7 +83,7 @@ async function prepare(context: DemoContext): Promise<void> {
   await run(["sh", join(context.dir, "pgpool_reload")], { cwd: context.dir });
   // pgpool logs this when it has read synchronous_standby_names of the primary.
   const readyPattern = /if node 0 is lost a standby will be promoted[\s\S]*synchronous with ANY 1/;
-  await waitFor(context, "pgpool to know what the primary promises", () =>
+  await waitFor(context, "pgpool to detect synchronous replication", () =>
     readyPattern.test(log(context)),
   );
 }
@@ -98,7 +98,7 @@ async function killPrimary(context: DemoContext, writer: Writer): Promise<void> 
   const pidFile = join(context.dir, "data0/postmaster.pid");
   const pid = parsePid(readFileSync(pidFile, "latin1").split("\n")[0] ?? "");
   if (pid === undefined) throw new Error("the primary has no pid");
-  heading(`kill -9 ${pid}: the primary is gone`);
+  heading(`kill -9 ${pid}: killing the primary`);
   const logged = log(context).length;
   const oldPort = portOfNode(context, 0);
   const killedAt = performance.now();
@@ -128,7 +128,7 @@ async function killPrimary(context: DemoContext, writer: Writer): Promise<void> 
 /** Log patterns, and the message to print for each. */
 const logPatterns: readonly (readonly [RegExp, (group: string) => string])[] = [
   [/=== Starting degeneration/, () => "pgpool marks node 0 as down"],
-  [/promoting node (\d+)/, (node) => `pgpool promotes node ${node}, which has received most`],
+  [/promoting node (\d+)/, (node) => `pgpool promotes node ${node}, which has the most WAL`],
   [/node (\d+) is promoted/, (node) => `node ${node} is the primary`],
   [/node (\d+ follows node \d+)/, (who) => `node ${who}`],
 ];
@@ -168,10 +168,10 @@ async function reportWrites(context: DemoContext, writer: Writer): Promise<reado
     context.signal.throwIfAborted();
     const duplicates = stored.length - new Set(stored).size;
     console.log(
-      `  node ${id}: of ${acked.length} acknowledged writes ${missing()} are missing, ${duplicates} are there twice`,
+      `  node ${id}: ${acked.length} acknowledged writes, ${missing()} missing, ${duplicates} duplicated`,
     );
     if (missing() > 0) problems.push(`node ${id} lacks ${missing()} acknowledged writes`);
-    if (duplicates > 0) problems.push(`node ${id} has ${duplicates} writes twice`);
+    if (duplicates > 0) problems.push(`node ${id} has ${duplicates} duplicate writes`);
   }
   const failures = failed.length === 1 ? "1 write" : `${failed.length} writes`;
   console.log(
@@ -196,7 +196,7 @@ async function recoverOldPrimary(context: DemoContext): Promise<readonly string[
   const binDir = "SELECT setting FROM pg_config WHERE name = 'BINDIR'";
   const [[bin] = []] = (await query(context, binDir, portOfNode(context, 1))).rows;
   if (!existsSync(join(bin ?? "", "pg_basebackup"))) {
-    console.log("  It went another way than the new primary, and must be rewound or copied anew.");
+    console.log("  Its timeline has diverged, so it must be rewound or rebuilt.");
     console.log(
       `  That needs pg_rewind or pg_basebackup, and this PostgreSQL has neither (${bin}).`,
     );

@@ -190,5 +190,5 @@ export function netnsUnavailableReason(): string | undefined {
     succeeds("netns", "add", namespace) && succeeds("link", "add", bridge, "type", "bridge");
   spawnSync("ip", ["link", "del", bridge]);
   spawnSync("ip", ["netns", "del", namespace]);
-  return isSupported ? undefined : "this kernel lets nobody make network namespaces and bridges";
+  return isSupported ? undefined : "the kernel does not permit network namespaces and bridges";
 }

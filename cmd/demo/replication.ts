@@ -10,10 +10,10 @@ const tables = ["pgbench_accounts", "pgbench_branches", "pgbench_tellers", "pgbe
 /** Runs createdb and pgbench through pgpool, then compares the servers. Resolves to what differs. */
 export async function tourReplication(context: DemoContext): Promise<readonly string[]> {
   const { port, user } = context;
-  heading("A database made through pgpool, and filled");
+  heading("Creating and loading a database through pgpool");
   const { bin } = await findPostgres();
   if (!canRun(join(bin, "pgbench"))) {
-    console.log("  This PostgreSQL has neither createdb nor pgbench, so it is not shown.");
+    console.log("  Skipped: createdb and pgbench are required.");
     return [];
   }
   const where = ["-h", "localhost", "-p", String(port), "-U", user];
@@ -25,13 +25,13 @@ export async function tourReplication(context: DemoContext): Promise<readonly st
   for (const [program, ...args] of commands) {
     console.log(`  ${program} ${args.join(" ")}`);
     const exitCode = await run([join(bin, program), ...args], { quiet: true });
-    if (exitCode !== 0) return [`${program} ended with ${exitCode}`];
+    if (exitCode !== 0) return [`${program} exited with code ${exitCode}`];
   }
   return await compareNodes(context);
 }
 
 async function compareNodes(context: DemoContext): Promise<readonly string[]> {
-  heading("The same rows on every server, asked without pgpool");
+  heading("Comparing rows directly on every server");
   const problems: string[] = [];
   for (const table of tables) {
     const sql = `SELECT count(*), coalesce(sum(hashtext(t::text)::bigint), 0) FROM ${table} t`;

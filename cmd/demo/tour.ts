@@ -49,7 +49,7 @@ async function tourIdentity(context: DemoContext): Promise<readonly string[]> {
   show(sql);
   console.log(`  user ${user}, database ${database}, PostgreSQL ${version}`);
   console.log(
-    `  asked on port ${context.port}, answered by port ${port}: ${nodeName(context, port)}`,
+    `  connected to port ${context.port}, served by port ${port}: ${nodeName(context, port)}`,
   );
   return user === context.user ? [] : [`connected as ${user} instead of ${context.user}`];
 }
@@ -74,7 +74,7 @@ async function tourReads(context: DemoContext): Promise<readonly string[]> {
     console.log(`  ${name.padEnd(18)} ${"#".repeat(count)} ${count}`);
   }
   if (context.mode !== "raw") return counts.size > 1 ? [] : ["all reads went to one node"];
-  return counts.size === 1 ? [] : ["in raw mode every statement belongs to one node"];
+  return counts.size === 1 ? [] : ["raw mode must route every statement to one node"];
 }
 
 async function tourWrite(context: DemoContext): Promise<readonly string[]> {
@@ -82,9 +82,7 @@ async function tourWrite(context: DemoContext): Promise<readonly string[]> {
   const create = "CREATE TABLE visits (number int PRIMARY KEY)";
   const sql = "INSERT INTO visits VALUES (42) RETURNING inet_server_port()";
   if (context.mode === "logical_replication") {
-    console.log(
-      "  Logical replication carries rows only: the table is made on every node, and subscribed to.",
-    );
+    console.log("  Logical replication does not copy DDL, so the table is created on every node.");
     await createSubscribedTable(context, create);
   } else {
     show(create);
@@ -98,13 +96,13 @@ async function tourWrite(context: DemoContext): Promise<readonly string[]> {
   const everywhere = replicates(context);
   console.log(
     everywhere
-      ? `  went to every node; the answer is that of port ${port}: ${nodeName(context, port)}`
+      ? `  went to every node; the response is from port ${port}: ${nodeName(context, port)}`
       : `  went to port ${port}: ${nodeName(context, port)}`,
   );
   if (context.mode === "raw" || context.mode === "slony") return problems;
   const missing = await nodesWithout(context, 42);
   if (missing.length === 0) console.log(`  and all ${nodeCount} nodes have it`);
-  return [...problems, ...missing.map((node) => `node ${node} does not have what was written`)];
+  return [...problems, ...missing.map((node) => `node ${node} is missing the write`)];
 }
 
 async function createSubscribedTable(context: DemoContext, create: string): Promise<void> {
@@ -136,12 +134,12 @@ async function nodesWithout(context: DemoContext, number: number): Promise<reado
 }
 
 async function tourNodes(context: DemoContext): Promise<readonly string[]> {
-  heading("What pgpool knows of its nodes");
+  heading("Node status");
   const nodes = await showNodes(context);
   const wanted = context.mode === "raw" ? "main" : roleOf(context, 0);
   const primaries = nodes.filter(({ role }) => role === wanted);
   return [
-    ...(nodes.length === nodeCount ? [] : [`pgpool knows ${nodes.length} nodes`]),
+    ...(nodes.length === nodeCount ? [] : [`pgpool reports ${nodes.length} nodes`]),
     ...nodes.filter(({ status }) => status === "down").map(({ id }) => `node ${id} is down`),
     ...(primaries.length === 1 ? [] : [`${primaries.length} nodes have the role ${wanted}`]),
   ];

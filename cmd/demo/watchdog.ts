@@ -44,8 +44,8 @@ export async function showWatchdog(
   const network = reason === undefined ? await HostNetwork.withHosts(count) : undefined;
   if (reason !== undefined) {
     heading(`On the loopback, since ${reason}`);
-    console.log(`  Left out: no address moves from host to host. The client tries the ports of the three
-  pgpools in turn, as libpq does with several hosts; and no cable can be cut.`);
+    console.log(`  No virtual IP or network partition is shown. The client tries the three pgpools
+  in turn, as libpq does with multiple hosts.`);
   }
   const cluster: Cluster = { context, network, pgpools: [] };
   try {
@@ -62,13 +62,13 @@ export async function showWatchdog(
 
 async function runScenario(cluster: Cluster): Promise<readonly string[]> {
   const { context, network } = cluster;
-  heading(`Making a PostgreSQL cluster and ${count} pgpools, in ${context.dir}`);
+  heading(`Creating a PostgreSQL cluster and ${count} pgpools in ${context.dir}`);
   const ports = ["-wn", String(count), "-n", "1", "-wp", String(context.port)];
   const exitCode = await run(
     [context.binary, "watchdog", "setup", ...ports, "-pg", String(context.port + 4 * count)],
     { cwd: context.dir },
   );
-  if (exitCode !== 0) return ["the installation could not be made"];
+  if (exitCode !== 0) return ["could not create the test installation"];
   prepare(cluster);
   await startClusters(cluster);
   heading(network ? "Starting a pgpool on each of three hosts" : "Starting three pgpools");
@@ -94,13 +94,13 @@ async function runScenario(cluster: Cluster): Promise<readonly string[]> {
   start(cluster, leader);
   const now = await waitForLeader(cluster, ids);
   printInfo(cluster, now);
-  return now === leader ? [...problems, "the one that came back took the lead"] : problems;
+  return now === leader ? [...problems, "the restarted pgpool became the leader"] : problems;
 }
 
 function prepare(cluster: Cluster): void {
   const { network, context } = cluster;
   const heartbeatLines = ["wd_heartbeat_keepalive = 1", "wd_heartbeat_deadtime = 5"];
-  heading("Looking at each other every second");
+  heading("Setting the heartbeat interval to one second");
   for (const line of heartbeatLines) console.log(`  ${line}`);
   const hosts = network?.hosts ?? [];
   const hostLines = hosts.flatMap(({ index, address }) => [
@@ -182,7 +182,7 @@ async function waitForLeader(cluster: Cluster, candidates: readonly number[]): P
     leader = candidates[at] ?? -1;
     return following.length === candidates.length - 1 && states[at]?.escalated === true;
   };
-  await waitFor(cluster.context, "one to lead the others", hasLeader, 60_000);
+  await waitFor(cluster.context, "a leader to be elected", hasLeader, 60_000);
   return leader;
 }
 
@@ -286,7 +286,7 @@ async function killLeader(cluster: Cluster, leader: number, writer: Writer): Pro
     .slice(before)
     .find(({ at }, i, all) => at - (all[i - 1]?.at ?? at) > 100);
   const first = (next ?? writer.acked.at(-1))?.at ?? performance.now();
-  console.log(`  ${seconds(first - killedAt)}  the client has connected again, and writes`);
+  console.log(`  ${seconds(first - killedAt)}  the client has reconnected and is writing`);
   const now = await waitForLeader(cluster, rest);
   printInfo(cluster, now);
 }
@@ -299,9 +299,9 @@ async function reportWrites(cluster: Cluster, writer: Writer): Promise<readonly 
   const missing = writer.acked.filter(({ number }) => !found.has(number)).length;
   const duplicates = [...found.values()].filter((times) => times > 1).length;
   console.log(
-    `  of ${writer.acked.length} acknowledged writes ${missing} are missing, ${duplicates} are there twice; ${writer.sessionsLost} session lost`,
+    `  ${writer.acked.length} acknowledged writes, ${missing} missing, ${duplicates} duplicated; ${writer.sessionsLost} session lost`,
   );
-  return missing + duplicates === 0 ? [] : ["writes were lost, or made twice"];
+  return missing + duplicates === 0 ? [] : ["writes were lost or duplicated"];
 }
 
 function printLogTail(cluster: Cluster, id: number): void {
@@ -319,7 +319,7 @@ const hintsOf = (cluster: Cluster): readonly string[] => {
     `logs: ${context.dir}/pgpool*/log/pgpool.log`,
     ...(network === undefined
       ? []
-      : [`ip link set ${network.host(0).port} nomaster    # cuts the cable of host 0`]),
+      : [`ip link set ${network.host(0).port} nomaster    # disconnects host 0`]),
   ];
 };
 

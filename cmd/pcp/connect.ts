@@ -13,23 +13,23 @@ import { PasswordPrompt } from "../cli/terminal.ts";
 
 /** Common to all pcp programs. Help lists these, then the program's options, then `reportFlags`. */
 export const connectionFlags = {
-  username: { short: "U", arg: "NAME", brief: "user name of pcp.conf (default: yours)" },
+  username: { short: "U", arg: "NAME", brief: "user name in pcp.conf (default: current user)" },
   host: {
     short: "h",
     arg: "HOSTNAME",
-    brief: "host of the server, or the directory of its Unix socket (default: a local socket)",
+    brief: "server host or socket directory (default: local socket)",
   },
   port: { short: "p", arg: "PORT", brief: "the server's pcp_port (default: 9898)" },
-  "no-password": { short: "w", brief: "never ask for a password" },
-  password: { short: "W", brief: "ask for the password, even when a file has it" },
+  "no-password": { short: "w", brief: "never prompt for a password" },
+  password: { short: "W", brief: "force a password prompt" },
   "connect-timeout": {
     arg: "SECONDS",
-    brief: "limit for connecting and logging in (default: PGCONNECT_TIMEOUT, or none)",
+    brief: "connection and login timeout (default: PGCONNECT_TIMEOUT, or none)",
   },
 } as const;
 
 export const reportFlags = {
-  json: { brief: "print one JSON document; a refusal is one too, and the exit code is 1" },
+  json: { brief: "print the result or error as JSON; exit with 1 on error" },
   debug: { short: "d", brief: "print the packets sent and received" },
   verbose: { short: "v", brief: "print titles" },
   help: { short: "?", brief: "print this help" },

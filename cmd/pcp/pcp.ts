@@ -71,10 +71,10 @@ type Program = {
 
 type Operand = "node-id" | "process-id" | "watchdog-id" | "database" | "client";
 
-const nodeFlag = { "node-id": { short: "n", arg: "NODEID", brief: "number of the node" } } as const;
+const nodeFlag = { "node-id": { short: "n", arg: "NODEID", brief: "node ID" } } as const;
 const allFlag = (brief: string) => ({ all: { short: "a", brief } });
 const gracefullyFlag = {
-  gracefully: { short: "g", brief: "let the transactions on the node end first" },
+  gracefully: { short: "g", brief: "wait for open transactions on the node to finish" },
 } as const;
 const scopeFlag = {
   scope: {
@@ -109,7 +109,7 @@ function consoleProgram(
   const { option } = subject;
   const flags: Flags =
     option === "client"
-      ? { client: { short: "P", arg: "PID", brief: "its pool_pid in the results of SHOW" } }
+      ? { client: { short: "P", arg: "PID", brief: "client ID (pool_pid in SHOW output)" } }
       : { database: { short: "D", arg: "NAME", brief: "only this database" } };
   const request = (args: Args): PcpRequest => {
     const what = args[option];
@@ -122,24 +122,24 @@ function consoleProgram(
 const oneDatabase = { option: "database", required: true } as const;
 
 const programs: readonly Program[] = [
-  consoleProgram("pause", "let clients wait, once what they are running has ended"),
-  consoleProgram("resume", "let them go on"),
-  consoleProgram("disable", "take no new clients for a database", oneDatabase),
-  consoleProgram("enable", "take them again", oneDatabase),
-  consoleProgram("kill", "end the clients of a database, and pause it", oneDatabase),
-  consoleProgram("kill_client", "end one client", { option: "client", required: true }),
-  consoleProgram("reconnect", "open the connections to the servers anew, as clients leave them"),
-  consoleProgram("wait_close", "wait until all that reconnect found in use are closed"),
+  consoleProgram("pause", "finish open transactions and queue new ones"),
+  consoleProgram("resume", "resume paused clients"),
+  consoleProgram("disable", "reject new clients of a database", oneDatabase),
+  consoleProgram("enable", "accept new clients of a database", oneDatabase),
+  consoleProgram("kill", "disconnect a database's clients and pause it", oneDatabase),
+  consoleProgram("kill_client", "disconnect one client", { option: "client", required: true }),
+  consoleProgram("reconnect", "close server connections as they are released"),
+  consoleProgram("wait_close", "wait until reconnect has closed all old connections"),
   {
     name: "attach_node",
-    brief: "give a node back to the cluster",
+    brief: "attach a node to the cluster",
     flags: nodeFlag,
     subject: needsNode,
     request: (args) => ({ kind: "attach_node", argument: nodeOf(args) }),
   },
   {
     name: "detach_node",
-    brief: "take a node out of the cluster",
+    brief: "detach a node from the cluster",
     flags: { ...nodeFlag, ...gracefullyFlag },
     subject: needsNode,
     request: (args) => ({
@@ -150,7 +150,7 @@ const programs: readonly Program[] = [
   },
   {
     name: "health_check_stats",
-    brief: "what the health check of a node has counted",
+    brief: "show the health check statistics of a node",
     flags: nodeFlag,
     subject: needsNode,
     request: (args) => ({ kind: "health_check_stats", argument: nodeOf(args) }),
@@ -159,19 +159,19 @@ const programs: readonly Program[] = [
   },
   {
     name: "invalidate_query_cache",
-    brief: "forget all cached results",
+    brief: "clear the query cache",
     flags: {},
     request: () => ({ kind: "invalidate_cache" }),
   },
   {
     name: "log_rotate",
-    brief: "begin a new log file",
+    brief: "rotate the log file",
     flags: scopeFlag,
     request: (args) => ({ kind: "rotate_log", scope: scopeOf(args) }),
   },
   {
     name: "node_count",
-    brief: "how many nodes there are",
+    brief: "show the number of nodes",
     flags: {},
     request: () => ({ kind: "node_count" }),
     text: nodeCountText,
@@ -179,8 +179,8 @@ const programs: readonly Program[] = [
   },
   {
     name: "node_info",
-    brief: "the state of one node, or of all",
-    flags: { ...nodeFlag, ...allFlag("also nodes without a host name") },
+    brief: "show the status of one or all nodes",
+    flags: { ...nodeFlag, ...allFlag("include nodes without a host name") },
     subject: { option: "node-id", required: false },
     request: (args) => ({ kind: "node_info", argument: nodeOf(args) }),
     text: nodeInfoText,
@@ -189,7 +189,7 @@ const programs: readonly Program[] = [
   },
   {
     name: "pool_status",
-    brief: "the configuration in force",
+    brief: "show the current configuration",
     flags: {},
     request: () => ({ kind: "pool_status" }),
     text: poolStatusText,
@@ -197,7 +197,7 @@ const programs: readonly Program[] = [
   },
   {
     name: "proc_count",
-    brief: "the numbers of the processes that serve clients",
+    brief: "list the process IDs of the client slots",
     flags: {},
     request: () => ({ kind: "process_list" }),
     text: processCountText,
@@ -205,10 +205,10 @@ const programs: readonly Program[] = [
   },
   {
     name: "proc_info",
-    brief: "what the processes that serve clients are doing",
+    brief: "show client slots and their connections",
     flags: {
-      "process-id": { short: "P", arg: "PID", brief: "only of this process" },
-      ...allFlag("also places that hold no connection"),
+      "process-id": { short: "P", arg: "PID", brief: "show only this process" },
+      ...allFlag("include unused connection slots"),
     },
     subject: { option: "process-id", required: false },
     request: (args) => ({ kind: "process_info", argument: argument(args["process-id"], "0") }),
@@ -217,11 +217,11 @@ const programs: readonly Program[] = [
   },
   {
     name: "promote_node",
-    brief: "make a node the primary",
+    brief: "mark a node as the primary, or switch over to it",
     flags: {
       ...nodeFlag,
       ...gracefullyFlag,
-      switchover: { short: "s", brief: "detach the present primary for it" },
+      switchover: { short: "s", brief: "detach the current primary and fail over to this node" },
     },
     subject: needsNode,
     request: (args) => ({
@@ -233,7 +233,7 @@ const programs: readonly Program[] = [
   },
   {
     name: "recovery_node",
-    brief: "build a node anew by online recovery, and attach it",
+    brief: "rebuild a node by online recovery and attach it",
     showsProgress: true,
     flags: nodeFlag,
     subject: needsNode,
@@ -241,7 +241,7 @@ const programs: readonly Program[] = [
   },
   {
     name: "reload_config",
-    brief: "read the configuration files again",
+    brief: "reload the configuration",
     flags: scopeFlag,
     request: (args) => ({ kind: "reload", scope: scopeOf(args) }),
   },
@@ -261,12 +261,12 @@ const programs: readonly Program[] = [
   },
   {
     name: "watchdog_info",
-    brief: "the state of the watchdog cluster",
+    brief: "show the watchdog cluster status",
     flags: {
       "watchdog-id": {
         short: "n",
         arg: "ID",
-        brief: "only of this node, by its pgpool_node_id (default: all)",
+        brief: "show only this pgpool_node_id (default: all)",
       },
     },
     subject: { option: "watchdog-id", required: false },
@@ -308,9 +308,9 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
   return command;
 }
 
-const NOTES = `The password is looked for in the file that PCPPASSFILE names, or ~/.pcppass, in lines
-host:port:user:password. The exit code is 1 when the server cannot be reached or does not let the
-user in, and 0 when it refuses the command: what it said is on stderr.
+const NOTES = `The password is read from $PCPPASSFILE or ~/.pcppass (format: host:port:user:password).
+The exit code is 1 if the connection or login fails. As in Pgpool-II, it is 0 if the server rejects
+the command; the error is printed to stderr.
 `;
 
 /** Takes the first operand as the `subject`, unless its option is given. Other operands are ignored. */

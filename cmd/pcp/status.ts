@@ -35,8 +35,8 @@ import { reportFailure } from "./pcp.ts";
 const { json, help } = reportFlags;
 const statusFlags = {
   ...connectionFlags,
-  watch: { brief: "show it again and again, until interrupted" },
-  interval: { arg: "SECONDS", brief: "between two screens of --watch (default: 2)" },
+  watch: { brief: "refresh until interrupted" },
+  interval: { arg: "SECONDS", brief: "refresh interval for --watch (default: 2)" },
   json,
   help,
 } as const;
@@ -66,10 +66,10 @@ const defaultScreen: Screen = {
 export function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
   const command: Command<typeof statusFlags> = defineCommand({
     name: "pcp_status",
-    brief: "nodes, sessions, pool and last events on one screen",
+    brief: "show nodes, sessions, pools and recent events",
     usage: ["[OPTION]..."],
     flags: statusFlags,
-    notes: "Works with servers of Pgpool-II as well, which keep no events.\n",
+    notes: "Also works with Pgpool-II, which does not report events.\n",
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(values, operands, call) {
       const [extra] = operands;
@@ -203,7 +203,7 @@ function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCa
   const lookups = hits + misses;
   const ratio = lookups === 0 ? 0 : Math.round((100 * hits) / lookups);
   const invalidatedCount = Object.values(forgotten).reduce((sum, count) => sum + count, 0);
-  return `cache      ${entries} results in ${bytes(size)}, ${ratio} % of ${lookups} reads, ${invalidatedCount} forgotten`;
+  return `cache      ${entries} results in ${bytes(size)}, hit ratio ${ratio} % of ${lookups} reads, ${invalidatedCount} invalidated`;
 }
 
 /** Prevents terminal escape injection through user and database names. */
@@ -213,7 +213,7 @@ const listed = (parts: readonly string[]): string =>
   parts.length === 0 ? "" : `: ${parts.join(", ")}`;
 
 function eventLines({ events }: Overview): string {
-  if (events.length === 0) return "no events since the start";
+  if (events.length === 0) return "no events since startup";
   const latest = events.slice(-EVENTS_SHOWN).reverse();
   return ["last events", ...latest.map(({ at, text }) => `${formatTime(at * 1000)}  ${text}`)].join(
     "\n",

@@ -151,12 +151,12 @@ export async function bindHttp(
   bind: (host: string) => Promise<void>,
 ): Promise<void> {
   if (port === 0) return;
-  if (typeof Bun === "undefined") throw new ConfigError("http_port is served by Bun only");
+  if (typeof Bun === "undefined") throw new ConfigError("http_port requires the Bun runtime");
   readTokens(tokenFile);
   try {
     for (const host of await addressesOf(hosts)) await bind(host);
   } catch (error) {
-    throw new ConfigError(`could not listen at http_port ${port}`, {
+    throw new ConfigError(`could not listen on http_port ${port}`, {
       detail: error instanceof Error ? error.message : String(error),
       hint: "Check http_port and http_listen_addresses.",
     });

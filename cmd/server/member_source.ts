@@ -56,7 +56,7 @@ export async function discoverServers(
   if (config.cluster_source === "static") return config;
   const { signal } = new AbortController();
   const { members } = await sourceOf({ config: () => config, pathOf })(signal);
-  if (members.length === 0) throw new Error("it names no server");
+  if (members.length === 0) throw new Error("the server list is empty");
   const slots = assignNodeIds(configuredSlots(config.backends), members, 0);
   return withDiscoveredServers(config, settings, markAllGone(slots));
 }

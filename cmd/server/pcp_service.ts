@@ -185,7 +185,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       return deps.act(action, database, signal);
     },
     killClient: async (pid) => {
-      if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} is not there`);
+      if (!(await clients.killClient(pid))) throw new ConsoleError(`client ${pid} does not exist`);
     },
     consoleInfo: ({ withHosts }) => consoleInfo(withHosts ? cluster.state.nodes : []),
     watchdogInfo: async (id) => {

@@ -404,7 +404,7 @@ class Server {
       sockets: () => sharedSockets([sockets, pcpSockets]),
       blocker: () =>
         control.stopping || http.phase !== "serving"
-          ? "it starts or stops itself"
+          ? "it is starting or stopping"
           : watchdog?.upgradeBlocker,
       recovery,
       hasWatchdog: watchdog !== undefined,
@@ -417,7 +417,7 @@ class Server {
         decisions.hasControl = true;
         if (watchdog === undefined) void cluster.revote();
         await watchdog?.reclaim().catch((error: unknown) => {
-          log.write("FATAL", "the watchdog could not go on", { detail: String(error) });
+          log.write("FATAL", "could not resume the watchdog", { detail: String(error) });
           this.#fail(control);
         });
       },

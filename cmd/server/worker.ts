@@ -129,7 +129,7 @@ class Worker {
     const transport = withDnsCache(await openTransport(setup.config, silent), log);
     const { raw } = transport;
     if (raw === undefined) {
-      throw new Error("the kernel's sockets, which clients are handed over by, cannot be opened");
+      throw new Error("could not open the kernel transport, which workers require");
     }
     const parser = await loadParser();
     const worker = new Worker({ files, setup, main, settings, log, transport, parser });
@@ -301,7 +301,7 @@ class Worker {
     const clients = new PassedClients(descriptors.clients, (socket) => {
       this.#receivedClients++;
       if (socket !== undefined) raw.adopt(socket, serve);
-      else this.#log.write("WARNING", "a client was turned away: no file descriptor is left");
+      else this.#log.write("WARNING", "a client was rejected: out of file descriptors");
       this.#loadChanged();
     });
     main.betweenMessages = () => clients.acceptUpTo(main.handled);
@@ -316,7 +316,7 @@ class Worker {
       report: reportOf(this.#engine, detail),
     });
     if (this.#reports === undefined) {
-      const message = "the main process does not say what the other workers do";
+      const message = "the main process did not report the state of the other workers";
       this.#log.write("WARNING", message);
     }
     return this.#reports;

@@ -101,10 +101,13 @@ export async function waitFor(
     }
     if (performance.now() >= deadline) {
       const detail = last === "" ? {} : { detail: last };
-      throw new CommandFailure(`waited ${options.timeoutMs / 1000} s in vain for ${what}`, {
-        ...detail,
-        exitCode: 1,
-      });
+      throw new CommandFailure(
+        `timed out after ${options.timeoutMs / 1000} s waiting for ${what}`,
+        {
+          ...detail,
+          exitCode: 1,
+        },
+      );
     }
     await delay(100, undefined, options.signal === undefined ? {} : { signal: options.signal });
   }
@@ -121,7 +124,7 @@ export async function choosePostgres(
   const runs = await tryRun(context, ["test", "-x", join(found.bin, "initdb")]);
   if (runs.exitCode === 0) return found;
   throw new CommandFailure(`user "${context.owner.name}" cannot run ${found.bin}/initdb`, {
-    hint: "Set PGBIN to a PostgreSQL that this user can reach.",
+    hint: "Set PGBIN to a directory that this user can access.",
     exitCode: 1,
   });
 }

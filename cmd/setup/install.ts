@@ -22,19 +22,20 @@ import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { executablePath, isCompiled } from "../cli/self.ts";
 
 const flags = {
-  prefix: { arg: "DIR", brief: "where to install; made when it is missing" },
+  prefix: { arg: "DIR", brief: "installation directory; created if missing" },
   help: { short: "h", brief: "print this help" },
 } as const;
 
 export const installCommand: Command<typeof flags> = defineCommand({
   name: "install",
-  brief: "lay out DIR/bin (also as DIR/sbin), DIR/etc and DIR/share/pgpool-II",
+  brief: "install into DIR/bin (also as DIR/sbin), DIR/etc and DIR/share/pgpool-II",
   usage: ["--prefix DIR"],
   flags,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     const [extra] = operands;
-    if (extra !== undefined) return usageError(installCommand, call, `unexpected word "${extra}"`);
+    if (extra !== undefined)
+      return usageError(installCommand, call, `unexpected argument "${extra}"`);
     if (values.prefix === undefined) return usageError(installCommand, call, "--prefix is missing");
     if (!isCompiled) {
       throw new CommandFailure("only the compiled binary can install itself", {
@@ -101,8 +102,8 @@ GRANT SELECT, INSERT, UPDATE ON pgpool_catalog.insert_lock TO PUBLIC;
 COMMIT;
 `;
 
-const shareReadme = `This directory holds what PostgreSQL servers and psql are given, as Pgpool-II's
-share/pgpool-II does. It belongs to the installation: \`pgpool install\` writes it anew.
+const shareReadme = `SQL files for the PostgreSQL servers, as in Pgpool-II's share/pgpool-II.
+\`pgpool install\` overwrites them.
 `;
 
 /** Refuses to replace a program of another installation. */

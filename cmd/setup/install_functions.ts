@@ -13,22 +13,22 @@ import { SqlClient, type SqlLogin, type SqlTarget } from "../cli/sql_client.ts";
 import { tlsFromEnvironment } from "../cli/sql_tls.ts";
 
 const flags = {
-  host: { short: "h", arg: "HOST", brief: "host of the primary, or directory of its Unix socket" },
-  port: { short: "p", arg: "PORT", brief: "its port (5432)" },
-  username: { short: "U", arg: "NAME", brief: "a superuser (default: who runs this program)" },
-  print: { brief: "connect to nobody; print the statements, for psql or a migration" },
+  host: { short: "h", arg: "HOST", brief: "host or socket directory of the primary" },
+  port: { short: "p", arg: "PORT", brief: "port of the primary (default: 5432)" },
+  username: { short: "U", arg: "NAME", brief: "superuser name (default: current user)" },
+  print: { brief: "print the SQL instead of running it" },
   help: { short: "?", brief: "print this help" },
 } as const;
 
 export const installFunctionsCommand: Command<typeof flags> = defineCommand({
   name: "install-functions",
-  brief: "make the functions of online recovery, without a C library",
+  brief: "create the SQL functions for online recovery",
   usage: ["[-h HOST] [-p PORT] [-U NAME] [DATABASE]...", "--print"],
   flags,
-  notes: `Makes pgpool_recovery, pgpool_remote_start, pgpool_pgctl and pgpool_switch_xlog in the schema
-public of each DATABASE (postgres and template1 when none is named: the databases that pgpool and
-Pgpool-II before 4.7 call them in). Run it again after an update; a database that has the extension
-pgpool_recovery is left as it is. Once is enough: standbys have what the primary has.
+  notes: `Creates pgpool_recovery, pgpool_remote_start, pgpool_pgctl and pgpool_switch_xlog in the public
+schema of each DATABASE (default: postgres, and template1 for Pgpool-II before 4.7). No C library is
+needed. Run it on the primary, and again after an upgrade. Databases with the pgpool_recovery
+extension are skipped.
 Environment, as in libpq: PGHOST, PGPORT, PGUSER, PGPASSWORD, PGSSLMODE, PGSSLROOTCERT, PGSSLCRL,
 PGSSLCERT, PGSSLKEY.
 `,
@@ -58,7 +58,7 @@ PGSSLCERT, PGSSLKEY.
 
 const texts = {
   installed: "functions installed",
-  extension: "has the extension pgpool_recovery, left as it is",
+  extension: "has the extension pgpool_recovery, skipped",
 } as const;
 
 /** Creates the functions in one transaction. */
@@ -79,7 +79,7 @@ async function installFunctions(
 function portOf(text: string): number {
   const port = Number(text);
   if (Number.isInteger(port) && port > 0 && port < 65536) return port;
-  throw new CommandFailure(`"${text}" is no port`, { exitCode: 1 });
+  throw new CommandFailure(`invalid port number "${text}"`, { exitCode: 1 });
 }
 
 const targetOf = (host: string, port: number): SqlTarget =>

@@ -34,9 +34,9 @@ export function serverOwner(asUser: string | undefined): Owner {
   if (entry === undefined || entry.uid === 0) {
     const who = wanted.map((user) => `"${user}"`).join(" or ");
     throw new CommandFailure(
-      `PostgreSQL refuses to run as root, and no user ${who} can take over`,
+      `PostgreSQL refuses to run as root, and no unprivileged user ${who} was found`,
       {
-        hint: "Name an unprivileged user: --as-user NAME",
+        hint: "Specify an unprivileged user: --as-user NAME",
         exitCode: 1,
       },
     );

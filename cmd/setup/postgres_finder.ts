@@ -44,7 +44,7 @@ export async function findPostgres(search: PostgresSearch = {}): Promise<Postgre
   if (installer === undefined)
     throw new CommandFailure("PostgreSQL is not installed", howToInstall);
   print(
-    `PostgreSQL is not installed: ${basename(installer)} gets it from conda-forge, once, into ${paths.condaFolder}`,
+    `PostgreSQL is not installed: ${basename(installer)} is installing it from conda-forge into ${paths.condaFolder}`,
   );
   await installCondaPostgres(installer, paths.condaFolder, { signal });
   return describe(join(paths.condaFolder, "bin"));

@@ -44,21 +44,21 @@ const flags = {
   debug: { short: "d", brief: "start pgpool in debug mode" },
   slots: { short: "s", brief: "use replication slots" },
   rewind: { short: "r", brief: "use pg_rewind when a standby follows a new primary" },
-  "no-clusters": { short: "e", brief: "make the files, but no PostgreSQL clusters" },
+  "no-clusters": { short: "e", brief: "create the files, but no PostgreSQL clusters" },
   "health-check-test": { short: "t", brief: "set health_check_test" },
   "sample-scripts": { short: "c", brief: "use the sample scripts for failover and recovery" },
   "as-user": {
     arg: "NAME",
-    brief: "for root: who runs the servers (postgres where it exists, else nobody)",
+    brief: "user to run the servers as, if root (default: postgres or nobody)",
   },
   "wait-ready": {
     arg: "PORT",
-    brief: "make nothing; wait until a pgpool answers on this port",
+    brief: "only wait until pgpool responds on this port",
     group: "For scripts",
   },
   while: {
     arg: "PID",
-    brief: "give up waiting when this process is gone",
+    brief: "stop waiting if this process exits",
     group: "For scripts",
   },
   help: { brief: "print this help" },
@@ -68,7 +68,7 @@ type SetupValues = Values<typeof flags>;
 
 export const setupCommand: Command<typeof flags> = defineCommand({
   name: "pgpool_setup",
-  brief: "make a test installation in the current, empty directory",
+  brief: "create a test cluster in the current, empty directory",
   usage: [
     "[-m s|r|i|l|y|n] [-n N] [-p PORT] [-pg PORT] [--no-stop] [-d] [-s] [-r] [-e] [-t] [-c]",
     "--wait-ready PORT [--while PID]",
@@ -172,7 +172,7 @@ function modeOf(letter: string): files.SetupMode {
 function portOf(text: string): number {
   const port = Number(text);
   if (Number.isInteger(port) && port > 0 && port < 65536) return port;
-  throw new CommandFailure(`"${text}" is no port`, { exitCode: 1 });
+  throw new CommandFailure(`invalid port number "${text}"`, { exitCode: 1 });
 }
 
 /** Locates the programs and creates the directories. */
@@ -183,13 +183,10 @@ async function prepare(
 ): Promise<files.SetupPlan> {
   const { dir, owner } = context;
   if (!files.isShellSafePath(dir)) {
-    throw new CommandFailure(
-      `the directory's name "${dir}" has characters that scripts trip over`,
-      {
-        hint: "Use letters, digits and _./+,@%=:~- only.",
-        exitCode: 1,
-      },
-    );
+    throw new CommandFailure(`directory name "${dir}" contains unsupported characters`, {
+      hint: "Use letters, digits and _./+,@%=:~- only.",
+      exitCode: 1,
+    });
   }
   await requireReachable(context);
   cluster.chownToOwner(context, dir);
@@ -333,7 +330,7 @@ const startJob = (context: cluster.SetupContext, plan: files.SetupPlan): Job =>
 /** For modes that run initdb for each cluster. */
 const standaloneJobs = (context: cluster.SetupContext, plan: files.SetupPlan): readonly Job[] =>
   plan.postgresPorts.map((port, node) =>
-    job(`making data${node} on port ${port}`, async () => {
+    job(`creating data${node} on port ${port}`, async () => {
       cluster.makeDir(context, join(plan.dir, "archivedir", `data${node}`));
       await cluster.createCluster(context, plan, node);
       await cluster.startCluster(context, plan, node);
@@ -344,7 +341,7 @@ const standaloneJobs = (context: cluster.SetupContext, plan: files.SetupPlan): r
 /** For streaming replication: a primary, and standbys that are copies of it. */
 function streamingJobs(context: cluster.SetupContext, plan: files.SetupPlan): readonly Job[] {
   const [primaryPort, ...standbyPorts] = plan.postgresPorts;
-  const primary = job(`making the primary, data0, on port ${primaryPort}`, async () => {
+  const primary = job(`creating the primary, data0, on port ${primaryPort}`, async () => {
     for (const node of plan.postgresPorts.keys()) {
       cluster.makeDir(context, join(plan.dir, "archivedir", `data${node}`));
     }
@@ -360,7 +357,7 @@ function streamingJobs(context: cluster.SetupContext, plan: files.SetupPlan): re
   );
   const how = recovers ? "by online recovery, " : "";
   const standbys = standbyPorts.map((port, at) =>
-    job(`making a standby, data${at + 1}, ${how}on port ${port}`, async () => {
+    job(`creating a standby, data${at + 1}, ${how}on port ${port}`, async () => {
       if (recovers) return await cluster.recoverNode(context, plan, at + 1);
       await cluster.createStandby(context, plan, at + 1);
       await cluster.startCluster(context, plan, at + 1);

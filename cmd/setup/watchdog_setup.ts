@@ -42,11 +42,11 @@ const flags = {
   "base-port": {
     word: "-wp",
     arg: "PORT",
-    brief: "first port of the pgpools, each of which takes four (50000)",
+    brief: "base port; each pgpool uses four (50000)",
   },
-  mode: { short: "m", arg: "MODE", brief: "of the clusters, as pgpool_setup has it: s, r, n or i" },
+  mode: { short: "m", arg: "MODE", brief: "clustering mode, as in pgpool_setup: s, r, n or i" },
   nodes: { short: "n", arg: "N", brief: "number of PostgreSQL clusters (2)" },
-  port: { short: "p", arg: "PORT", brief: "for pgpool_setup, which is told its port: no effect" },
+  port: { short: "p", arg: "PORT", brief: "accepted for compatibility" },
   "pg-port": {
     word: "-pg",
     arg: "PORT",
@@ -55,18 +55,19 @@ const flags = {
   "no-stop": { brief: "leave everything running" },
   vip: { word: "-vip", arg: "IP", brief: "delegate_ip; 127.0.0.1 when no address follows" },
   debug: { short: "d", brief: "start the pgpools in debug mode" },
-  "as-user": { arg: "NAME", brief: "for root: who runs the servers" },
+  "as-user": { arg: "NAME", brief: "user to run the servers as, if root" },
   help: { brief: "print this help" },
 } as const;
 
 export const watchdogSetupCommand: Command<typeof flags> = defineCommand({
   name: "watchdog_setup",
-  brief: "make a test installation of several pgpools in the current, empty directory",
+  brief: "create a watchdog test cluster in an empty directory",
   usage: ["[-wn N] [-wp PORT] [-m s|r|n|i] [-n N] [-pg PORT] [--no-stop] [-vip [IP]] [-d]"],
   flags,
-  notes: `Environment: W_NUM_PGPOOL and W_BASE_PORT (-wn and -wp), PGPOOL_SETUP (another pgpool_setup), and what
-pgpool_setup reads. It leaves pgpool0, pgpool1, …, each with what pgpool_setup leaves, and startall and
-shutdownall for all of them. The clusters are those of pgpool0; the others have links to them.
+  notes: `Creates pgpool0, pgpool1, … and the scripts startall and shutdownall in the current directory.
+All pgpools share the PostgreSQL clusters in pgpool0.
+Environment: W_NUM_PGPOOL (-wn), W_BASE_PORT (-wp), PGPOOL_SETUP (path of pgpool_setup), and the
+variables of pgpool_setup.
 `,
   helpExitCode: 1,
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
@@ -127,7 +128,7 @@ export function readOptions(
 function numberOf(text: string): number {
   const number = Number(text);
   if (/^\d+$/.test(text) && number < 65536) return number;
-  throw new CommandFailure(`"${text}" is no number that can be used here`, { exitCode: 1 });
+  throw new CommandFailure(`number "${text}" is invalid or out of range`, { exitCode: 1 });
 }
 
 function modeOf(letter: string): string {
@@ -150,13 +151,10 @@ async function setUp(
     return 1;
   }
   if (!isShellSafePath(dir)) {
-    throw new CommandFailure(
-      `the directory's name "${dir}" has characters that scripts trip over`,
-      {
-        hint: "Use letters, digits and _./+,@%=:~- only.",
-        exitCode: 1,
-      },
-    );
+    throw new CommandFailure(`directory name "${dir}" contains unsupported characters`, {
+      hint: "Use letters, digits and _./+,@%=:~- only.",
+      exitCode: 1,
+    });
   }
   call.out("Starting set up \n");
   const pgpools = Array.from({ length: options.count }, (_, id): PgpoolPorts => {

@@ -66,7 +66,7 @@ function parseDelay(token: string): ParsedDelay {
     return { delayMs: undefined, warning };
   }
   if (delayMs === undefined || !Number.isFinite(delayMs) || delayMs < 0) {
-    const warning = `invalid replication delay "${token.slice(0, 64)}", taken as not known`;
+    const warning = `invalid replication delay "${token.slice(0, 64)}", treated as unknown`;
     return { delayMs: Number.POSITIVE_INFINITY, warning };
   }
   if (delayMs > PLAUSIBLE_MAX_MS) {

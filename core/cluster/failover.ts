@@ -247,14 +247,14 @@ function* resume(
   }
   const mayPromote = isStreaming && rules.failover_command !== "";
   if (mayPromote && (yield { kind: "ask_former", node }).primary === node) {
-    const message = `the failover of node ${node} is not repeated, because it answers again`;
+    const message = `the failover of node ${node} is not repeated, because it is reachable again`;
     const detail = "Attach it if no standby is being promoted, or promote a standby.";
     yield { kind: "log", severity: "WARNING", message, detail };
     yield* finishTransition(undefined);
     return "done";
   }
   const former = { ...withNode(state, node, { status: "up" }, 0), primary: node };
-  const why = "an earlier leader has not ended the failover";
+  const why = "a previous leader did not complete the failover";
   return yield* degenerate({ nodes: [node], state: former, rules, why });
 }
 
@@ -348,7 +348,7 @@ const isSecondPrimary = (node: BackendNode | undefined, primary: NodeId | undefi
  * failover_method = promote, no operator can have converted it to a standby first.
  */
 function* detachSecondPrimary(node: BackendNode, primary: NodeId | undefined): Steps<Outcome> {
-  const message = `node ${node.id} is detached again: beside the primary, node ${primary}, it is another`;
+  const message = `node ${node.id} is detached again: it is a second primary besides node ${primary}`;
   yield { kind: "log", severity: "WARNING", message };
   yield { kind: "change", statuses: new Map([[node.id, "down"]]) };
   yield { kind: "record" };
@@ -463,7 +463,7 @@ function* applyPrimaryChange(
     yield* usePromotedPrimary(primary, shouldDetach ? deposed : undefined);
     return "done";
   }
-  yield log(`node ${former} has become a standby: the next primary is awaited`);
+  yield log(`node ${former} has become a standby: waiting for a new primary`);
   yield { kind: "change", primary: { is: undefined } };
   const found = yield { kind: "find_primary" };
   if (found.primary !== undefined) yield* finishTransition(found.primary);
@@ -475,7 +475,7 @@ function* applyPrimaryChange(
  * repoints the standbys.
  */
 function* usePromotedPrimary(primary: NodeId, deposed: NodeId | undefined): Steps<void> {
-  yield log(`node ${primary} was promoted by others`);
+  yield log(`node ${primary} was promoted externally`);
   const change = { kind: "change", primary: { is: primary } } as const;
   if (deposed === undefined) yield change;
   else {

@@ -248,7 +248,7 @@ function onResourceError(
   { node, now }: HealthInput,
 ): Step {
   const pausing: HealthPhase = { ...phase, name: "pausing", wakeAt: now + RESOURCE_RETRY_MS };
-  const message = `health check of node ${node} could not be made`;
+  const message = `could not run the health check of node ${node}`;
   const effects = why === state.resourceError ? [] : [log("WARNING", message, why)];
   return [{ ...state, resourceError: why, phase: pausing }, effects];
 }

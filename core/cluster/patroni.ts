@@ -57,7 +57,7 @@ export type Topology = {
 export function parsePatroniCluster(text: string): Topology {
   const { data, error } = responseSchema.safeParse(JSON.parse(text));
   if (data === undefined) {
-    throw new Error(`it does not answer as Patroni does: ${z.prettifyError(error)}`);
+    throw new Error(`invalid Patroni response: ${z.prettifyError(error)}`);
   }
   const lags = data.members.flatMap(({ name, lag }) =>
     typeof lag === "number" ? [[name, lag] as const] : [],

@@ -45,24 +45,24 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   const { lost, oldPrimary, fence, primaryInfo, standbys, pendingPromotion } = input;
   if (oldPrimary.kind === "primary") {
     if (input.mayReturn) return { kind: "return" };
-    return wait(`node ${lost} was detached by order and still serves as the primary`);
+    return wait(
+      `node ${lost} was detached by an admin command and is still running as the primary`,
+    );
   }
   if (oldPrimary.kind === "unknown" && fence !== "done") {
-    return wait(`it is not known whether node ${lost} is gone: ${oldPrimary.why}`);
+    return wait(`could not determine whether node ${lost} is down: ${oldPrimary.why}`);
   }
   if (oldPrimary.kind === "unclear" && (fence === "none" || oldPrimary.isAlive)) {
-    return wait(`it is not certain that node ${lost} is gone: ${oldPrimary.why}`);
+    return wait(`could not confirm that node ${lost} is down: ${oldPrimary.why}`);
   }
   if (
     pendingPromotion !== undefined &&
     pendingPromotion.found.kind !== "refused" &&
     pendingPromotion.found.kind !== "standby"
   ) {
-    return wait(
-      `it is not certain what became of node ${pendingPromotion.node}, which was told to be promoted`,
-    );
+    return wait(`the outcome of the promotion of node ${pendingPromotion.node} is unknown`);
   }
-  if (standbys.length === 0) return wait("no standby answers");
+  if (standbys.length === 0) return wait("no standby is reachable");
   const mismatch = systemIdMismatch(standbys, primaryInfo);
   if (mismatch !== undefined) return wait(mismatch);
   const timeline = primaryInfo?.timeline ?? Math.max(...standbys.map((each) => each.timeline));
@@ -80,8 +80,8 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   // wal_receiver_timeout.
   if (stillStreaming !== undefined && fence === "none") {
     const why = stillStreaming.isSourceHidden
-      ? `node ${stillStreaming.node} may still receive from the old primary: our user must be in pg_read_all_stats to know`
-      : `node ${stillStreaming.node} still receives from the old primary`;
+      ? `node ${stillStreaming.node} may still be streaming from the old primary: checking requires pg_read_all_stats`
+      : `node ${stillStreaming.node} is still streaming from the old primary`;
     return wait(why, "soon");
   }
   const eligible = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
@@ -107,11 +107,11 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   }
   if (pendingPromotion?.found.kind === "standby" && requested === undefined) {
     return wait(
-      `node ${pendingPromotion.node} was told to be promoted, and does not say how far it is`,
+      `node ${pendingPromotion.node} has a pending promotion and does not report its status`,
     );
   }
   if (!best.mayPromote) {
-    return wait(`node ${best.node} has received most, but the user may not run pg_promote() there`);
+    return wait(`node ${best.node} has the most WAL, but the user may not run pg_promote() there`);
   }
   return decideOnCandidate(best, requested === undefined ? detached : [], lost);
 }
@@ -166,5 +166,5 @@ function systemIdMismatch(
 ): string | undefined {
   const expected = primaryInfo?.systemIdentifier ?? standbys[0]?.systemIdentifier;
   const foreign = standbys.find(({ systemIdentifier }) => systemIdentifier !== expected);
-  return foreign && `node ${foreign.node} is a copy of another cluster`;
+  return foreign && `node ${foreign.node} belongs to another cluster`;
 }

@@ -17,7 +17,7 @@ export function refusalOf(
     case "detach":
     case "quarantine": {
       const refusals = request.nodes.map((id) => detachRefusal(id, state, backends, pid));
-      return refusals.includes(undefined) ? undefined : (refusals[0] ?? "no node is named");
+      return refusals.includes(undefined) ? undefined : (refusals[0] ?? "no node is specified");
     }
     case "attach":
     case "restore":
@@ -62,7 +62,7 @@ function switchoverRefusal(
 function externalFailoverRefusal(rules: FailoverRules): string | undefined {
   if (!isFailoverExternal(rules)) return undefined;
   const name = rules.cluster_source === "static" ? "failover_method" : "cluster_source";
-  return `${name} = ${rules[name]} leaves promotions to others: order it there, and pgpool follows`;
+  return `${name} = ${rules[name]} disables promotion by pgpool: switch over with the cluster manager`;
 }
 
 /** The number in Pgpool-II's error message, whatever is configured. */

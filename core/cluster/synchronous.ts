@@ -71,12 +71,12 @@ export function dataLossRisk(
     );
     const node = (ineligible ?? unreachable[0])?.node;
     if (node === undefined) return undefined;
-    return `node ${node} ${faultOf(ineligible)}, and the primary was never asked whether it was synchronous`;
+    return `node ${node} ${faultOf(ineligible)}, and the primary's synchronous_standby_names is unknown`;
   }
   const rule = parseSyncNames(primaryInfo.syncNames);
   if (rule === undefined) return undefined; // asynchronous: no durability guarantee
   if (rule === "unreadable") {
-    return `synchronous_standby_names is not understood: ${primaryInfo.syncNames}`;
+    return `could not parse synchronous_standby_names: ${primaryInfo.syncNames}`;
   }
   const nameOf = (node: NodeId) => others.find((each) => each.node === node)?.applicationName ?? "";
   const nameless = [...reachable].find((node) => nameOf(node) === "");

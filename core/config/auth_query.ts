@@ -57,7 +57,7 @@ export function parseDatabaseAuth(
     const value = item.slice(colon + 1).trim();
     if (colon <= 0 || value === "") {
       throw new ConfigError(`invalid configuration for key "${name}"`, {
-        detail: `"${item}" is not the name of a database, a colon and a value`,
+        detail: `"${item}" must have the form database:value`,
       });
     }
     values.set(item.slice(0, colon).trim(), value);

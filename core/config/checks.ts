@@ -61,7 +61,7 @@ export function serverWarning(config: Config, file: string): ConfigError | undef
 
 function noServer(config: Config, file: string): ConfigError | undefined {
   if (config.backends.some(isUsed) || config.cluster_source !== "static") return undefined;
-  return new ConfigError(`no PostgreSQL server is named in configuration file "${file}"`, {
+  return new ConfigError(`no PostgreSQL server is defined in configuration file "${file}"`, {
     detail: config.use_watchdog
       ? "This pgpool takes part in the watchdog, and serves no client."
       : undefined,

@@ -140,7 +140,7 @@ class LineSyntaxError extends Error {
 }
 
 const quotesHint =
-  "A line is name = value; a value with blanks or signs stands between single quotes.";
+  "Use name = value, with single quotes around a value that contains spaces or punctuation.";
 
 const syntaxError = (
   cause: LineSyntaxError,
@@ -201,7 +201,7 @@ class LineReader {
     const name = this.#take(WORD);
     if (!NAME.test(name)) {
       const found = name === "" ? this.#text[this.#at] : name;
-      throw new LineSyntaxError(`${excerpt(found)} stands where the name of a parameter should`);
+      throw new LineSyntaxError(`expected a parameter name, found ${excerpt(found)}`);
     }
     this.parameter = name;
     this.#take(WHITESPACE);

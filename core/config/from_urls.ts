@@ -168,7 +168,7 @@ function requireSupported(name: string): void {
   const suggestion = closestMatch(name, supported);
   throw new ConfigError(`unsupported option "${name}" in connection URL`, {
     hint: suggestion
-      ? `Perhaps "${suggestion}" is meant.`
+      ? `Perhaps you meant "${suggestion}".`
       : "Remove it. To set a pgpool parameter, use -c name=value.",
   });
 }

@@ -188,7 +188,7 @@ export function unknownName(setting: Setting): ConfigMessage {
   return {
     severity: "WARNING",
     message: `unrecognized configuration parameter "${setting.name}"`,
-    hint: suggestion === undefined ? undefined : `Perhaps "${suggestion}" is meant.`,
+    hint: suggestion === undefined ? undefined : `Perhaps you meant "${suggestion}".`,
     context: contextOf(setting),
   };
 }

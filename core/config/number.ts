@@ -81,9 +81,10 @@ export function ambiguousNumberWarning(
 ): string | undefined {
   const number = text.trim();
   if (/^[0-9]{1,3}\.[0-9]{3}$/.test(number)) {
-    return "A point ends the whole number. A thousand is 1000 or 1_000.";
+    return "A period is a decimal point. Write one thousand as 1000 or 1_000.";
   }
-  if (isRounded) return `Whole numbers${row.unit === undefined ? "" : ` of ${row.unit}`} are kept.`;
+  if (isRounded)
+    return `The value is rounded to a whole number${row.unit === undefined ? "" : ` of ${row.unit}`}.`;
   if (row.written === "octal") {
     return /^[1-7][0-7]{2}$/.test(number)
       ? `An octal number begins with 0, as 0${number}.`

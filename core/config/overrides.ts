@@ -58,7 +58,7 @@ function unknownParameter(setting: Setting): ConfigFileError {
   const suggestion = nearestName(setting.name);
   return new ConfigFileError(`unrecognized configuration parameter "${setting.name}"`, setting, {
     hint: suggestion
-      ? `Perhaps "${suggestion}" is meant.`
+      ? `Perhaps you meant "${suggestion}".`
       : "Remove it, or look up the name in the manual.",
   });
 }

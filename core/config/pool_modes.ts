@@ -26,7 +26,7 @@ export function parsePoolModes(name: PoolModeList, text: string): ReadonlyMap<st
     const mode = POOL_MODES.find((each) => each === word);
     if (colon <= 0 || mode === undefined) {
       throw new ConfigError(`invalid configuration for key "${name}"`, {
-        detail: `"${item}" is not a name, a colon and one of ${POOL_MODES.join(", ")}`,
+        detail: `"${item}" must have the form name:mode, where mode is one of ${POOL_MODES.join(", ")}`,
       });
     }
     modes.set(item.slice(0, colon).trim(), mode);

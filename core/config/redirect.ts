@@ -31,7 +31,7 @@ export function parseRedirects(name: RedirectListName, text: string): readonly R
   for (const item of text.split(",")) {
     if (item.trim() === "") continue;
     const colon = item.indexOf(":");
-    if (colon < 0) throw invalidValue(name, `no node is named in "${item.trim()}"`);
+    if (colon < 0) throw invalidValue(name, `no node is specified in "${item.trim()}"`);
     const pattern = item.slice(0, colon).trim();
     const after = item.slice(colon + 1).trim();
     const [, spec = after, ratioText = "1"] = /^([^(]*)\(([^()]*)\)$/.exec(after) ?? [];
@@ -44,7 +44,7 @@ export function parseRedirects(name: RedirectListName, text: string): readonly R
     }
     const ratio = ratioText.trim() === "" ? 1 : Number(ratioText);
     if (!(ratio >= 0 && ratio <= 1)) {
-      throw invalidValue(name, `"${ratioText}" is no share between 0 and 1`);
+      throw invalidValue(name, `"${ratioText}" is not a ratio between 0 and 1`);
     }
     redirects.push({ pattern: compiled, node, ratio });
   }

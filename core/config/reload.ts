@@ -63,7 +63,7 @@ export function reloadConfig(
   // The file may have been truncated by an editor or a full disk, and so may also lack the access
   // control settings.
   if (old.config.backends.some(isUsed) && !lines.some(namesServer)) {
-    const message = `no PostgreSQL server is named in configuration file "${source.file}"`;
+    const message = `no PostgreSQL server is defined in configuration file "${source.file}"`;
     return refusedFor(new ConfigError(message));
   }
 
@@ -143,7 +143,7 @@ function resetToDefaults(
     messages.push({
       severity: "LOG",
       message: mayChange
-        ? `parameter "${key}" is no longer in the configuration file, and has its default again`
+        ? `parameter "${key}" is no longer in the configuration file, and was reset to its default`
         : `parameter "${key}" is no longer in the configuration file, but keeps its value until a restart`,
     });
   }

@@ -143,8 +143,8 @@ function characterWarnings(name: string, text: string): readonly ValueWarning[] 
   const code = match[0].charCodeAt(0).toString(16).toUpperCase().padStart(4, "0");
   return [
     {
-      message: `${subject} holds an invisible character`,
-      detail: `U+${code} stands in it, at place ${match.index + 1}.`,
+      message: `${subject} contains an invisible character`,
+      detail: `Found U+${code} at position ${match.index + 1}.`,
     },
   ];
 }

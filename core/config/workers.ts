@@ -62,7 +62,7 @@ export function workerCountOf(
   if (wanted === 1) return { count: 1, reason: undefined };
   const blocker = machine.canPassDescriptors
     ? singleWorkerReason(config)
-    : "that takes transport = kernel";
+    : "workers require transport = kernel";
   if (blocker !== undefined) return { count: 1, reason: blocker };
   const [name, least] = smallestLimit(config);
   return least < wanted
@@ -82,12 +82,12 @@ export function reloadForWorkers(
   const blocker = singleWorkerReason(config);
   if (blocker !== undefined) {
     const { disable_load_balance_on_write } = before;
-    const warning = `${blocker} takes a restart, as ${count} workers serve clients`;
+    const warning = `${blocker} requires a restart, as ${count} workers serve clients`;
     return { config: { ...config, disable_load_balance_on_write }, warning };
   }
   const [name, least] = smallestLimit(config);
   if (least >= count) return { config, warning: undefined };
-  const warning = `${name} = ${least} takes a restart: until then each of ${count} workers has one`;
+  const warning = `${name} = ${least} requires a restart: until then each of ${count} workers has one`;
   return { config, warning };
 }
 

@@ -181,5 +181,5 @@ export function integerOf(text: string): number | undefined {
 export function requireInteger(argument: string): number {
   const number = integerOf(argument);
   if (number !== undefined) return number;
-  throw new PcpError("invalid PCP request", { detail: `"${argument}" is no number` });
+  throw new PcpError("invalid PCP request", { detail: `"${argument}" is not a number` });
 }

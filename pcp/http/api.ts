@@ -53,7 +53,7 @@ const errorResponse = (status: number, message: string, detail: string | null = 
   json({ error: { severity: "ERROR", message, detail } }, status);
 
 const notFound = (name: string): Response =>
-  errorResponse(404, `there is no /api/${name}`, "GET /api tells what there is");
+  errorResponse(404, `unknown endpoint /api/${name}`, "GET /api lists the endpoints");
 
 async function handleGet(
   name: string,
@@ -100,7 +100,7 @@ async function responseTo(command: PcpCommand, services: PcpServices): Promise<P
       if (response !== undefined) return response;
     }
   }
-  throw new Error(`no whole answer to ${command.kind}`);
+  throw new Error(`incomplete response to ${command.kind}`);
 }
 
 async function handlePost(
@@ -108,8 +108,7 @@ async function handlePost(
   request: Request,
   services: PcpServices,
 ): Promise<Response> {
-  if (!isSameOrigin(request))
-    return errorResponse(403, "a page from elsewhere may not ask for this");
+  if (!isSameOrigin(request)) return errorResponse(403, "cross-origin requests are not allowed");
   if (!Object.hasOwn(actions, name)) return notFound(name);
   const action = actions[name as keyof typeof actions] as Action;
   const command = action.request(action.input.parse(await bodyOf(request))) as PcpCommand;
@@ -136,6 +135,6 @@ async function bodyOf(request: Request): Promise<unknown> {
   try {
     return text === "" ? {} : JSON.parse(text);
   } catch {
-    throw new PgpoolError("the request is no JSON");
+    throw new PgpoolError("the request body is not valid JSON");
   }
 }

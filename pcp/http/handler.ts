@@ -49,7 +49,7 @@ export async function handle(request: Request, deps: HttpDeps): Promise<Response
   if (rejection !== undefined) return rejection;
   if (pathname === "/") return await dashboard(deps);
   if (pathname !== "/metrics" && !isApi) {
-    return textResponse(404, "there is /, /metrics, /api and /health/ready");
+    return textResponse(404, "not found; try /, /metrics, /api or /health/ready");
   }
   const services = deps.services();
   if (services === undefined) return textResponse(503, "pgpool is starting");
@@ -82,7 +82,7 @@ function health(name: string, deps: HttpDeps): Response {
   if (probe === undefined) {
     return textResponse(
       404,
-      `there is ${healthProbes.map((each) => `/health/${each}`).join(", ")}`,
+      `not found; try ${healthProbes.map((each) => `/health/${each}`).join(", ")}`,
     );
   }
   const cluster = deps.services()?.view().cluster;
@@ -102,9 +102,13 @@ async function authenticate(request: Request, deps: HttpDeps): Promise<Response 
     }
     await deps.authFailureDelay();
   }
-  return textResponse(401, "a user of pcp.conf or a token of http_token_file is needed", {
-    "www-authenticate": 'Basic realm="pgpool", charset="UTF-8"',
-  });
+  return textResponse(
+    401,
+    "authentication required: use a pcp.conf user or a token from http_token_file",
+    {
+      "www-authenticate": 'Basic realm="pgpool", charset="UTF-8"',
+    },
+  );
 }
 
 async function metrics(services: PcpServices, deps: HttpDeps): Promise<Response> {

@@ -57,7 +57,7 @@ function waitForExit(
 ): Promise<boolean> {
   return new Promise((resolve) => {
     const slow = setTimeout(() => {
-      log.write("WARNING", `a command still runs after ${SLOW_WARNING_MS / 1000} seconds`, {
+      log.write("WARNING", `a command is still running after ${SLOW_WARNING_MS / 1000} seconds`, {
         detail: command,
       });
     }, SLOW_WARNING_MS);
@@ -77,7 +77,7 @@ function waitForExit(
     // Not "close", since a server that the script has started may keep the pipes open.
     child.once("exit", (code, exitSignal) => {
       if (code !== 0) {
-        const end = exitSignal === null ? `exited with ${code}` : `was ended by ${exitSignal}`;
+        const end = exitSignal === null ? `exited with ${code}` : `was terminated by ${exitSignal}`;
         log.write("WARNING", `a command ${end}`, { detail: command });
       }
       finish(code === 0);

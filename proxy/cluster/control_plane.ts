@@ -118,7 +118,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       },
       detachFalseNode: (node) => {
         if (!this.#isLeader) return;
-        const why = "it calls itself the primary, and is not";
+        const why = "it is a false primary";
         const request = { kind: "detach", nodes: [node], why } as const;
         void this.#failover.request(request, { confirmed: true, switchover: true });
       },
@@ -407,7 +407,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   // ---------------------------------------------------------------- admin commands
 
   async detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<AdminResult> {
-    const why = "by order of an operator";
+    const why = "requested by an administrator";
     const request = { kind: "detach", nodes: [node], why, byOperator: true } as const;
     return await this.#runAdminCommand(request, options.gracefully);
   }
@@ -415,8 +415,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   async attachNode(node: NodeId): Promise<AdminResult> {
     const others = this.state.nodes.some((each) => isLive(each) && each.id !== node);
     if (replicates(this.state) && others) {
-      const message = `node ${node} is attached as it is: what was written without it, it does not have`;
-      const hint = "pcp_recovery_node makes it the same as the others, and attaches it";
+      const message = `node ${node} is attached without recovery and may be missing writes`;
+      const hint = "Use pcp_recovery_node to resynchronize and attach it.";
       this.#options.log.write("WARNING", message, { hint });
     }
     this.#streaming.allowAsPrimary(node);
@@ -491,7 +491,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       if (drained.empty || this.#stop.signal.aborted)
         return await this.#failover.request(request, details);
       const detail = `after recovery_timeout (${seconds} seconds) the node was still in use`;
-      return { kind: "refused", why: "clients did not leave in time", detail };
+      return { kind: "refused", why: "timed out waiting for clients to disconnect", detail };
     } finally {
       drained.release();
     }
@@ -529,7 +529,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const config = deps.config();
     const backend = config.backends[node];
     if (this.#isSimulatedDown(node)) {
-      return { kind: "failed", why: "backend_down_request says so", timedOut: false };
+      return { kind: "failed", why: "requested by backend_down_request", timedOut: false };
     }
     // A starting server rejects a login without a user just as a running one does, which would
     // wrongly end a quarantine.

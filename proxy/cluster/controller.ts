@@ -128,7 +128,7 @@ export class Controller {
     if (node === undefined || node.status === "unused") return;
     this.#log.write("LOG", `reading status file: ${id} th backend is set to ${status} status`);
     if (status === "unused")
-      this.#log.write("WARNING", `node ${id} is configured, but the status file does not know it`, {
+      this.#log.write("WARNING", `node ${id} is configured, but is missing from the status file`, {
         hint: `It gets no statements until pcp_attach_node -n ${id}.`,
       });
     // The file does not say why a node was down, so it stays down until an operator attaches it.

@@ -83,7 +83,7 @@ function runForOutput(
       fail(how);
       killGroup(child.pid);
     };
-    const onAbort = () => kill("was given up");
+    const onAbort = () => kill("was canceled");
     const timer = setTimeout(
       () => kill(`timed out after ${timeoutMs / 1000} seconds`),
       clampDelay(timeoutMs),

@@ -486,7 +486,7 @@ const REQUEST_LABELS: { readonly [K in FailoverRequest["kind"]]: string } = {
 };
 
 const STOPPING = "pgpool is shutting down";
-const NOT_LEADER = "this pgpool node has ceased to be the leader since the request was accepted";
+const NOT_LEADER = "this pgpool node lost leadership after the request was accepted";
 const NOT_AGREED = "the other pgpool nodes did not agree";
 
 const refused = (why: string): AdminResult => ({ kind: "refused", why });

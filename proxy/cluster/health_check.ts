@@ -150,7 +150,7 @@ class NodeCheck {
   /** Logs once that the server is up but rejects the login. */
   #warnLoginFailure(warning: string | undefined): void {
     if (warning !== undefined && warning !== this.#lastWarning) {
-      const message = `health check of node ${this.#node} could not log in, but the server answers`;
+      const message = `health check of node ${this.#node} could not log in, but the server is reachable`;
       this.#ports.log.write("WARNING", message, { detail: warning });
     }
     this.#lastWarning = warning;

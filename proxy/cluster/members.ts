@@ -106,8 +106,8 @@ export class Members {
     if (signal.aborted) return;
     try {
       const reported = await unlessAborted(source(signal), signal);
-      if (reported.members.length === 0) throw new Error("it names no server");
-      if (this.#lastWarning !== "") log.write("LOG", "the source of the cluster answers again");
+      if (reported.members.length === 0) throw new Error("the server list is empty");
+      if (this.#lastWarning !== "") log.write("LOG", "cluster_source is reachable again");
       this.#lastWarning = "";
       if (signal.aborted) return;
       this.#applyTopology(reported);
@@ -118,7 +118,7 @@ export class Members {
       if (detail === this.#lastWarning) return;
       this.#lastWarning = detail;
       const isKnown = this.#slots.some((slot) => slot !== undefined);
-      const message = `the source of the cluster does not answer: ${isKnown ? "the servers known so far are used" : "clients wait until it does"}`;
+      const message = `could not query cluster_source: ${isKnown ? "the servers known so far are used" : "clients wait until it does"}`;
       log.write("WARNING", message, { detail });
     }
   }
@@ -132,7 +132,7 @@ export class Members {
       this.#isPaused = isPaused;
       log.write(
         "LOG",
-        `Patroni's maintenance mode is ${isPaused ? "on: it promotes nobody" : "off"}`,
+        `Patroni's maintenance mode is ${isPaused ? "on: automatic failover is disabled" : "off"}`,
       );
     }
     const idOf = (name: string) => this.#slots.findIndex((slot) => slot?.name === name);
@@ -200,7 +200,7 @@ export class Members {
       if (content === undefined) return;
       const { sources, entries: known } = parseMembersFile(new TextDecoder().decode(content));
       if (!sources.some((each) => this.#ports.sources().includes(each))) {
-        const detail = `They were told of by ${sources.join(", ")}.`;
+        const detail = `They were discovered through ${sources.join(", ")}.`;
         log.write("LOG", `the servers in ${store.path} are not used`, { detail });
         return;
       }

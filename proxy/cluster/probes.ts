@@ -633,7 +633,7 @@ export class StreamingCheck {
     const why =
       row === undefined
         ? {
-            detail: `the primary knows of no standby with application_name "${name}"`,
+            detail: `the primary has no standby with application_name "${name}"`,
             hint: `set backend_application_name${node} to the application_name in the standby's primary_conninfo`,
           }
         : {

@@ -102,7 +102,7 @@ export class Promotion {
       if (this.#stop.signal.aborted) return undefined;
       switch (decision.kind) {
         case "return":
-          this.#ports.log.write("LOG", `the primary answers again: node ${lost.node}`);
+          this.#ports.log.write("LOG", `the primary is reachable again: node ${lost.node}`);
           this.#fenced = undefined;
           this.#ports.attach(lost.node, true);
           return undefined;
@@ -190,7 +190,7 @@ export class Promotion {
   #warnOnce(node: NodeId, reason: string): void {
     if (reason === this.#lastWarning || this.#stop.signal.aborted) return;
     this.#lastWarning = reason;
-    const message = `node ${node} could not be asked what a promotion would have to know`;
+    const message = `could not read the replication settings of node ${node}, which a promotion requires`;
     this.#ports.log.write("WARNING", message, { detail: reason });
   }
 
@@ -348,7 +348,7 @@ export class Promotion {
       );
     } catch (error) {
       if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
-      const message = `replication slot "${name}" could not be made on node ${backend.node}`;
+      const message = `could not create replication slot "${name}" on node ${backend.node}`;
       this.#ports.log.write("WARNING", message, { detail: reasonOf(error) });
     }
   }
@@ -397,7 +397,7 @@ export class Promotion {
         const [row] = await queryRows(backend, followingSql);
         if (row?.[0] !== "t") return false; // a false primary is detached elsewhere
         const conninfo = parseConninfo(row[1] ?? "");
-        if (conninfo === undefined) throw new Error("its primary_conninfo is not understood");
+        if (conninfo === undefined) throw new Error("could not parse its primary_conninfo");
         const mayStay = pending.when === "its source is down";
         if (mayStay && !(await this.#isDown(conninfo, node))) return false;
         const text = formatConninfo(withServerAddress(conninfo, target.hostname, target.port));
@@ -412,7 +412,7 @@ export class Promotion {
       const reported = reasonOf(error);
       if (reported === pending.reported || this.#stop.signal.aborted) return;
       this.#pendingRepoints.set(node, { ...pending, reported });
-      const message = `node ${node} could not be led to the new primary ${primary}`;
+      const message = `node ${node} could not follow the new primary ${primary}`;
       log.write("WARNING", message, { detail: reported });
     }
   }

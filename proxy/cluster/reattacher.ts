@@ -99,7 +99,7 @@ export class Reattacher {
     const { lastPrimary } = this.#lost;
     for (const node of nodes) {
       const { kind } = await attach(node, node === lastPrimary);
-      if (kind === "done") log.write("LOG", `node ${node} answers again, and was attached`);
+      if (kind === "done") log.write("LOG", `node ${node} is reachable again, and was attached`);
     }
   }
 }

@@ -209,7 +209,7 @@ export class OnlineRecovery {
     try {
       await this.#stage(source, plan, "1st stage", script);
     } finally {
-      done.abort(new Error("the copy is made"));
+      done.abort(new Error("the copy is complete"));
       await watched;
     }
   }
@@ -301,7 +301,7 @@ export class OnlineRecovery {
       return { inRecovery: standby === "t", system, timeline, lsn: parseLsn(lsn), branches };
     } catch (error) {
       if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
-      const message = `could not ask DB node id: ${backend.node} where its WAL ends`;
+      const message = `could not read the WAL position of node ${backend.node}`;
       this.#options.log.write("WARNING", message, { detail: reasonOf(error) });
       return undefined;
     }
@@ -339,7 +339,7 @@ export class OnlineRecovery {
     }
     if (isUp) {
       const detail = `after ${recovery_timeout} seconds the server of node ${node} is still in recovery: is all of the WAL in the archive?`;
-      throw new RecoveryFailed("recovered node takes no writes", detail);
+      throw new RecoveryFailed("recovered node is read-only", detail);
     }
     const host = backends[node]?.hostname ?? "";
     throw new RecoveryFailed(
@@ -351,11 +351,11 @@ export class OnlineRecovery {
   #requireComplete(node: NodeId, end: WalHistory | undefined, copy: WalHistory | undefined): void {
     const missingBytes = end && copy && missingWalBytes(end, copy);
     if (missingBytes === undefined) {
-      const message = `whether node ${node} has all that was written cannot be told by its WAL`;
+      const message = `could not verify from its WAL that node ${node} has all writes`;
       this.#options.log.write("LOG", message);
     } else if (missingBytes > 0n) {
       const detail = `the last ${missingBytes} bytes of WAL were not replayed: see recovery_2nd_stage_command`;
-      throw new RecoveryFailed(`node ${node} does not have all that was written`, detail);
+      throw new RecoveryFailed(`node ${node} is missing writes`, detail);
     }
   }
 

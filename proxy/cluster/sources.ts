@@ -26,7 +26,7 @@ export function patroniSource(config: () => Config, tls: () => PatroniTls): Topo
     for (const endpoint of endpoints.toSorted((one) => (one === preferred ? -1 : 0))) {
       try {
         const topology = await queryPatroni(endpoint, config(), tls(), signal);
-        if (topology.members.length === 0) throw new Error("it names no server");
+        if (topology.members.length === 0) throw new Error("the server list is empty");
         preferred = endpoint;
         return topology;
       } catch (error) {
@@ -54,7 +54,7 @@ async function queryPatroni(
     signal: AbortSignal.any([signal, AbortSignal.timeout(ENDPOINT_TIMEOUT_MS)]),
     tls: { ...tls },
   });
-  if (!response.ok) throw new Error(`it answers ${response.status} ${response.statusText}`);
+  if (!response.ok) throw new Error(`HTTP status ${response.status} ${response.statusText}`);
   return parsePatroniCluster(await response.text());
 }
 

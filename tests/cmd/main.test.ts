@@ -89,15 +89,15 @@ describe("main()", () => {
 
   const more = 'Try "pgpool --help" for more information.\n';
   test.each([
-    [["chekc"], `pgpool: unknown command "chekc"\nPerhaps "pgpool check" is meant.\n${more}`],
-    [["-f", "/nowhere", "relaod"], `"relaod"\nPerhaps "pgpool reload" is meant.\n${more}`],
+    [["chekc"], `pgpool: unknown command "chekc"\nPerhaps you meant "pgpool check".\n${more}`],
+    [["-f", "/nowhere", "relaod"], `"relaod"\nPerhaps you meant "pgpool reload".\n${more}`],
     [["frobnicate"], `pgpool: unknown command "frobnicate"\n${more}`],
-    [["stop", "now"], 'pgpool: "now" after "stop" means nothing\n'],
-    [["-n", "md5"], 'pgpool: the command "md5" stands before all options\n'],
-    [["-f", "/nowhere", "doctor"], 'pgpool: the command "doctor" stands before all options\n'],
-    [["improt"], 'Perhaps "pgpool import" is meant.\n'],
-    [["watchdog", "inof"], 'Perhaps "pgpool watchdog info" is meant.\n'],
-    [["pcp", "nodeinfo"], 'Perhaps "pgpool pcp node_info" is meant.\n'],
+    [["stop", "now"], 'pgpool: unexpected argument "now" after "stop"\n'],
+    [["-n", "md5"], 'pgpool: the command "md5" must precede all options\n'],
+    [["-f", "/nowhere", "doctor"], 'pgpool: the command "doctor" must precede all options\n'],
+    [["improt"], 'Perhaps you meant "pgpool import".\n'],
+    [["watchdog", "inof"], 'Perhaps you meant "pgpool watchdog info".\n'],
+    [["pcp", "nodeinfo"], 'Perhaps you meant "pgpool pcp node_info".\n'],
   ])("%p reports the unknown command and the closest match", async (args, output) => {
     const { out, err, exitCode } = await send("pgpool", ...args);
     expect([out, exitCode]).toEqual(["", 1]);

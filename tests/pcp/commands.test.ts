@@ -95,7 +95,7 @@ const words = [
 ].map((request): [PcpRequest, Given, string] => [
   request,
   {},
-  `ERROR | invalid PCP request | "${request.argument}" is no number`,
+  `ERROR | invalid PCP request | "${request.argument}" is not a number`,
 ]);
 const refusals: [PcpRequest, Given, string][] = [
   ...words,
@@ -169,7 +169,7 @@ test.each(refusals)("%j with %j is rejected: %s", async (request, given, output)
 
 test("a service error is reported, and the connection stays open", async () => {
   const refuse = async () => {
-    throw new PcpError("clients did not leave in time", { detail: "one is left" });
+    throw new PcpError("timed out waiting for clients to disconnect", { detail: "one is left" });
   };
   const reload = async () => {
     throw new ConfigError("reload failed");
@@ -177,7 +177,7 @@ test("a service error is reported, and the connection stays open", async () => {
   const peer = await new Fixture({ services: { detachNode: refuse, reload } }).logIn();
   await peer.sendRequest(detach("200"), { kind: "reload", scope: "local" }, { kind: "node_count" });
   expect(peer.responses()).toEqual([
-    "E ERROR | clients did not leave in time | one is left",
+    "E ERROR | timed out waiting for clients to disconnect | one is left",
     "E ERROR | reload failed",
     "l",
   ]);

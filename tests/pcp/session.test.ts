@@ -123,7 +123,7 @@ describe("login", () => {
     expect(timer?.delayMs).toBe(60_000);
     timer?.callback();
     expect(peer.responses()).toEqual([
-      "E FATAL | authentication failed for new PCP connection | log-in took too long",
+      "E FATAL | authentication failed for new PCP connection | login timed out",
     ]);
     expect(peer.ended).toBe(true);
   });

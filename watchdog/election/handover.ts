@@ -57,12 +57,11 @@ export function handoverBlocker({ self }: WatchdogRules, node: Watchdog): string
   const isLeader = node.state === "LEADER" && node.leader === self.id;
   const isStandby = node.state === "STANDBY" && node.leader !== undefined;
   const isJoining = node.commands.some(({ purpose }) => purpose.kind === "join");
-  if (!(isLeader || isStandby) || isJoining)
-    return "it is looking for its place in the watchdog cluster";
+  if (!(isLeader || isStandby) || isJoining) return "it is joining the watchdog cluster";
   if (isInRecovery(node)) return "a server is being recovered";
   return node.followLock.holder === "nobody"
     ? undefined
-    : "standbys are being led to a new primary";
+    : "standbys are switching to a new primary";
 }
 
 /** Offset from the new process's clock to the node's clock. */
@@ -78,7 +77,7 @@ export function checkIdentity<Node>(
   const changed = changedIdentity(rules, handover, prefix);
   if (changed === undefined) return;
   throw new ConfigError(`${changed} cannot be changed by an upgrade`, {
-    detail: "The other watchdogs know this node by it.",
+    detail: "It identifies this node to the other watchdogs.",
     hint: "Stop this pgpool, and start it again.",
   });
 }

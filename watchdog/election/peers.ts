@@ -80,7 +80,7 @@ export function requireReload(step: ElectionStep, remote: Remote): void {
 function revoke(step: ElectionStep, remote: Remote, membership: Remote["membership"]): void {
   if (remote.membership !== "MEMBER") return;
   remote.membership = membership;
-  step.log("LOG", `"${step.nameOf(remote)}" is no member any more: ${membership}`);
+  step.log("LOG", `"${step.nameOf(remote)}" is no longer a member: ${membership}`);
 }
 
 /** Called on each tick: finds lost nodes, and connects to nodes without a connection. */

@@ -102,11 +102,11 @@ const isPartitioned = ({ state, refusedUs }: Remote): boolean =>
   (state === "LOST" || state === "DEAD") && !refusedUs;
 
 function warnPartitioned(step: ElectionStep, remote: Remote): void {
-  const message = `"${step.nameOf(remote)}" is out of sight while a backend is recovered`;
+  const message = `"${step.nameOf(remote)}" is unreachable during online recovery`;
   step.log(
     "WARNING",
     message,
-    "what clients of it, if it has any, write meanwhile the backend will lack",
+    "the recovered backend will miss any writes made through that pgpool",
   );
 }
 
@@ -288,7 +288,7 @@ export function respondWhenQuiesced(step: ElectionStep): void {
 function unblockClients(step: ElectionStep): void {
   const { hold } = step.node;
   if (hold?.isOver !== false) return;
-  step.log("LOG", "another node's recovery of a backend is over");
+  step.log("LOG", "online recovery on another pgpool node has finished");
   step.node.hold = { ...hold, answer: undefined, isOver: true };
   step.emit({ kind: "leave_recovery" });
 }

@@ -84,7 +84,7 @@ export function requestsOf(
       }
       const byOperator = (flags & REQUEST_FLAGS.confirmed) !== 0;
       const why = byOperator
-        ? "by order of an operator at another pgpool node"
+        ? "requested by an administrator on another pgpool node"
         : "the pgpool nodes agreed";
       return [{ kind: "detach", nodes: ids, why, byOperator }];
     }

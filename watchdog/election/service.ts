@@ -32,7 +32,7 @@ export function receiveService(
       return;
     case "invalid_version":
       // Pgpool-II shuts down here. We do not let a peer's message cause that.
-      step.log("WARNING", `"${remote.nodeName}" could not read a message of ours`);
+      step.log("WARNING", `"${remote.nodeName}" could not parse a message from this node`);
       return;
     case "reload_state":
       if (node.state === "STANDBY") rejoin(step);

@@ -171,9 +171,7 @@ export class EtcdClient {
         if (!response.ok) throw await errorOf(response);
         const json = (await response.json()) as Json;
         if (field === undefined || json[field] !== undefined) return json;
-        throw (
-          errorIn(json) ?? new EtcdError(`it does not answer as etcd does: "${field}" is missing`)
-        );
+        throw errorIn(json) ?? new EtcdError(`invalid etcd response: "${field}" is missing`);
       } catch (error) {
         last = error;
         const code = error instanceof EtcdError ? error.code : undefined;
@@ -278,13 +276,13 @@ function reasonOf(error: unknown): string {
   const reason = error instanceof Error ? error.message : String(error);
   // This is the only error reported when the server rejects the client certificate.
   const isEnded = reason.includes("TLS handshake failed");
-  return isEnded ? "etcd has ended the TLS handshake: does it accept wd_etcd_cert?" : reason;
+  return isEnded ? "etcd aborted the TLS handshake: check that it accepts wd_etcd_cert" : reason;
 }
 
 async function errorOf(response: Response): Promise<EtcdError> {
   const body = await response.text();
   const [reason = ""] = body.split("\n");
-  const other = new EtcdError(`etcd answers with the HTTP status ${response.status}: ${reason}`);
+  const other = new EtcdError(`etcd returned HTTP status ${response.status}: ${reason}`);
   try {
     return errorIn(JSON.parse(body) as Json) ?? other;
   } catch {

@@ -11,11 +11,11 @@ export type MemberHandover = HandoverState<Member>;
 /** Returns why a handover is not possible now, or undefined if it is. */
 export function handoverBlocker({ state, place, ...member }: Member): string | undefined {
   const isRegistered = place !== undefined && (state === "LEADER" || state === "STANDBY");
-  if (!isRegistered || member.isResigning) return "it is looking for its place in the cluster";
+  if (!isRegistered || member.isResigning) return "it is joining the cluster";
   const isInRecovery = member.recovery?.isOver === false || member.hold !== undefined;
   if (isInRecovery || member.store?.recovery !== undefined) return "a server is being recovered";
   const isFollowing = member.follows || member.store?.isFollowing === true;
-  return isFollowing ? "standbys are being led to a new primary" : undefined;
+  return isFollowing ? "standbys are switching to a new primary" : undefined;
 }
 
 /** Pending etcd requests are dropped, and the new process retries them. */

@@ -35,7 +35,7 @@ export function checkLeaseExpiry(step: Step): void {
 /** Leaves the cluster, and joins again later with a new lease. The old one is never renewed. */
 export function onEtcdLost(step: Step, why: string): void {
   const { node } = step;
-  if (node.place !== undefined) step.log("WARNING", "the place in etcd is lost", why);
+  if (node.place !== undefined) step.log("WARNING", "etcd membership is lost", why);
   if (node.recovery !== undefined) {
     const { client } = node.recovery;
     if (client !== undefined) step.answer(client, { kind: "bad" });
@@ -64,7 +64,7 @@ export function onEtcdLost(step: Step, why: string): void {
  */
 export function onEtcdReset(step: Step, store: Store): void {
   const { node } = step;
-  const message = "etcd has begun anew, or from an old copy";
+  const message = "etcd was reset or restored from a backup";
   if (node.place === undefined) step.log("WARNING", message);
   else onEtcdLost(step, message);
   node.store = store;
@@ -82,7 +82,7 @@ export function warnNotRegistered(step: Step, why: string): void {
   if (node.place !== undefined || now - (node.complainedAt ?? -WARN_INTERVAL_MS) < WARN_INTERVAL_MS)
     return;
   node.complainedAt = now;
-  step.log("WARNING", "this pgpool has no place in etcd", why);
+  step.log("WARNING", "this pgpool is not registered in etcd", why);
 }
 
 export function backOff({ node, now }: Step): void {
@@ -124,7 +124,7 @@ export function register(step: Step): void {
     node.refusedSince ??= now;
     if (now - node.refusedSince >= REFUSED_LEASES * lease.ms) {
       const message = `another pgpool with the node id ${self} is in the cluster`;
-      step.log("WARNING", message, "Each has a number of its own in its file pgpool_node_id.");
+      step.log("WARNING", message, "Give each pgpool a unique ID in its pgpool_node_id file.");
       node.refusedSince = now;
     }
     if (now - node.readAt >= RETRY_MS && !step.isPending("read")) read(step);
@@ -162,7 +162,7 @@ export function updateRole(step: Step): void {
   if (registration === undefined) return;
   const { store, place } = registration;
   if (store.nodes.find(({ id }) => id === self)?.modified !== place) {
-    onEtcdLost(step, "its lease has ended");
+    onEtcdLost(step, "its lease has expired");
     return;
   }
   if (store.leader !== undefined) {

@@ -42,8 +42,8 @@ export function onRecoveryStarted(step: Step, client: number, number: number): v
   const members = step.node.store?.nodes ?? [];
   for (const { id, hostname, pgpoolPort } of step.rules.remotes) {
     if (members.some((each) => each.id === id)) continue;
-    const message = `"${hostname}:${pgpoolPort}" is out of sight while a backend is recovered`;
-    const detail = "what clients of it, if it has any, write meanwhile the backend will lack";
+    const message = `"${hostname}:${pgpoolPort}" is unreachable during online recovery`;
+    const detail = "the recovered backend will miss any writes made through that pgpool";
     step.log("WARNING", message, detail);
   }
 }
@@ -157,6 +157,6 @@ export function expireClientBlock(step: Step): void {
 function unblockClients(step: Step): void {
   if (step.node.hold === undefined) return;
   step.node.hold = undefined;
-  step.log("LOG", "another node's recovery of a backend is over");
+  step.log("LOG", "online recovery on another pgpool node has finished");
   step.emit({ kind: "leave_recovery" });
 }

@@ -113,7 +113,7 @@ export class EtcdService implements ClusterService {
   // ---------------------------------------------------------------- handover
 
   get handoverBlocker(): string | undefined {
-    if (!this.#host.delegateIp.isSettled) return "the delegate IP is about to come or to go";
+    if (!this.#host.delegateIp.isSettled) return "the delegate IP is being acquired or released";
     return handoverBlocker(this.#member);
   }
 

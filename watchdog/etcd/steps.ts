@@ -155,7 +155,7 @@ function onResponse(
   if (response.kind === "renewed") {
     const { lease } = node;
     if (lease === undefined || purpose.kind !== "renew" || purpose.lease !== lease.id) return;
-    if (response.seconds === 0) onEtcdLost(step, "its lease has ended");
+    if (response.seconds === 0) onEtcdLost(step, "its lease has expired");
     else node.lease = { ...lease, sentAt: Math.max(lease.sentAt, sentAt) };
     return;
   }

@@ -135,7 +135,7 @@ export class DelegateIp {
   async releaseStale(): Promise<void> {
     const { delegate_ip: address } = this.#settings();
     if (address === "" || !hasAddress(address)) return;
-    const message = `the delegate IP "${address}" is still here from before: releasing it`;
+    const message = `the delegate IP "${address}" is left over from a previous run: releasing it`;
     this.#log.write("LOG", message);
     await this.#takeDown();
   }
@@ -337,7 +337,7 @@ export class DelegateIp {
       if (result.code === 0) return undefined;
       why = result.why;
     }
-    return this.#desired === "up" ? why : "it is not wanted any more";
+    return this.#desired === "up" ? why : "it is no longer needed";
   }
 
   async #takeDown(): Promise<void> {
@@ -348,7 +348,7 @@ export class DelegateIp {
       // The guard runs the command when its pipe is closed, for which this process needs no file descriptor.
       this.#log.write(
         "WARNING",
-        `the delegate IP:"${address}" is left to the waiting shell to release`,
+        `the delegate IP:"${address}" will be released by the helper shell`,
         {
           detail: `'if_down_cmd' could not be started: ${why}`,
         },

@@ -45,7 +45,7 @@ export function sendIpcRequest(
     });
     socket.on("error", (error) => finish({ kind: "unreachable", reason: reasonOf(error) }));
     socket.on("close", () => {
-      const truncated = { kind: "unreachable", reason: "the answer ends in its middle" } as const;
+      const truncated = { kind: "unreachable", reason: "the response is truncated" } as const;
       finish(hasData ? truncated : { kind: "silence" });
     });
   });

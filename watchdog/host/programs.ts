@@ -39,9 +39,9 @@ export function runProgram({ file, args }: Program, signal?: AbortSignal): Promi
     child.once("error", (error) => end(-1, error.message));
     child.once("exit", (status, signal) => {
       const how = timedOut
-        ? `it took longer than ${TIMEOUT_MS / 1000} seconds`
+        ? `it timed out after ${TIMEOUT_MS / 1000} seconds`
         : status === null
-          ? `it was ended by ${signal}`
+          ? `it was terminated by ${signal}`
           : `exit status ${status}`;
       const onDrained = () => end(status ?? -1, how);
       const timer = setTimeout(onDrained, OUTPUT_DRAIN_MS);

@@ -298,7 +298,7 @@ export class Links {
         }
       } catch (error) {
         const reason = error instanceof Error ? error.message : String(error);
-        this.#options.warn(`"${address}" sends what is no watchdog packet`, reason);
+        this.#options.warn(`"${address}" sent an invalid watchdog packet`, reason);
         socket.destroy();
       }
     });
@@ -369,7 +369,7 @@ export class Links {
         ? new Error("no certificate")
         : checkServerIdentity(remote.hostname, certificate);
     if (mismatch === undefined) return true;
-    const warning = `"${address}" is not watchdog node ${remote.id}, as which it comes`;
+    const warning = `"${address}" is not watchdog node ${remote.id}, which it claims to be`;
     this.#options.warn(warning, mismatch.message);
     return false;
   }

@@ -159,7 +159,7 @@ export class UnverifiedPeers {
 const refusalOf = ({ peer, remote }: PendingPeer): Refusal => {
   const { id, hostname, wdPort } = remote;
   return {
-    message: `"${peer.address}" is not watchdog node ${id}, as which it comes`,
-    detail: `It is no address of "${hostname}", and does not answer what is asked at ${hostname}:${wdPort}.`,
+    message: `"${peer.address}" is not watchdog node ${id}, which it claims to be`,
+    detail: `It is not an address of "${hostname}", and did not respond to the challenge sent to ${hostname}:${wdPort}.`,
   };
 };

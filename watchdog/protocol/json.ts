@@ -168,13 +168,13 @@ class Parser {
     if (this.#consume("}")) return fields;
     for (;;) {
       this.#skipWhitespace();
-      if (this.#text[this.#position] !== '"') throw new MalformedJson("a name is wanted");
+      if (this.#text[this.#position] !== '"') throw new MalformedJson("expected a name");
       const name = this.#string().toLowerCase();
-      if (!this.#consume(":")) throw new MalformedJson("a colon is wanted");
+      if (!this.#consume(":")) throw new MalformedJson("expected a colon");
       const value = this.#value(depth + 1);
       if (!fields.has(name)) fields.set(name, value);
       if (this.#consume("}")) return fields;
-      if (!this.#consume(",")) throw new MalformedJson("a comma is wanted");
+      if (!this.#consume(",")) throw new MalformedJson("expected a comma");
     }
   }
 
@@ -185,7 +185,7 @@ class Parser {
     for (;;) {
       values.push(this.#value(depth + 1));
       if (this.#consume("]")) return values;
-      if (!this.#consume(",")) throw new MalformedJson("a comma is wanted");
+      if (!this.#consume(",")) throw new MalformedJson("expected a comma");
     }
   }
 
@@ -195,7 +195,7 @@ class Parser {
     for (;;) {
       const end = this.#text[this.#position++];
       if (end === '"') return text;
-      if (end !== "\\") throw new MalformedJson("an open string");
+      if (end !== "\\") throw new MalformedJson("unterminated string");
       text += this.#escape() + this.#match(UNESCAPED);
     }
   }
@@ -215,14 +215,14 @@ class Parser {
 
   #number(): number | null {
     const digits = this.#match(NUMBER);
-    if (digits === "") throw new MalformedJson("a value is wanted");
+    if (digits === "") throw new MalformedJson("expected a value");
     const value = Number(digits);
     // The addition turns -0 into 0.
     return /^-?[0-9]+$/.test(digits) && Number.isSafeInteger(value) ? value + 0 : null;
   }
 
   #literal<T extends JsonValue>(word: string, value: T): T {
-    if (!this.#text.startsWith(word, this.#position)) throw new MalformedJson("an unknown word");
+    if (!this.#text.startsWith(word, this.#position)) throw new MalformedJson("invalid token");
     this.#position += word.length;
     return value;
   }

@@ -172,8 +172,8 @@ export class AuthContext {
   }
 }
 
-const usingBackupMessage = "the rules of pool_hba.conf that were in force before go on";
-const loginsBlockedMessage = "nobody can log in until pool_hba.conf is mended and read again";
+const usingBackupMessage = "the previous pool_hba.conf rules remain in effect";
+const loginsBlockedMessage = "all logins are rejected until pool_hba.conf is fixed and reloaded";
 
 export function writeMessages(log: Log, messages: readonly ConfigMessage[]): void {
   for (const { severity, message, ...fields } of messages) log.write(severity, message, fields);

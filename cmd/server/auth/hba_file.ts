@@ -78,7 +78,7 @@ function parseRules(text: string, source: HbaSource & HbaCapabilities): ParseRes
   const path = `${source.path.slice(0, source.path.lastIndexOf("/") + 1)}pool_ident.conf`;
   const maps = source.readFile(path);
   if ("reason" in maps) {
-    const message = `could not open "${path}", which has the map of this line: ${maps.reason}`;
+    const message = `could not open user name map file "${path}": ${maps.reason}`;
     const context = hbaContext(mapped.path, mapped.line);
     return { rules: undefined, messages: [{ message, hint: maps.hint, context, fatal: true }] };
   }

@@ -25,12 +25,10 @@ export function loginChecksOf(
     async systemUserOf({ peer, peerUid }) {
       if (peer.kind === "tcp") return await queryIdent(transport, peer, settings.port);
       if (peerUid === undefined) {
-        throw new Error(
-          `with transport = ${transport.name} nobody knows who is at the other end of a socket`,
-        );
+        throw new Error(`transport = ${transport.name} does not support peer credentials`);
       }
       const account = await findAccount(peerUid, timeoutMs);
-      if (account === undefined) throw new Error(`user id ${peerUid} has no name here`);
+      if (account === undefined) throw new Error(`could not look up local user ID ${peerUid}`);
       return account.name;
     },
     async checkPassword({ method, options }, { peer }, login) {

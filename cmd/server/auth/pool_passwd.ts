@@ -135,7 +135,7 @@ export class PasswordFile {
     const { missing, anomaly } = this.#key;
     if (missing !== undefined) return missing;
     const cause = anomaly === undefined ? "" : `: it ${anomaly}`;
-    return `the key in "${this.#keyFile}" is not the one it was made with${cause}`;
+    return `the key in "${this.#keyFile}" does not match the encryption key${cause}`;
   }
 
   #refresh(): void {
@@ -167,9 +167,9 @@ export class PasswordFile {
     return [
       {
         severity: "WARNING",
-        message: `pool_passwd "${path}" has AES entries that cannot be opened`,
+        message: `pool_passwd "${path}" has AES entries that cannot be decrypted`,
         detail: this.#decryptError(),
-        hint: "Name the key file by -k or in the environment variable PGPOOLKEYFILE.",
+        hint: "Specify the key file with -k or PGPOOLKEYFILE.",
       },
     ];
   }

@@ -121,7 +121,7 @@ function readSslFiles(
       ],
     };
   } catch (error) {
-    throw setupError("could not initialise TLS, which ssl = on asks for", error);
+    throw setupError("could not initialise TLS, which ssl = on requires", error);
   }
 }
 
@@ -144,7 +144,7 @@ const noClientTlsWarning: ConfigMessage = {
 function chainWarnings(text: string, name: string): readonly ConfigMessage[] {
   const indentation = indentationIn(text);
   if (indentation === undefined) return [];
-  const message = `a certificate in ssl_cert "${name}" is passed over: ${indentation}`;
+  const message = `a certificate in ssl_cert "${name}" is ignored: ${indentation}`;
   return [{ severity: "WARNING", message }];
 }
 
@@ -152,20 +152,20 @@ function chainWarnings(text: string, name: string): readonly ConfigMessage[] {
 function caWarnings(text: string, name: string): readonly ConfigMessage[] {
   const file = `ssl_ca_cert "${name}"`;
   if (!hasCertificate(text)) {
-    const message = `${file} has no whole certificate, so only the authorities in ssl_ca_cert_dir count`;
+    const message = `${file} has no complete certificate, so only the CAs in ssl_ca_cert_dir are trusted`;
     return [{ severity: "WARNING", message, detail: indentationIn(text) }];
   }
   const misplaced = misplacedCertWarnings(text, file);
   if (!hasCutOffCertificate(text)) return misplaced;
-  const message = `a certificate in ${file} is cut off, and is passed over`;
+  const message = `a certificate in ${file} is truncated and is ignored`;
   return [{ severity: "WARNING", message }, ...misplaced];
 }
 
 const misplacedCertWarnings = (text: string, file: string): readonly ConfigMessage[] =>
   misplacedIn(text).map(({ line }) => ({
     severity: "WARNING",
-    message: `the certificate in line ${line} of ${file} is passed over, as -----BEGIN does not begin the line`,
-    hint: "No client and no server is verified by this authority until you remove what stands in front of it, such as a blank.",
+    message: `the certificate in line ${line} of ${file} is ignored: -----BEGIN must start the line`,
+    hint: "This CA is not trusted until you remove the leading spaces or other characters.",
   }));
 
 function readOrThrow(path: string): string {
@@ -186,8 +186,8 @@ function keyWarnings(path: string): readonly ConfigMessage[] {
     {
       severity: "WARNING",
       message: `private key file "${path}" has group or world access`,
-      detail: `It belongs to ${accountName(uid)} and has mode 0${(mode & 0o777).toString(8)}.`,
-      hint: `Whoever reads the key can pass for this server: chmod 600 ${path}`,
+      detail: `It is owned by ${accountName(uid)} and has mode 0${(mode & 0o777).toString(8)}.`,
+      hint: `Anyone who can read the key can impersonate this server: chmod 600 ${path}`,
     },
   ];
 }
@@ -208,7 +208,7 @@ function certificateFiles(
       messages.push(...misplacedCertWarnings(text, `"${path}" in ssl_ca_cert_dir`));
     } catch (error) {
       const { reason, hint } = fileProblem(path, error);
-      const message = `"${path}" in ssl_ca_cert_dir is passed over: ${reason}`;
+      const message = `"${path}" in ssl_ca_cert_dir is ignored: ${reason}`;
       messages.push({ severity: "WARNING", message, hint });
     }
   }

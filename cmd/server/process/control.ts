@@ -82,10 +82,7 @@ export class ServerControl implements ProcessControl {
     if (this.#mode !== undefined) return;
     this.#mode = "smart";
     const { log, untilEmpty } = this.#server;
-    log.write(
-      "LOG",
-      `process ${successor} has taken over: this one serves its clients to their end`,
-    );
+    log.write("LOG", `process ${successor} has taken over: draining the remaining clients`);
     socketsReleased
       .then(async () => {
         await untilEmpty();

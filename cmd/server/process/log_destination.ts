@@ -311,7 +311,7 @@ class Syslog {
   }
 
   #put(bytes: Uint8Array): number {
-    if (this.#queuedBytes > QUEUE_MAX) throw new Error("nobody reads them");
+    if (this.#queuedBytes > QUEUE_MAX) throw new Error("the log reader is not keeping up");
     const logger = this.#logger;
     if (logger === undefined) throw new Error(this.#failure ?? '"logger" could not be started');
     this.#queuedBytes += bytes.length;

@@ -10,6 +10,6 @@ export async function sdNotify(state: string, log: Log): Promise<void> {
     sendDatagram(NOTIFY_SOCKET, state);
   } catch (error) {
     const detail = error instanceof Error ? error.message : String(error);
-    log.write("WARNING", `could not tell the service manager ${state}`, { detail });
+    log.write("WARNING", `could not send ${state} to the service manager`, { detail });
   }
 }

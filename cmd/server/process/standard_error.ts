@@ -43,7 +43,7 @@ export class StandardError {
     if (this.#queuedBytes > 0) this.#writeQueued();
     const written = this.#queuedBytes === 0 ? this.#write(bytes) : 0;
     if (written > 0) return written;
-    if (this.#queuedBytes > QUEUE_MAX) throw new Error("nobody reads them");
+    if (this.#queuedBytes > QUEUE_MAX) throw new Error("the log reader is not keeping up");
     this.#queue.push(bytes);
     this.#queuedBytes += bytes.length;
     this.#retryLater();

@@ -188,7 +188,7 @@ export class Predecessor {
     if (!this.isRunning || !this.#hadPrimary || !hasPrimary(state) || state.primary !== undefined)
       return;
     cluster.stop();
-    throw new PgpoolError("the new process does not find the primary");
+    throw new PgpoolError("the new process could not find the primary");
   }
 
   /** From now on this process accepts clients, and the old one does not. */
@@ -211,7 +211,7 @@ export class Predecessor {
     cluster: Pick<ControlPlane, "state" | "subscribe" | "disagreed">,
     decisions: { readonly hasControl: boolean },
   ): void {
-    const why = "clients of the process before the upgrade write without it";
+    const why = "writes through the old process would not invalidate it";
     this.#onLost = (nodes) => {
       for (const node of nodes) void cluster.disagreed([node], why);
     };

@@ -113,9 +113,9 @@ export class UpgradeRequests {
 
   get #blocker(): string | undefined {
     const { clients, cluster, recovery, blocker } = this.#server;
-    if (cluster.isFailingOver) return "a failover is under way";
-    if (recovery.isRunning) return "an online recovery is under way";
-    if (this.#pendingCommands > 0) return "an order for a node is under way";
+    if (cluster.isFailingOver) return "a failover is in progress";
+    if (recovery.isRunning) return "an online recovery is in progress";
+    if (this.#pendingCommands > 0) return "an admin command for a node is in progress";
     return clients.local.gate.isAnyPaused ? "a database is paused: RESUME it first" : blocker();
   }
 
@@ -126,7 +126,7 @@ export class UpgradeRequests {
     if (request === undefined || request.answer !== undefined) return;
     const answer = (given: UpgradeResponse) => {
       if (given.kind === "failed") {
-        log.write("WARNING", "the new process does not take over", { detail: given.why });
+        log.write("WARNING", "the new process did not take over", { detail: given.why });
       }
       try {
         writeFileSync(path, JSON.stringify({ ...request, answer: given }), { flag: "r+" });
@@ -135,7 +135,7 @@ export class UpgradeRequests {
       }
     };
     const sockets = this.#server.sockets();
-    const blocker = this.#inProgress ? "another one is starting" : this.#blocker;
+    const blocker = this.#inProgress ? "another upgrade is in progress" : this.#blocker;
     if (blocker !== undefined) return answer({ kind: "failed", why: blocker });
     if (sockets === undefined) return answer({ kind: "failed", why: needsKernel });
     this.#inProgress = true;
@@ -197,7 +197,7 @@ export class UpgradeRequests {
       if (state === "starting") child.kill("SIGKILL");
     };
     child.once("error", ({ message }) => fail(message));
-    child.once("exit", (code, signal) => fail(`the new process ended with ${signal ?? code}`));
+    child.once("exit", (code, signal) => fail(`the new process exited with ${signal ?? code}`));
     const channel = await openChannel(parentFd, {
       onMessage: (message) => {
         switch (message.kind) {
@@ -237,8 +237,7 @@ export class UpgradeRequests {
   }
 }
 
-const needsKernel =
-  "its sockets cannot be handed on: that takes transport = kernel, which needs Linux";
+const needsKernel = "socket handover requires Linux and transport = kernel";
 
 /** Undefined when another user may have written the request, since it names a program to run. */
 function readTrustedRequest(path: string): UpgradeRequest | undefined {

@@ -57,7 +57,7 @@ export class ClusterRecovery {
   async #confirm(): Promise<string | undefined> {
     if (await this.#announce("CONFIRM_RECOVERY")) return undefined;
     const name = this.#deps.service().view.unquiescedNode ?? "another pgpool";
-    return `clients of "${name}" may have written what the recovered backend does not have`;
+    return `the recovered backend may be missing writes made through "${name}"`;
   }
 
   async #announce(name: "START_RECOVERY" | "CONFIRM_RECOVERY" | "END_RECOVERY"): Promise<boolean> {
@@ -88,8 +88,8 @@ export class ClusterRecovery {
     const isSynced = await this.#deps.leaderSync.syncWithRetry(seconds * 1000);
     if (this.#deps.isStopped()) return; // pgpool is shutting down
     if (!isSynced) {
-      this.#deps.log().write("WARNING", "no leader has said which backends are attached", {
-        detail: `clients waited for that for recovery_timeout (${seconds} seconds), and are let in`,
+      this.#deps.log().write("WARNING", "no leader has reported the backend status", {
+        detail: `accepting clients after recovery_timeout (${seconds} seconds)`,
       });
     }
     quiesced.release();

@@ -140,7 +140,7 @@ export class Watchdog implements WatchdogPeers {
         "invalid watchdog configuration. other pgpools setting is not defined",
         {
           detail:
-            "a watchdog's cluster has two nodes at least: set hostname1, wd_port1, pgpool_port1",
+            "a watchdog cluster requires at least two nodes: set hostname1, wd_port1, pgpool_port1",
         },
       );
     }
@@ -239,7 +239,7 @@ export class Watchdog implements WatchdogPeers {
       "LOG",
       handover === undefined
         ? "waiting for watchdog to initialize"
-        : "going on as the watchdog node that another process was",
+        : "resuming the watchdog state of the previous process",
     );
     const start = async () => {
       if (handover === undefined) await this.#service.start();
@@ -485,7 +485,7 @@ export class Watchdog implements WatchdogPeers {
     while (!isDone() && (await Promise.race([this.#leaderSync.next(), timeout])) !== "late");
     clearTimeout(timer);
     if (isDone() || !mustConfirm) return "done_elsewhere";
-    const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "carried out the order";
+    const what = call.name === "FAILBACK_REQUEST" ? "attached the node" : "executed the command";
     this.#log.write("WARNING", `the leader has not ${what} in time`);
     return "cancelled";
   }

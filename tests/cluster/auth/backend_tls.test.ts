@@ -143,7 +143,7 @@ test.each([
   const pgpool = await start(mine, config, { backends: [server, plainStandby] });
   expect(await encryption(pgpool)).toMatch(message);
   await pgpool.logged(message);
-  await pgpool.logged(/health check of node 0 could not log in, but the server answers/);
+  await pgpool.logged(/health check of node 0 could not log in, but the server is reachable/);
   expect(pgpool.status()).not.toContain("down");
   pgpool.reload({ ...verifyFull(), ...presenting(trusted) });
   await eventually(

@@ -194,7 +194,7 @@ hbaTest("peer: authenticates the OS user by name or user map", async () => {
   pgpool.writeFiles();
   await runCommand(["rm", `${pgpool.dir}/pool_ident.conf`]);
   pgpool.signal("SIGHUP");
-  await pgpool.logged(/could not open "\S+pool_ident.conf", which has the map of this line/);
+  await pgpool.logged(/could not open user name map file "\S+pool_ident.conf"/);
   expect(await attempt(socket, "alice", "")).toBeUndefined();
 });
 

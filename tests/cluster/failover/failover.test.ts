@@ -87,7 +87,7 @@ describe("the primary", () => {
         await pgpool.logged(/failover: set new main node: -1/, 20_000);
         await primary?.start(); // as it was: it is not taken for the new primary
         await standby?.start();
-        await pgpool.logged(/node 1 answers again, and was attached/, 20_000);
+        await pgpool.logged(/node 1 is reachable again, and was attached/, 20_000);
         await pgpool.untilServing();
         await pgpool.sql("INSERT INTO t VALUES (1)");
         expect(await statuses(pgpool)).toBe("down up");
@@ -177,14 +177,14 @@ describe("a server that hangs", () => {
         primary?.suspend();
         try {
           await pgpool.logged(/no standby is promoted/, 20_000);
-          expect(pgpool.log()).toContain("it is not certain that node 0 is gone");
+          expect(pgpool.log()).toContain("could not confirm that node 0 is down");
           expect(await standby?.isInRecovery()).toBe(true);
           expect(await statuses(pgpool)).toBe("down up");
         } finally {
           primary?.continue();
         }
         await untilStatuses(pgpool, "up up");
-        await pgpool.logged(/the primary answers again: node 0/);
+        await pgpool.logged(/the primary is reachable again: node 0/);
         await eventually(() => pgpool.sql("CREATE TABLE back (a int)"), undefined, {
           deadlineMs: 10_000,
           what: "a write on the primary",
@@ -222,8 +222,7 @@ describe("an invalid backend", () => {
             config: { ...healthCheckConfig(2), health_check_timeout1: 1, connect_timeout1: "1s" },
           });
           await pgpool.untilServing();
-          if (statuses === "up up")
-            await pgpool.logged(/health check of node 1 .*could not be made/);
+          if (statuses === "up up") await pgpool.logged(/could not run the health check of node 1/);
           await untilStatuses(pgpool, statuses);
           expect(pgpool.log()).not.toContain("internal error");
         } finally {
@@ -239,7 +238,7 @@ describe("commands", () => {
   const misbehaving: readonly [string, string, RegExp][] = [
     ["fails", "exit 3", /a command exited with 3/],
     ["prints without end", "yes verbose | head -c 3000000", /more than 65536 bytes of output/],
-    ["is ended by a signal", "kill -9 $$", /a command (was ended by SIGKILL|exited with 137)/],
+    ["is ended by a signal", "kill -9 $$", /a command (was terminated by SIGKILL|exited with 137)/],
   ];
   pgTest(
     "that fail, print megabytes or are missing are logged, and the failover continues",

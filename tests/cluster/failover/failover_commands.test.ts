@@ -155,7 +155,7 @@ describe("admin commands", () => {
     const client = await pgpool.loginAllNodes({ ...login, parameters });
     await client.rows("BEGIN");
     expect(await pcp(pgpool, "detach_node", "1", "-g")).toMatchObject({
-      stderr: expect.stringContaining("clients did not leave in time"),
+      stderr: expect.stringContaining("timed out waiting for clients to disconnect"),
     });
     expect(await statuses(pgpool)).toBe("up up");
     const order = pcp(pgpool, "detach_node", "1", "-g");
@@ -244,7 +244,7 @@ describe("pgpool_status", () => {
     [
       "is of one node",
       (path) => writeFileSync(path, "up\n"),
-      /node 1 is configured, but the status file does not know it/,
+      /node 1 is configured, but is missing from the status file/,
       "up unused",
     ],
   ];

@@ -155,7 +155,7 @@ describe("failover_method = promote", () => {
 
           await primary?.start();
           expect(await pcp(pgpool, "attach_node", "0")).toMatchObject({
-            stderr: expect.stringContaining("its server is a primary of its own"),
+            stderr: expect.stringContaining("its server is a separate primary"),
           });
           expect(await statuses(pgpool)).toBe("down up up");
           expect(await primaryOf(pgpool)).toBe(nextPrimary);
@@ -290,7 +290,7 @@ describe("fence_command", () => {
         await standby?.kill();
         await pgpool.logged(/failover: set new main node: -1/);
         await standby?.start();
-        await pgpool.logged(/the primary answers again: node 1/);
+        await pgpool.logged(/the primary is reachable again: node 1/);
         await pgpool.untilServing();
         expect(await statuses(pgpool)).toBe("down up");
         expect(await primaryOf(pgpool)).toBe(1);

@@ -166,8 +166,7 @@ extensionTest("install-functions leaves a database with the C extension as it is
   const done = await runCommand([binary, "install-functions", ...at, "test", "postgres"]);
   expect(done).toMatchObject({
     code: 0,
-    stdout:
-      "test: has the extension pgpool_recovery, left as it is\npostgres: functions installed\n",
+    stdout: "test: has the extension pgpool_recovery, skipped\npostgres: functions installed\n",
   });
   const language = "SELECT count(*) FROM pg_proc p JOIN pg_language l ON l.oid = prolang";
   const named = `${language} WHERE proname LIKE 'pgpool\\_%' AND lanname = 'c'`;

@@ -12,7 +12,7 @@ const two = {
   backend_flag0: "ALLOW_TO_FAILOVER",
   backend_flag1: "ALLOW_TO_FAILOVER",
 };
-const LATE = "clients did not leave in time";
+const LATE = "timed out waiting for clients to disconnect";
 
 async function reload(pgpool: Pgpool, recovery_timeout: number): Promise<void> {
   pgpool.reload({ recovery_timeout });

@@ -27,7 +27,7 @@ const runDemo = (words: readonly string[], options: CommandOptions = {}) =>
   });
 
 /** The directory it worked in, by what it said. */
-const directoryOf = (output: string): string => / and a pgpool, in (\S+)\n/.exec(output)?.[1] ?? "";
+const directoryOf = (output: string): string => / and a pgpool in (\S+)\n/.exec(output)?.[1] ?? "";
 
 async function expectNothingLeft(directory: string): Promise<void> {
   expect(directory).toContain("pgpool-demo-");
@@ -54,7 +54,7 @@ systemTest(
     const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 150_000 });
     if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
     expect(stderr).not.toContain("check failed");
-    expect(stdout).toMatch(/went to every node; the answer is that of port \d+: node 0 \(main\)/);
+    expect(stdout).toMatch(/went to every node; the response is from port \d+: node 0 \(main\)/);
     expect(stdout).toMatch(/pgbench_accounts +100000 rows, sum -?\d+ on all 3/);
     await expectNothingLeft(directoryOf(stdout));
   },
@@ -100,12 +100,10 @@ demoTest("--watchdog --check: writes continue when the leader of three dies", as
   if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
   expect(stderr).not.toContain("check failed");
   expect(stdout).toMatch(/kill -9 \d+: the leader, pgpool \d, is gone/);
-  expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has connected again, and writes$/m);
-  expect(stdout).toMatch(
-    /of \d+ acknowledged writes 0 are missing, 0 are there twice; [1-9]\d* session/,
-  );
+  expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has reconnected and is writing$/m);
+  expect(stdout).toMatch(/\d+ acknowledged writes, 0 missing, 0 duplicated; [1-9]\d* session/);
   expect(stdout).toContain("All checks passed.");
-  const directory = / and 3 pgpools, in (\S+)\n/.exec(stdout)?.[1] ?? "";
+  const directory = / and 3 pgpools in (\S+)\n/.exec(stdout)?.[1] ?? "";
   await expectNothingLeft(directory);
 });
 
@@ -124,14 +122,12 @@ const isLeft = (segment: string): boolean =>
 
 /** What every failover must show, whatever PostgreSQL it is. */
 function expectHealed(stdout: string): void {
-  const [before = "", after = ""] = stdout.split(/^kill -9 \d+: the primary is gone$/m);
+  const [before = "", after = ""] = stdout.split(/^kill -9 \d+: killing the primary$/m);
   expect(before).toMatch(/ 0 .*\| up +\|.*\| primary /);
-  expect(after).toMatch(/\d s {2}pgpool promotes node [12], which has received most/);
+  expect(after).toMatch(/\d s {2}pgpool promotes node [12], which has the most WAL/);
   expect(after).toMatch(/\d s {2}the first write is accepted, by node [12]/);
   expect(after).toMatch(/ 0 .*\| down +\|.*\| standby /);
-  const counts = [
-    ...after.matchAll(/of (\d+) acknowledged writes 0 are missing, 0 are there twice/g),
-  ];
+  const counts = [...after.matchAll(/(\d+) acknowledged writes, 0 missing, 0 duplicated/g)];
   expect(counts.map(([, count]) => Number(count) >= 400)).toEqual([true, true]);
   expect(after).toMatch(/writer: \d+ writes? failed, and it kept its session/);
   expect(after).not.toContain("read-only"); // a write waits for the new primary
@@ -195,9 +191,9 @@ demoTest("Ctrl-C during a failover stops everything", async () => {
     deadlineMs: 100_000,
     onStart: (child) => {
       child.stdout?.on("data", (chunk: Buffer) => {
-        const killed = seen.includes("the primary is gone");
+        const killed = seen.includes("killing the primary");
         seen += chunk.toString();
-        if (!killed && seen.includes("the primary is gone")) child.kill("SIGINT");
+        if (!killed && seen.includes("killing the primary")) child.kill("SIGINT");
       });
     },
   });

@@ -62,7 +62,7 @@ test("while startup waits for servers, HTTP responds and signals are deferred", 
     patroni_endpoints: `http://127.0.0.1:${patroniPort}`,
   };
   const pgpool = await create(own, { backends: [], config });
-  await pgpool.logged(/the source of the cluster does not answer/);
+  await pgpool.logged(/could not query cluster_source/);
   pgpool.signal("SIGUSR1");
   pgpool.signal("SIGHUP");
   await pgpool.logged(/reload config files/);

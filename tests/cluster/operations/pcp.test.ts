@@ -259,7 +259,7 @@ describe("hostile peers", () => {
     const peer = await peerOf(strict);
     peer.send(Buffer.from("M"));
     expect(lastError(await peer.closed())).toBe(
-      "FATAL | authentication failed for new PCP connection | log-in took too long",
+      "FATAL | authentication failed for new PCP connection | login timed out",
     );
   });
 

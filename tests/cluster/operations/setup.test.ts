@@ -43,7 +43,7 @@ for (const install of await everyPostgres()) {
 
       const created = await setup(dir, ["-n", "3", "-p", String(port), "-s"], install);
       expect(created).toMatchObject({ code: 0, stderr: "" });
-      expect(created.stdout).toContain("making a standby, data2, by online recovery");
+      expect(created.stdout).toContain("creating a standby, data2, by online recovery");
       await untilNoneLeft(dir);
       const files = ["README.port", "bashrc.ports", "data0", "data2", "etc", "log", "pcppass"];
       expect(readdirSync(dir)).toEqual(

@@ -61,7 +61,9 @@ upgradeTest(
     expect(await upgrade()).toMatchObject({
       code: 0,
       stderr: "",
-      stdout: expect.stringMatching(/^process \d+ has taken over from \d+, which serves its \d+ c/),
+      stdout: expect.stringMatching(
+        /^process \d+ has taken over from \d+, which is draining its \d+ c/,
+      ),
     });
     const second = pid();
     expect(second).not.toBe(first);
@@ -112,16 +114,16 @@ upgradeTest(
     pgpool.writeFiles({ num_init_children: "many" });
     expect(await upgrade()).toMatchObject({
       code: 1,
-      stderr: expect.stringMatching(
-        /num_init_children.*\n(.*\n)*The running pgpool was not replaced/,
-      ),
+      stderr: expect.stringMatching(/num_init_children.*\n(.*\n)*Upgrade canceled/),
     });
     const taken = await freePort();
     const other = await occupy(taken);
     pgpool.writeFiles({ pcp_port: taken });
     expect(await upgrade()).toMatchObject({
       code: 1,
-      stderr: expect.stringMatching(/the old one goes on\n(.*\n)*.*failed to bind a socket/),
+      stderr: expect.stringMatching(
+        /the old one is still running\n(.*\n)*.*failed to bind a socket/,
+      ),
     });
     other?.close();
     expect(pid()).toBe(before);

@@ -101,7 +101,7 @@ test("the old process uses a node that a reload adds, and a drain of it waits fo
   await old.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
   expect(await readsOnStandby(old)).toBe(true);
   const drain = () => pgpool.pcp(["detach_node", "-g", "-n", "1"]);
-  expect((await drain()).stderr).toContain("did not leave in time");
+  expect((await drain()).stderr).toContain("timed out waiting for clients");
   await old.rows("TABLE t");
   await old.rows("COMMIT");
   expect(await drain()).toMatchObject({ stderr: "" });
@@ -260,7 +260,7 @@ test("an upgrade is rejected during a failover, and later closes the addresses t
   const { pgpool, connect, upgrade, mustUpgrade } = await fixture(scope, config);
   const detached = pgpool.pcp(["detach_node", "-n", "1"]);
   await command.untilRunning();
-  expect((await upgrade()).stderr).toContain("a failover is under way");
+  expect((await upgrade()).stderr).toContain("a failover is in progress");
   await command.end();
   await detached;
   pgpool.writeFiles({ port: await freePort() });
@@ -314,7 +314,7 @@ test("an upgrade is rejected while a node is drained", async () => {
   await old.rows("COMMIT");
   expect(await detached).toMatchObject({ stderr: "" });
   expect(pgpool.status()).toMatch(/\ndown\n$/);
-  expect(stderr).toContain("an order for a node is under way");
+  expect(stderr).toContain("an admin command for a node is in progress");
 }, 60_000);
 
 /** Begins an upgrade whose new process has read its files, and waits for the standby until `finish`. */
@@ -394,7 +394,7 @@ test("the old process stays in charge when the new one does not find the primary
   await using scope = new Scope();
   const { pgpool, upgrade } = await fixture(scope, { backend_flag1: "ALLOW_TO_FAILOVER" });
   pgpool.writeFiles({ backend_port0: await freePort() });
-  expect((await upgrade()).stderr).toContain("does not find the primary");
+  expect((await upgrade()).stderr).toContain("could not find the primary");
   await pgpool.pcp(["detach_node", "-n", "1"]);
   expect(pgpool.status()).toMatch(/^(up|waiting)\ndown\n$/);
 }, 60_000);

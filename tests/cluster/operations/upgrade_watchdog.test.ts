@@ -124,7 +124,7 @@ async function upgradeAll(isInEtcd: boolean): Promise<void> {
     leader.pgpool.writeFiles({ http_port });
     expect(await leader.upgrade()).toMatchObject({
       code: 1,
-      stderr: expect.stringContaining(`could not listen at http_port ${http_port}`),
+      stderr: expect.stringContaining(`could not listen on http_port ${http_port}`),
     });
     await blocker.stop("SIGKILL");
     expect([leader.pid, await holders()]).toEqual([pid, [leader.id]]);

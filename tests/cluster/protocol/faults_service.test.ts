@@ -326,7 +326,7 @@ describe("invalid files", () => {
     await (await RawClient.login(pgpool.tcp, login)).terminate();
     await pgpool.stop();
     await pgpool.start();
-    await pgpool.logged(/the rules of pool_hba.conf that were in force before go on/);
+    await pgpool.logged(/the previous pool_hba.conf rules remain in effect/);
     await (await RawClient.login(pgpool.tcp, login)).terminate();
   });
 

@@ -63,7 +63,7 @@ replicasTest(
       await n2.sql("INSERT INTO t SELECT generate_series(2, 5)");
       expect(await pcp(pgpool, "attach-node", "2")).toMatchObject({ code: 0, stderr: "" });
       await untilStatuses(pgpool, "down up up");
-      await pgpool.logged(/node 2 is attached as it is: what was written without it/);
+      await pgpool.logged(/node 2 is attached without recovery and may be missing writes/);
       // They began without it: what they wrote now would not reach it.
       const received = await session.query("INSERT INTO t VALUES (6)");
       expect([received.errors[0]?.C, received.status]).toEqual(["57P01", undefined]);

@@ -81,7 +81,7 @@ recoveryTest(
       "client_idle_limit_in_recovery = 1",
       "recovery_2nd_stage_command = ''",
     );
-    expect(await site.recover(0)).toContain("node 0 does not have all that was written");
+    expect(await site.recover(0)).toContain("node 0 is missing writes");
     expect(await site.statuses()).toBe("down up");
     const received = await idle.query("INSERT INTO t VALUES (3)");
     expect([received.errors[0]?.C, received.errors[0]?.D]).toEqual([

@@ -125,14 +125,18 @@ const refusals: readonly [string, () => Partial<Settings>, RegExp][] = [
   [
     "a certificate of another authority",
     () => ({ wd_etcd_cert: others.cert, wd_etcd_key: others.key }),
-    /does it accept wd_etcd_cert/,
+    /check that it accepts wd_etcd_cert/,
   ],
   [
     "a certificate with a name",
     () => ({ wd_etcd_cert: named.cert, wd_etcd_key: named.key }),
     /CommonName/,
   ],
-  ["no certificate", () => ({ wd_etcd_cert: "", wd_etcd_key: "" }), /does it accept wd_etcd_cert/],
+  [
+    "no certificate",
+    () => ({ wd_etcd_cert: "", wd_etcd_key: "" }),
+    /check that it accepts wd_etcd_cert/,
+  ],
 ];
 
 (isPossible ? test : test.skip).each(refusals)(

@@ -148,7 +148,7 @@ faultTest("a leader that is killed has a successor immediately", async (leader) 
   await network.removeDelegateIp(leader.id);
   const next = await untilServing(others(leader));
   expect(next.id).not.toBe(leader.id);
-  // Not only when its lease has ended.
+  // Not only when its lease has expired.
   expect(performance.now() - killedAt).toBeLessThan(5000);
   leader.pgpool.launch();
 });

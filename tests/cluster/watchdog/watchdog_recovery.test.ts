@@ -105,7 +105,7 @@ for (const fate of ["stands still", "dies"] as const) {
           );
           const late = cluster.pgpool(third);
           const ends = () =>
-            late.log().split("another node's recovery of a backend is over").length;
+            late.log().split("online recovery on another pgpool node has finished").length;
           const endsBefore = ends();
           gate.open();
           // All have been asked for the last time whether they hold their clients.

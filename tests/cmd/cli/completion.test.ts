@@ -35,8 +35,5 @@ test("the classic names have their options, too", async () => {
 
 test("an unknown shell is rejected", async () => {
   const { err, exitCode } = await completion("tcsh");
-  expect([exitCode, err]).toEqual([
-    2,
-    "pgpool completion: one of bash, zsh, fish, man is wanted\n",
-  ]);
+  expect([exitCode, err]).toEqual([2, "pgpool completion: expected one of bash, zsh, fish, man\n"]);
 });

@@ -66,7 +66,7 @@ test("every error of every file is reported with its line", async () => {
     'CONTEXT:  line 5 of configuration file "pgpool.conf"',
     'WARNING:  unrecognized configuration parameter "prot"',
     'CONTEXT:  line 9 of configuration file "pgpool.conf"',
-    "ERROR:  could not initialise TLS, which ssl = on asks for",
+    "ERROR:  could not initialise TLS, which ssl = on requires",
     'ERROR:  line 2 of configuration file "pool_hba.conf": invalid connection type "hosst"',
     "WARNING:  invalid password hash in pcp.conf",
     'CONTEXT:  line 1 of configuration file "pcp.conf"',
@@ -77,7 +77,7 @@ test("every error of every file is reported with its line", async () => {
 
 describe("anything that prevents startup is an error:", () => {
   test.each([
-    ["no server", "port = 5000\n", "no PostgreSQL server is named"],
+    ["no server", "port = 5000\n", "no PostgreSQL server is defined"],
     ["no such group", `${server}unix_socket_group = 'no such group'\n`, "does not exist"],
     ["no pid directory", `${server}pid_file_name = 'none/pid'`, '"none" of pid_file_name'],
     ["no socket directory", `${server}unix_socket_directories = '/no/such'`, "No such file"],
@@ -85,7 +85,7 @@ describe("anything that prevents startup is an error:", () => {
     ["a long socket path", `${server}unix_socket_directories = '/${"x".repeat(120)}'`, "too long"],
     ["no address", `${server}listen_addresses = '' unix_socket_directories = ''`, "any socket"],
     ["PCP on the SQL port", `${server}pcp_port = ${port}`, "Address already in use"],
-    ["HTTP on the SQL port", `${server}http_port = ${port}`, "could not listen at http_port"],
+    ["HTTP on the SQL port", `${server}http_port = ${port}`, "could not listen on http_port"],
     ["no token file", `${server}http_port = ${sparePort} http_token_file = 'x'`, "http_token_file"],
     [
       "a file as log_directory",
@@ -112,7 +112,7 @@ describe("anything that prevents startup is an error:", () => {
     const { exitCode, output } = await check("check");
     expect(exitCode).toBe(0);
     expect(output).toStartWith(
-      'WARNING:  no PostgreSQL server is named in configuration file "pgpool.conf"\n' +
+      'WARNING:  no PostgreSQL server is defined in configuration file "pgpool.conf"\n' +
         "DETAIL:  This pgpool takes part in the watchdog, and serves no client.\n",
     );
   });

@@ -140,7 +140,7 @@ describe("pg_md5", () => {
     expect(contentOf("entries").trimEnd().split("\n").sort()).toEqual([...expected].sort());
   });
 
-  const usage = "pg_md5 - MD5 passwords";
+  const usage = "pg_md5 - hash";
   const refusals: [string, string[], { out?: string; err?: string; exitCode: number }][] = [
     ["-p without terminal", ["-p"], { err: "stdin is not tty\n", exitCode: 1 }],
     ["no argument", [], { out: "", err: expect.stringContaining(usage), exitCode: 1 }],
@@ -155,7 +155,7 @@ describe("pg_md5", () => {
       ["p".repeat(65_531)],
       {
         err: expect.stringMatching(
-          /^Error: Input exceeds maximum password length!\n\npg_md5 - MD5/,
+          /^Error: Input exceeds maximum password length!\n\npg_md5 - hash/,
         ),
         exitCode: 1,
       },
@@ -287,7 +287,7 @@ describe("pg_enc", () => {
     );
   });
 
-  const usage = "pg_enc - AES-encrypted";
+  const usage = "pg_enc - encrypt";
   const noKey = "encryption key not provided\n";
   const refusals: [string, string[], { out?: string; err?: string; exitCode: number }][] = [
     ["no password and no terminal", [], { out: "", err: "stdin is not tty\n", exitCode: 1 }],
@@ -313,7 +313,7 @@ describe("pg_enc", () => {
       ["-K", "k", "p".repeat(65_531)],
       {
         err: expect.stringMatching(
-          /^Error: Input exceeds maximum password length given:65531 max allowed:65530!\n\npg_enc - AES/,
+          /^Error: Input exceeds maximum password length given:65531 max allowed:65530!\n\npg_enc - encrypt/,
         ),
         exitCode: 1,
       },

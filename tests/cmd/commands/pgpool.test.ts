@@ -88,7 +88,7 @@ describe("stop", () => {
     writeFileSync(pidFile, `${other.pid}\0`);
     expect(await pgpool("-f", conf, "stop")).toEqual({
       exitCode: 3,
-      err: `FATAL:  could not stop process with pid: ${other.pid}\nDETAIL:  another program has this pid now\n`,
+      err: `FATAL:  could not stop process with pid: ${other.pid}\nDETAIL:  the pid now belongs to another program\n`,
     });
     expect(other.killed).toBe(false);
     other.kill("SIGKILL");
@@ -121,7 +121,7 @@ describe("reload", () => {
     writeFileSync(hba, "local all all trust\nhost all all 127.0.0.1/32 scram\n");
     const { exitCode, err } = await pgpool("-f", conf, "-a", hba, "reload");
     expect(exitCode).toBe(1);
-    expect(err).toContain(`no PostgreSQL server is named in configuration file "${conf}"`);
+    expect(err).toContain(`no PostgreSQL server is defined in configuration file "${conf}"`);
     expect(err).toContain(`line 2 of configuration file "${hba}"`);
     expect(err).toContain('WARNING:  unrecognized configuration parameter "prot"');
     expect(err).toEndWith("Reload failed; the previous configuration is still in effect.\n");
@@ -133,7 +133,7 @@ describe("reload", () => {
     writeFileSync(conf, "");
     const { exitCode, err } = await pgpool("-f", conf, "reload");
     expect(exitCode).toBe(1);
-    expect(err).toContain("no PostgreSQL server is named");
+    expect(err).toContain("no PostgreSQL server is defined");
   });
 
   test("fails with exit code 1, unlike stop", async () => {
@@ -184,7 +184,7 @@ describe("startup with an unusable configuration fails with exit code 3", () => 
     expect(await pgpool(...named, conf)).toEqual({
       exitCode: 3,
       err:
-        `FATAL:  no PostgreSQL server is named in configuration file "${conf}"\n` +
+        `FATAL:  no PostgreSQL server is defined in configuration file "${conf}"\n` +
         "HINT:  Set backend_hostname0 and backend_port0.\n",
     });
   });

@@ -76,7 +76,9 @@ describe("an overview", () => {
     });
     expect(shown.events).toHaveLength(1);
     const text = screenText(shown, { now: () => at * 1000, colors: false });
-    expect(text).toContain("cache      4 results in 2.0 kB, 75 % of 40 reads, 2 forgotten");
+    expect(text).toContain(
+      "cache      4 results in 2.0 kB, hit ratio 75 % of 40 reads, 2 invalidated",
+    );
   });
   test("of a server before 4.3 includes connected clients", () => {
     const old = decodeProcessRecord("11 app ann 1 1 3 0 1 0 900 1".split(" "));

@@ -65,7 +65,7 @@ describe("findPostgres()", () => {
     const found = await find({ PATH }, (line) => output.push(line));
     expect(found).toEqual({ bin: join(dir, "cache/pg/bin"), major: 18 });
     expect(output).toEqual([
-      `PostgreSQL is not installed: micromamba gets it from conda-forge, once, into ${dir}/cache/pg`,
+      `PostgreSQL is not installed: micromamba is installing it from conda-forge into ${dir}/cache/pg`,
     ]);
     expect(await find({ PATH })).toEqual(found);
     const calls = readFileSync(join(dir, "calls"), "utf8");

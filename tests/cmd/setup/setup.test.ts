@@ -266,7 +266,7 @@ describe("readChoice()", () => {
     [{ mode: "q" }, 'unknown mode "q"'],
     [{ nodes: "0" }, "the number of clusters must be between 1 and 128"],
     [{ nodes: "x" }, "the number of clusters must be between 1 and 128"],
-    [{ port: "70000" }, '"70000" is no port'],
+    [{ port: "70000" }, 'invalid port number "70000"'],
   ])("%p is rejected", (values, message) => {
     expect(() => readOptions(values, {})).toThrow(message);
   });

@@ -43,7 +43,7 @@ describe("options", () => {
 
   test("a single pgpool and invalid values are rejected", () => {
     expect(readOptions({ pgpools: "1" }, {})).toBe("too few");
-    expect(() => readOptions({ pgpools: "many" }, {})).toThrow('"many" is no number');
+    expect(() => readOptions({ pgpools: "many" }, {})).toThrow('"many" is invalid');
     expect(() => readOptions({ mode: "l" }, {})).toThrow('unknown mode "l"');
   });
 

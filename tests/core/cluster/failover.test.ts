@@ -274,7 +274,7 @@ describe("transitions by event", () => {
       "> wUu failback",
       "> record",
       "> find",
-      "node 0 is detached again: beside the primary, node 1, it is another",
+      "node 0 is detached again: it is a second primary besides node 1",
       "> dUu failback",
       "> record",
       "> dUu",
@@ -363,7 +363,7 @@ describe("transitions by event", () => {
   test("in replication modes, a node in quarantine is not reattached automatically", () => {
     const before = cluster("uqu", "native_replication");
     expect(received({ kind: "restore", node: nodeId(1) }, before, rulesOf({}))).toEqual([
-      "node 1 stays in quarantine: others may have been written to meanwhile: recover it, or attach it when it is known to be the same",
+      "node 1 stays in quarantine: it may have missed writes: recover it, or attach it after verifying its data",
     ]);
     expect(received({ kind: "attach", node: nodeId(1) }, before, rulesOf({}))).toContain(
       "> uwu failback",
@@ -449,7 +449,7 @@ describe("external promotion", () => {
 
   test("no command is run, and a former primary that may still take writes is not used", () => {
     expect(received(succeed(1, 0), cluster("Uuu"), rules)).toEqual([
-      "node 1 was promoted by others",
+      "node 1 was promoted externally",
       "> dUu, awaited",
       "> record",
       "> dUu",
@@ -574,7 +574,7 @@ describe("request validation", () => {
     const changes = { cluster_source: "patroni", patroni_endpoints: "http://db1:8008" };
     for (const kind of ["promote", "switchover"] as const) {
       const why = refusalOf({ kind, node: nodeId(1) }, cluster("Uuu"), rulesOf(changes), 9);
-      expect(why).toMatch(/^cluster_source = patroni leaves promotions to others/);
+      expect(why).toMatch(/^cluster_source = patroni disables promotion by pgpool/);
     }
   });
 

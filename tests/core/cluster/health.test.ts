@@ -76,7 +76,7 @@ describe("the health check of a node", () => {
     const bench = new Bench();
     const lack = (why: string) => bench.step({ kind: "resource_error", why });
     bench.tick();
-    expect(messages(lack("no descriptors"))).toEqual(["health check of node 1 could not be made"]);
+    expect(messages(lack("no descriptors"))).toEqual(["could not run the health check of node 1"]);
     for (let round = 0; round < 20; round++) {
       const before = bench.now;
       expect(kinds(bench.tick())).toBe("try");

@@ -34,7 +34,7 @@ test("members, the leader, delays and the maintenance mode are read", () => {
 
 test.each([
   ["no JSON", "<html>", /JSON/],
-  ["another program's JSON", '{"status":"ok"}', /does not answer as Patroni does:.*members/s],
+  ["another program's JSON", '{"status":"ok"}', /invalid Patroni response:.*members/s],
   [
     "a port out of range",
     '{"members":[{"name":"a","role":"replica","host":"h","port":0}]}',

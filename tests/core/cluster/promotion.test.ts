@@ -93,31 +93,31 @@ describe("candidate selection", () => {
       },
       "node 1 has more WAL than node 2, on an older timeline",
     ],
-    ["nobody when nobody answers", { standbys: [] }, /no standby answers/],
+    ["nobody when nobody answers", { standbys: [] }, /no standby is reachable/],
     [
       "nobody, and nothing is fenced, while the old primary cannot even be looked for",
       { oldPrimary: { kind: "unknown", why: "no descriptors" }, fence: "possible" },
-      /it is not known whether node 0 is gone: no descriptors/,
+      /could not determine whether node 0 is down: no descriptors/,
     ],
     [
       "no copy of another cluster",
       { standbys: [standby(1), standby(2, { systemIdentifier: "8" })] },
-      "node 2 is a copy of another cluster",
+      "node 2 belongs to another cluster",
     ],
     [
       "nobody while one may still receive",
       { standbys: [standby(1), standby(2, { streaming: true })] },
-      "soon: node 2 still receives from the old primary",
+      "soon: node 2 is still streaming from the old primary",
     ],
     [
       "nobody while one does not say from whom it receives",
       { standbys: [standby(1), standby(2, { streaming: true, isSourceHidden: true })] },
-      /soon: node 2 may still receive from the old primary: our user must be in pg_read_all_stats/,
+      /soon: node 2 may still be streaming from the old primary: checking requires pg_read_all_stats/,
     ],
     [
       "not the second best where the best cannot be",
       { standbys: [standby(1), standby(2, { lsn: 2000n, mayPromote: false })] },
-      /node 2 has received most, but/,
+      /node 2 has the most WAL, but/,
     ],
   ];
   test.each(rows)("%s", (_, changes, expected) => {
@@ -129,8 +129,12 @@ describe("candidate selection", () => {
 describe("a candidate that stops responding after the promote request", () => {
   const received = (found: OldPrimary) => ({ pendingPromotion: { node: nodeId(2), found } });
   const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
-    ["is waited for", { ...received(silent), standbys: one }, /what became of node 2/],
-    ["is waited for when it is a primary", received({ kind: "primary" }), /what became of node 2/],
+    ["is waited for", { ...received(silent), standbys: one }, /outcome of the promotion of node 2/],
+    [
+      "is waited for when it is a primary",
+      received({ kind: "primary" }),
+      /outcome of the promotion of node 2/,
+    ],
     [
       "is nobody's rival when nobody listens there",
       { ...received({ kind: "refused" }), standbys: one },
@@ -145,7 +149,7 @@ describe("a candidate that stops responding after the promote request", () => {
     [
       "is waited for when it does not say how far it is",
       { ...received({ kind: "standby" }), standbys: one },
-      /node 2 was told/,
+      /node 2 has a pending promotion/,
     ],
   ];
   test.each(rows)("%s", (_, changes, expected) => {
@@ -158,7 +162,7 @@ describe("the old primary", () => {
   const rows: readonly [string, Partial<PromotionInput>, string | RegExp][] = [
     ["gone: nobody listens", { oldPrimary: { kind: "refused" } }, "promote 1"],
     ["gone: it is a standby now", { oldPrimary: { kind: "standby" } }, "promote 1"],
-    ["not certainly gone", { oldPrimary: silent }, /not certain.*time$/],
+    ["not certainly gone", { oldPrimary: silent }, /could not confirm.*time$/],
     ["made sure to be gone", { oldPrimary: silent, fence: "possible" }, "fence, then 1"],
     ["made sure of, though it refuses", { fence: "possible" }, "fence, then 1"],
     ["gone for sure", { oldPrimary: silent, fence: "done" }, "promote 1"],
@@ -180,7 +184,7 @@ describe("the old primary", () => {
     [
       "not shot when it turned only us away",
       { oldPrimary: { ...silent, isAlive: true }, fence: "possible" },
-      /not certain/,
+      /could not confirm/,
     ],
     ["not shot when it serves", { oldPrimary: { kind: "primary" }, fence: "possible" }, "return"],
     [
@@ -192,7 +196,7 @@ describe("the old primary", () => {
     [
       "there, and was detached by order",
       { oldPrimary: { kind: "primary" }, mayReturn: false },
-      /still serves/,
+      /still running/,
     ],
   ];
   test.each(rows)("is %s", (_, changes, expected) => {
@@ -266,7 +270,7 @@ describe("an acknowledged commit", () => {
     [
       "cannot be told of a rule that is not understood",
       { primaryInfo: memoryWith("ANY x (s1)") },
-      /not understood/,
+      /could not parse/,
     ],
     [
       "cannot be told of a standby without a name",
@@ -491,13 +495,13 @@ describe("detached servers", () => {
     ["belongs to another cluster", { systemIdentifier: "8" }, "promote 2"],
     ["is on an older timeline", { timeline: 2, streaming: true }, "promote 2"],
     ["is on a newer timeline", { timeline: 4 }, "node 1 is on timeline 4"],
-    ["still streams", { streaming: true }, "soon: node 1 still receives"],
+    ["still streams", { streaming: true }, "soon: node 1 is still streaming"],
   ])("a standby that %s", (_, changes, expected) => {
     expect(decided({ standbys: two, detached: server(changes) })).toStartWith(expected);
   });
 
   test("a standby of unknown staleness is not promoted when no other is left", () => {
-    expect(decided({ standbys: [], detached: server({}) })).toBe("no standby answers");
+    expect(decided({ standbys: [], detached: server({}) })).toBe("no standby is reachable");
   });
 
   const blocked = "node 1 is already a primary";

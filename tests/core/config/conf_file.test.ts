@@ -107,12 +107,12 @@ describe("an invalid line is rejected with the reason", () => {
     ["a = \u2018b\u2019", 'the value of "a" has typographic quotes: "\u2018b\u2019"'],
     ["a = b\u201d", 'the value of "a" has typographic quotes: "\u201d"'],
     ["port", '"port" has no value'],
-    ["= 1", '"=" stands where the name of a parameter should'],
-    ["5432", '"5432" stands where the name of a parameter should'],
-    ["[pgpool]", '"[pgpool]" stands where the name of a parameter should'],
-    ["port: 5432", '"port:" stands where the name of a parameter should'],
-    ["'port' = 1", `"'" stands where the name of a parameter should`],
-    ["\0\0", '"\\x0\\x0" stands where the name of a parameter should'],
+    ["= 1", 'expected a parameter name, found "="'],
+    ["5432", 'expected a parameter name, found "5432"'],
+    ["[pgpool]", 'expected a parameter name, found "[pgpool]"'],
+    ["port: 5432", 'expected a parameter name, found "port:"'],
+    ["'port' = 1", `expected a parameter name, found "'"`],
+    ["\0\0", 'expected a parameter name, found "\\x0\\x0"'],
   ];
   test.each(cases)("%j", (text, cause) => {
     expect(causes(`\n${text}\nz = 1`)).toEqual([`line 2: ${cause}`]);

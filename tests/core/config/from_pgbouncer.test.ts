@@ -53,8 +53,8 @@ server_round_robin = 1
   expect([...config.poolModes.database]).toEqual([["app", "session"]]);
   expect([...config.poolModes.user]).toEqual([["ann", "statement"]]);
   expect(warnings).toEqual([
-    'database report: clients must ask for "app", the name that it has at the server',
-    "server_round_robin = 1 has no counterpart",
+    'database report: aliases are not supported: clients must connect to "app"',
+    "server_round_robin = 1 is not supported",
   ]);
 });
 
@@ -104,7 +104,7 @@ ann = pool_mode=session max_user_connections=3
 [peers]
 1 = host=/tmp/one
 `);
-  expect(warnings.map((remark) => remark.replace(" has no counterpart", ""))).toEqual([
+  expect(warnings.map((remark) => remark.replace(" is not supported", ""))).toEqual([
     ...["database app: user", "database app: connect_query"],
     ...["database app: max_db_connections", "database app: timezone"],
     ...["user ann: max_user_connections", "[peers]"],
@@ -129,9 +129,11 @@ test.each([
 test("a database on another server and an invalid line are reported", () => {
   const { warnings } = imported("[databases]\na = host=one\nb = host=two\n");
   expect(warnings).toEqual([
-    "database b: it is at two:5432, not at one:5432: it needs a pgpool of its own",
+    "database b: its server two:5432 differs from one:5432: run a separate pgpool for it",
   ]);
-  expect(() => imported("[databases]\nnonsense\n")).toThrow("line 2 is no section and no setting");
+  expect(() => imported("[databases]\nnonsense\n")).toThrow(
+    "line 2 is not a [section] or a setting",
+  );
   expect(() => imported("[pgbouncer]\n")).toThrow("no database");
 });
 

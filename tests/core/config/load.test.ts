@@ -88,7 +88,7 @@ describe("a file", () => {
         (meant, at) => ({
           severity: "WARNING",
           message: `unrecognized configuration parameter "${names[at]}"`,
-          hint: meant && `Perhaps "${meant}" is meant.`,
+          hint: meant && `Perhaps you meant "${meant}".`,
           context: `line ${at + 1} of configuration file "/etc/pgpool.conf"`,
         }),
       ),
@@ -123,12 +123,12 @@ describe("a file", () => {
     expect(errorOf(() => load(text))).toMatchObject({ file: FILE, line: 3 });
   });
 
-  test("with a value that holds an invisible character is warned of", () => {
+  test("with a value that contains an invisible character is warned of", () => {
     const [output] = load("backend_hostname0 = 'db1\u00a0'").messages;
     expect(output).toMatchObject({
       severity: "WARNING",
-      message: 'the value of parameter "backend_hostname0" holds an invisible character',
-      detail: "U+00A0 stands in it, at place 4.",
+      message: 'the value of parameter "backend_hostname0" contains an invisible character',
+      detail: "Found U+00A0 at position 4.",
     });
     const latin1 = decodeConfText(Buffer.from("sr_check_password = 'gr\u00fcn'", "latin1"));
     const { config, messages } = load(latin1);
@@ -265,8 +265,8 @@ describe("redirect lists", () => {
 
   test.each([
     ["a:b", 'wrong redirect db node spec: "b"'],
-    ["a:1, b", 'no node is named in "b"'],
-    ["a:1(2)", '"2" is no share between 0 and 1'],
+    ["a:1, b", 'no node is specified in "b"'],
+    ["a:1(2)", '"2" is not a ratio between 0 and 1'],
     ["a:1(0.5", 'wrong redirect db node spec: "1(0.5"'],
     ["a:128", 'wrong redirect db node spec: "128"'],
     ["(:0", 'wrong redirect dbname regular expression: "("'],

@@ -27,7 +27,7 @@ test("a host gets port 5432 unless one is set", () => {
 test("an error names the variable or option", () => {
   const { configErrors } = examineConfig(source("", { PGPOOL_PARAMS_PROT: "1" }, "port=x"));
   expect(configErrors.map((error) => toMessage("ERROR", error))).toMatchObject([
-    { context: "environment variable PGPOOL_PARAMS_PROT", hint: 'Perhaps "port" is meant.' },
+    { context: "environment variable PGPOOL_PARAMS_PROT", hint: 'Perhaps you meant "port".' },
     { context: "command-line option -c port" },
   ]);
   expect(() => source("", {}, "port")).toThrow("name=value");

@@ -28,7 +28,7 @@ describe("a reload", () => {
     expect(changed).toEqual([]);
     expect(refusal).toMatchObject({
       message: 'syntax error in configuration file "/etc/pgpool.conf"',
-      detail: 'parse error at line 2: ";" stands where the name of a parameter should',
+      detail: 'parse error at line 2: expected a parameter name, found ";"',
       line: 2,
     });
     expect(messages).toMatchObject([
@@ -63,7 +63,7 @@ describe("a reload", () => {
     expect(messages).toEqual([
       {
         severity: "LOG",
-        message: `parameter "log_connections" ${gone}, and has its default again`,
+        message: `parameter "log_connections" ${gone}, and was reset to its default`,
       },
       {
         severity: "LOG",
@@ -160,7 +160,7 @@ describe("a reload of backends", () => {
     const { config, refusal } = reloadConfig(before, source(text), () => false);
     expect(config).toEqual(before.config);
     expect(refusal?.message).toBe(
-      'no PostgreSQL server is named in configuration file "/etc/pgpool.conf"',
+      'no PostgreSQL server is defined in configuration file "/etc/pgpool.conf"',
     );
   });
 });

@@ -91,9 +91,9 @@ test("a reload does not enable single-process features with several workers", ()
     disable_load_balance_on_write: "always",
     log_connections: true,
   });
-  expect(refused.warning).toContain("dml_adaptive_global takes a restart, as 2 workers");
+  expect(refused.warning).toContain("dml_adaptive_global requires a restart, as 2 workers");
   expect(reload("disable_load_balance_on_write = off").warning).toBeUndefined();
   expect(reload("pool_mode = transaction default_pool_size = 1").warning).toContain(
-    "default_pool_size = 1 takes a restart",
+    "default_pool_size = 1 requires a restart",
   );
 });

@@ -372,7 +372,7 @@ describe("the queue of transitions", () => {
     const statuses = new Map([[nodeId(0), "waiting"] as const]);
     const adopted = desk.failover.request({ kind: "adopt", statuses, primary: nodeId(0) });
     await desk.endRun();
-    const why = "this pgpool node has ceased to be the leader since the request was accepted";
+    const why = "this pgpool node lost leadership after the request was accepted";
     expect(await waiting).toEqual({ kind: "refused", why });
     expect(desk.output).toContain(
       "degenerate backend request for node_id: 0 from pid [9] is canceled",

@@ -122,7 +122,7 @@ test("an unresponsive or empty source changes nothing and is logged once", async
     await desk.members.discover();
   }
   expect(desk.names).toBe("a:member b:member");
-  expect(desk.output.filter((line) => line.includes("does not answer"))).toHaveLength(2);
+  expect(desk.output.filter((line) => line.includes("could not query"))).toHaveLength(2);
   // Another pgpool that starts meanwhile uses them, too.
   const later = new Desk(stored);
   await later.members.discover();

@@ -27,7 +27,7 @@ const hold = {
 };
 
 describe("handover preconditions", () => {
-  const seeking = "it is looking for its place in the watchdog cluster";
+  const seeking = "it is joining the watchdog cluster";
   test.each<[string, Watchdog, string | undefined]>([
     ["a leader", leader, undefined],
     ["a standby", nodeIn({ state: "STANDBY", leader: 0 }), undefined],
@@ -38,7 +38,7 @@ describe("handover preconditions", () => {
     [
       "not while standbys follow",
       { ...leader, followLock: { holder: "local", pending: false } },
-      "standbys are being led to a new primary",
+      "standbys are switching to a new primary",
     ],
   ])("%s", (_, node, why) => expect(handoverBlocker(rules, node)).toBe(why));
 });

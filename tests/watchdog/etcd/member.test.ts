@@ -157,7 +157,7 @@ test("reports why it cannot register, and backs off", () => {
     {
       kind: "log",
       severity: "WARNING",
-      message: "this pgpool has no place in etcd",
+      message: "this pgpool is not registered in etcd",
       detail: "etcdserver: permission denied",
     },
   ]);
@@ -577,7 +577,7 @@ describe("handover to another process", () => {
   test("is rejected without membership, during recovery, or during follow-primary", () => {
     const { member } = lead();
     expect(handoverBlocker(member)).toBeUndefined();
-    expect(handoverBlocker(initialMember(0))).toContain("looking for its place");
+    expect(handoverBlocker(initialMember(0))).toContain("joining the cluster");
     expect(handoverBlocker({ ...member, follows: true })).toContain("new primary");
     const hold = { number: 1, deadline: 0, isCounted: true, isNew: false };
     expect(handoverBlocker({ ...member, hold })).toContain("recovered");

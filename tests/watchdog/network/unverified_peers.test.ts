@@ -86,7 +86,9 @@ test("a peer that fails the challenge is never accepted", async () => {
   await receive(hello, info(1), packet("declare_coordinator"));
   await receive(info(2), info(3), hello);
   expect(events).toEqual(["doubt 0: "]);
-  expect(newcomers.expire(5)?.message).toBe('"10.9.9.9" is not watchdog node 0, as which it comes');
+  expect(newcomers.expire(5)?.message).toBe(
+    '"10.9.9.9" is not watchdog node 0, which it claims to be',
+  );
   expect(newcomers.expire(5)).toBeUndefined();
 
   await receive(hello);

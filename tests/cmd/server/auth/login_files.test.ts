@@ -155,11 +155,11 @@ describe("pool_passwd", () => {
       ["none", `could not read pool key file "${join(dir, "none")}": No such file or directory`],
       [
         put("wrong", "wrong\n"),
-        `the key in "${join(dir, "wrong")}" is not the one it was made with`,
+        `the key in "${join(dir, "wrong")}" does not match the encryption key`,
       ],
       [
         put("dos", "right\r\n"),
-        `the key in "${join(dir, "dos")}" is not the one it was made with: it ends with a carriage return, as Windows writes lines`,
+        `the key in "${join(dir, "dos")}" does not match the encryption key: it ends with a carriage return, as Windows writes lines`,
       ],
       [put("right", "right\n"), undefined],
     ];
@@ -185,7 +185,7 @@ test("a permission error names the owner, the reader and the fix", () => {
   const denied = Object.assign(new Error("EACCES: permission denied"), { code: "EACCES" });
   const { reason, hint } = fileProblem(path, denied);
   expect(reason).toBe("Permission denied");
-  expect(hint).toMatch(/^It belongs to \S+ and has mode 0600, and pgpool runs as (\S+): chown \1 /);
+  expect(hint).toMatch(/^It is owned by \S+ with mode 0600, but pgpool runs as (\S+): chown \1 /);
 });
 
 describe("TLS", () => {
@@ -290,7 +290,7 @@ describe("TLS", () => {
     expect(tls?.backendTls?.ca).toBe(certificates.ca);
     expect(tls?.messages).toContainEqual({
       severity: "WARNING",
-      message: 'a certificate in ssl_ca_cert "ca" is cut off, and is passed over',
+      message: 'a certificate in ssl_ca_cert "ca" is truncated and is ignored',
     });
   });
 
@@ -300,7 +300,7 @@ describe("TLS", () => {
     put("authorities/ca", certificates.ca);
     put("ca", "# none yet\n");
     const message =
-      'ssl_ca_cert "ca" has no whole certificate, so only the authorities in ssl_ca_cert_dir count';
+      'ssl_ca_cert "ca" has no complete certificate, so only the CAs in ssl_ca_cert_dir are trusted';
     expect(read({ ssl_ca_cert: "ca", ssl_ca_cert_dir: "authorities" })).toMatchObject({
       backendTls: { ca: certificates.ca },
       frontendTls: { ca: certificates.ca },
@@ -319,7 +319,7 @@ describe("TLS", () => {
     );
     put("cert", `${server.cert} ${ca}`);
     const line = server.cert.split("\n").length;
-    const message = `a certificate in ssl_cert "cert" is passed over: ${blankIn(line)}`;
+    const message = `a certificate in ssl_cert "cert" is ignored: ${blankIn(line)}`;
     expect(read({})?.messages).toEqual([{ severity: "WARNING", message }]);
     put("ca", `# ours\n${ca.replace(/^/gm, "  ")}`);
     const { detail } = refusalOf(() => read({ ssl_ca_cert: "ca" }));
@@ -334,7 +334,7 @@ describe("TLS", () => {
     const { ca, otherCa } = certificates;
     const warning = (line: number, where: string) => ({
       severity: "WARNING",
-      message: `the certificate in line ${line} of ${where} is passed over, as -----BEGIN does not begin the line`,
+      message: `the certificate in line ${line} of ${where} is ignored: -----BEGIN must start the line`,
       hint: expect.any(String),
     });
     const inFile = warning(2, 'ssl_ca_cert "ca"');
@@ -385,7 +385,7 @@ describe("TLS", () => {
     const tls = read({ ssl_ca_cert_dir: "ca" });
     expect(tls?.backendTls?.ca).toBe(certificates.ca);
     expect(tls?.messages).toMatchObject([
-      { message: expect.stringContaining('12345678.0" in ssl_ca_cert_dir is passed over') },
+      { message: expect.stringContaining('12345678.0" in ssl_ca_cert_dir is ignored') },
     ]);
   });
 });
