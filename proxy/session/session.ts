@@ -16,6 +16,7 @@ import {
   stateFlag,
 } from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import type { FastPath } from "./forwarding/fast_path/fast_path.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
@@ -31,8 +32,15 @@ import type { SessionRouter } from "./routing/router.ts";
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a DB node that takes writes");
 const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
 
-/** CopyData, CopyDone, CopyFail, Flush, Sync, Terminate. */
-const copyTypes: readonly number[] = [0x64, 0x63, 0x66, 0x48, 0x53, 0x58];
+/** The messages that PostgreSQL accepts during COPY FROM STDIN. */
+const copyTypes: readonly number[] = [
+  FRONTEND.CopyData,
+  FRONTEND.CopyDone,
+  FRONTEND.CopyFail,
+  FRONTEND.Flush,
+  FRONTEND.Sync,
+  FRONTEND.Terminate,
+];
 
 export class Session implements HandledSession {
   fastPath: FastPath | undefined;
@@ -171,7 +179,7 @@ export class Session implements HandledSession {
     const { expects } = requests;
     if (expects !== "request") {
       if (expects === "nothing") return false;
-      if (expects === "sync" && type !== 0x53 && type !== 0x58) {
+      if (expects === "sync" && type !== FRONTEND.Sync && type !== FRONTEND.Terminate) {
         requests.skipped?.(bytes, at, end);
         return true;
       }
@@ -179,32 +187,32 @@ export class Session implements HandledSession {
         return requests.unexpectedInCopy(type, at, end);
     }
     switch (type) {
-      case 0x51: // Query
+      case FRONTEND.Query:
         return requests.query(bytes, at, end, isComplete);
-      case 0x50: // Parse
+      case FRONTEND.Parse:
         return requests.parse(bytes, at, end, isComplete);
-      case 0x42: // Bind
+      case FRONTEND.Bind:
         return requests.bind(bytes, at, end, isComplete);
-      case 0x44: // Describe
+      case FRONTEND.Describe:
         return requests.describe(bytes, at, end);
-      case 0x45: // Execute
+      case FRONTEND.Execute:
         return requests.execute(bytes, at, end);
-      case 0x43: // Close
+      case FRONTEND.Close:
         return requests.close(bytes, at, end);
-      case 0x53: // Sync
+      case FRONTEND.Sync:
         return requests.sync(bytes, at, end);
-      case 0x48: // Flush
+      case FRONTEND.Flush:
         return requests.flushMessage(bytes, at, end);
-      case 0x64: // CopyData
+      case FRONTEND.CopyData:
         requests.copyData(bytes, at, end);
         return true;
-      case 0x63: // CopyDone
-      case 0x66: // CopyFail
+      case FRONTEND.CopyDone:
+      case FRONTEND.CopyFail:
         requests.copyEnd(bytes, at, end);
         return true;
-      case 0x46: // FunctionCall
+      case FRONTEND.FunctionCall:
         return requests.functionCall(bytes, at, end);
-      case 0x58: // Terminate
+      case FRONTEND.Terminate:
         return requests.terminate();
       default:
         return this.protocolViolation(`invalid frontend message type ${type}`);

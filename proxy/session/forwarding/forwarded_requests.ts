@@ -9,6 +9,7 @@
  */
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
@@ -235,7 +236,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
     this.#streamed = undefined;
-    if (type === 0x64) return true; // CopyData
+    if (type === FRONTEND.CopyData) return true;
     const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
     if (!mayRead) return this.#extended.canStream(type, bytes, at, end);

@@ -3,6 +3,7 @@
  * later input and retried. Long messages and COPY data are streamed.
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { WaitingBegin } from "../forwarding/waiting_begin.ts";
 import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
@@ -288,7 +289,7 @@ export class ClientStream {
     const { requests } = session;
     const type = bytes[at] as number;
     const isIgnored = requests.expects === "sync";
-    const isData = type === 0x64 && !isIgnored;
+    const isData = type === FRONTEND.CopyData && !isIgnored;
     if (!isData) {
       if (size <= this.#bufferedSizeMax) return size;
       if (isIgnored) {
