@@ -66,7 +66,7 @@ export class DeadlockSearch {
   #waitingClients(): WaitingClient[] {
     const waiting: WaitingClient[] = [];
     for (const client of this.#engine.clients.inSession) {
-      const wait = client.activeSession?.requests.wait;
+      const wait = client.activeSession?.nodeWait;
       if (wait === undefined || wait.ticks < WAITED_TICKS) continue;
       const pids = pidsOf(client);
       waiting.push({ client, wait, ticks: wait.ticks, pids, cancellable: wait.cancellable });
@@ -114,7 +114,7 @@ export class DeadlockSearch {
     if (committing.length === 0) return [];
     const nodes = nodesOf(waiting);
     const withoutSnapshot = [...this.#engine.clients.inSession]
-      .filter((client) => client.activeSession?.requests.wait?.turn.phase === "awaits_snapshot")
+      .filter((client) => client.activeSession?.nodeWait?.turn.phase === "awaits_snapshot")
       .map((client) => ({ pids: pidsOf(client), cancellable: [] }));
     if (withoutSnapshot.length === 0) return [];
     const sessions = { committing, withoutSnapshot, others: waiting };

@@ -233,7 +233,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     this.#receivedAtLastTick = this.lastReceivedAt;
     const isLongIdle =
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
-    if (isLongIdle) session.requests.clearRequestCache?.();
+    if (isLongIdle) session.requests.clearRequestCache();
     this.leases?.tick(live);
     this.#release?.tick(this.#engine.coarseNow);
   }
@@ -249,7 +249,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   // ---------------------------------------------------------------- server connections
 
   #attach(backend: Backend): void {
-    const link = this.session.links[backend.node];
+    const link = this.session.currentLinks()[backend.node];
     if (link === undefined) return;
     backend.onIdleLost = undefined;
     backend.conn.handler = new ServerHandler(this, link, backend);
@@ -307,12 +307,12 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   clusterChanged(remove: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
     if (this.#done) return;
-    if (joined.some(({ id }) => session.links[id] === undefined)) {
+    if (joined.some(({ id }) => session.currentLinks()[id] === undefined)) {
       this.terminate(nodeAttachedError());
       return;
     }
     for (const node of remove) {
-      const link = session.links[node.id];
+      const link = session.currentLinks()[node.id];
       if (link === undefined) continue;
       if (node.isRetired) session.retire(link, node.isDraining);
       else session.nodeLost(link, `the node was ${isLive(node) ? "deposed" : "detached"}`);
@@ -325,7 +325,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   /** Closes connections to replaced servers. */
   closeRetired(): void {
     const { session, leases, set } = this;
-    for (const link of session.links) {
+    for (const link of session.currentLinks()) {
       if (this.#done || link === undefined || link.lost) continue;
       const backend = leases ? leases.serverOf(link.id)?.backend : set.backends[link.id];
       if (backend?.isRetired !== true) continue;
@@ -337,10 +337,10 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 
   /** Stops using a node as soon as possible. Returns false while it is still in use. */
   leave(node: NodeId): boolean {
-    const link = this.session.links[node];
+    const link = this.session.currentLinks()[node];
     if (link === undefined || link.lost || this.#done) return true;
     this.session.retire(link, true);
-    return link.lost || this.session.links[node] !== link;
+    return link.lost || this.session.currentLinks()[node] !== link;
   }
 
   checkShutdown(link: NodeLink): void {
@@ -414,9 +414,11 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       if (session.stream.waitingType === undefined) this.leases?.cancelWait();
       return;
     }
-    const busy = set.backends.filter((each) => each && session.links[each.node]?.isCancellable);
+    const busy = set.backends.filter(
+      (each) => each && session.currentLinks()[each.node]?.isCancellable,
+    );
     const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendDeps, log)));
-    session.run(() => session.requests.onCancel?.(busy.length > 0 ? sending : undefined));
+    session.run(() => session.requests.onCancel(busy.length > 0 ? sending : undefined));
     await sending;
   }
 
@@ -469,7 +471,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   #revoke(key: CancelKey, end: SessionEnd): void {
     const { leases, session, set } = this;
     const { cancelKeys, backendDeps } = this.#engine;
-    const running = (end.kind === "terminate" ? [] : session.links).flatMap((link) => {
+    const running = (end.kind === "terminate" ? [] : session.currentLinks()).flatMap((link) => {
       if (link?.isCancellable !== true) return [];
       return (leases === undefined ? set.backends[link.id] : leases.activeBackend(link.id)) ?? [];
     });

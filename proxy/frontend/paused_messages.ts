@@ -69,7 +69,7 @@ export class PausedMessages {
   resume(isWaiting = false): void {
     const { conn, session, meter } = this.#client;
     if (this.isEmpty || session.ended) return;
-    if (!this.#mayResume && !(isWaiting && session.requests.segment?.isOpen)) return;
+    if (!this.#mayResume && !(isWaiting && hasOpenSegment(session))) return;
     conn.resume();
     for (const [index, chunk] of this.#chunks.splice(0).entries())
       if (index === 0 || !this.tryBuffer(chunk)) meter.fromClient(chunk);
@@ -86,10 +86,16 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
 
 /** Whether work on a server needs more client messages to finish. */
 export function isUnfinished(session: Session): boolean {
-  const { expects, segment } = session.requests;
+  session.requests.catchUp();
+  const { expects, segmentState } = session.requests;
   if (session.inTransaction) return true;
   if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
   if (expects === "data" || session.stream.isMidMessage) return true;
   // asyncpg sends no Sync after Parse when it only prepares a statement.
-  return segment?.isOpen === true && (segment.hasExecuted || session.busy);
+  return segmentState === "executed" || (segmentState === "open" && session.busy);
+}
+
+function hasOpenSegment({ requests }: Session): boolean {
+  requests.catchUp();
+  return requests.segmentState !== "closed";
 }

@@ -133,8 +133,8 @@ export class Reconnection {
   /** The retained connection to this node, if it has all the session's settings. */
   #unused(node: NodeId): Backend | undefined {
     if (this.#oldPrimary?.node === node) return this.#oldPrimary;
-    const { settings } = this.#client.session.requests;
-    return this.#nextPrimary?.node === node && settings?.areOn(node) !== false
+    const { requests } = this.#client.session;
+    return this.#nextPrimary?.node === node && !requests.lacksSettings(node)
       ? this.#nextPrimary
       : undefined;
   }

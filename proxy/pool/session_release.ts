@@ -51,7 +51,7 @@ export class SessionRelease {
    */
   tryReset(): boolean {
     const { set, session, config, log, recorder } = this.#client;
-    const { links } = session;
+    const links = session.currentLinks();
     const used = backendsToReset(set, links);
     if (used === undefined) return false;
     if (config.log_statement) {

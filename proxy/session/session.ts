@@ -17,15 +17,20 @@ import {
 } from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import type { FastPath } from "./forwarding/fast_path/fast_path.ts";
 import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
-import type { HandledSession, RequestHandler, SessionOptions } from "./handler/request_handler.ts";
+import type {
+  HandledSession,
+  Releasable,
+  RequestHandler,
+  SessionOptions,
+} from "./handler/request_handler.ts";
 import { stateFlagsAfter } from "./protocol/effects.ts";
 import type { ByteSink, NodeLink } from "./protocol/pending_response.ts";
+import type { NodeWait } from "./replication/node_wait.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
@@ -43,11 +48,11 @@ const copyTypes: readonly number[] = [
 ];
 
 export class Session implements HandledSession {
-  fastPath: FastPath | undefined;
+  /** Its state may lag until `catchUp`. */
+  readonly requests: RequestHandler;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  readonly #requests: RequestHandler;
   #stateFlags: SessionStateFlags;
   /** How the session will end when the nodes have finished what they are doing. */
   #pendingEnd: SessionEnd | undefined;
@@ -58,28 +63,23 @@ export class Session implements HandledSession {
     this.#stateFlags = options.transparent === true ? stateFlag.other : stateFlag.nothing;
     this.stream = new ClientStream(this, options.bufferedSizeMax);
     const { replication } = options;
-    this.#requests =
+    this.requests =
       replication === undefined
         ? new ForwardedRequests(this, options)
         : new ReplicatedRequests(this, replication, options);
   }
 
-  /** Applies pending fast-path state, then returns the handler. */
-  get requests(): RequestHandler {
-    this.fastPath?.catchUp();
-    return this.#requests;
-  }
-
   // ---------------------------------------------------------------- state
 
-  /** By node id. */
-  get links(): readonly (NodeLink | undefined)[] {
+  /** Applies the handler's deferred state, then returns the links by node id. */
+  currentLinks(): readonly (NodeLink | undefined)[] {
+    this.requests.catchUp();
     return this.requests.links;
   }
 
-  /** Does not apply fast-path state, so it is safe while the fast path is sending. */
+  /** Safe while a request is being sent, but the link's queue may lag. */
   linkTo(node: NodeId): NodeLink | undefined {
-    return this.#requests.links[node];
+    return this.requests.links[node];
   }
 
   lacks(node: NodeId): boolean {
@@ -87,12 +87,11 @@ export class Session implements HandledSession {
   }
 
   get primaryLink(): NodeLink {
-    return this.#requests.primaryLink;
+    return this.requests.primaryLink;
   }
 
   get inTransaction(): boolean {
-    if (this.fastPath?.bypassesSession === true) return this.fastPath.inTransaction;
-    return this.router.transaction.isOpen;
+    return this.requests.inTransaction;
   }
 
   /**
@@ -100,8 +99,16 @@ export class Session implements HandledSession {
    * a message.
    */
   get busy(): boolean {
-    if (this.fastPath?.bypassesSession === true) return !this.fastPath.isIdle;
-    return this.#requests.busy || this.stream.isBusy;
+    return this.requests.isClientWaiting;
+  }
+
+  get releasable(): Releasable {
+    return this.requests.releasable;
+  }
+
+  /** For deadlock detection. Only a session that replicates can deadlock across nodes. */
+  get nodeWait(): NodeWait | undefined {
+    return this.requests instanceof ReplicatedRequests ? this.requests.wait : undefined;
   }
 
   get ended(): boolean {
@@ -131,12 +138,12 @@ export class Session implements HandledSession {
    * settings.
    */
   get settingStatements(): readonly string[] | undefined {
-    return this.stateLevel === "settings" ? this.requests.settings?.statements : undefined;
+    return this.stateLevel === "settings" ? this.requests.settingStatements : undefined;
   }
 
   /** Reports each node's last statement to `ports.recorder` if it was only counted. */
   recordLastStatements(): void {
-    this.requests.recordLastStatements?.();
+    this.requests.recordLastStatements();
   }
 
   /** Receives all messages while it is set. */
@@ -152,9 +159,7 @@ export class Session implements HandledSession {
 
   fromClient(chunk: Uint8Array): void {
     try {
-      if (this.fastPath?.fromClient(chunk) === true) return;
-      this.fastPath?.catchUp();
-      this.stream.receive(chunk);
+      this.requests.fromClient(chunk);
     } catch (error) {
       this.fail(error);
     }
@@ -180,7 +185,7 @@ export class Session implements HandledSession {
     if (expects !== "request") {
       if (expects === "nothing") return false;
       if (expects === "sync" && type !== FRONTEND.Sync && type !== FRONTEND.Terminate) {
-        requests.skipped?.(bytes, at, end);
+        requests.skipped(bytes, at, end);
         return true;
       }
       if (expects === "data" && !copyTypes.includes(type))
@@ -232,7 +237,7 @@ export class Session implements HandledSession {
       return true;
     }
     const response = toErrorResponse(error);
-    const wasWaiting = this.run(() => this.requests.rejectWaiting?.(type, response)) === true;
+    const wasWaiting = this.run(() => this.requests.rejectWaiting(type, response)) === true;
     if (wasWaiting) this.run(() => this.stream.resume());
     return wasWaiting;
   }
@@ -241,8 +246,7 @@ export class Session implements HandledSession {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     try {
-      if (this.fastPath?.fromNode(link, chunk) === true) return;
-      if (!this.ended) this.requests.fromNode(link, chunk);
+      this.requests.fromNode(link, chunk);
     } catch (error) {
       this.fail(error);
     }
@@ -275,7 +279,7 @@ export class Session implements HandledSession {
   }
 
   #uses(link: NodeLink): boolean {
-    return !this.ended && this.links[link.id] === link;
+    return !this.ended && this.linkTo(link.id) === link;
   }
 
   /** The state of the cluster has changed. A statement that waits for a primary may continue. */
@@ -292,13 +296,18 @@ export class Session implements HandledSession {
     return this.requests.adopt(id, sink);
   }
 
+  /** Returns whether the waiting request was sent. Otherwise `nodesChanged` must follow. */
+  connectionAcquired(node: ByteSink): boolean {
+    return this.requests.connectionAcquired(node);
+  }
+
   /**
    * Called when the connection is released to the pool. Returns whether the session has prepared
    * statements on it.
    */
   released(link: NodeLink): boolean {
     try {
-      return this.requests.released?.(link) ?? true;
+      return this.requests.released(link);
     } catch (error) {
       this.fail(error);
       return true;
@@ -307,26 +316,28 @@ export class Session implements HandledSession {
 
   /** An internal simple query destroyed the unnamed statement on this node. */
   onInternalQuery(link: NodeLink): void {
-    this.run(() => this.requests.onInternalQuery?.(link));
+    this.run(() => this.requests.onInternalQuery(link));
   }
 
   /** Called once a second. */
   tick(): void {
-    if (this.#requests.tick !== undefined) this.run(() => this.requests.tick?.());
+    try {
+      this.requests.tick();
+    } catch (error) {
+      this.fail(error);
+    }
   }
 
   /** Called once a second. `wasActive`: the client has sent data since the last call. */
   adjustIdleTimers(wasActive: boolean): void {
-    const { fastPath } = this;
-    // The timer of a server is right while no other one has the transaction.
-    if (this.ended || (fastPath?.bypassesSession === true && !fastPath.isOnBoth)) return;
+    if (this.ended || !this.requests.mayHaveIdleNodes) return;
     // A hung node may never respond to the internal Sync, which is not client activity.
     if (this.#idleTimers === "restarted" && !wasActive) return;
     if (this.#idleTimers === "restarted") this.#idleTimers = "running";
     if (this.busy || (wasActive && this.inTransaction)) {
-      const stop = () => stopIdleTimers(this.#requests, this.stream.isMidMessage);
+      const stop = () => stopIdleTimers(this.requests, this.stream.isMidMessage);
       if (this.run(stop) === true) this.#idleTimers = "stopped";
-    } else if (this.#idleTimers === "stopped" && this.run(() => startIdleTimers(this.#requests)))
+    } else if (this.#idleTimers === "stopped" && this.run(() => startIdleTimers(this.requests)))
       this.#idleTimers = "restarted";
   }
   #idleTimers: "running" | "stopped" | "restarted" = "running";
@@ -375,21 +386,22 @@ export class Session implements HandledSession {
 
   finish(end: SessionEnd): void {
     if (this.ended) return;
-    const { requests } = this;
+    this.requests.catchUp();
     this.stream.end();
-    requests.finished();
+    this.requests.finished();
     this.ports.ended(end);
   }
 
   /**
-   * Runs a task so that an exception terminates only this session. Returns undefined if it throws.
+   * Applies the handler's deferred state and runs a task. An exception terminates only this session.
+   * Returns undefined if it throws.
    */
   run<T>(task: () => T): T | undefined {
-    this.guard(() => this.fastPath?.catchUp());
+    this.guard(() => this.requests.catchUp());
     return this.guard(task);
   }
 
-  /** Like `run`, without applying fast-path state. */
+  /** Like `run`, without applying deferred state. */
   guard<T>(task: () => T): T | undefined {
     try {
       return task();

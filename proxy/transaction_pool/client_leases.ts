@@ -110,7 +110,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   /** Must be called on disconnect, before the connections are closed. */
   end(): void {
     this.pools.clientCount--;
-    const { hasSentTerminate, links, stream } = this.host.session;
+    const { hasSentTerminate, stream } = this.host.session;
+    const links = this.host.session.currentLinks();
     if (hasSentTerminate) return; // PostgreSQL completes statements sent before Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
@@ -322,7 +323,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
       const { server } = lease;
       if (server?.reported !== this.#reported && session.primaryLink.id === lease.node)
         this.sendChangedParameters(session, server);
-      if (server !== undefined && session.fastPath?.sendWaiting(lease) === true) return;
+      if (server !== undefined && session.connectionAcquired(lease)) return;
       session.nodesChanged();
       this.#releaseIfIdle(); // the route may have changed
     } catch (error) {
@@ -338,7 +339,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     const { session } = this.host;
     const isLogin = this.pools.pool(lease.node).refusal?.error === error;
     // A lagging standby may also reject a setting, such as a new role.
-    const link = isLogin || isDenied(error) ? session.links[lease.node] : undefined;
+    const link = isLogin || isDenied(error) ? session.currentLinks()[lease.node] : undefined;
     // A server that is starting or stopping counts as one that is down.
     const isReachable = error instanceof AcquireTimeout || isDenied(error);
     if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
@@ -452,8 +453,10 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
    * waiting for this client's locks on the primary.
    */
   #leaveStalledStandby(session: Session): void {
-    const { primaryLink, links, router } = session;
-    const link = links.find((each) => each !== undefined && each.id === this.#awaited?.node);
+    const { primaryLink, router } = session;
+    const link = session
+      .currentLinks()
+      .find((each) => each !== undefined && each.id === this.#awaited?.node);
     // Outside a transaction block writes are not tracked, and their locks last until Sync.
     const { hasBegun, wroteData } = router.transaction;
     const mayHaveLocks =
@@ -480,19 +483,19 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
 
   onResponse(from?: Lease): void {
     try {
-      const fastPath = from && this.host.session.fastPath;
-      if (from === undefined || fastPath?.isIdle !== true) this.#releaseIfIdle();
-      else if (fastPath.inTransaction) return;
-      else if (!fastPath.wasSentToBoth) this.#releaseFastPath(from);
-      else for (const lease of this.#leases) if (lease?.server) this.#releaseFastPath(lease);
+      const { releasable } = this.host.session;
+      if (from === undefined || releasable === "unknown") this.#releaseIfIdle();
+      else if (releasable === "none") return;
+      else if (releasable === "responder") this.#releaseDirectly(from);
+      else for (const lease of this.#leases) if (lease?.server) this.#releaseDirectly(lease);
       if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.host.session);
     } catch (error) {
       this.host.session.fail(error);
     }
   }
 
-  /** A connection used only by the fast path can be released without notifying the session. */
-  #releaseFastPath(lease: Lease): void {
+  /** Releases without notifying the session, unless the connection needs cleanup. */
+  #releaseDirectly(lease: Lease): void {
     const { server } = lease;
     const isUnchanged =
       server !== undefined && !server.needsDeallocate && !server.hasParameterDrift;
@@ -518,7 +521,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
       if (lease?.server === undefined || lease.isBusy) continue;
       if (isSetting && this.#needsInspection(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
-      const link = session.links[lease.node];
+      const link = session.currentLinks()[lease.node];
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
         if (session.primaryLink === link) this.#reported = lease.server.reported;

@@ -64,7 +64,8 @@ export class Rebalancing {
 
   run(session: Session): void {
     if (session.ended || session.busy || session.inTransaction || session.stream.isReading) return;
-    const { router, links } = session;
+    const { router } = session;
+    const links = session.currentLinks();
     this.#state = "requested";
     // A node may be about to become primary. The session switches by itself once it knows what
     // state it would lose.

@@ -100,7 +100,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       recordHit() {},
     },
   });
-  linksOf.set(session, session.links);
+  linksOf.set(session, session.currentLinks());
   return session;
 }
 

@@ -16,7 +16,7 @@ describe.each(["streaming_replication", "native_replication"] as const)("%s", (m
       cluster.respond(before);
       cluster.send(request);
       const { promise, resolve } = Promise.withResolvers<void>();
-      cluster.fixture.session.requests.onCancel?.(promise);
+      cluster.fixture.session.requests.onCancel(promise);
       // The error waits for the cancel request, which could otherwise hit the next statement.
       expect(cluster.respond()).toBe("");
       resolve();
@@ -33,7 +33,7 @@ test("a Query after a COMMIT without a Sync does not report a failed transaction
   cluster.respond(`Q BEGIN | ${run("COMMIT")} | H`);
   cluster.send(requests.Query);
   const { promise, resolve } = Promise.withResolvers<void>();
-  cluster.fixture.session.requests.onCancel?.(promise);
+  cluster.fixture.session.requests.onCancel(promise);
   expect(cluster.respond()).toBe("");
   resolve();
   await new Promise(setImmediate);

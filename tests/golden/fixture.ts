@@ -249,7 +249,7 @@ export class Fixture {
       bufferedSizeMax: options.wholeSizeMax,
     });
     this.nodes = ids.map((id) => {
-      const link = this.session.links[id] as NodeLink;
+      const link = this.session.currentLinks()[id] as NodeLink;
       return new FixtureNode(id, servers[id] as ModelPostgres, sinks[id] as FixtureSink, link);
     });
   }
@@ -417,7 +417,7 @@ export class Fixture {
     const fixture = this;
     return {
       leases: this.mockLeases?.leases((id, bytes) => {
-        const link = this.session.links[id];
+        const link = this.session.currentLinks()[id];
         if (link !== undefined) this.#notify(link, new Uint8Array(bytes));
       }),
       statements,

@@ -12,6 +12,7 @@ import {
   type StatementCache,
   type StatementSharing,
 } from "../../proxy/session/statements/shared_statements.ts";
+import { fastPathOf } from "./fast_path/fast_path_of.ts";
 import type { ModelPostgres } from "./model/model_postgres.ts";
 
 export class MockLeases {
@@ -35,9 +36,9 @@ export class MockLeases {
     if (isFull) return;
     const awaited = this.#awaited;
     this.#awaited = undefined;
-    if (awaited !== undefined && session.fastPath?.bypassesSession && session.busy) {
+    if (awaited !== undefined && fastPathOf(session)?.bypassesSession && session.busy) {
       this.#acquire(awaited.id);
-      if (session.fastPath.sendWaiting(awaited.sink)) return;
+      if (session.connectionAcquired(awaited.sink)) return;
     }
     session.nodesChanged();
   }
@@ -91,9 +92,9 @@ export class MockLeases {
 
   /** Takes back what the session does not need any more. */
   onReceived(session: Session): void {
-    if (session.busy || session.fastPath?.inTransaction === true) return;
+    if (session.busy || fastPathOf(session)?.inTransaction === true) return;
     for (const [id, leased] of this.#lent) {
-      const link = session.links[id];
+      const link = session.currentLinks()[id];
       const server = this.#servers[id];
       if (link === undefined || server === undefined || !isAtRest(link)) continue;
       if (server.sql.isListening) continue;

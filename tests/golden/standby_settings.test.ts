@@ -95,7 +95,7 @@ test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () =>
   const fixture = new Fixture({ nodes: 2 });
   for (const step of steps) {
     fixture.send(concat(step.split(" | ").map(messageOf)));
-    if (step === steps.at(-1)) expect(fixture.session.links[1]?.busy).toBe(false);
+    if (step === steps.at(-1)) expect(fixture.session.currentLinks()[1]?.busy).toBe(false);
     fixture.settle();
   }
 });
@@ -353,7 +353,7 @@ function readerAfter(...steps: readonly string[]): number {
     else settles(fixture, [query(step)]);
   }
   fixture.send(query("SELECT 1"));
-  return fixture.session.links.findIndex((link) => link?.busy);
+  return fixture.session.currentLinks().findIndex((link) => link?.busy);
 }
 
 test.each([
@@ -395,6 +395,6 @@ test("a session whose settings are unknown does not continue writing to a former
     settles(fixture, [query(sql)]);
   fixture.promote(fixture.nodes[2] as FixtureNode);
   fixture.send(query("INSERT INTO t VALUES (1)"));
-  expect(fixture.session.links[0]?.busy).toBe(false);
+  expect(fixture.session.currentLinks()[0]?.busy).toBe(false);
   expect(fixture.needsPrimary).toBe(true);
 });

@@ -15,7 +15,13 @@ import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { Observer, SessionPorts } from "../handler/ports.ts";
-import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
+import type {
+  HandledSession,
+  Releasable,
+  RequestHandler,
+  SegmentState,
+  SessionOptions,
+} from "../handler/request_handler.ts";
 import { sendSync } from "../protocol/internal_messages.ts";
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
@@ -45,6 +51,8 @@ import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
 import { WaitingMessage } from "./waiting_message.ts";
 
 export class ForwardedRequests implements RequestHandler, ResponseEvents, SessionContext {
+  /** Set after a stateless request, and cleared on any other message. */
+  fastPath: FastPath | undefined;
   readonly #session: HandledSession;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
@@ -120,6 +128,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.#observer;
   }
   set observer(observer: Observer | undefined) {
+    this.catchUp();
     this.#observer = observer;
     this.responses.observer = observer;
   }
@@ -133,8 +142,23 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.responses.primaryLink;
   }
 
-  get busy(): boolean {
-    return !this.responses.empty;
+  get isClientWaiting(): boolean {
+    if (this.fastPath?.bypassesSession === true) return !this.fastPath.isIdle;
+    return !this.responses.empty || this.stream.isBusy;
+  }
+
+  get inTransaction(): boolean {
+    if (this.fastPath?.bypassesSession === true) return this.fastPath.inTransaction;
+    return this.transaction.isOpen;
+  }
+
+  get segmentState(): SegmentState {
+    if (!this.segment.isOpen) return "closed";
+    return this.segment.hasExecuted ? "executed" : "open";
+  }
+
+  get usesQueryCache(): boolean {
+    return this.cache !== undefined;
   }
 
   get ended(): boolean {
@@ -157,10 +181,65 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.effects.settings;
   }
 
+  get settingStatements(): readonly string[] | undefined {
+    return this.settings?.statements;
+  }
+
+  lacksSettings(node: NodeLink["id"]): boolean {
+    return this.settings?.areOn(node) === false;
+  }
+
   get expects(): Expected {
     if (this.segment.discarding) return "sync";
     if (this.#waiting.isBeingCancelled) return "nothing";
     return this.copyIn.mayRead ? "data" : "request";
+  }
+
+  // ---------------------------------------------------------------- fast path
+
+  catchUp(): void {
+    this.fastPath?.catchUp();
+  }
+
+  connectionAcquired(node: ByteSink): boolean {
+    return this.fastPath?.sendWaiting(node) === true;
+  }
+
+  get releasable(): Releasable {
+    const { fastPath } = this;
+    if (fastPath?.isIdle !== true) return "unknown";
+    if (fastPath.inTransaction) return "none";
+    return fastPath.wasSentToBoth ? "all" : "responder";
+  }
+
+  get mayHaveIdleNodes(): boolean {
+    return this.fastPath?.bypassesSession !== true || this.fastPath.isOnBoth;
+  }
+
+  recordLastStatements(): void {
+    this.catchUp();
+  }
+
+  useFastPath(fastPath: FastPath): void {
+    this.fastPath = fastPath;
+  }
+
+  get hasOnlyFastPathBegin(): boolean {
+    return this.fastPath?.hasOnlyBegun === true;
+  }
+
+  onBeginTimeout(): void {
+    this.catchUp();
+    // A BEGIN that waits for the next primary would start the timer again each time that it is read.
+    if (!this.stream.isBusy) this.nodesChanged();
+  }
+
+  clearRequestCache(): void {
+    this.catchUp();
+    this.fastPath = undefined;
+    this.#extended.stateless.clear();
+    this.router.stateless.clearPrivate();
+    this.responses.clearSpares();
   }
 
   // ---------------------------------------------------------------- the client's bytes
@@ -169,25 +248,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.#session.stream;
   }
 
-  useFastPath(useFastPath: FastPath): void {
-    this.#session.fastPath = useFastPath;
-  }
-
-  get hasOnlyFastPathBegin(): boolean {
-    return this.#session.fastPath?.hasOnlyBegun === true;
-  }
-
-  onBeginTimeout(): void {
-    this.#session.fastPath?.catchUp();
-    // A BEGIN that waits for the next primary would start the timer again each time that it is read.
-    if (!this.stream.isBusy) this.nodesChanged();
-  }
-
-  clearRequestCache(): void {
-    this.#session.fastPath = undefined;
-    this.#extended.stateless.clear();
-    this.router.stateless.clearPrivate();
-    this.responses.clearSpares();
+  fromClient(chunk: Uint8Array): void {
+    if (this.fastPath?.fromClient(chunk) === true) return;
+    this.catchUp();
+    this.stream.receive(chunk);
   }
 
   respondFromCache(chunk: Uint8Array): boolean {
@@ -203,8 +267,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   begin(bytes: Uint8Array): void {
     const { responses } = this;
-    this.#session.fastPath = undefined;
     responses.leaveSteadyState();
+    this.fastPath = undefined;
     this.out.open(bytes);
     if (!responses.empty) {
       responses.splitBatch(); // these bytes may use the portal of the request before them
@@ -424,6 +488,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   // ---------------------------------------------------------------- server messages
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
+    if (this.fastPath?.fromNode(link, chunk) === true || this.ended) return;
+    this.catchUp();
     if (this.#transparent) {
       this.responses.toClient(chunk);
       return;
@@ -488,6 +554,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   nodesChanged(): void {
+    this.catchUp();
     const { stream } = this.#session;
     if (!this.responses.empty) this.responses.leaveSteadyState(); // `onDrained` must follow the response
     if (this.ended || !this.responses.empty || stream.isReading) return;
@@ -500,6 +567,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
+    this.catchUp();
     return adopt(this, id, sink);
   }
 
@@ -516,6 +584,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   released(link: NodeLink): boolean {
+    this.catchUp();
     link.markClean();
     if (link.fatal) this.#losses.released(link);
     return this.#extended.released(link);
@@ -526,6 +595,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   // ---------------------------------------------------------------- the session
+
+  tick(): void {}
 
   clientDrained(): void {
     this.responses.clientDrained();

@@ -18,7 +18,7 @@ import type { Observer } from "./ports.ts";
  */
 export type Expected = "request" | "data" | "sync" | "nothing";
 
-/** Handles client messages. A reader that retains them needs none of the optional methods. */
+/** What `ClientStream` needs of a `RequestHandler`. */
 export interface MessageReader {
   readonly expects: Expected;
   /** Messages are used after handling, so they must be complete and never overwritten. */
@@ -27,32 +27,32 @@ export interface MessageReader {
    * Tries to serve a chunk that starts at a message boundary from the cache. Returns whether it
    * did.
    */
-  respondFromCache?(chunk: Uint8Array): boolean;
+  respondFromCache(chunk: Uint8Array): boolean;
   /**
    * Called for input when no message is waiting. Returns true if it was forwarded unparsed, as for
    * a replication connection.
    */
-  received?(chunk: Uint8Array): boolean;
+  received(chunk: Uint8Array): boolean;
   /** Called before the messages in `bytes` are handled. */
-  begin?(bytes: Uint8Array): void;
+  begin(bytes: Uint8Array): void;
   /** The messages at [from, to) were handled, and the session stops reading for now. */
   flush(bytes: Uint8Array, from: number, to: number): void;
   /**
    * Whether a long message, or data for COPY, can be handled before its end has arrived. "wait": it must be
    * read again later.
    */
-  canStream?(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
+  canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
   /**
    * The message just handled, starting at `at`, is incomplete. Returns whether it is streamed to a
    * node.
    */
-  beginStreaming?(bytes: Uint8Array, at: number): boolean;
+  beginStreaming(bytes: Uint8Array, at: number): boolean;
   /** Forwards the next piece of the streamed message, from the start of the chunk. */
-  forwardRest?(bytes: Uint8Array, isLast: boolean): void;
+  forwardRest(bytes: Uint8Array, isLast: boolean): void;
   /** This message is ignored, as its segment has failed. */
-  skipped?(bytes: Uint8Array, at: number, end: number): void;
+  skipped(bytes: Uint8Array, at: number, end: number): void;
   /** Whether the first message of these chunks belongs to a BEGIN that waits for a connection. */
-  waitingBegin?(chunks: readonly Uint8Array[]): WaitingBegin;
+  waitingBegin(chunks: readonly Uint8Array[]): WaitingBegin;
 }
 
 interface SessionDeps {
@@ -149,7 +149,7 @@ export class ClientStream {
 
   get waitingBegin(): WaitingBegin {
     if (!this.#isStalled || this.#backlog === undefined) return "none";
-    return this.#session.requests.waitingBegin?.(this.#backlog) ?? "none";
+    return this.#session.requests.waitingBegin(this.#backlog);
   }
 
   get isReading(): boolean {
@@ -185,14 +185,14 @@ export class ClientStream {
       return;
     }
     const { requests } = this.#session;
-    if (this.#respondFromCache(chunk) || requests.received?.(chunk) === true) return;
+    if (this.#respondFromCache(chunk) || requests.received(chunk)) return;
     this.#scan(
       requests.retainsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk,
     );
   }
 
   #respondFromCache(chunk: Uint8Array): boolean {
-    return this.#isBetweenMessages && this.#session.requests.respondFromCache?.(chunk) === true;
+    return this.#isBetweenMessages && this.#session.requests.respondFromCache(chunk);
   }
 
   /** Whether the next bytes begin a message that no observer must see. */
@@ -207,7 +207,7 @@ export class ClientStream {
     const session = this.#session;
     const { requests } = session;
     this.#state = "reading";
-    requests.begin?.(bytes);
+    requests.begin(bytes);
     const end = bytes.length;
     const from = this.#forwardBody(bytes);
     let at = from;
@@ -273,7 +273,7 @@ export class ClientStream {
     const taken = Math.min(this.#bodyLeft, bytes.length);
     this.#bodyLeft -= taken;
     if (this.#isForwarded)
-      this.#session.requests.forwardRest?.(bytes.subarray(0, taken), this.#bodyLeft === 0);
+      this.#session.requests.forwardRest(bytes.subarray(0, taken), this.#bodyLeft === 0);
     return taken;
   }
 
@@ -300,13 +300,13 @@ export class ClientStream {
       const prefix = Math.min(PREFIX_SIZE, this.#bufferedSizeMax);
       if (available < prefix) return prefix;
     }
-    const canStream = requests.canStream?.(type, bytes, at, end) ?? false;
+    const canStream = requests.canStream(type, bytes, at, end);
     if (canStream === false) return size;
     if (canStream !== "wait" && this.#observer !== undefined)
       this.#observe(this.#observer, bytes, at, end);
     if (canStream !== "wait" && session.message(type, bytes, at, end, false)) {
       this.#bodyLeft = size - available;
-      this.#isForwarded = requests.beginStreaming?.(bytes, at) === true;
+      this.#isForwarded = requests.beginStreaming(bytes, at);
     } else {
       if (canStream !== "wait") this.#markObserved();
       this.#stall(bytes.subarray(at));

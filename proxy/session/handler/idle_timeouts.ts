@@ -11,8 +11,10 @@ import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 export interface TimedNodes {
   readonly links: readonly (NodeLink | undefined)[];
   readonly primaryLink: NodeLink;
-  /** Set if reads may be served from the query cache. */
-  readonly cache?: object | undefined;
+  /** Whether reads may be served from the query cache. */
+  readonly usesQueryCache: boolean;
+  /** False if one server is known to run the whole transaction, so its timer is correct. */
+  readonly mayHaveIdleNodes: boolean;
   /**
    * Whether the session would end if this node ended the transaction. A standby counts only when no other node has
    * the transaction, as the client must not wait for a standby that hangs and that it does not need.
@@ -33,7 +35,7 @@ function idleInTransaction(nodes: TimedNodes): readonly NodeLink[] {
 /** Returns whether a timer was stopped. `isMidMessage`: the primary may have got a part of a message of a failed COPY. */
 export function stopIdleTimers(nodes: TimedNodes, isMidMessage: boolean): boolean {
   // A single server runs all statements itself, so its timer is right.
-  if (nodes.links.filter(Boolean).length < 2 && nodes.cache === undefined) return false;
+  if (nodes.links.filter(Boolean).length < 2 && !nodes.usesQueryCache) return false;
   const links = idleInTransaction(nodes).filter(
     (link) => !isMidMessage || link !== nodes.primaryLink,
   );

@@ -8,10 +8,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import type { CacheDeps } from "../cache/session_cache.ts";
-import type { FastPath } from "../forwarding/fast_path/fast_path.ts";
-import type { NodeSettings } from "../forwarding/node_settings.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import type { NodeWait } from "../replication/node_wait.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";
@@ -39,8 +36,6 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
-  /** Set by the handler after a stateless request, and cleared on any other message. */
-  fastPath: FastPath | undefined;
   readonly ended: boolean;
   /** The session state on the servers. */
   readonly stateLevel: SessionStateLevel;
@@ -65,22 +60,38 @@ export interface HandledSession {
   abortCopy(): true;
 }
 
-export interface RequestHandler extends MessageReader, TimedNodes {
-  /** By node id. */
-  readonly links: readonly (NodeLink | undefined)[];
-  readonly primaryLink: NodeLink;
-  /** Whether a response is pending. */
-  readonly busy: boolean;
-  /** Receives all server messages while set. */
-  observer: Observer | undefined;
-  /** Only native replication and snapshot isolation have it. */
-  readonly wait?: NodeWait;
-  /** Only the other modes have it. */
-  readonly segment?: { readonly isOpen: boolean; readonly hasExecuted: boolean };
-  /** Only in the other modes, after a SET under session pooling. */
-  readonly settings?: Pick<NodeSettings, "statements" | "areOn"> | undefined;
+export interface RequestHandler
+  extends HandlerState,
+    ClientMessages,
+    ServerEvents,
+    HandlerLifecycle {}
 
-  // ---------------------------------------------------------------- the client's messages
+/** `executed`: the open segment contains an Execute. */
+export type SegmentState = "closed" | "open" | "executed";
+
+/**
+ * The pooled connections that can be released after a response without calling `released`.
+ * `responder`: the one that sent it. `unknown`: the caller must check each link.
+ */
+export type Releasable = "none" | "responder" | "all" | "unknown";
+
+/** Reading these has no side effect. The links and `segmentState` may lag until `catchUp`. */
+interface HandlerState extends TimedNodes {
+  readonly inTransaction: boolean;
+  /** Whether a request is pending, stalled or partly sent. */
+  readonly isClientWaiting: boolean;
+  /** The client's segment as the servers see it. */
+  readonly segmentState: SegmentState;
+  readonly releasable: Releasable;
+  /** The statements that replay the session's settings, if known. Session pooling only. */
+  readonly settingStatements: readonly string[] | undefined;
+  /** Whether this node has missed a SET. */
+  lacksSettings(node: NodeId): boolean;
+}
+
+interface ClientMessages extends MessageReader {
+  /** Receives raw input, and passes what it cannot handle as a whole to the `ClientStream`. */
+  fromClient(chunk: Uint8Array): void;
 
   // Each method handles the message at [at, end) and returns false if it must wait. `isComplete` is
   // false if only a prefix has arrived.
@@ -100,13 +111,41 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   unexpectedInCopy(type: number, at: number, end: number): boolean;
   terminate(): boolean;
 
-  // ---------------------------------------------------------------- the session
-
+  /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
+  rejectWaiting(type: number, error: Uint8Array): boolean;
+  /** A cancel request arrived. `sending` resolves when the busy nodes, if any, have received it. */
+  onCancel(sending: Promise<unknown> | undefined): void;
   /** The client's socket has sent all waiting bytes. */
   clientDrained(): void;
   sendAsync(frame: Uint8Array): void;
-  /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
-  rejectWaiting?(type: number, error: Uint8Array): boolean;
+}
+
+/** See the methods of the same names in `Session`. */
+interface ServerEvents {
+  fromNode(link: NodeLink, chunk: Uint8Array): void;
+  nodeLost(link: NodeLink, message: string): void;
+  retire(link: NodeLink, graceful: boolean): void;
+  onShutdownChecked(link: NodeLink, isAlive: boolean): void;
+  nodesChanged(): void;
+  adopt(id: NodeId, sink: ByteSink): NodeLink;
+
+  // Called only under transaction pooling.
+  connectionAcquired(node: ByteSink): boolean;
+  released(link: NodeLink): boolean;
+  onInternalQuery(link: NodeLink): void;
+}
+
+interface HandlerLifecycle {
+  /** Receives all server messages while set. */
+  observer: Observer | undefined;
+  /** Applies deferred state. `Session.run` calls it; methods reached another way call it themselves. */
+  catchUp(): void;
+  /** Called once a second. */
+  tick(): void;
+  /** Reports the last statements to `ports.recorder` if they were only counted. */
+  recordLastStatements(): void;
+  /** Frees the cached requests of a client that has long been idle. */
+  clearRequestCache(): void;
   /**
    * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
    * finish first; `Session.onIdle` follows then.
@@ -114,24 +153,4 @@ export interface RequestHandler extends MessageReader, TimedNodes {
   prepareToEnd(error: Uint8Array | undefined): boolean;
   /** The session is over. */
   finished(): void;
-  /** The client has sent a cancel request. `sending` resolves when the busy nodes have received it, if there are any. */
-  onCancel?(sending: Promise<unknown> | undefined): void;
-  /** Called once a second. */
-  tick?(): void;
-  /** Reports the last statements to `ports.recorder` if they were only counted. */
-  recordLastStatements?(): void;
-  /** Frees the cached requests of a client that has long been idle. */
-  clearRequestCache?(): void;
-
-  // ---------------------------------------------------------------- the nodes
-
-  fromNode(link: NodeLink, chunk: Uint8Array): void;
-  nodeLost(link: NodeLink, message: string): void;
-  retire(link: NodeLink, graceful: boolean): void;
-  onShutdownChecked(link: NodeLink, isAlive: boolean): void;
-  nodesChanged(): void;
-  adopt(id: NodeId, sink: ByteSink): NodeLink;
-  /** These two are called only under transaction pooling. */
-  released?(link: NodeLink): boolean;
-  onInternalQuery?(link: NodeLink): void;
 }

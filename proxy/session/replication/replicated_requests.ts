@@ -13,7 +13,13 @@ import { runIsolated } from "../handler/guarded.ts";
 import { InternalResponses } from "../handler/internal_responses.ts";
 import { OtherSessions } from "../handler/other_sessions.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../handler/ports.ts";
-import type { HandledSession, RequestHandler, SessionOptions } from "../handler/request_handler.ts";
+import type {
+  HandledSession,
+  Releasable,
+  RequestHandler,
+  SegmentState,
+  SessionOptions,
+} from "../handler/request_handler.ts";
 import { mayPartlyPersist } from "../protocol/effects.ts";
 import type { ByteSink } from "../protocol/pending_response.ts";
 import { fieldOf } from "../protocol/server_frames.ts";
@@ -123,6 +129,19 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#scripts.hasScript || this.#fastPath.isRunning;
   }
 
+  get isClientWaiting(): boolean {
+    return this.busy || this.client.stream.isBusy;
+  }
+
+  get inTransaction(): boolean {
+    return this.router.transaction.isOpen;
+  }
+
+  /** Every exchange with a node ends with ReadyForQuery. */
+  get segmentState(): SegmentState {
+    return "closed";
+  }
+
   get observer(): Observer | undefined {
     return this.#output.observer;
   }
@@ -147,6 +166,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   }
 
   // ---------------------------------------------------------------- the client's messages
+
+  fromClient(chunk: Uint8Array): void {
+    this.client.stream.receive(chunk);
+  }
 
   respondFromCache(chunk: Uint8Array): boolean {
     return this.#fastPath.tryCached(chunk);
@@ -239,6 +262,9 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#runScript(this.#queries.run(query, sent));
     this.executor.abandoned.onMainStart(seconds);
   }
+
+  /** Links and transaction status never lag here, and scripts apply `DeferredState` themselves. */
+  catchUp(): void {}
 
   recordLastStatements(): void {
     this.#fastPath.deferredState.recordLastStatements();
@@ -341,7 +367,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
   // ---------------------------------------------------------------- the nodes
 
   fromNode(link: Replica, chunk: Uint8Array): void {
-    if (link.lost) return;
+    if (link.lost || this.client.ended) return;
     this.wait.ticks = 0;
     this.others.onChunk();
     if (this.#fastPath.receive(link, chunk)) {
@@ -405,6 +431,10 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#fastPath.tick();
     this.wait.tick();
     this.executor.abandoned.tick();
+  }
+
+  get mayHaveIdleNodes(): boolean {
+    return true;
   }
 
   dependsOn(): boolean {
@@ -494,5 +524,49 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#fastPath.deferredState.apply();
     this.#output.isGone = true;
     this.group.turn.release();
+  }
+
+  // ---------------------------------------------------------------- unused in these modes
+
+  // Messages are retained whole, never streamed or forwarded unparsed.
+  begin(): void {}
+  skipped(): void {}
+  forwardRest(): void {}
+  received(): boolean {
+    return false;
+  }
+  canStream(): boolean {
+    return false;
+  }
+  beginStreaming(): boolean {
+    return false;
+  }
+
+  // The session keeps its connections, so it never waits for one or replays settings.
+  onInternalQuery(): void {}
+  waitingBegin(): "none" {
+    return "none";
+  }
+  rejectWaiting(): boolean {
+    return false;
+  }
+  connectionAcquired(): boolean {
+    return false;
+  }
+  released(): boolean {
+    return true;
+  }
+  lacksSettings(): boolean {
+    return false;
+  }
+  get releasable(): Releasable {
+    return "unknown";
+  }
+  get settingStatements(): undefined {
+    return undefined;
+  }
+
+  get usesQueryCache(): boolean {
+    return false;
   }
 }

@@ -10,6 +10,7 @@ import { IN_TRANSACTION } from "../../../proxy/session/protocol/pending_response
 import { concat, Fixture } from "../fixture.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
+import { fastPathOf } from "./fast_path_of.ts";
 import {
   anyEvent,
   type Event,
@@ -151,7 +152,7 @@ test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
     if (!isLate) for (const node of fixture.nodes) fixture.receive(node, 1);
     const begun = concat([commandComplete("BEGIN"), readyWith(IN_TRANSACTION)]);
     expect(fixture.seen.subarray(before)).toEqual(begun);
-    expect(fixture.session.fastPath?.bypassesSession).toBe(true);
+    expect(fastPathOf(fixture.session)?.bypassesSession).toBe(true);
   },
 );
 

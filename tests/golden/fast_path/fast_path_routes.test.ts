@@ -7,6 +7,7 @@ import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path
 import { cacheParams } from "../../proxy/cache/cache_params.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
+import { fastPathOf } from "./fast_path_of.ts";
 
 function run(fixture: Fixture, request: Uint8Array, times = 1): void {
   for (let time = 0; time < times; time++) {
@@ -22,8 +23,8 @@ test("a connection that has had only fast-path reads is reset for the next clien
   run(fixture, query("INSERT INTO t VALUES (1)"), 3);
   expect(fixture.nodes[1]?.link.dirty).toBe(false);
   run(fixture, query("SELECT 1"));
-  expect(fixture.session.fastPath?.isIdle).toBe(true);
-  expect(fixture.session.links[1]?.dirty).toBe(true);
+  expect(fastPathOf(fixture.session)?.isIdle).toBe(true);
+  expect(fixture.session.currentLinks()[1]?.dirty).toBe(true);
 });
 
 test("a read returns from another standby when its own one has caught up", () => {
@@ -79,12 +80,12 @@ test("the routes do not keep many long statements that the client has closed", (
   const known = Array.from({ length: 10 }, () => {
     run(fixture, concat([parse("s", "SELECT 1".padEnd(100_000)), describeOf("S", "s"), sync]));
     run(fixture, request, 2);
-    const found = fixture.session.fastPath?.routes.find(request);
+    const found = fastPathOf(fixture.session)?.routes.find(request);
     run(fixture, concat([closeOf("S", "s"), sync]));
     return found;
   });
   run(fixture, query("SELECT 1"), 3);
-  const { fastPath } = fixture.session;
+  const fastPath = fastPathOf(fixture.session);
   expect(fastPath?.isIdle).toBe(true);
   expect(known).not.toContain(undefined);
   expect(
@@ -127,7 +128,7 @@ test("the default isolation level is queried again after ten seconds, also after
   now = 9000;
   fixture.setStatus(0, "up"); // the routes are learned anew, for the next ten seconds
   read(naming, usual, naming, naming);
-  expect(fixture.session.fastPath?.isIdle).toBe(true);
+  expect(fastPathOf(fixture.session)?.isIdle).toBe(true);
   expect(lookups).toBe(1);
   now = 18_000;
   read(usual);

@@ -12,6 +12,7 @@ import { rulesOf } from "../../proxy/routing/rules.ts";
 import { concat, Fixture, type FixtureNode, type FixtureOptions } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
+import { fastPathOf, leaveFastPath } from "./fast_path_of.ts";
 
 /** What the shared connections of the present play have, by node. */
 let kept: StatementCache[] = [];
@@ -204,14 +205,11 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   let wasInTransaction = false;
   const settle = () => fixture.settle();
   const act = (action: () => void) => {
-    if (variant !== "relayed") {
-      session.fastPath?.catchUp(); // it may keep a request that waits for a connection
-      session.fastPath = undefined;
-    }
+    if (variant !== "relayed") leaveFastPath(session);
     if (fixture.ended === undefined) action();
     if (options.shares && options.nodes > 1 && fixture.nodes[0]?.gone)
       countedUntilLoss ??= fixture.statements.length;
-    wasInTransaction = session.fastPath?.inTransaction === true;
+    wasInTransaction = fastPathOf(session)?.inTransaction === true;
     fixture.runTasks(); // the relay answers a late BEGIN at once, and the session as its next task
     if (options.slowClientReads && fixture.client.full) {
       fixture.clientFull(false);
@@ -229,7 +227,7 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   for (const [at, [request, before = "nothing", after = "nothing"]] of steps.entries()) {
     const isSplit = options.splitSteps?.includes(at) === true;
     act(() => (isSplit ? sendSplit(request) : fixture.send(request)));
-    if (session.fastPath?.bypassesSession === true) relayed++;
+    if (fastPathOf(session)?.bypassesSession === true) relayed++;
     if (wasInTransaction) stepsInTransactions.push(at);
     // The relay sets no timer for a late BEGIN whose statement has come with it.
     if (fixture.ended === undefined && session.busy) fixture.advanceTime();

@@ -115,7 +115,7 @@ function count(cluster: Cluster, { first = [], output }: Talk): readonly string[
     statements: cluster.shares ? enablePooling(kept) : undefined,
   });
   const send = (line: string) => {
-    if (cluster.isAlwaysNew) fixture.session.requests.clearRequestCache?.();
+    if (cluster.isAlwaysNew) fixture.session.requests.clearRequestCache();
     fixture.send(concat(line.split(" | ").map(messageOf)));
     return fixture.countRoundTrips();
   };

@@ -3,6 +3,7 @@ import { edenGC, fullGC } from "bun:jsc";
 import { expect, test } from "bun:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { fastPathOf } from "../../golden/fast_path/fast_path_of.ts";
 import { EngineClient, engineFixture } from "../engine_fixture.ts";
 import { ServerConn } from "../server_conn.ts";
 
@@ -80,7 +81,7 @@ test("a long idle client drops its read caches and rebuilds them", async () => {
   const client = await connect();
   const fastPathAfterReads = async () => {
     for (let value = 0; value < 4; value++) await client.query(`SELECT ${value}`);
-    return [...engine.clients.inSession][0]?.session.fastPath;
+    return fastPathOf([...engine.clients.inSession][0]?.session);
   };
   const first = await fastPathAfterReads();
   engine.clients.tick(false);
