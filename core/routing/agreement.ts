@@ -19,6 +19,8 @@ export type Agreement =
   | {
       readonly kind: "kinds";
       readonly mismatched: readonly NodeId[];
+      /** The response kind of each node. */
+      readonly kinds: ReadonlyMap<NodeId, string>;
       readonly expected: string;
       /** Whether `expected` comes from a majority rather than from the main node alone. */
       readonly byMajority: boolean;
@@ -39,7 +41,8 @@ export function compareResponses(
     );
     const mismatched = responses.filter(({ kind }) => kind !== expected).map(({ node }) => node);
     const details = responses.map(detailOf).join(" ");
-    return { kind: "kinds", mismatched, expected, byMajority, details };
+    const kinds = new Map(responses.map(({ node, kind }) => [node, kind]));
+    return { kind: "kinds", mismatched, kinds, expected, byMajority, details };
   }
   const countKeys = responses.map(({ rowCounts }) => rowCounts.join());
   if (countKeys.every((countKey) => countKey === countKeys[0])) return { kind: "same" };

@@ -84,17 +84,12 @@ export class MismatchHandler {
   /** pgpool cannot know which node is correct, so the session cannot continue. */
   terminateSession(
     sql: string,
-    { mismatched, expected, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
+    { mismatched, kinds, expected, byMajority, details }: Extract<Agreement, { kind: "kinds" }>,
   ): void {
     const host = this.#host;
     for (const node of mismatched) {
       const who = byMajority ? "majority" : "main";
-      const kind =
-        details
-          .split(" ")
-          .find((each) => each.startsWith(`${node}[`))
-          ?.charAt(2) ?? "?";
-      const message = `packet kind of backend ${node} ['${kind}'] does not match with main/majority nodes packet kind ['${expected}']`;
+      const message = `packet kind of backend ${node} ['${kinds.get(node)}'] does not match with main/majority nodes packet kind ['${expected}']`;
       this.#host.replication.warn(message, `the ${who} decides`);
       host.toClient(noticeResponse({ severity: "WARNING", code: "01000", message }));
     }
