@@ -405,10 +405,16 @@ const preparedTag = Buffer.from("PREPARE TRANSACTION");
 const isCommit = (chunk: Uint8Array, tagAt: number): boolean =>
   hasAt(chunk, tagAt, commitTag) || hasAt(chunk, tagAt, preparedTag);
 
-/** The number of rows in the command tag of INSERT, UPDATE or DELETE; otherwise 0. */
+const writeTags = ["INSERT", "UPDATE", "DELETE", "MERGE"].map((tag) => Buffer.from(tag));
+
+function isWrite(chunk: Uint8Array, tagAt: number): boolean {
+  for (const tag of writeTags) if (hasAt(chunk, tagAt, tag)) return true;
+  return false;
+}
+
+/** The number of rows in the command tag of INSERT, UPDATE, DELETE or MERGE; otherwise 0. */
 function rowsChanged(chunk: Uint8Array, from: number, to: number): number {
-  const first = chunk[from + HEADER_SIZE];
-  if (first !== 0x49 && first !== 0x55 && first !== 0x44) return 0; // I, U, D
+  if (!isWrite(chunk, from + HEADER_SIZE)) return 0;
   // The number follows the last space of a tag with two or three words.
   let count = 0;
   let multiplier = 1;

@@ -33,3 +33,14 @@ test.each([1, 10])("the warning has the packet kind of node %d", (failing) => {
   );
   expect(outputOf("DELETE FROM t", responses)).toContain(`packet kind of backend ${failing} ['E']`);
 });
+
+test.each([
+  ["DELETE", "DELETE FROM t", true],
+  ["MERGE", "MERGE INTO t USING t AS s ON t.n = s.n WHEN MATCHED THEN DELETE", true],
+  ["MOVE", "MOVE ALL IN c", false],
+])("row counts of %s are compared only if it changes rows", (tag, sql, isCompared) => {
+  const output = (count: number) =>
+    outputOf(sql, [success(`${tag} 12`), success(`${tag} ${count}`)]);
+  expect(output(12)).toContain(`${tag} 12`);
+  expect(output(2)).toContain(isCompared ? "XX001" : `${tag} 12`);
+});
