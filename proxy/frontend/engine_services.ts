@@ -10,6 +10,7 @@ import type { QueryCache } from "../cache/query_cache.ts";
 import type { BackendSet, Pool } from "../pool/pool.ts";
 import type { Slots } from "../pool/slots.ts";
 import type { SlowStandbys } from "../pool/slow_standbys.ts";
+import type { ForwardingOptions } from "../session/forwarding/forwarded_requests.ts";
 import type { ChunkCount } from "../session/handler/other_sessions.ts";
 import type { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { RoutingEngine } from "../session/routing/router.ts";
@@ -24,6 +25,7 @@ import type { OtherEngines } from "./other_engines.ts";
 export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly log: Log;
   readonly login: LoginDeps;
+  readonly commonRequests: ForwardingOptions["commonRequests"];
   /**
    * Records which tables are written and read, for the query cache and for read_consistency;
    * undefined without both.

@@ -59,6 +59,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   const session: Session = new Session({
     ports: owner,
     router,
+    commonRequests: engine.commonRequests,
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
     primary: main.node,
     transparent,

@@ -13,8 +13,12 @@ import { decodeBackend, errorField, noticeResponse } from "../../core/wire/backe
 import { forDisplay } from "../../core/wire/encodings.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { BackendSet } from "../pool/pool.ts";
-import type { StatementCounter } from "../session/forwarding/fast_path/fast_path_routes.ts";
-import type { NodeStatementLabel, Observer, StatementEvents } from "../session/handler/ports.ts";
+import type {
+  NodeStatementLabel,
+  Observer,
+  StatementCounter,
+  StatementEvents,
+} from "../session/handler/ports.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { fieldOf } from "../session/protocol/server_frames.ts";
 import type { Session } from "../session/session.ts";

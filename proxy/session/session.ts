@@ -17,17 +17,12 @@ import {
 } from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
+import { ForwardedRequests, type ForwardingOptions } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
-import type {
-  HandledSession,
-  Releasable,
-  RequestHandler,
-  SessionOptions,
-} from "./handler/request_handler.ts";
+import type { HandledSession, Releasable, RequestHandler } from "./handler/request_handler.ts";
 import { stateFlagsAfter } from "./protocol/effects.ts";
 import type { ByteSink, NodeLink } from "./protocol/pending_response.ts";
 import type { NodeWait } from "./replication/node_wait.ts";
@@ -57,7 +52,7 @@ export class Session implements HandledSession {
   /** How the session will end when the nodes have finished what they are doing. */
   #pendingEnd: SessionEnd | undefined;
 
-  constructor(options: SessionOptions) {
+  constructor(options: ForwardingOptions) {
     this.ports = options.ports;
     this.router = options.router;
     this.#stateFlags = options.transparent === true ? stateFlag.other : stateFlag.nothing;

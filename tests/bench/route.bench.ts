@@ -13,7 +13,6 @@ import { nodeId } from "../../core/base/state.ts";
 import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { text } from "../../proxy/session/protocol/messages.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { loadUncached } from "../core/sql/uncached.ts";
@@ -34,7 +33,6 @@ const router = new SessionRouter({
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: Date.now }),
     random: Math.random,
     writes: trackingOf(Date.now),
-    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   },
   user: "u",

@@ -26,7 +26,7 @@ const sink: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 const sql = "SELECT abalance FROM pgbench_accounts WHERE aid = ";
 
-const linksOf = new WeakMap<Session, Session["links"]>();
+const linksOf = new WeakMap<Session, ReturnType<Session["currentLinks"]>>();
 
 function sessionOf(nodes: number, cache?: QueryCache) {
   const engine = {
@@ -35,7 +35,6 @@ function sessionOf(nodes: number, cache?: QueryCache) {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     coarseNow: 0,
     writes: trackingOf(() => 0),
-    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
     random: Math.random,
     state: clusterOf(Array.from({ length: nodes }, () => ({}))),
@@ -61,6 +60,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       );
   }
   const session = new Session({
+    commonRequests: new SharedFastPathCache(),
     ports: {
       client: sink,
       ended() {},

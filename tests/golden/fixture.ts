@@ -211,7 +211,6 @@ export class Fixture {
         return clock();
       },
       writes: this.writes,
-      commonRequests: options.commonRequests ?? new SharedFastPathCache(),
       nodeOfPid: options.nodeOfPid ?? (() => undefined),
       random,
       get state() {
@@ -241,6 +240,7 @@ export class Fixture {
     const given = { ports: this.#ports(options), router: this.router, nodes: seats };
     const parameters = new Map([["application_name", parameterStatus("application_name", "")]]);
     this.session = new Session({
+      commonRequests: options.commonRequests ?? new SharedFastPathCache(),
       ...given,
       primary: nodeId(0),
       cache: depsOf(options),

@@ -17,7 +17,6 @@ import type { SharedResults } from "../../cache/shared_results.ts";
 import type { PendingCommit } from "../../cache/table_versions.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
-import type { Responses } from "../forwarding/responses.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
@@ -26,7 +25,13 @@ import type { SessionRouter } from "../routing/router.ts";
 export interface CachedSession {
   readonly ports: { readonly recorder: { readonly waits: InternalQueryWaits } };
   readonly router: SessionRouter;
-  readonly responses: Responses;
+  readonly responses: {
+    readonly links: readonly (NodeLink | undefined)[];
+    readonly empty: boolean;
+    readonly clientFull: boolean;
+    /** Receives the bytes sent to the client while set. */
+    tap: ((bytes: Uint8Array) => void) | undefined;
+  };
   readonly primaryLink: NodeLink;
   readonly transaction: ClientTransaction;
   /** Retries a stalled message that was waiting for something other than a node. */

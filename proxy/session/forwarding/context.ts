@@ -8,6 +8,7 @@ import type { SessionRouter } from "../routing/router.ts";
 import type { CopyIn } from "./copy_in.ts";
 import type { RetryBuffer } from "./failover/retry_buffer.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
+import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
@@ -17,6 +18,8 @@ import type { Segment } from "./segment.ts";
 export interface SessionContext {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
+  /** The request patterns that all sessions of an engine share. */
+  readonly commonRequests: SharedFastPathCache;
   /** The session's `ClientStream`. */
   readonly stream: {
     readonly isQuiescent: boolean;
@@ -49,7 +52,7 @@ export interface SessionContext {
   /** The state of COPY … FROM STDIN. */
   readonly copyIn: CopyIn;
   /** Offers the client's next request to the fast path first. */
-  useFastPath(useFastPath: FastPath): void;
+  useFastPath(fastPath: FastPath): void;
   /**
    * Stops reading until no responses are pending. Always returns false, for the handler to return.
    */

@@ -12,7 +12,7 @@ import type { SessionStateFlags } from "../../../core/sql/analysis/session_state
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
-import type { ClientStream, Expected } from "../handler/client_stream.ts";
+import type { ClientStream, Expected, WaitingBegin } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { Observer, SessionPorts } from "../handler/ports.ts";
 import type {
@@ -36,6 +36,7 @@ import { adopt, followPrimary, inspectBeforeSwitch } from "./failover/node_chang
 import { RetiringNodes } from "./failover/retiring_nodes.ts";
 import { RetryBuffer } from "./failover/retry_buffer.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
+import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
@@ -47,8 +48,10 @@ import { Segment } from "./segment.ts";
 import { SimpleQueries } from "./simple_queries.ts";
 import { StreamedSql } from "./streamed_sql.ts";
 import { flush, sync } from "./sync.ts";
-import { beginIn, skippedIn, type WaitingBegin } from "./waiting_begin.ts";
+import { beginIn, skippedIn } from "./waiting_begin.ts";
 import { WaitingMessage } from "./waiting_message.ts";
+
+export type ForwardingOptions = SessionOptions & { readonly commonRequests: SharedFastPathCache };
 
 export class ForwardedRequests implements RequestHandler, ResponseEvents, SessionContext {
   /** Set after a stateless request, and cleared on any other message. */
@@ -56,6 +59,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   readonly #session: HandledSession;
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
+  readonly commonRequests: SharedFastPathCache;
   readonly responses: Responses;
   readonly out: Outbound;
   readonly nodes: SessionNodes;
@@ -79,11 +83,12 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   readonly #transparent: boolean;
   #streamed: StreamedSql | undefined;
 
-  constructor(session: HandledSession, options: SessionOptions) {
+  constructor(session: HandledSession, options: ForwardingOptions) {
     const { ports, router } = session;
     this.#session = session;
     this.ports = ports;
     this.router = router;
+    this.commonRequests = options.commonRequests;
     this.transaction = router.transaction;
     this.responses = new Responses(ports.client, this, this.transaction);
     this.out = new Outbound(session);

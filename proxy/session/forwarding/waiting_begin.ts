@@ -5,14 +5,12 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import type { WaitingBegin } from "../handler/client_stream.ts";
 import { beginsTransaction, isSavepoint } from "../protocol/effects.ts";
 import { cstringEnd, text } from "../protocol/messages.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { endOfMessage, peekStatement } from "../statements/peek_statement.ts";
-
-/** `followed`: more input follows the request with the BEGIN. */
-export type WaitingBegin = "none" | "alone" | "followed";
 
 /** A request beyond these limits counts as followed, as the session stops reading. */
 const REQUEST_SIZE_MAX = 64 * 1024;

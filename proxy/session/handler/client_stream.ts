@@ -5,7 +5,6 @@
 import { withItem } from "../../../core/base/shared_empty.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
-import type { WaitingBegin } from "../forwarding/waiting_begin.ts";
 import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
@@ -17,6 +16,9 @@ import type { Observer } from "./ports.ts";
  * messages must wait for responses.
  */
 export type Expected = "request" | "data" | "sync" | "nothing";
+
+/** `followed`: more input follows the request with the BEGIN. */
+export type WaitingBegin = "none" | "alone" | "followed";
 
 /** What `ClientStream` needs of a `RequestHandler`. */
 export interface MessageReader {

@@ -6,7 +6,6 @@ import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
-import type { StatementCounter } from "../forwarding/fast_path/fast_path_routes.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { StatementSharing } from "../statements/shared_statements.ts";
 import type { ChunkCount } from "./other_sessions.ts";
@@ -135,6 +134,10 @@ export type Restoration = {
   /** The ParameterStatus messages with these values, by name. */
   readonly reports: ReadonlyMap<string, Uint8Array>;
 };
+
+export interface StatementCounter {
+  add(): void;
+}
 
 /** Records client statements for the log, SHOW and counters. */
 export interface StatementEvents {

@@ -38,7 +38,6 @@ import {
   takeChanged,
   takeCommitted,
 } from "../../routing/written_tables.ts";
-import type { SharedFastPathCache } from "../forwarding/fast_path/fast_path_cache.ts";
 import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
 import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
@@ -65,7 +64,6 @@ export interface RoutingEngine {
   nodeOfPid(pid: number): NodeId | undefined;
   /** The routes that sessions share until their state changes. */
   readonly sharedRoutes?: SharedRouteCaches | undefined;
-  readonly commonRequests: SharedFastPathCache;
   /** Redacts passwords for logging. */
   redact?(sql: string): string;
 }
@@ -220,10 +218,6 @@ export class SessionRouter extends SqlDecoder {
     const { parser, rules } = this.#engine;
     if (rules.replicates) return parser.fullAnalysis(sql, this.standardStrings);
     return parser.analysis(sql, this.standardStrings);
-  }
-
-  get commonRequests(): SharedFastPathCache {
-    return this.#engine.commonRequests;
   }
 
   /** A pattern matching queries with the same route, if there is one. */

@@ -4,9 +4,15 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
-import type { SessionRouter } from "../routing/router.ts";
 
 export type StatementText = { readonly analysis: StatementAnalysis; readonly sql: string };
+
+/** The parts of `SessionRouter` that are used here. */
+interface Analyzer {
+  readonly statements: { parsed(name: string): StatementText | undefined };
+  decodeSql(bytes: Uint8Array, from: number, to: number): string;
+  analysis(sql: string): StatementAnalysis;
+}
 
 /** The session has not checked the length yet. */
 export const endOfMessage = (bytes: Uint8Array, at: number): number =>
@@ -17,7 +23,7 @@ export const endOfMessage = (bytes: Uint8Array, at: number): number =>
  * is not analyzed.
  */
 export function peekStatement(
-  router: SessionRouter,
+  router: Analyzer,
   bytes: Uint8Array,
   at: number,
   ignored?: RegExp,

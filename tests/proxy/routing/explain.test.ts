@@ -8,7 +8,6 @@ import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { LookupRoute } from "../../../proxy/routing/routes.ts";
-import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";
@@ -66,7 +65,6 @@ function routerOf({
     relcache: new RelationCache({ sizeMax: relcacheSize, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
-    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   };
   const nodes = engine.state.nodes.map(({ id }) => id);

@@ -1,8 +1,9 @@
 /** The interface from `FastPath` to the rest of the session. */
 import type { Stage } from "../../../routing/stage.ts";
+import type { StatementCounter } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
-import type { FastPathRoute, StatementCounter } from "./fast_path_routes.ts";
+import type { FastPathRoute } from "./fast_path_routes.ts";
 import type { FastPathTransaction } from "./fast_path_transaction.ts";
 import type { TransactionBoundary } from "./transaction_boundary.ts";
 

@@ -5,6 +5,7 @@
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts";
+import type { StatementCounter } from "../../handler/ports.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
 import type { RouteDependencies } from "../../routing/route_cache.ts";
@@ -29,10 +30,6 @@ const BINDS_SIZE_MAX = 512 * 1024;
 
 /** Applications use few distinct BEGIN statements. */
 const PIPELINED_BEGINS_MAX = 4;
-
-export interface StatementCounter {
-  add(): void;
-}
 
 /** Counts a request that sends two statements to one node, or one statement to two nodes. */
 export class CounterPair implements StatementCounter {

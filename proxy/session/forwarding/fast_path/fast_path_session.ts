@@ -1,7 +1,7 @@
 /** Gives `FastPath` access to the session, and applies fast-path state to it. */
 import type { RouteReason } from "../../../routing/routes.ts";
 import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
-import type { NodeStatementLabel } from "../../handler/ports.ts";
+import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.ts";
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
@@ -10,12 +10,7 @@ import { deferredBeginsOf } from "../deferred_begins.ts";
 import { compareCachedColumns } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
-import {
-  CounterPair,
-  type FastPathRoute,
-  type FastPathRoutes,
-  type StatementCounter,
-} from "./fast_path_routes.ts";
+import { CounterPair, type FastPathRoute, type FastPathRoutes } from "./fast_path_routes.ts";
 import type { FastPathTransaction } from "./fast_path_transaction.ts";
 import {
   expectFastPath,

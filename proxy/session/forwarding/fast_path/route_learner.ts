@@ -187,9 +187,9 @@ export class RouteLearner {
   }
 
   get #lazyFastPath(): FastPath {
-    const { cache, nodes, ports, router } = this.#session;
+    const { cache, commonRequests, nodes, ports } = this.#session;
     if (this.#fastPath !== undefined) return this.#fastPath;
-    const routes = new FastPathRoutes(router.commonRequests, nodes);
+    const routes = new FastPathRoutes(commonRequests, nodes);
     this.#fastPath = new FastPath({
       host: new FastPathSession(this.#sender, routes),
       routes,
@@ -206,14 +206,16 @@ export class RouteLearner {
     bytes: Uint8Array,
   ): FastPathRequest | undefined {
     if (bytes[0] === FRONTEND.Bind || bytes.length > CACHED_REQUEST_SIZE_MAX) return undefined;
-    const { router } = this.#session;
-    const { commonRequests: entry, encoding } = router;
-    const found = entry.find(bytes);
+    const { commonRequests, router } = this.#session;
+    const { encoding } = router;
+    const found = commonRequests.find(bytes);
     if (found !== undefined) return found.matchesEncoding(encoding) ? found : undefined;
-    const form = entry.shouldAdd(bytes, sql) ? (batch ?? router.patternOf(sql)) : undefined;
+    const form = commonRequests.shouldAdd(bytes, sql)
+      ? (batch ?? router.patternOf(sql))
+      : undefined;
     if (form === undefined) return undefined;
     const cached = new FastPathRequest(bytes, analysis, form, encoding);
-    entry.add(cached, bytes);
+    commonRequests.add(cached, bytes);
     // A literal with a backslash does not match its own placeholder.
     return cached.matches(bytes) ? cached : undefined;
   }

@@ -135,7 +135,7 @@ export class StatelessRequests implements RequestSender {
   cachedAt(bytes: Uint8Array, at: number, end: number): FastPathRequest | undefined {
     const { cache, router } = this.session;
     if (at > 0 || end < bytes.length || cache?.cachesResults === true) return undefined;
-    const cached = router.standardStrings ? router.commonRequests.find(bytes) : undefined;
+    const cached = router.standardStrings ? this.session.commonRequests.find(bytes) : undefined;
     return cached?.matchesEncoding(router.encoding) ? cached : undefined;
   }
 

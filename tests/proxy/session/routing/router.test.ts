@@ -6,7 +6,6 @@ import { nodeId } from "../../../../core/base/state.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../../proxy/cache/relcache.ts";
 import { StrictReads } from "../../../../proxy/cache/strict_reads.ts";
-import { SharedFastPathCache } from "../../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { SharedRouteCaches } from "../../../../proxy/session/routing/route_cache.ts";
 import { SessionRouter } from "../../../../proxy/session/routing/router.ts";
 import { parser } from "../../../golden/fixture.ts";
@@ -28,7 +27,6 @@ class Asking {
     relcache: new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => 0 }),
     random: () => 0.5,
     writes: trackingOf(() => 0),
-    commonRequests: new SharedFastPathCache(),
     nodeOfPid: () => undefined,
   };
 
