@@ -369,11 +369,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
         this.#session.stream.skip(handler.end - end);
         if (handler.end < bytes.length) this.responses.splitBatch();
         return true;
-      case "waits":
+      case "wait":
         return this.waitDrained();
-      case "asks":
+      case "lookup":
         return false;
-      case "usual":
+      case "fallback":
         return undefined;
     }
   }

@@ -53,8 +53,8 @@ export class SimpleQueries {
     if (originalSql === undefined) {
       if (analysis.isStateless || looksStateless(analysis)) {
         const outcome = this.#extended.stateless.query(sql, analysis, bytes, at, end);
-        if (outcome === "waits") return session.waitDrained();
-        if (outcome !== "usual") return outcome === "sent";
+        if (outcome === "wait") return session.waitDrained();
+        if (outcome !== "fallback") return outcome === "sent";
       }
       if (session.nodes.isPooled && isReset(analysis, sql) && this.#isIdleForReset())
         return this.#reset(sql, analysis, bytes, at, end);
@@ -212,7 +212,7 @@ export class SimpleQueries {
     if (this.#cached && cache?.cachesResults && joined === undefined && this.#split === undefined) {
       const isAlone = isIdle && originalSql === sql && at === 0 && end === bytes?.length;
       const found = this.#cached.query(cache, analysis, sql, links, isAlone ? bytes : undefined);
-      if (found !== "pass") return found === "answered";
+      if (found !== "pass") return found === "hit";
     }
     if (cache?.maySend(analysis) === false) return false;
     if (session.nodeTransactions.commitsTooEarly(analysis)) return session.waitDrained();

@@ -79,7 +79,7 @@ type State =
   /** The first message of the backlog must wait. */
   | "stalled"
   /** The client has disconnected, and responses are still pending. */
-  | "leaving"
+  | "closing"
   | "ended";
 
 export class ClientStream {
@@ -168,7 +168,7 @@ export class ClientStream {
   }
 
   beginClose(): void {
-    this.#state = "leaving";
+    this.#state = "closing";
   }
 
   end(): void {
@@ -179,7 +179,7 @@ export class ClientStream {
 
   receive(chunk: Uint8Array): void {
     const state = this.#state;
-    if (state === "ended" || state === "leaving") return;
+    if (state === "ended" || state === "closing") return;
     this.chunkCount++;
     if (state !== "ready") {
       this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));

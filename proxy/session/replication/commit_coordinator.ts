@@ -111,7 +111,7 @@ export class CommitCoordinator {
     if (firstCommitter !== undefined) {
       firstCommitter.commit = "ahead";
       exchanges.push(sendTo(firstCommitter));
-      yield "answers";
+      yield "responses";
       firstCommitter.commit = "free";
       const first = exchanges[0]?.exchange;
       // A lost connection or an error after the commit is not a rejection.
@@ -126,7 +126,7 @@ export class CommitCoordinator {
     group.setCommitRole(targets, role);
     if (rejection === undefined) {
       for (const replica of group.alive(others)) exchanges.push(sendTo(replica));
-      if (others.length > 0) yield "answers";
+      if (others.length > 0) yield "responses";
       if (main !== undefined && main !== firstCommitter && group.alive([main]).length > 0) {
         const sent = sendTo(main);
         if (main === group.main && last?.mayDefer(exchanges)) {
@@ -136,7 +136,7 @@ export class CommitCoordinator {
           return { exchanges, rejection };
         }
         exchanges.unshift(sent);
-        yield "answers";
+        yield "responses";
       }
     } else {
       // If the transaction still exists on that node, it never tried to commit, so leave it failed
@@ -145,7 +145,7 @@ export class CommitCoordinator {
       for (const replica of group.alive(targets)) {
         if (replica !== firstCommitter) replica.send(new Exchange("nothing"), undoing);
       }
-      yield "answers";
+      yield "responses";
     }
     group.clearCommitRoles();
     if (group.main?.status === IDLE) group.hasSnapshot = false;
@@ -174,14 +174,14 @@ export class CommitCoordinator {
     // The main node responds to the COMMIT's Parse and Bind. Its Execute only rolls back, so it
     // counts as failed.
     const exchange = send(main);
-    yield "answers";
+    yield "responses";
     if (exchange.hasExecuted) exchange.completed--;
     // A COMMIT AND CHAIN has begun another transaction there, and a cancel request may end a ROLLBACK.
     const isOpen = ({ status }: Replica) => status !== IDLE;
     while (group.alive(targets).some(isOpen)) {
       for (const each of group.alive(targets).filter(isOpen))
         each.send(new Exchange("nothing"), rollback);
-      yield "answers";
+      yield "responses";
     }
     group.clearCommitRoles();
     group.hasSnapshot = false;

@@ -45,7 +45,7 @@ export class CopyToAll {
         else yield "client";
       }
       this.#sync();
-      yield "answers";
+      yield "responses";
     }
   }
 

@@ -114,7 +114,7 @@ export class CurrentColumns {
     });
     yield "columns";
     // A node may have been lost meanwhile, which must leave the cluster before the others get the write.
-    yield "answers";
+    yield "responses";
     return outcome;
   }
 }

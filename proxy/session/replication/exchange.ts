@@ -7,13 +7,13 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { fieldOf, int32 } from "../protocol/server_frames.ts";
 
 /**
- * What is forwarded to the client. `all`: everything (single node). `answer`: all but
+ * What is forwarded to the client. `all`: everything (single node). `response`: all but
  * ReadyForQuery, as more follows. `rows`: all but the completion, which waits until the nodes
  * agree. `notices`: the main node's notices during an internal COMMIT. `nothing`: for other nodes
  * and internal queries. `buffered`: nothing, but the response is buffered in case the main node is
  * lost.
  */
-export type ForwardMode = "all" | "answer" | "rows" | "notices" | "nothing" | "kept";
+export type ForwardMode = "all" | "response" | "rows" | "notices" | "nothing" | "buffered";
 
 /** The last message of an exchange, which determines how its response ends. */
 export type ExchangeEnd =
@@ -83,10 +83,10 @@ export class Exchange {
   /** Messages buffered for the client, excluding `completion`. */
   readonly buffered: Uint8Array[] = [];
   /**
-   * `copying`: the server is in copy-in mode. `answered`: the response is complete (see
+   * `copying`: the server is in copy-in mode. `complete`: the response is complete (see
    * `ExchangeEnd`). `lost`: the connection was lost first.
    */
-  state: "sent" | "copying" | "answered" | "lost" = "sent";
+  state: "sent" | "copying" | "complete" | "lost" = "sent";
   /** Called at ReadyForQuery, before later responses are read. */
   onComplete: (() => void) | undefined;
   /** Optionally replaces the server's error for the client. */
@@ -123,7 +123,7 @@ export class Exchange {
   }
 
   get isComplete(): boolean {
-    return this.state === "answered";
+    return this.state === "complete";
   }
 
   get isPending(): boolean {

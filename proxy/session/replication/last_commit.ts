@@ -101,7 +101,7 @@ export class LastCommit {
    * Waits for pending responses. If the main node was lost, forwards the rest from another node.
    */
   *wait(): Script {
-    yield "answers";
+    yield "responses";
     if (this.#pending === undefined) return;
     const { main, others, ready } = this.#pending;
     this.#pending = undefined;

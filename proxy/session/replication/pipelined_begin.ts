@@ -58,7 +58,10 @@ export function* beginWith(options: OpeningOptions): Script<BeginResult> {
   const { begin, count, whole, snapshotAfter } = options.opening;
   const exchange = send(whole, replica, forwardMode);
   const rest = group.members.filter((each) => each !== replica);
-  const exchanges = rest.map((each) => ({ replica: each, exchange: send(begin, each, "kept") }));
+  const exchanges = rest.map((each) => ({
+    replica: each,
+    exchange: send(begin, each, "buffered"),
+  }));
   if (sharesSnapshot) group.shareSnapshot(rest);
   const snapshots =
     snapshotAfter > 0
@@ -66,7 +69,7 @@ export function* beginWith(options: OpeningOptions): Script<BeginResult> {
       : [];
   // After a BEGIN with an early response, these queries end with a Flush.
   if (sharesSnapshot || snapshotAfter > 0) group.syncEarly(replica);
-  yield "answers";
+  yield "responses";
   const others = exchanges.filter((each) => !each.exchange.lost);
   const hasRejected = exchange.error !== undefined && !replica.fatal && exchange.completed < count;
   let reported = exchange;
@@ -84,7 +87,7 @@ export function* beginWith(options: OpeningOptions): Script<BeginResult> {
   const isBegin = beginsTransaction(head.analysis);
   const isOnlyBegin = isBegin && second === undefined;
   if (isBegin && !reported.hasExecuted) {
-    if (reported.forwardMode !== "answer" && reported.failure !== undefined)
+    if (reported.forwardMode !== "response" && reported.failure !== undefined)
       host.toClient(reported.failure);
     yield* group.query(group.begun, "ROLLBACK");
     return { kind: "failed", completed: reported.completed };
@@ -122,7 +125,7 @@ export function* beginWith(options: OpeningOptions): Script<BeginResult> {
     if (snapshotAfter > 0) group.hasSnapshot = isTaken;
     group.savepointsDiffer ||= isTaken;
   }
-  if (reportedError === undefined || reported.forwardMode !== "answer")
+  if (reportedError === undefined || reported.forwardMode !== "response")
     host.toClient(reportedError ?? error);
   yield* group.abortOnAll();
   return { kind: "failed", completed: reported.completed };

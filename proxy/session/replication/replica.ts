@@ -238,12 +238,12 @@ export class Replica extends NodeLink {
         if (this.#endsWithoutSync(exchange)) return false;
         if (end.kind === "sync" && exchange.completed === end.readyAfter) {
           exchange.completion = Buffer.concat([this.#raw(from, to), readyWith(IN_TRANSACTION)]);
-          if (forwardMode === "answer" || forwardMode === "rows")
+          if (forwardMode === "response" || forwardMode === "rows")
             this.#forwardCompletion(exchange, events);
           return false;
         }
-        if (forwardMode === "all" || forwardMode === "answer") break;
-        if (forwardMode === "rows" || forwardMode === "kept")
+        if (forwardMode === "all" || forwardMode === "response") break;
+        if (forwardMode === "rows" || forwardMode === "buffered")
           this.#forwardCompletion(exchange, events);
         exchange.completion = this.#raw(from, to);
         return false;
@@ -270,7 +270,7 @@ export class Replica extends NodeLink {
     }
     if (forwardMode === "nothing") return false;
     if (type === BACKEND.NoticeResponse && exchange.suppressNotices) return false;
-    if (forwardMode === "kept") {
+    if (forwardMode === "buffered") {
       this.#forwardCompletion(exchange, events);
       exchange.buffered.push(this.#raw(from, to));
       return false;
@@ -303,8 +303,9 @@ export class Replica extends NodeLink {
     events.onError(this, replacement ?? raw);
     if (exchange.end.kind === "flush" && this.#lastWithSync?.isComplete !== false)
       this.send(new Exchange("nothing"), syncMessage);
-    if (forwardMode === "rows" || forwardMode === "kept") this.#forwardCompletion(exchange, events);
-    if (forwardMode !== "all" && forwardMode !== "answer") return false;
+    if (forwardMode === "rows" || forwardMode === "buffered")
+      this.#forwardCompletion(exchange, events);
+    if (forwardMode !== "all" && forwardMode !== "response") return false;
     exchange.forwarded++;
     if (exchange.error === raw) return true;
     this.#flushToClient(events);
@@ -332,7 +333,7 @@ export class Replica extends NodeLink {
     const { completion } = exchange;
     if (completion === undefined) return;
     exchange.completion = undefined;
-    if (exchange.forwardMode === "kept") {
+    if (exchange.forwardMode === "buffered") {
       exchange.buffered.push(completion);
       return;
     }
@@ -346,7 +347,7 @@ export class Replica extends NodeLink {
     const { end } = exchange;
     if (end.kind !== "flush" || exchange.completed !== end.responseCount) return false;
     this.assumeStatus(IN_TRANSACTION);
-    exchange.state = "answered";
+    exchange.state = "complete";
     this.#exchanges.shift();
     return true;
   }
@@ -356,7 +357,7 @@ export class Replica extends NodeLink {
     for (let each = this.#exchanges.shift(); each !== undefined; each = this.#exchanges.shift()) {
       each.kind = BACKEND.ErrorResponse;
       each.error = error;
-      each.state = "answered";
+      each.state = "complete";
       if (each.end.kind === "sync") return;
     }
   }
@@ -364,7 +365,7 @@ export class Replica extends NodeLink {
   #onReady(exchange: Exchange, from: number, events: ReplicaEvents): boolean {
     const chunk = this.#chunk;
     this.onReadyForQuery(chunk[from + HEADER_SIZE] as number);
-    exchange.state = "answered";
+    exchange.state = "complete";
     this.#exchanges.shift();
     if (exchange.end.kind === "flush") this.#discard(exchange.error);
     if (this.#exchanges.size === 0) this.cancelError = undefined;

@@ -264,7 +264,7 @@ export class ReplicaGroup {
    * keep different rows on each, so the transaction is replaced by a failed one without savepoints.
    */
   *abortOnAll(): Script {
-    if (this.#early.length > 0) yield "answers";
+    if (this.#early.length > 0) yield "responses";
     const hasEarlyError = this.#early.some(({ exchange }) => exchange.error !== undefined);
     // After ROLLBACK TO, a node whose snapshot query failed would take a different snapshot from
     // the rest.
@@ -289,7 +289,7 @@ export class ReplicaGroup {
         if (haveDiverged || replica.status === IDLE) replica.send(new Exchange("nothing"), begin);
         replica.send(new Exchange("nothing"), abortMessages);
       }
-      yield "answers";
+      yield "responses";
       // Another cancel request may have ended that BEGIN.
       unfailed = this.members.filter(({ status }) => status === IDLE);
     }
@@ -440,7 +440,7 @@ export class ReplicaGroup {
     protocol: Protocol = "extended",
   ): Script<readonly InternalResult[]> {
     const exchanges = replicas.map((replica) => sendInternal(replica, requestOf(sql, protocol)));
-    yield "answers";
+    yield "responses";
     return exchanges.map(({ rows, exchange }) => ({
       rows,
       error: exchange.failure,
@@ -455,7 +455,7 @@ export class ReplicaGroup {
     protocol: Protocol = "extended",
   ): Script<Row | undefined> {
     const { rows, exchange } = sendInternal(replica, requestOf(sql, protocol));
-    yield "answers";
+    yield "responses";
     return exchange.lost
       ? undefined
       : { values: this.#host.router.decodeRow(rows[0]), error: exchange.failure };

@@ -155,7 +155,7 @@ export class RequestExecutor {
       this.#group.syncEarly(only);
       if (!isWhole || !request.analysis.isStatelessRead || request.prelude)
         return yield* this.#runOnOne(request, only);
-      const sent = this.#send(request, only, "answer");
+      const sent = this.#send(request, only, "response");
       this.#coordinator.commitAfterRead(only, request.protocol);
       return yield* this.#runOnOne(request, only, sent);
     }
@@ -189,7 +189,7 @@ export class RequestExecutor {
     } else {
       this.abandoned.onMainStart();
       const sharesSnapshot = isSingle && request.requiresSnapshot && group.lacksSnapshots;
-      const forwardMode: ForwardMode = isSingle && !sharesSnapshot ? "answer" : "rows";
+      const forwardMode: ForwardMode = isSingle && !sharesSnapshot ? "response" : "rows";
       const send = this.#send.bind(this);
       const options = {
         host: this.#host,
@@ -222,7 +222,7 @@ export class RequestExecutor {
     this.#group.open(replica);
     const before = this.#prepareMissing(request, replica);
     // If setup fails, the client must get that error rather than the follow-on one.
-    const passes = forwardMode === "all" || forwardMode === "answer";
+    const passes = forwardMode === "all" || forwardMode === "response";
     const effectiveMode =
       passes && (before !== undefined || this.#group.hasUnchecked) ? "rows" : forwardMode;
     const options = {
@@ -263,8 +263,8 @@ export class RequestExecutor {
     }
     // If BEGIN fails inside the internal transaction, the transaction stays internal.
     const isFinal = request.last && !this.#group.internal && !this.#suppressesNotices;
-    const exchange = sent ?? this.#send(request, replica, isFinal ? "all" : "answer");
-    yield "answers";
+    const exchange = sent ?? this.#send(request, replica, isFinal ? "all" : "response");
+    yield "responses";
     if (exchange.copying) yield* this.copyIn.run([{ replica, exchange }], request);
     if (exchange.lost) {
       const next = this.#group.main;
@@ -333,10 +333,10 @@ export class RequestExecutor {
       request.prelude === undefined && request.onTimestamp === undefined && sent === undefined;
     if (isParallel || (isSingle && isReady)) {
       for (const replica of this.#group.alive(targets)) {
-        const forwardMode = exchanges.length === 0 ? "rows" : isParallel ? "kept" : "nothing";
+        const forwardMode = exchanges.length === 0 ? "rows" : isParallel ? "buffered" : "nothing";
         exchanges.push(this.#sendTo(request, replica, forwardMode));
       }
-      yield "answers";
+      yield "responses";
       if (isParallel) this.#forwardBuffered(exchanges[0]?.exchange, exchanges);
       else if (exchanges[0]?.exchange.lost === true) return yield* this.#reportLost(exchanges[0]);
     } else {
@@ -377,7 +377,7 @@ export class RequestExecutor {
       this.abandoned.setRunningOn(
         isDoomed ? exchanges.slice(1).map(({ replica }) => replica) : none,
       );
-      yield "answers";
+      yield "responses";
       this.abandoned.setRunningOn();
     }
     if (exchanges.some(({ exchange }) => exchange.copying))
@@ -418,7 +418,7 @@ export class RequestExecutor {
       }
       const timestamp = this.#requestTimestamp(request, replica);
       const exchanges = this.#sendTo(request, replica, "rows");
-      yield "answers";
+      yield "responses";
       const { exchange } = exchanges;
       if (timestamp?.exchange.error !== undefined) {
         return yield* this.#fail(timestamp.exchange.error, exchange);
@@ -530,7 +530,7 @@ export class RequestExecutor {
       transactionEndOf(request.analysis.statement) === "two_phase" ? "two_phase" : "rollback";
     const main = targets[0];
     const send = (replica: Replica) =>
-      this.#send(request, replica, replica === main ? "rows" : "kept");
+      this.#send(request, replica, replica === main ? "rows" : "buffered");
     const rollback = internalMessages[request.protocol].rollback;
     const last = this.#host.lastCommit;
     const result = yield* this.#coordinator.endTransaction(

@@ -70,7 +70,7 @@ export class ScriptRunner {
   /** Abandons the current script. The new one starts once the nodes have responded. */
   replace(script: Script): void {
     this.#script = script;
-    this.#pause = "answers";
+    this.#pause = "responses";
   }
 
   /** Continues the script until it must wait. It must not be called from within the script. */
@@ -114,7 +114,7 @@ export class ScriptRunner {
       case undefined:
       case "client":
         return false;
-      case "answers":
+      case "responses":
         return group.cancels.areInFlight || group.members.some(({ isDrained }) => !isDrained);
       case "reader":
         return session.isClientFull;

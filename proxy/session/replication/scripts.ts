@@ -15,11 +15,11 @@ import { Exchange } from "./exchange.ts";
 import type { Replica } from "./replica.ts";
 
 /**
- * What a script waits for. `answers`: all nodes have responded and the state of lost ones is known.
+ * What a script waits for. `responses`: all nodes have responded and the state of lost ones is known.
  * `client`: COPY data. `reader`: the client socket has drained. `turn`: the snapshot or commit
  * turn. `columns`: a column lookup on a separate connection.
  */
-export type Pause = "answers" | "client" | "reader" | "turn" | "columns";
+export type Pause = "responses" | "client" | "reader" | "turn" | "columns";
 export type Script<T = void> = Generator<Pause, T, void>;
 
 /** Messages of the client that run together, on one node or on several. */
@@ -144,10 +144,10 @@ export type NodeExchange = { readonly replica: Replica; readonly exchange: Excha
 /** Sends each node a Sync, which has no effect inside the client's transaction block. */
 export function* syncAll(replicas: readonly Replica[]): Script {
   for (const replica of replicas) replica.send(new Exchange("nothing"), syncMessage);
-  yield "answers";
+  yield "responses";
 }
 
 /** The session has ended: this script is never resumed. */
 export function* suspendForever(): Script<never> {
-  for (;;) yield "answers";
+  for (;;) yield "responses";
 }

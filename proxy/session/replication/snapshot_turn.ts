@@ -95,7 +95,7 @@ export class SnapshotTurn {
 
   /** Waits until the nodes have their snapshots. */
   *waitForSnapshots(): Script {
-    if (this.isTakingSnapshot) yield "answers";
+    if (this.isTakingSnapshot) yield "responses";
   }
 
   /** Whether other sessions may be waiting for this node's response. */

@@ -48,7 +48,7 @@ export class CachedResponses {
     sql: string,
     links: readonly NodeLink[],
     message: Uint8Array | undefined,
-  ): "answered" | "pass" | "stall" {
+  ): "hit" | "pass" | "stall" {
     const [link] = links;
     if (link === undefined || links.length > 1 || !this.#session.responses.empty) return "pass";
     const found = cache.lookUp({ analysis, sql, key: sql, values: "", link, protocol: "simple" });
@@ -58,7 +58,7 @@ export class CachedResponses {
     this.#respond(found.bytes);
     if (message !== undefined && found instanceof CachedResult)
       this.repeated.record({ bytes: message, sql, analysis, statement: undefined, result: found });
-    return "answered";
+    return "hit";
   }
 
   /**
@@ -68,12 +68,12 @@ export class CachedResponses {
   batch(bytes: Uint8Array, at: number): Outcome {
     const session = this.#session;
     const { cache, responses, router } = session;
-    if (cache === undefined || !responses.empty || session.segment.discarding) return "usual";
+    if (cache === undefined || !responses.empty || session.segment.discarding) return "fallback";
     const batch = statementRequestAt(bytes, at);
     const statement = batch?.isLimited === false ? this.#statementOf(batch, bytes) : undefined;
-    if (batch === undefined || statement === undefined) return "usual";
+    if (batch === undefined || statement === undefined) return "fallback";
     const { analysis, sql } = statement;
-    if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "usual";
+    if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "fallback";
     const isIdle = this.isIdleRead(analysis);
     const route = isIdle
       ? router.stateless.decide(analysis, sql, "extended")
@@ -84,18 +84,18 @@ export class CachedResponses {
         "extended",
         takesSnapshot(analysis, "Parse"),
       );
-      return "asks";
+      return "lookup";
     }
     const [link, another] = route.kind === "nodes" ? session.nodes.linksOf(route.nodes) : [];
-    if (link === undefined || another !== undefined) return "usual";
+    if (link === undefined || another !== undefined) return "fallback";
     const values = latin1Text(bytes, batch.valuesAt, batch.bindEnd);
     const parts = `${batch.parse === undefined ? "" : "P"}${batch.describes ? "D" : ""}`;
     const key = `${sql}\0${parts}\0${statement.parameterTypes}\0${values}`;
     const found = cache.lookUp({ analysis, sql, key, values, link, protocol: "extended" });
-    if (found === "stall") return "asks";
+    if (found === "stall") return "lookup";
     if (found === "pass") {
       cache.startRecording();
-      return "usual";
+      return "fallback";
     }
     session.ports.recorder.statement(sql);
     this.#updateNames(batch, statement);

@@ -18,13 +18,13 @@ export type DeliveryMode =
   /** One node gets the request. */
   | "alone"
   /** One node gets the deferred BEGIN, then the request. */
-  | "behind_begin"
+  | "after_begin"
   /** Two nodes get a BEGIN, or the end of the transaction. */
   | "both"
   /** The transaction ends, and only one of its two nodes had started it. */
   | "one_of_two"
   /** The BEGIN is deferred because the client holds no connection. */
-  | "nowhere";
+  | "deferred";
 
 export type Delivery = {
   readonly mode: DeliveryMode;
@@ -58,7 +58,7 @@ export function deliveryOf(
     other: mode === "both" ? reader : undefined,
   });
   if (beginsTransaction(analysis)) {
-    if (isOnNeither(next)) return to("nowhere");
+    if (isOnNeither(next)) return to("deferred");
     if (links.length === 1) return next === NO_TRANSACTION ? undefined : to("alone");
     return isOnBoth(next) && !isPooled ? to("both") : undefined;
   }
@@ -71,7 +71,7 @@ export function deliveryOf(
         : isOneStep(stage, next, role);
     if (!isComplete || beginStateIn(stage, role) === "none") return undefined;
     if (beginStateIn(stage, role) === "begun") return to("alone", reader);
-    return analysis.statement.kind === "transaction" ? undefined : to("behind_begin", reader);
+    return analysis.statement.kind === "transaction" ? undefined : to("after_begin", reader);
   }
   if (next !== NO_TRANSACTION || isOnNeither(stage) || beginStateIn(stage, "reader") === "none")
     return undefined;

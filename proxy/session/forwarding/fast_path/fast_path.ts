@@ -142,7 +142,7 @@ export class FastPath {
     const route = cached?.messages && routes.of(cached, begin.next);
     if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
     if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
-    const isDeferred = begin.mode === "nowhere";
+    const isDeferred = begin.mode === "deferred";
     if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;
     const responses = new PipelinedBeginResponses(
       pipelined,
@@ -163,10 +163,10 @@ export class FastPath {
 
   #forward(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): boolean {
     const { mode } = route;
-    if (mode !== "alone" && mode !== "behind_begin") {
+    if (mode !== "alone" && mode !== "after_begin") {
       const boundary = cached.boundaryOf(bytes);
       if (boundary === undefined) return false;
-      if (mode === "nowhere") return this.#deferBegin(cached, route, boundary);
+      if (mode === "deferred") return this.#deferBegin(cached, route, boundary);
     }
     const isAcquired = this.#hiddenCode === undefined || this.#acquire(route);
     if (isAcquired && !this.#hasStatements(cached, route)) return false;
@@ -331,7 +331,7 @@ export class FastPath {
   /** Sends `bytes` for the client's `request`. Returns false on backpressure. */
   #deliver(route: FastPathRoute, request: Uint8Array, bytes: Uint8Array): boolean {
     const { cached, node, other, role, mode } = route;
-    const begin = mode === "behind_begin" ? this.#transaction?.deferredBegin : undefined;
+    const begin = mode === "after_begin" ? this.#transaction?.deferredBegin : undefined;
     let isWritable = begin === undefined || node.send(begin.withoutSync(role));
     if (!node.send(bytes)) isWritable = false;
     if (other === undefined) return isWritable;
@@ -346,7 +346,7 @@ export class FastPath {
     const isOpen = this.#next !== NO_TRANSACTION;
     if (!isSuccessResponse(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
     if (this.#mode === "both") return this.#fromOneOfBoth(link, bytes);
-    const response = this.#mode === "behind_begin" ? stripDeferredBegin(bytes) : bytes;
+    const response = this.#mode === "after_begin" ? stripDeferredBegin(bytes) : bytes;
     if (link !== this.#link || response === undefined) return false;
     if (isOpen || this.#stage !== NO_TRANSACTION)
       this.#recordTransaction(this.#last as FastPathRoute);

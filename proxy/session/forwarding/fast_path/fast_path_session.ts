@@ -120,7 +120,7 @@ export class FastPathSession implements FastPathHost {
     const sql = sqlOf(cached, bytes);
     cache?.onSent(cached.analysis, link.asList);
     const beginCounter =
-      mode === "behind_begin" && transaction && this.#countBegin(transaction, link);
+      mode === "after_begin" && transaction && this.#countBegin(transaction, link);
     ports.recorder.statement(sql);
     const counter = this.#onSent(link, cached, sql, reason, false);
     const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true));
@@ -194,7 +194,7 @@ export class FastPathSession implements FastPathHost {
     const { nodes, responses, retryBuffer } = this.#session;
     const { cached, links, link, request: bytes, mode } = route;
     const request = this.#requestOf(cached, route);
-    if (mode === "behind_begin") nodes.deferred?.joinedByFastPath(link);
+    if (mode === "after_begin") nodes.deferred?.joinedByFastPath(link);
     if (mode === "alone") this.#sender.expect(request);
     else expectFastPath(this.#sender, request);
     responses.isMidRequest = false;

@@ -88,17 +88,17 @@ export class PipelinedBeginResponses {
    * Returns the statement's response once all responses have arrived. Unexpected input changes no
    * state.
    */
-  receive(link: NodeLink, bytes: Uint8Array): Uint8Array | "incomplete" | "unusual" {
+  receive(link: NodeLink, bytes: Uint8Array): Uint8Array | "incomplete" | "unexpected" {
     if (link === this.other) {
       if (this.#hasOtherBegun || !areEqual(bytes, this.pipelined.boundary.response))
-        return "unusual";
+        return "unexpected";
       this.#hasOtherBegun = true;
       return this.#buffered ?? "incomplete";
     }
     const response =
       link === this.#link && this.#buffered === undefined && this.#withoutBegin(bytes);
     if (!response || (response.length > 0 && !isSuccessResponse(response, IN_TRANSACTION)))
-      return "unusual";
+      return "unexpected";
     this.#hasBegun = true;
     if (response.length === 0) return "incomplete";
     if (this.other === undefined || this.#hasOtherBegun) return response;

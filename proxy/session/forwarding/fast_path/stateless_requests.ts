@@ -42,10 +42,10 @@ import { RouteLearner } from "./route_learner.ts";
 import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
 
 /**
- * `onSent`: sent, or queued on the fast path. `tryQueue`: must wait. `asks`: retried after an internal
- * query. `usual`: handled message by message.
+ * `sent`: sent, or queued on the fast path. `wait`: must wait. `lookup`: retried after an internal
+ * query. `fallback`: handled message by message.
  */
-export type Outcome = "sent" | "waits" | "asks" | "usual";
+export type Outcome = "sent" | "wait" | "lookup" | "fallback";
 
 export class StatelessRequests implements RequestSender {
   readonly session: SessionContext;
@@ -147,9 +147,9 @@ export class StatelessRequests implements RequestSender {
     at: number,
     end: number,
   ): Outcome {
-    if (!this.#isEligible) return "usual";
+    if (!this.#isEligible) return "fallback";
     const stage = this.#stage;
-    if (!this.#isStateless(analysis, stage)) return "usual";
+    if (!this.#isStateless(analysis, stage)) return "fallback";
     const links = this.#decide(analysis, sql, "simple");
     if (typeof links === "string") return links;
     const request = this.#requestOf(sql, analysis, links, stage, undefined);
@@ -164,14 +164,14 @@ export class StatelessRequests implements RequestSender {
    * Sync.
    */
   batch(bytes: Uint8Array, at: number): Outcome {
-    if (!this.#isEligible) return "usual";
+    if (!this.#isEligible) return "fallback";
     const request = statementRequestAt(bytes, at);
     if (request === undefined && at === 0) this.#detectPipelinedBegin(bytes);
     const statement = request && this.#statementOf(request, bytes);
-    if (request === undefined || statement === undefined) return "usual";
+    if (request === undefined || statement === undefined) return "fallback";
     const { sql, analysis } = statement;
     const stage = this.#stage;
-    if (statement === this.#toPrepare || !this.#isStateless(analysis, stage)) return "usual";
+    if (statement === this.#toPrepare || !this.#isStateless(analysis, stage)) return "fallback";
     const links = this.#decide(analysis, sql, "extended");
     if (typeof links === "string") return links;
     const stateless = this.#requestOf(sql, analysis, links, stage, { request, statement });
@@ -185,7 +185,7 @@ export class StatelessRequests implements RequestSender {
         return this.#wait(stateless, bytes, at, request.end);
       if (compareCachedColumns(this.session, statement, link) !== "same") {
         this.#toPrepare = statement;
-        return "usual";
+        return "fallback";
       }
     }
     return this.#send(stateless, bytes, at, request.end);
@@ -249,14 +249,14 @@ export class StatelessRequests implements RequestSender {
    */
   #learnOnly(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
-    return "usual";
+    return "fallback";
   }
 
   #send(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     const { cache, nodes, out, ports } = this.session;
     const { sql, analysis, link, reason, batch } = request;
-    if (end < bytes.length && endsTransaction(analysis)) return "usual"; // more may follow it at once (`Pipeline`)
-    if (cache?.maySend(analysis) === false) return "asks";
+    if (end < bytes.length && endsTransaction(analysis)) return "fallback"; // more may follow it at once (`Pipeline`)
+    if (cache?.maySend(analysis) === false) return "lookup";
     if (!nodes.mayFollow(link.asList, link)) return this.#wait(request, bytes, at, end);
     replaceUnnamed(this, request);
     cache?.onSent(analysis, link.asList);
@@ -277,7 +277,7 @@ export class StatelessRequests implements RequestSender {
 
   #wait(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
     const isAlone = at === 0 && end === bytes.length;
-    return isAlone && this.learner.tryQueue(request, bytes) ? "sent" : "waits";
+    return isAlone && this.learner.tryQueue(request, bytes) ? "sent" : "wait";
   }
 
   expect(request: StatelessRequest): void {
@@ -435,28 +435,28 @@ export class StatelessRequests implements RequestSender {
     return isKnown && !lacksColumns ? statement : undefined;
   }
 
-  /** The nodes for the statement; "usual" when one of them lacks the transaction, or when further nodes have it. */
+  /** The nodes for the statement; "fallback" when one of them lacks the transaction, or when further nodes have it. */
   #decide(
     analysis: StatementAnalysis,
     sql: string,
     protocol: Protocol,
-  ): readonly NodeLink[] | "asks" | "usual" {
+  ): readonly NodeLink[] | "lookup" | "fallback" {
     const { router, nodes, nodeTransactions, primaryLink } = this.session;
     // The arguments of a function may name prepared statements, which the node would need.
-    if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "usual";
+    if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "fallback";
     const route = router.stateless.decide(analysis, sql, protocol);
     if (route.kind === "ask") {
       // Routing again would treat the lookup as already sent.
       this.#internalQueries.resolveRoute(route, protocol, true);
-      return "asks";
+      return "lookup";
     }
-    if (route.kind !== "nodes" || route.nodes.length > 2) return "usual";
+    if (route.kind !== "nodes" || route.nodes.length > 2) return "fallback";
     this.#reason = route.why;
     const chosen = nodes.linksOf(route.nodes);
     const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
-    if (links !== chosen || links.length !== route.nodes.length) return "usual";
-    if (links.length > 1 && !links.includes(primaryLink)) return "usual";
-    for (const link of links) if (link.status !== primaryLink.status) return "usual";
+    if (links !== chosen || links.length !== route.nodes.length) return "fallback";
+    if (links.length > 1 && !links.includes(primaryLink)) return "fallback";
+    for (const link of links) if (link.status !== primaryLink.status) return "fallback";
     return links;
   }
 

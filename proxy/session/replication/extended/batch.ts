@@ -312,7 +312,7 @@ export class Batch {
   *drain(): Script {
     if (this.#inFlight.length === 0) return;
     this.#followsCommit = false;
-    yield "answers";
+    yield "responses";
     for (const script of this.#inFlight.splice(0)) yield* script;
   }
 

@@ -211,9 +211,9 @@ export class Segments {
     yield* this.batch.runPendingBefore(statement);
     if (this.#session.discarding) return undefined;
     const described = describeOf(name);
-    const reported = holder.send(new Exchange("kept"), Buffer.concat([described, syncMessage]));
-    const found = missing.send(new Exchange("kept"), parseAndDescribe(parse));
-    yield "answers";
+    const reported = holder.send(new Exchange("buffered"), Buffer.concat([described, syncMessage]));
+    const found = missing.send(new Exchange("buffered"), parseAndDescribe(parse));
+    yield "responses";
     if (reported.error !== undefined) return reported.error;
     const [before, now] = [reported, found].map(({ buffered }) => {
       const last = buffered.at(-1);
