@@ -1,6 +1,6 @@
 /**
  * Server round trips for pipelines that mix reads, writes, settings and transaction statements. A
- * direct connection needs one for each. docs/developing/session.md and replication.md give the
+ * direct connection needs one for each. Notes in pipeline.ts and batch_rules.ts give the
  * reasons for the others.
  */
 import { describe, expect, test } from "bun:test";

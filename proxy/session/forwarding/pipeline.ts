@@ -1,7 +1,7 @@
 /**
  * Decides which messages may be pipelined after a statement that went to several nodes, ends a
  * transaction or drops names. Valid only until a node responds, so any in-flight statement may
- * still fail. docs/developing/session.md explains the remaining waits.
+ * still fail. The note at the end explains the remaining waits.
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { setsSessionScope } from "../../routing/session_routing.ts";
@@ -205,3 +205,33 @@ export class Pipeline {
     else if (isSetting(analysis) && this.#changed === "nothing") this.#changed = "local";
   }
 }
+
+/*
+ * Required waits, and what could happen without each:
+ * - Between statements for different nodes: the second runs although the first failed, or a read
+ *   sees a later write.
+ * - SET, then a standby read: the standby alone rejects the SET and fails the read.
+ * - SET and a single-node statement outside a block, then Sync: the statement fails, but the other
+ *   nodes commit the SET.
+ * - A single-node statement or Describe, then a message for several nodes: the other nodes run what
+ *   the first skips after an error.
+ * - A standby read, then COMMIT: the read fails, but the primary commits.
+ * - COMMIT of a block with a session-level SET or a savepoint: a write fails, but the standby
+ *   commits the SET, or lacks the transaction after ROLLBACK TO.
+ * - COMMIT on several nodes, then a standby read: the read misses the commit.
+ * - A pending Parse, or a Close under transaction pooling, then a segment that uses the statement:
+ *   the message is skipped, so the server has another statement than pgpool assumes.
+ * - DEALLOCATE or DISCARD ALL, then a use of a name or COPY: Bind runs a deallocated statement,
+ *   pgpool forgets a new one, or COPY reads an internal Close as data.
+ * - Stage `unknown`, then BEGIN or SET on several nodes: only the standby runs it, and is dropped.
+ * - A Query in an open segment, also after internal messages that precede it: the server skips it
+ *   after an error, so no response arrives or another node runs it alone.
+ * - A deferred BEGIN, then a write after Sync: the BEGIN is cancelled and the write autocommits.
+ * - Close on a standby, then a message for the primary: the standby is lost, and the primary
+ *   commits a write that the client considers skipped.
+ * - Before an internal command such as PGPOOL SET: it takes effect despite an earlier error.
+ * - After unparsable SQL: it is a COPY, which reads the next messages as data.
+ *
+ * Reads also wait where they would otherwise lose load balancing (stage `unknown`) or bypass the
+ * query cache, which responds only while nothing is pending.
+ */

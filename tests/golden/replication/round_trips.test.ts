@@ -164,7 +164,7 @@ describe.each([
  *
  * In native replication the main node gets the next statement right behind a COMMIT, so two writes with a Sync
  * each take seven exchanges. In snapshot isolation they need eight: the second would take its snapshots in the turn of
- * the commit, in which other sessions commit too. docs/developing/replication.md lists the other waits.
+ * the commit, in which other sessions commit too. batch_rules.ts lists the other waits.
  */
 describe.each([
   [

@@ -131,3 +131,32 @@ export function needsPreparation(
     first.locks.some((taken) => taken.kind === kind && taken.table === table),
   );
 }
+
+/*
+ * Required waits, and what could happen without each:
+ * - Between different writes: the second waits for a lock on the main node while another client
+ *   commits. The first then reads other rows or sequence values on the other nodes.
+ * - A write, then a read on the main node: the read fails and releases the write's locks before the
+ *   other nodes have run it.
+ * - A write or commit, then a read on another node: the read takes locks out of order and deadlocks
+ *   across nodes.
+ * - A commit, then a statement that cannot be rolled back: it runs although the commit failed.
+ * - After AND CHAIN, ROLLBACK TO, or a transaction end that the main node runs first: it is
+ *   cancelled, and the next statement gets 25P02 before pgpool can repeat the rollback.
+ * - After DISCARD ALL: a cancel request for the next statement hits it, and that statement runs
+ *   with the old role and settings.
+ * - After a possible change of client_encoding or standard_conforming_strings: pgpool misreads the
+ *   next INSERT and misses a default that needs rewriting.
+ *
+ * In snapshot isolation also:
+ * - Between autocommit reads, and between a read and COMMIT: the turn lasts while the read waits
+ *   for a lock whose holder needs a turn.
+ * - Before a first read that calls functions: only the snapshot query shows whether the transaction
+ *   is read-only, so that one node may run it.
+ * - Between a commit and the next transaction: its snapshots are taken in the shared commit turn,
+ *   and differ between nodes.
+ *
+ * These waits only keep the code simple: after a SET that is a request of its own, between a SET
+ * and a read outside a block, between a read and a write on the same node, and, with two nodes,
+ * between a write and a read on the other one.
+ */
