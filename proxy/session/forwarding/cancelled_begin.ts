@@ -5,6 +5,7 @@
  * statement had been cancelled. Once it confirms that, the session receives matching synthetic
  * responses.
  */
+
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
 import {
@@ -32,9 +33,10 @@ import {
 import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 import { Closing } from "../statements/client_names.ts";
 import { Prepared } from "../statements/statements.ts";
-import { type BeginReplay, messagesIn } from "./deferred_begin.ts";
+import { messagesIn } from "./deferred_begin.ts";
 import { ackOf } from "./emulated_server.ts";
 import { analysisOfPending } from "./pending_statements.ts";
+import { type BeginReplay, subjectOf } from "./subjects.ts";
 
 const abortMessage = parseOf(INTERNAL_NAME, "pgpool: the BEGIN of this transaction was cancelled");
 /** The cancel request may also have hit a savepoint or SET after the BEGIN. */
@@ -92,7 +94,8 @@ export class CancelledBegin {
   }
 
   #respond(pending: PendingResponse): void {
-    const { kind, subject } = pending;
+    const { kind } = pending;
+    const subject = subjectOf(pending);
     const isReplay = subject === this.#replay;
     if (kind === "Parse" && subject instanceof Prepared && subject.shared === undefined)
       this.#before.push(closeOf(subject.name));
@@ -119,7 +122,8 @@ export class CancelledBegin {
   }
 
   #accept(pending: PendingResponse): void {
-    const { kind, subject } = pending;
+    const { kind } = pending;
+    const subject = subjectOf(pending);
     const runs = kind === "Query" || kind === "Execute";
     this.#responses.push(runs ? rolledBack : ackOf(pending)); // the client sees no other tag
     if (subject instanceof Closing) this.#after.push(closeOf(subject.name, subject.kind));

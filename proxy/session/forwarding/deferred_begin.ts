@@ -30,30 +30,6 @@ import { analysisOfPending } from "./pending_statements.ts";
 /** In bytes. Beyond this, a connection is acquired. */
 const BUFFER_SIZE_MAX = 8 * 1024;
 
-/** Marks the server's responses to replayed messages. */
-export class BeginReplay {
-  /** The messages for the server. */
-  readonly bytes: Uint8Array;
-  /** The status of the transaction as the client knows it. */
-  readonly status: number;
-  /** The last status that the server must report. A COMMIT may have followed in an open segment. */
-  readonly reportedStatus: number;
-  /** The status after the last message. */
-  readonly finalStatus: number;
-  /** Whether the server has not received the end of the segment. After an error it skips what follows. */
-  readonly isOpen: boolean;
-  /** The last response of the replay. */
-  last: PendingResponse | undefined;
-
-  constructor(deferred: DeferredBegin, status: number, bytes: Uint8Array, isOpen: boolean) {
-    this.bytes = bytes;
-    this.status = status;
-    this.reportedStatus = deferred.reportedStatus ?? status;
-    this.finalStatus = deferred.status;
-    this.isOpen = isOpen;
-  }
-}
-
 export class DeferredBegin extends EmulatedServer {
   readonly isDeferred = true;
   /** The real server's sink. */

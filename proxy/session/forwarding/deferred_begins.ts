@@ -19,11 +19,12 @@ import { fieldOf } from "../protocol/server_frames.ts";
 import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { CancelledBegin } from "./cancelled_begin.ts";
-import { BeginReplay, DeferredBegin } from "./deferred_begin.ts";
+import { DeferredBegin } from "./deferred_begin.ts";
 import type { ServerNeed } from "./emulated_server.ts";
 import type { Outbound } from "./outbound.ts";
 import { Pipeline } from "./pipeline.ts";
 import type { Responses } from "./responses.ts";
+import { BeginReplay } from "./subjects.ts";
 import { startsPrimaryPipeline } from "./waiting_begin.ts";
 
 interface SessionDeps {

@@ -22,7 +22,6 @@ import type {
   SegmentState,
   SessionOptions,
 } from "../handler/request_handler.ts";
-import { sendSync } from "../protocol/internal_messages.ts";
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
@@ -37,6 +36,7 @@ import { RetiringNodes } from "./failover/retiring_nodes.ts";
 import { RetryBuffer } from "./failover/retry_buffer.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
 import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
+import { sendSync } from "./internal_sends.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";

@@ -26,20 +26,7 @@ import {
   releaseSql,
   savepointSql,
 } from "./query_recovery.ts";
-
-/**
- * Marks the last response that a simple query waits for. An earlier error becomes the query's
- * response.
- */
-export const AWAITED = "awaited";
-
-/** Marks responses to an internal query. */
-export type QueryMarker = {
-  readonly kind: "internal_query";
-  readonly protocol?: Protocol;
-  failed(): void;
-  onResult(): void;
-};
+import { AWAITED, type QueryMarker } from "./subjects.ts";
 
 /** Marks an internal query whose error becomes the response to the client's message. */
 export const queryMarker = (
@@ -54,12 +41,6 @@ export const queryMarker = (
   },
   onResult,
 });
-
-export const isQueryMarker = (subject: unknown): subject is QueryMarker =>
-  typeof subject === "object" &&
-  subject !== null &&
-  "kind" in subject &&
-  subject.kind === "internal_query";
 
 export class InternalQueries {
   readonly #session: SessionContext;

@@ -2,6 +2,7 @@
  * Keeps the client's transaction in the same state on all of its nodes: when it has failed or ended on one
  * node, it fails or ends on the others.
  */
+
 import type { NodeId } from "../../../core/base/state.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
@@ -22,12 +23,10 @@ import {
   maySetTransactionMode,
 } from "../protocol/effects.ts";
 import {
-  BEFORE_QUERY,
   closeAndRun,
   closeAndRunKinds,
   INTERNAL_NAME,
   parseOf,
-  sendSync,
 } from "../protocol/internal_messages.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import {
@@ -41,10 +40,12 @@ import {
 } from "../protocol/pending_response.ts";
 import { commitOf, endsTransaction, isTwoPhase, mayEnd } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { sendSync } from "./internal_sends.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import { executedAnalysis, isEndPending } from "./pending_statements.ts";
 import type { Responses } from "./responses.ts";
+import { BEFORE_QUERY } from "./subjects.ts";
 import { UninspectedSettings } from "./uninspected_settings.ts";
 
 /** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */

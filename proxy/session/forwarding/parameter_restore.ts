@@ -2,34 +2,14 @@
  * Restores the client's startup parameters after a statement resets them on a pooled connection.
  * Nothing waits for this, and the intermediate values are not reported to the client.
  */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { areEqual } from "../../../core/wire/compare.ts";
 import { closeAndRun, closeAndRunKinds } from "../protocol/internal_messages.ts";
 import { queryMessage } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import type { SessionContext } from "./context.ts";
-
-/** Marks the responses to the internal SETs. */
-class ParameterRestore {
-  readonly #reports: ReadonlyMap<string, Uint8Array>;
-  readonly #reported = new Set<string>();
-
-  constructor(reports: ReadonlyMap<string, Uint8Array>) {
-    this.#reports = reports;
-  }
-
-  /**
-   * The replacement for this ParameterStatus. `before` is the server's previous one for this name.
-   */
-  reportFor(name: string, frame: Uint8Array, before = frame): Uint8Array | undefined {
-    const report = this.#reports.get(name);
-    if (report === undefined) return frame.slice();
-    if (this.#reported.has(name)) return undefined;
-    this.#reported.add(name);
-    return areEqual(report, before) ? undefined : report;
-  }
-}
+import { ParameterRestore } from "./subjects.ts";
 
 /**
  * What ends the statement's request: its Query, a Sync right after its Execute, or a later message.

@@ -15,6 +15,7 @@ import {
 } from "../protocol/pending_response.ts";
 import { Ring } from "../protocol/ring.ts";
 import type { Pipeline } from "./pipeline.ts";
+import type { Subject } from "./subjects.ts";
 
 /** Applies server messages to the session state. */
 export interface EffectEvents {
@@ -196,11 +197,11 @@ export class PendingQueue {
   }
 
   /** Queues a pending response from `links`. The client receives the one from `main`. */
-  expect(
-    kind: ResponseKind,
+  expect<K extends ResponseKind>(
+    kind: K,
     main: NodeLink,
     links: readonly NodeLink[],
-    subject: unknown,
+    subject: Subject<K>,
   ): PendingResponse {
     if (this.order.size === 1) this.splitBatch();
     const pending = this.#spare ?? this.#spares?.pop() ?? new PendingResponse();
@@ -224,7 +225,11 @@ export class PendingQueue {
   }
 
   /** Queues the response to an internal message, hidden from the client. */
-  expectInternal(kind: ResponseKind, link: NodeLink, subject?: unknown): PendingResponse {
+  expectInternal<K extends ResponseKind>(
+    kind: K,
+    link: NodeLink,
+    subject?: Subject<K>,
+  ): PendingResponse {
     const pending = this.expect(kind, link, noLinks, subject);
     pending.visibility = "nothing";
     return pending;

@@ -1,16 +1,16 @@
 /** Maps pending responses to their statements. */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import { endsWithoutChain } from "../protocol/transaction_ends.ts";
 import { Portal, Prepared } from "../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
+import { subjectOf } from "./subjects.ts";
 
 /** The analysis of the statement that the message refers to. */
-export function analysisOfPending({
-  kind,
-  subject,
-  visibility,
-}: PendingResponse): StatementAnalysis | undefined {
+export function analysisOfPending(pending: PendingResponse): StatementAnalysis | undefined {
+  const { kind, visibility } = pending;
+  const subject = subjectOf(pending);
   if (subject instanceof Prepared) return subject.analysis;
   if (subject instanceof Portal) return subject.statement.analysis;
   // Internal queries have a different kind of subject.

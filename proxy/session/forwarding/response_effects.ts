@@ -2,6 +2,7 @@
  * Applies each response to the session: prepared statements and portals, routing state, and segment
  * and transaction state.
  */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { stateFlag } from "../../../core/sql/analysis/session_state_flags.ts";
 import {
@@ -10,7 +11,6 @@ import {
   setsSessionScope,
 } from "../../routing/session_routing.ts";
 import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../protocol/effects.ts";
-import { BEFORE_QUERY } from "../protocol/internal_messages.ts";
 import { positionAfter, withPosition } from "../protocol/messages.ts";
 import {
   endsRequest,
@@ -26,17 +26,23 @@ import { isChange } from "../statements/client_names.ts";
 import { withClientName } from "../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../statements/statements.ts";
 import type { SessionContext } from "./context.ts";
-import { BeginReplay } from "./deferred_begin.ts";
 import type { Extended } from "./extended.ts";
 import type { ConnectionLosses } from "./failover/connection_losses.ts";
 import { leavesNoState } from "./failover/retiring_nodes.ts";
-import { AWAITED, isQueryMarker } from "./internal_queries.ts";
 import { NodeSettings, type SettingSession } from "./node_settings.ts";
 import { handleParameterStatus } from "./parameter_restore.ts";
 import type { EffectEvents } from "./pending_queue.ts";
 import { analysisOfPending } from "./pending_statements.ts";
-import { DescribedParse } from "./prepared/descriptions.ts";
-import { ClientNameParse } from "./prepared/repreparer.ts";
+import {
+  AWAITED,
+  BEFORE_QUERY,
+  BeginReplay,
+  ClientNameParse,
+  DescribedParse,
+  isQueryMarker,
+  type Subject,
+  subjectOf,
+} from "./subjects.ts";
 
 const noNodes: readonly NodeLink["id"][] = [];
 
@@ -125,7 +131,8 @@ export class ResponseEffects implements EffectEvents {
 
   /** Called when a Parse, Bind or Close completes. */
   #onNameComplete(pending: PendingResponse): void {
-    const { subject, links, outcome } = pending;
+    const { links, outcome } = pending;
+    const subject = subjectOf(pending);
     const { names, repreparer } = this.#extended;
     if (subject instanceof Prepared) repreparer.onComplete(subject, pending);
     if (subject instanceof ClientNameParse) subject.onComplete(pending.failed);
@@ -195,7 +202,8 @@ export class ResponseEffects implements EffectEvents {
   }
 
   #executed(pending: PendingResponse): void {
-    const { subject, links } = pending;
+    const { links } = pending;
+    const subject = subjectOf(pending);
     if (subject === UNKNOWN) this.#recordWrite(pending);
     else if (isQueryMarker(subject)) subject.onResult();
     else if (subject instanceof Prepared) {
@@ -363,7 +371,7 @@ export class ResponseEffects implements EffectEvents {
       pending.visibility = "all";
       session.dropStalled(); // this is the waiting Query's response
     }
-    if (!endsRequest(pending)) this.#onSegmentFailed(pending, link);
+    if (!endsRequest(pending)) this.#onSegmentFailed(subjectOf(pending), link);
     return replacement === undefined;
   }
 
@@ -391,7 +399,7 @@ export class ResponseEffects implements EffectEvents {
   }
 
   /** The segment has failed. The server ignores messages until the Sync, and so does pgpool. */
-  #onSegmentFailed({ subject }: PendingResponse, link: NodeLink): void {
+  #onSegmentFailed(subject: Subject, link: NodeLink): void {
     const { ports, segment } = this.#session;
     if (isQueryMarker(subject)) this.#extended.internalQueries.failed(link, subject);
     if (subject instanceof Portal && subject.statement.shared !== undefined)
@@ -426,7 +434,8 @@ export class ResponseEffects implements EffectEvents {
  * position or statement name.
  */
 function replacementError(pending: PendingResponse, error: Uint8Array): Uint8Array | undefined {
-  const { subject, errorOverride, part } = pending;
+  const { errorOverride, part } = pending;
+  const subject = subjectOf(pending);
   if (part !== undefined && !isFatal(error)) return withPosition(error, positionAfter(part.before));
   if (errorOverride !== undefined && fieldOf(error, "V") === "ERROR") return errorOverride;
   if (!(subject instanceof Portal)) return undefined;

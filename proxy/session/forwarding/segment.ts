@@ -3,6 +3,7 @@
  * This class knows which nodes have run a part of it, and ends it on all of them: with a Sync, a simple
  * query or an error.
  */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import {
@@ -12,7 +13,6 @@ import {
   takesSnapshot,
 } from "../protocol/effects.ts";
 import {
-  BEFORE_QUERY,
   closeAndRun,
   closeAndRunKinds,
   closeInternal,
@@ -20,16 +20,17 @@ import {
   flushMessage,
   INTERNAL_NAME,
   parseOf,
-  sendSync,
   syncMessage,
 } from "../protocol/internal_messages.ts";
 import { IDLE, type NodeLink, noLinks } from "../protocol/pending_response.ts";
 import { endsWithoutChain, isTwoPhase } from "../protocol/transaction_ends.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { sendSync } from "./internal_sends.ts";
 import type { NodeTransactions } from "./node_transactions.ts";
 import type { SessionNodes } from "./nodes.ts";
 import type { Outbound } from "./outbound.ts";
 import type { Responses } from "./responses.ts";
+import { BEFORE_QUERY } from "./subjects.ts";
 
 const snapshotMessages = Buffer.concat([
   closeInternal,

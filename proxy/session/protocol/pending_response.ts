@@ -99,7 +99,7 @@ export class PendingResponse {
   cannotFail = false;
   /** Set for a part of a split query. `before` is the SQL that precedes it. */
   part: { readonly before: string; readonly isLast: boolean } | undefined;
-  /** Caller data, opaque to `Responses`. */
+  /** Opaque in this layer. The forwarding code narrows it to `Subject` with `subjectOf`. */
   subject: unknown;
   /** Receives the DataRows of an internal response, or the response to a Describe. */
   collect: ((row: Uint8Array) => void) | undefined;

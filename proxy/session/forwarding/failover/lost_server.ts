@@ -3,6 +3,7 @@
  * PostgreSQL does in an aborted transaction, so the client learns what was lost. The session then
  * moves to another server, unless session state was lost too.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isRollbackTo } from "../../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../../core/wire/backend.ts";
@@ -16,8 +17,8 @@ import {
 } from "../../protocol/pending_response.ts";
 import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
 import { ackOf, EmulatedServer, type EmulationOptions } from "../emulated_server.ts";
-import { isQueryMarker } from "../internal_queries.ts";
 import { analysisOfPending } from "../pending_statements.ts";
+import { isQueryMarker } from "../subjects.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(

@@ -1,15 +1,18 @@
 /** Closes connections that the session no longer needs, once they have no pending responses. */
+
 import { isLive } from "../../../../core/base/state.ts";
 import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { analysisOfPending } from "../pending_statements.ts";
+import { subjectOf } from "../subjects.ts";
 
 export const DIVERGED = "its answer differs from the main node's";
 
 /** Whether the message leaves no state after its transaction, so that the node can stay in use. */
 export function leavesNoState(pending: PendingResponse): boolean {
-  const { kind, subject } = pending;
+  const { kind } = pending;
+  const subject = subjectOf(pending);
   if (kind === "Parse" && !(subject instanceof Prepared && subject.name === "")) return false;
   return kind === "Sync" || analysisOfPending(pending)?.isStateless === true;
 }

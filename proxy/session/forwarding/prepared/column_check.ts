@@ -5,13 +5,7 @@
  */
 
 import { areEqual } from "../../../../core/wire/compare.ts";
-import {
-  flushMessage,
-  sendClose,
-  sendDescribe,
-  sendFlushOrSync,
-  sendSync,
-} from "../../protocol/internal_messages.ts";
+import { flushMessage } from "../../protocol/internal_messages.ts";
 import { transactionFailed } from "../../protocol/messages.ts";
 import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import {
@@ -26,6 +20,7 @@ import { parametersByName } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { queryMarker } from "../internal_queries.ts";
+import { sendClose, sendDescribe, sendFlushOrSync, sendSync } from "../internal_sends.ts";
 import type { Repreparer } from "./repreparer.ts";
 
 /** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */

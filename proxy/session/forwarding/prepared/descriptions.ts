@@ -21,16 +21,7 @@ import {
 import { infersTypes, parametersOf, typedParse } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-
-/** Marks the response to an internal Describe after a client's Parse. */
-export class DescribedParse {
-  readonly statement: Prepared;
-  description: Description | undefined;
-
-  constructor(statement: Prepared) {
-    this.statement = statement;
-  }
-}
+import { DescribedParse } from "../subjects.ts";
 
 export class Descriptions {
   readonly #session: SessionContext;

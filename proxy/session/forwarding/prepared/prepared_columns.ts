@@ -6,7 +6,6 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import type { Protocol } from "../../../routing/route.ts";
-import { sendClose, sendDescribe, sendFlushOrSync } from "../../protocol/internal_messages.ts";
 import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import {
   areSameColumns,
@@ -18,7 +17,9 @@ import {
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { AWAITED, queryMarker } from "../internal_queries.ts";
+import { queryMarker } from "../internal_queries.ts";
+import { sendClose, sendDescribe, sendFlushOrSync } from "../internal_sends.ts";
+import { AWAITED } from "../subjects.ts";
 
 /** A statement whose columns differ on the node that last prepared it. */
 type Changed = {

@@ -3,7 +3,6 @@
  * Under transaction pooling, another client may already have prepared it there.
  */
 
-import { sendClose } from "../../protocol/internal_messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import type { SqlStatement } from "../../statements/confirmed_statements.ts";
@@ -11,17 +10,9 @@ import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
+import { sendClose } from "../internal_sends.ts";
+import { ClientNameParse } from "../subjects.ts";
 import type { ReservedNames } from "./reserved_names.ts";
-
-/** Marks an internal Parse under the client's statement name, which SQL can refer to. */
-export class ClientNameParse {
-  /** `hasFailed`: the Parse failed or was skipped after an error. */
-  readonly onComplete: (hasFailed: boolean) => void;
-
-  constructor(onComplete: ClientNameParse["onComplete"]) {
-    this.onComplete = onComplete;
-  }
-}
 
 export class Repreparer {
   readonly #session: SessionContext;

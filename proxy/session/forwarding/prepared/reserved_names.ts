@@ -3,15 +3,9 @@
  * and accept a DEALLOCATE.
  */
 
-import {
-  bindOf,
-  closeOf,
-  INTERNAL_NAME,
-  parseOf,
-  type Sender,
-  sendClose,
-} from "../../protocol/internal_messages.ts";
+import { bindOf, closeOf, INTERNAL_NAME, parseOf } from "../../protocol/internal_messages.ts";
 import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
+import { type Sender, sendClose } from "../internal_sends.ts";
 
 const empty: readonly never[] = [];
 

@@ -2,18 +2,13 @@
  * Tracks which nodes have which prepared statement, made by Parse or by SQL's PREPARE. Prepares a statement
  * on the primary before that executes it, and removes one from the other nodes when it was removed on one.
  */
+
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import { mayUseNames } from "../../protocol/effects.ts";
-import {
-  BEFORE_QUERY,
-  INTERNAL_NAME,
-  sendClose,
-  sendFlushOrSync,
-  sendSync,
-} from "../../protocol/internal_messages.ts";
+import { INTERNAL_NAME } from "../../protocol/internal_messages.ts";
 import { transactionFailed } from "../../protocol/messages.ts";
 import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pending_response.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
@@ -21,7 +16,9 @@ import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { AWAITED, type InternalQueries } from "../internal_queries.ts";
+import type { InternalQueries } from "../internal_queries.ts";
+import { sendClose, sendFlushOrSync, sendSync } from "../internal_sends.ts";
+import { AWAITED, BEFORE_QUERY } from "../subjects.ts";
 import { rejectChangedColumns } from "./column_check.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { Repreparer } from "./repreparer.ts";
