@@ -106,8 +106,13 @@ export class CopyIn {
     if (this.probing) return false;
     if (!this.reading) return this.#session.waitDrained();
     if (this.#pending?.kind === "Query") {
-      this.#probe = responses.expect("Query", nodes.mainOf(this.links), this.links, undefined);
-      this.#probe.visibility = "nothing";
+      this.#probe = responses.expect(
+        "Query",
+        nodes.mainOf(this.links),
+        this.links,
+        undefined,
+        "nothing",
+      );
       this.#probedType = type;
       for (const link of this.links) out.send(link, emptyQuery);
       return false;

@@ -244,11 +244,8 @@ export class InternalQueries {
   #expect(link: NodeLink, marker: QueryMarker): PendingResponse {
     const { responses } = this.#session;
     this.#clear(link);
-    const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") => {
-      const pending = responses.expectInternal(kind, link, marker);
-      pending.visibility = "errors";
-      return pending;
-    };
+    const expect = (kind: "Parse" | "Bind" | "Execute" | "Close") =>
+      responses.expectInternal(kind, link, marker, "errors");
     expect("Parse");
     expect("Bind");
     const response = expect("Execute");

@@ -35,11 +35,11 @@ export function sendDescribe(
   name: string,
   collect: PendingResponse["collect"],
   subject?: Subject<"Describe">,
-): PendingResponse {
-  const pending = responses.expectInternal("Describe", link, subject);
+  visibility?: "errors",
+): void {
+  const pending = responses.expectInternal("Describe", link, subject, visibility);
   pending.collect = collect;
   out.send(link, describeOf(name));
-  return pending;
 }
 
 /** Closes a prepared statement on the node. */

@@ -174,8 +174,7 @@ export class NodeTransactions {
    */
   failSegment(error: Uint8Array): void {
     const { responses, out, nodes } = this.#session;
-    const pending = responses.expectInternal("Parse", nodes.primaryLink);
-    pending.visibility = "errors";
+    const pending = responses.expectInternal("Parse", nodes.primaryLink, undefined, "errors");
     pending.errorOverride = error;
     out.send(nodes.primaryLink, abortMessage);
   }

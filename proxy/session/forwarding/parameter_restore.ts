@@ -31,11 +31,11 @@ export function restoreParameters(
   const main = nodes.mainOf(links);
   // DISCARD ALL has committed, so no later statement of its segment may undo the SETs.
   const commit = ending === "later" && discardsAll(analysis.statement) ? ["COMMIT"] : [];
-  if (ending === "query") responses.expect("Query", main, links, restore).visibility = "nothing";
+  if (ending === "query") responses.expect("Query", main, links, restore, "nothing");
   else {
     // After an error the server skips the rest of the client's segment, so the client must get it.
     for (const kind of [...onPrimary, ...commit].flatMap(() => closeAndRunKinds))
-      responses.expect(kind, main, links, restore).visibility = "errors";
+      responses.expect(kind, main, links, restore, "errors");
   }
   for (const link of links) {
     const statements = [...(link === primaryLink ? onPrimary : onStandbys), ...commit];

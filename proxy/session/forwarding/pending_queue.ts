@@ -12,6 +12,7 @@ import {
   noLinks,
   PendingResponse,
   type ResponseKind,
+  type Visibility,
 } from "../protocol/pending_response.ts";
 import { Ring } from "../protocol/ring.ts";
 import type { Pipeline } from "./pipeline.ts";
@@ -202,6 +203,7 @@ export class PendingQueue {
     main: NodeLink,
     links: readonly NodeLink[],
     subject: Subject<K>,
+    visibility: Visibility = "all",
   ): PendingResponse {
     if (this.order.size === 1) this.splitBatch();
     const pending = this.#spare ?? this.#spares?.pop() ?? new PendingResponse();
@@ -209,6 +211,7 @@ export class PendingQueue {
     pending.kind = kind;
     pending.main = main;
     pending.subject = subject;
+    pending.visibility = visibility;
     pending.links = links;
     pending.nodeCount = 1;
     main.queue.push(pending);
@@ -224,15 +227,14 @@ export class PendingQueue {
     return pending;
   }
 
-  /** Queues the response to an internal message, hidden from the client. */
+  /** Queues the response to an internal message. The client sees at most its errors. */
   expectInternal<K extends ResponseKind>(
     kind: K,
     link: NodeLink,
     subject?: Subject<K>,
+    visibility: Exclude<Visibility, "all"> = "nothing",
   ): PendingResponse {
-    const pending = this.expect(kind, link, noLinks, subject);
-    pending.visibility = "nothing";
-    return pending;
+    return this.expect(kind, link, noLinks, subject, visibility);
   }
 
   /** Expands a batch into one pending response per message, for the general path. */

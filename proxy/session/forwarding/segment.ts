@@ -340,8 +340,8 @@ export class Segment {
     const { responses, nodes, out } = this.#session;
     const open = this.links;
     for (const link of open) {
-      const pending = responses.expectInternal("Sync", link);
-      if (forQuery && link === nodes.primaryLink) pending.visibility = "errors";
+      const visibility = forQuery && link === nodes.primaryLink ? "errors" : "nothing";
+      responses.expectInternal("Sync", link, undefined, visibility);
       out.send(link, syncMessage);
     }
     this.ended(open);

@@ -56,7 +56,7 @@ export class PendingResponse {
    * What the client sees of the response. Internal responses are hidden, except for errors that
    * also fail the client's message, such as when re-preparing for a Bind.
    */
-  visibility: "all" | "errors" | "nothing" = "all";
+  visibility: Visibility = "all";
   /**
    * The result on the main node so far. `skipped`: an earlier message has failed, and the server has
    * discarded this one.
@@ -170,6 +170,8 @@ export class PendingResponse {
     this.part = undefined;
   }
 }
+
+export type Visibility = "all" | "errors" | "nothing";
 
 export type Outcome = "good" | "failed" | "skipped";
 

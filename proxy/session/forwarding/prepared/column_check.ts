@@ -161,7 +161,7 @@ export class ColumnCheck {
     const session = this.#session;
     const marker = queryMarker(session, "extended");
     const collect = this.collector(statement, link, false);
-    sendDescribe(session, link, statement.serverName, collect, marker).visibility = "errors";
+    sendDescribe(session, link, statement.serverName, collect, marker, "errors");
     sendFlushOrSync(session, link, marker);
   }
 
@@ -188,6 +188,6 @@ export class ColumnCheck {
         statement.description = { response, generation };
       this.#store(statement, link, columns);
     });
-    sendDescribe(this.#session, link, statement.serverName, collect).visibility = "errors";
+    sendDescribe(this.#session, link, statement.serverName, collect, undefined, "errors");
   }
 }

@@ -52,8 +52,7 @@ export class Descriptions {
       return messages;
     }
     const parse = new DescribedParse(statement);
-    const pending = this.#session.responses.expectInternal("Describe", link, parse);
-    pending.visibility = "errors";
+    const pending = this.#session.responses.expectInternal("Describe", link, parse, "errors");
     pending.collect = descriptionReader((response) => {
       parse.description = { response, generation };
     });

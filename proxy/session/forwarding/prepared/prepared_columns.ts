@@ -116,7 +116,7 @@ export class PreparedColumns {
     const holder = holders.find((link) => link !== to && session.nodes.canQuery(link));
     if (holder === undefined) return false;
     const marker = queryMarker(session, protocol);
-    sendDescribe(session, holder, name, collect, marker).visibility = "errors";
+    sendDescribe(session, holder, name, collect, marker, "errors");
     sendFlushOrSync(session, holder, protocol === "simple" ? AWAITED : marker);
     return true;
   }

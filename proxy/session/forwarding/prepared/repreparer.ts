@@ -80,7 +80,7 @@ export class Repreparer {
     subject: Prepared | ClientNameParse,
   ): void {
     const { responses, observer, out } = this.#session;
-    responses.expect("Parse", link, link.asList, subject).visibility = "errors";
+    responses.expect("Parse", link, link.asList, subject, "errors");
     observer?.toNode(link.id, `Parse: ${sql}`);
     out.send(link, message);
   }

@@ -41,7 +41,7 @@ export class ReservedNames {
   reservePortal(link: NodeLink, portal: string): void {
     const { responses, out } = this.#session;
     for (const kind of ["Close", "Parse", "Bind", "Close"] as const)
-      responses.expectInternal(kind, link).visibility = "errors";
+      responses.expectInternal(kind, link, undefined, "errors");
     const close = closeOf(INTERNAL_NAME);
     out.send(
       link,
