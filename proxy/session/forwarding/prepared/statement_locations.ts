@@ -226,7 +226,7 @@ export class StatementLocations {
     this.#toReserve = undefined;
     const missing = names.filter((name) => this.#statements.isMissingOn(link, name));
     for (const name of missing) this.#reserved.reserve(link, name);
-    if (protocol === "extended") link.joinSegment();
+    if (protocol === "extended" || link.inSegment) link.joinSegment();
     else if (missing.length > 0) sendSync(this.#session, link);
   }
 
