@@ -17,10 +17,10 @@ import {
 import { Endpoint, type EndpointServer } from "../../core/cluster/endpoint.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { isDenied, noPassword } from "../transaction_pool/login_refused.ts";
 import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
+import { isDenied, noPassword } from "./login_refused.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
 
 interface EndpointEngine {

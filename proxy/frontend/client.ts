@@ -21,6 +21,7 @@ import {
   orphanedStatements,
 } from "../backend/cancel_keys.ts";
 import { isDraining } from "../backend/draining.ts";
+import { isDenied } from "../backend/login_refused.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
 import { BackendSet } from "../pool/pool.ts";
 import { SessionRelease } from "../pool/session_release.ts";
@@ -37,7 +38,6 @@ import {
   type LeaseHost,
   type SharedAccess,
 } from "../transaction_pool/client_leases.ts";
-import { isDenied } from "../transaction_pool/login_refused.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";

@@ -14,6 +14,7 @@ import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
 import { reasonOf } from "../backend/connection.ts";
+import { isDenied, sessionDenied, settingsDenied } from "../backend/login_refused.ts";
 import { BackendSet } from "../pool/pool.ts";
 import type {
   NodeStatementLabel,
@@ -26,7 +27,6 @@ import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, type LeaseOwner } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
 import { LeasedBackend } from "./leased_backend.ts";
-import { isDenied, sessionDenied, settingsDenied } from "./login_refused.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import type { ReportedParameters } from "./reported_parameters.ts";

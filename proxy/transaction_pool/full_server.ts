@@ -3,8 +3,8 @@
  * limit, so on too_many_connections the login replaces a pooled connection.
  */
 import { clampDelay } from "../../core/base/timer.ts";
+import { isTooManyConnections } from "../backend/login_refused.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
-import { isTooManyConnections } from "./login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { ServerPool } from "./server_pool.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
-import { isDenied, isTooManyConnections } from "./login_refused.ts";
+import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";

@@ -1,7 +1,7 @@
 /** Errors from a healthy server that rejects a new pool connection. */
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
-import { BackendTlsFailed } from "../backend/backend_tls.ts";
+import { BackendTlsFailed } from "./backend_tls.ts";
 
 const TOO_MANY_CONNECTIONS = "53300";
 const INVALID_AUTHORIZATION = "28000";
