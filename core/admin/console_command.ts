@@ -53,8 +53,8 @@ export function parseConsoleCommand(text: string): ConsoleCommand {
   const command = parseOtherCommand(name, argument?.toLowerCase());
   if (command !== undefined) return command;
   if (name === "set") {
-    throw new ConsoleError("settings are changed in pgpool.conf", {
-      hint: "RELOAD reads it again.",
+    throw new ConsoleError("parameters cannot be changed from the console", {
+      hint: "Edit pgpool.conf and run RELOAD.",
     });
   }
   throw new ConsoleError(`invalid command '${text}', use SHOW HELP;`);

@@ -69,7 +69,7 @@ export function pgpoolShowAll(config: Config): Table {
   return items([...rows, ...scalars]);
 }
 
-const REPLICATION_BRIEF = "Old switch of native replication; see backend_clustering_mode";
+const REPLICATION_BRIEF = "Obsolete parameter for native replication; see backend_clustering_mode";
 const replicationMode = (config: Config): string =>
   config.backend_clustering_mode === "native_replication" ? "on" : "off";
 

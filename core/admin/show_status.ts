@@ -48,7 +48,7 @@ function itemsOf(view: AdminView, name: string): readonly Item[] {
     case "memqcache_cache_oiddir":
       return [[name, view.config.memqcache_oiddir, brief("memqcache_oiddir")]];
     case "memqcache_stats_start_time":
-      return [[name, strftime(CTIME, view.startedAt), "When counting of the query cache began"]];
+      return [[name, strftime(CTIME, view.startedAt), "Start time of query cache statistics"]];
     case "memqcache_no_cache_hits":
       return [
         [name, String(view.cache()?.selects ?? 0), "Number of SELECTs not hitting query cache"],
@@ -137,7 +137,7 @@ function backendItems(view: AdminView, index: number): readonly Item[] {
     [`backend_weight${index}`, backend.weightFraction.toFixed(6), brief("backend_weight")],
     [`backend_data_directory${index}`, backend.data_directory, brief("backend_data_directory")],
     [`backend_status${index}`, node?.status ?? "unused", "Status of a backend"],
-    [`standby_delay${index}`, delayText(node?.delay ?? 0), "How far a standby lags"],
+    [`standby_delay${index}`, delayText(node?.delay ?? 0), "Replication delay of a standby"],
     [`backend_flag${index}`, formatBackendFlag(backend.flag), brief("backend_flag")],
     [
       `backend_application_name${index}`,

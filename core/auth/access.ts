@@ -117,8 +117,8 @@ function tryPassThrough(
 /** An OAuth token is valid for one connection only, and cannot be used for another. */
 function refuseToken(): never {
   throw new AuthenticationFailed("failed to authenticate with backend using OAuth", {
-    detail: "The server asks for an OAuth token, which pgpool passes on to a single server only.",
-    hint: "Use pool_mode = session in front of one server, or another method in its pg_hba.conf for pgpool.",
+    detail: "The server requires an OAuth token, which pgpool can pass through to only one server.",
+    hint: "Use pool_mode = session with one server, or another authentication method for pgpool in pg_hba.conf.",
     severity: "ERROR",
     sqlstate: "28000",
   });
@@ -178,8 +178,8 @@ function refuseEntry(
   const entry = `the entry of "${user}" ${fromAuthQuery ? "from auth_query" : "in pool_passwd"}`;
   const reason =
     credential.kind === "unusable"
-      ? `${entry} is no valid password`
-      : `${entry} is of kind ${credential.kind}, which cannot answer a server that asks for ${authMethod}`;
+      ? `${entry} is not a valid password`
+      : `${entry} is of kind ${credential.kind}, but the server requires ${authMethod}`;
   if (fromAuthQuery && credential.kind !== "unusable" && authMethod !== "password")
     throw passwordTypeMismatch(authMethod, reason);
   throw noValidPassword(authMethod, reason);

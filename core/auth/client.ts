@@ -258,8 +258,7 @@ function checkBindingDowngrade(initialResponse: Frame): void {
   const message = decodeFrontend(initialResponse, "sasl_initial");
   if (message.kind !== "SASLInitialResponse" || message.response?.[0] !== 0x79) return;
   throw new AuthenticationFailed("failed to authenticate with backend using SCRAM", {
-    detail:
-      "The client and the server are both on encrypted connections with different certificates, which SCRAM cannot be passed between.",
+    detail: "SCRAM cannot be passed through between TLS connections with different certificates.",
     hint: "Set auth_user, give the user an entry in pool_passwd, or set allow_clear_text_frontend_auth = on.",
   });
 }
@@ -351,7 +350,7 @@ export function noValidPassword(
   reason?: string,
   sqlstate = "XX000",
 ): AuthenticationFailed {
-  const actualError = "there is no password to log in to the server with";
+  const actualError = "no password is available for the server login";
   const cause =
     reason === undefined ? undefined : new AuthenticationFailed(actualError, { detail: reason });
   const refuse = (message: string, detail: string) =>

@@ -66,20 +66,20 @@ export function* send(bytes: Uint8Array): AuthExchange<void> {
 export function* receive(): AuthExchange<Frame> {
   const reply = yield { kind: "receive" };
   if (reply.kind === "received") return reply.frame;
-  throw new TypeError(`a login dialogue expected a frame and got "${reply.kind}"`);
+  throw new TypeError(`authentication exchange expected a frame and got "${reply.kind}"`);
 }
 
 export function* secretFor(authMethod: RequestedAuth): AuthExchange<BackendSecret> {
   const reply = yield { kind: "secret", authMethod };
   if (reply.kind === "secret") return reply.secret;
-  throw new TypeError(`a login dialogue expected a secret and got "${reply.kind}"`);
+  throw new TypeError(`authentication exchange expected a secret and got "${reply.kind}"`);
 }
 
 /** Returns the client's response to a server message. */
 export function* promptClient(client: PassThroughClient, request: Uint8Array): AuthExchange<Frame> {
   const reply = yield { kind: "ask_client", client, request };
   if (reply.kind === "received") return reply.frame;
-  throw new TypeError(`a login dialogue expected a client's answer and got "${reply.kind}"`);
+  throw new TypeError(`authentication exchange expected a client response and got "${reply.kind}"`);
 }
 
 /** Runs SCRAM within a login. `exchange` sends one SCRAM message and returns the peer's next. */
@@ -101,7 +101,7 @@ function* scramReply(
   }
   const reply = yield effect;
   if (reply.kind === "derived") return reply;
-  throw new TypeError(`a login dialogue expected keys and got "${reply.kind}"`);
+  throw new TypeError(`authentication exchange expected keys and got "${reply.kind}"`);
 }
 
 /** Executes the effects of an exchange. An exception aborts the exchange. */

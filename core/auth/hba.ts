@@ -176,8 +176,8 @@ class RecordReader {
     ];
     for (const { text, quoted } of groups) {
       if (quoted) continue;
-      const hint = "Whoever may be meant by this line is refused until auth_user is set.";
-      this.#warn(`nobody knows who belongs to "${text}"`, hint);
+      const hint = "Set auth_user. Until then, clients that might match this line are rejected.";
+      this.#warn(`cannot look up the members of "${text}"`, hint);
     }
   }
 
@@ -207,7 +207,7 @@ class RecordReader {
   #readHostName(name: string): HbaAddress {
     if (name.includes("*")) {
       const hint = 'Write "all" for every address, or a range such as 10.0.0.0/8.';
-      this.#warn(`address "${name}" is taken for a host name and matches nobody`, hint);
+      this.#warn(`address "${name}" is treated as a host name and matches no client`, hint);
     }
     return { kind: "name", name };
   }
@@ -255,10 +255,7 @@ class RecordReader {
       const option = readHbaOption(token.text);
       if (options.has("ldapbindpasswd") && !isHbaOption(option?.name)) {
         // Do not quote the token: it may be the rest of a password that contains a space.
-        return this.#fail(
-          "what stands behind ldapbindpasswd is no authentication option",
-          QUOTE_HINT,
-        );
+        return this.#fail("invalid authentication option after ldapbindpasswd", QUOTE_HINT);
       }
       if (option === undefined) {
         return this.#fail(`authentication option not in name=value format: ${token.text}`);
@@ -271,7 +268,7 @@ class RecordReader {
     if (method !== "ldap") return options;
     const unusable = ldapUrlProblem(options);
     if (unusable !== undefined) {
-      this.#warn(unusable, "The clients of this line are refused.");
+      this.#warn(unusable, "Clients that match this line are rejected.");
       return options;
     }
     const missing = ldapProblem(options);
@@ -298,9 +295,9 @@ class RecordReader {
   }
 }
 
-const QUOTE_HINT = "A password with blanks, commas or # in it stands in double quotes.";
+const QUOTE_HINT = "Double-quote a password that contains spaces, commas or #.";
 const OAUTH_HINT =
-  'Tokens are judged by PostgreSQL: with "trust" here a single server asks the client for its token.';
+  'Use "trust" here with a single server, so that PostgreSQL requests and validates the token.';
 
 /**
  * `/pattern` is an unanchored regular expression. It may be quoted, since it may contain commas.

@@ -93,9 +93,9 @@ function causeOf(decision: HbaDecision): string {
     case "rule":
       return `${ruleLocation(decision.rule)} rejects this client`;
     case "unknown":
-      return `${ruleLocation(decision.rule)} asks for the user's roles: ${decision.problem}`;
+      return `${ruleLocation(decision.rule)} requires a role lookup: ${decision.problem}`;
     case "no_match":
-      return "no line of pool_hba.conf is for this client";
+      return "no line of pool_hba.conf matches this client";
   }
 }
 

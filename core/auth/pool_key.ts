@@ -50,7 +50,7 @@ export function keyAnomaly(keyText: Uint8Array): string | undefined {
     return "is UTF-16";
   }
   const last = keyText.at(-1);
-  if (last === 0x0d) return "ends with a carriage return, as Windows writes lines";
+  if (last === 0x0d) return "ends with a carriage return (Windows line ending)";
   return last === 0x20 || last === 0x09 ? "ends with a blank" : undefined;
 }
 

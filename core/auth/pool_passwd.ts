@@ -148,7 +148,7 @@ function lineWarning(line: string, fields: readonly string[]): Warning | undefin
   const warning = clearPasswordWarning(line, { hasMoreFields: fields.length > 2 });
   if (warning !== undefined) return warning;
   if (/^md5[0-9a-f]{16,}$/i.test(password)) {
-    const message = "this is taken for the password itself, as an md5 hash has 32 digits";
+    const message = "treated as a cleartext password, because an md5 hash has 32 digits";
     return { message, hint: RECREATE_HINT };
   }
   return undefined;

@@ -126,14 +126,14 @@ function readClientFirst(
   if (flag !== "p" && flag !== "n" && flag !== "y")
     throw malformed(`unexpected channel-binding flag "${flag ?? ""}"`);
   if (flag === "p" && !isBound)
-    throw malformed("client requires SCRAM channel binding, but it has not chosen it");
+    throw malformed("client requires SCRAM channel binding, but did not select SCRAM-SHA-256-PLUS");
   if (flag !== "p" && isBound)
-    throw malformed("client has chosen SCRAM channel binding, and does not bind");
+    throw malformed("client selected SCRAM channel binding, but sent no binding data");
   if (flag === "p" && header !== "p=tls-server-end-point")
     throw malformed("unsupported SCRAM channel-binding type");
   // The client supports channel binding but did not see the offer: a possible downgrade attack.
   if (flag === "y" && mayBind)
-    throw malformed("client believes that channel binding is not supported, and it is");
+    throw malformed("client assumes that the server lacks channel binding, but it is supported");
   const rest = text.slice(header.length);
   if (rest[0] !== ",") throw malformed("comma expected after the channel-binding flag");
   if (rest[1] === "a")
@@ -244,7 +244,7 @@ export class VerifierMismatch extends AuthenticationFailed {
   constructor(options: { readonly server?: string; readonly user?: string } = {}) {
     const { server = "the backend", user = "user" } = options;
     super("failed to authenticate with backend using SCRAM", {
-      detail: `the verifier that the client was checked by is not the one of ${server}`,
+      detail: `the SCRAM verifier that authenticated the client differs from that of ${server}`,
       hint: `Store the same on all servers: set the password by \\password "${user}" in psql through pgpool; or SELECT rolpassword FROM pg_authid on one server, then ALTER ROLE "${user}" PASSWORD '…' with that text on the others. After a change of the password bring pool_passwd up to date, if it has the verifier.`,
       severity: "ERROR",
       sqlstate: "28P01",

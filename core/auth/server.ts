@@ -105,10 +105,10 @@ export function* authenticateClient(
         detail: "no valid certificate presented",
         severity: "ERROR",
         sqlstate: "28000",
-        cause: new AuthenticationFailed("the certificate does not name the user", {
+        cause: new AuthenticationFailed("the certificate does not match the user name", {
           detail:
             commonName === undefined
-              ? "the client showed no certificate, or its subject has no common name"
+              ? "the client presented no certificate, or its subject has no common name"
               : `the common name of the client's certificate is "${commonName}"`,
         }),
       });

@@ -5,13 +5,13 @@
 
 class SharedEmptyMap extends Map<never, never> {
   override set(): never {
-    throw new Error("this Map belongs to all sessions");
+    throw new Error("cannot modify the shared empty Map");
   }
 }
 
 class SharedEmptySet extends Set<never> {
   override add(): never {
-    throw new Error("this Set belongs to all sessions");
+    throw new Error("cannot modify the shared empty Set");
   }
 }
 

@@ -38,7 +38,7 @@ export class AuthQueryUnavailable extends NotAccepting {
   readonly unreachable: NodeId | undefined;
 
   constructor(unreachable: NodeId | undefined) {
-    super("the password cannot be checked now", { hint: "Connect again later." });
+    super("password lookup is temporarily unavailable", { hint: "Connect again later." });
     this.unreachable = unreachable;
   }
 }
@@ -172,7 +172,7 @@ export class AuthQuery implements ServerPasswords {
 
   async #lookup(spec: AuthQuerySpec, user: string): Promise<Row | undefined> {
     const node = this.#deps.primary();
-    if (node === undefined) throw new Error("there is no server to ask");
+    if (node === undefined) throw new Error("no primary server is available");
     const key = JSON.stringify([node, spec]);
     let connection = this.#connections.get(key);
     if (connection === undefined) {
@@ -357,11 +357,11 @@ class LookupConnection {
 /** The first two columns are the user name and password. */
 function parseRow(row: Row | undefined, user: string): AuthQueryResult {
   if (row === undefined) {
-    return noCredential(`auth_query finds no user "${user}" who may log in`);
+    return noCredential(`auth_query found no user "${user}" with login permission`);
   }
   const [name, password] = row;
   if (name !== user || row.length < 2) {
-    return noCredential(`auth_query does not give the name and the password of user "${user}"`);
+    return noCredential(`auth_query did not return the name and password of user "${user}"`);
   }
   if (password === undefined || password === "") {
     return noCredential(`user "${user}" has no password, or one that has expired`);

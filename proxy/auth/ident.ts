@@ -24,7 +24,8 @@ export async function queryIdent(
     conn.send(Buffer.from(`${peer.port},${localPort}\r\n`));
     const response = await readLine(conn);
     const user = parseIdentUser(response);
-    if (user === undefined) throw new Error(`the ${where} names nobody: ${response.trim()}`);
+    if (user === undefined)
+      throw new Error(`the ${where} returned no user name: ${response.trim()}`);
     return user;
   } finally {
     conn.destroy();
@@ -35,7 +36,7 @@ function readLine(conn: Conn): Promise<string> {
   return new Promise((resolve, reject) => {
     let text = "";
     const timer = setTimeout(
-      () => reject(new Error("the ident server does not answer")),
+      () => reject(new Error("no response from the ident server")),
       TIMEOUT_MS,
     );
     const done = () => {

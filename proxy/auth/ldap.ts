@@ -31,7 +31,7 @@ export async function authenticateLdap({
   ca,
 }: LdapRequest): Promise<void> {
   // A bind without a password always succeeds (RFC 4513).
-  if (password === "") throw new Error("the client gave an empty password");
+  if (password === "") throw new Error("the client sent an empty password");
   const problem = ldapUrlProblem(options);
   if (problem !== undefined) throw new Error(problem);
   const settings = ldapSettings(options);
@@ -58,7 +58,7 @@ export async function authenticateLdap({
       await disconnect(client);
     }
   }
-  throw new Error(`no LDAP server answers: ${unreachable.join("; ")}`);
+  throw new Error(`could not connect to any LDAP server: ${unreachable.join("; ")}`);
 }
 
 /** Looks up SRV records as PostgreSQL does. Without any, the default server (localhost) remains. */
@@ -130,21 +130,23 @@ async function search(
   user: string,
 ): Promise<string> {
   const filter = ldapFilter(lookup, user);
-  if (filter === undefined) throw new Error("the user's name has a character that no search takes");
+  if (filter === undefined) throw new Error("invalid character in user name for LDAP search");
   const { base, scope, bindName, bindPassword } = lookup;
   if (bindName !== "") {
     try {
       await client.bind(bindName, bindPassword);
     } catch (error) {
-      throw new Error(`ldapbinddn "${bindName}" is not let in: ${reasonOf(error)}`, {
+      throw new Error(`ldapbinddn "${bindName}" could not bind: ${reasonOf(error)}`, {
         cause: error,
       });
     }
   }
   const { searchEntries } = await client.search(base, { scope, filter, attributes: ["1.1"] });
   const [found, another] = searchEntries;
-  if (found === undefined) throw new Error(`the search for ${filter} in "${base}" finds nobody`);
-  if (another !== undefined) throw new Error(`the search for ${filter} in "${base}" finds several`);
+  if (found === undefined)
+    throw new Error(`the search for ${filter} in "${base}" returned no entries`);
+  if (another !== undefined)
+    throw new Error(`the search for ${filter} in "${base}" returned more than one entry`);
   return found.dn;
 }
 

@@ -88,7 +88,7 @@ function checkCertificate(context: RuleContext): void {
   const wanted = rule.options.get("clientcert");
   if (wanted === undefined) return;
   if (conn.tls?.hasPeerCertificate !== true) {
-    throw refusal(context, "the client showed no certificate of an authority in ssl_ca_cert");
+    throw refusal(context, "the client presented no certificate signed by a CA in ssl_ca_cert");
   }
   if (wanted === "verify-ca" || rule.method === "cert") return;
   const name = certificateName(context) ?? "";
@@ -112,7 +112,7 @@ async function checkMap(context: RuleContext, systemUser: string): Promise<void>
   if (systemUser !== "" && identMapAllows(rules.identMaps, claim, () => true)) {
     const roles = await context.rolesOf();
     if ("problem" in roles) {
-      throw refusal(context, `map "${map}" asks for the user's roles: ${roles.problem}`);
+      throw refusal(context, `map "${map}" requires a role lookup: ${roles.problem}`);
     }
     if (identMapAllows(rules.identMaps, claim, (role) => roles.includes(role))) return;
   }
@@ -120,7 +120,7 @@ async function checkMap(context: RuleContext, systemUser: string): Promise<void>
     context,
     map === ""
       ? `the client is "${systemUser}"`
-      : `no line of map "${map}" in pool_ident.conf lets "${systemUser}" be "${user}"`,
+      : `no line of map "${map}" in pool_ident.conf maps "${systemUser}" to "${user}"`,
   );
 }
 
@@ -130,7 +130,7 @@ async function verifyExternally<T>(
 ): Promise<T> {
   const { loginChecks } = context;
   try {
-    if (loginChecks === undefined) throw new Error("nobody can be asked here");
+    if (loginChecks === undefined) throw new Error("external authentication is not available");
     return await check(loginChecks);
   } catch (error) {
     throw refusal(context, error instanceof Error ? error.message : String(error));
@@ -152,7 +152,7 @@ function refusal({ rule, login }: RuleContext, reason: string): AuthenticationFa
 /** Returns the same error with the rule added to its cause. */
 function withRule(error: AuthenticationFailed, rule: HbaRule): AuthenticationFailed {
   const { message, detail, hint, sqlstate, severity, cause } = error;
-  const matched = `the client met ${ruleLocation(rule)}, method ${rule.method}`;
+  const matched = `connection matched ${ruleLocation(rule)}, method ${rule.method}`;
   const actualError =
     cause instanceof AuthenticationFailed
       ? new AuthenticationFailed(cause.message, {

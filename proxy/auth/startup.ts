@@ -395,7 +395,8 @@ export class Authenticator {
       send: (bytes) => void conn.send(bytes),
       receive: () => this.#channel.frame(),
       derive: (work) => this.#deps.scramKeys.keysOf(work),
-      secretFor: () => Promise.reject(new Error("a dialogue with a client asked for its secret")),
+      secretFor: () =>
+        Promise.reject(new Error("unexpected secret request during client authentication")),
     });
   }
 }

@@ -342,7 +342,7 @@ async function sendCancel(deps: BackendDeps, backend: Backend, timeoutMs: number
   const conn = await deps.transport.connect(peer.kind === "tcp" ? peer : target, { timeoutMs });
   const closed = Promise.withResolvers<void>();
   const timer = setTimeout(() => {
-    closed.reject(new Error(`the server has not closed the connection within ${timeoutMs} ms`));
+    closed.reject(new Error(`the server did not close the connection within ${timeoutMs} ms`));
   }, clampDelay(timeoutMs));
   try {
     if (tls !== undefined && target.kind === "tcp") {

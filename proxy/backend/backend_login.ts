@@ -212,7 +212,7 @@ async function readLoginResponse(
 }
 
 const unexpectedAtLogin = (node: NodeId, kind: string): BackendUnavailable =>
-  new BackendUnavailable("unexpected message from backend during log-in", {
+  new BackendUnavailable("unexpected message from backend during login", {
     detail: `node ${node} sent ${kind}`,
   });
 

@@ -94,7 +94,7 @@ class RowReader implements ConnHandler {
       this.onClose(undefined);
       return;
     }
-    const onTimeout = () => this.#end(new Error(`no answer within ${timeoutMs} ms`));
+    const onTimeout = () => this.#end(new Error(`no response within ${timeoutMs} ms`));
     if (timeoutMs !== undefined) this.#timer = setTimeout(onTimeout, clampDelay(timeoutMs));
     for (const bytes of unsolicited?.splice(0) ?? []) this.#decoder.add(bytes);
     conn.handler = this.#backend.internalQuery = this;
@@ -127,7 +127,7 @@ class RowReader implements ConnHandler {
   #read(frame: Frame): void {
     if (frame.type === BACKEND.ParameterStatus) this.#backend.recordParameter(frame.raw);
     else if (frame.type === BACKEND.ErrorResponse)
-      this.#failure = refused(frame, "a server has refused a statement of pgpool's own");
+      this.#failure = refused(frame, "internal query failed");
     else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
     else if (frame.type === BACKEND.NotificationResponse)
       this.#backend.unsolicited?.push(frame.raw);

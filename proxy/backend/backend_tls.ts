@@ -53,7 +53,7 @@ async function requestTls(channel: Channel, node: NodeId, log?: Log): Promise<bo
   if (response === 0x4e) return false; // 'N'
   if (response !== 0x53) {
     throw new BackendUnavailable("server sent an error response during SSL exchange", {
-      detail: `backend ${node} answered with byte ${response}`,
+      detail: `backend ${node} responded with byte ${response}`,
     });
   }
   // Bytes before the handshake are unauthenticated (CVE-2021-23222).
@@ -81,7 +81,7 @@ async function handshake(channel: Channel, tls: BackendTls, server: Server): Pro
 }
 
 async function directHandshake(channel: Channel, tls: BackendTls, server: Server): Promise<void> {
-  const direct = "with backend_sslnegotiation = direct, for which a server needs PostgreSQL 17";
+  const direct = "with backend_sslnegotiation = direct, which requires PostgreSQL 17 or later";
   try {
     await handshake(channel, tls, server);
   } catch (error) {
@@ -89,7 +89,7 @@ async function directHandshake(channel: Channel, tls: BackendTls, server: Server
     throw new HandshakeFailed(`${error.message}, ${direct}`);
   }
   if (channel.conn.tls?.alpn === postgresqlAlpn) return;
-  throw new HandshakeFailed(`the peer does not say that it is PostgreSQL, ${direct}`);
+  throw new HandshakeFailed(`the server did not negotiate the PostgreSQL ALPN protocol, ${direct}`);
 }
 
 function certificateHint(code: string, { mode }: BackendTls, node: NodeId): string {

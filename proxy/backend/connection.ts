@@ -122,7 +122,7 @@ export class ProbeTimeout extends Error {
   override name = "TooSlow";
 
   constructor(timeoutMs: number) {
-    super(`no answer within ${timeoutMs} ms`);
+    super(`no response within ${timeoutMs} ms`);
   }
 }
 
@@ -158,7 +158,7 @@ function secretOf(deps: ProbeDeps, { user, password, parameter }: InternalLogin)
   throw new AuthenticationFailed(`no password for ${parameter}`, {
     detail:
       credential?.kind === "undecryptable"
-        ? `the password of user "${user}" cannot be decrypted: ${credential.why ?? "no key fits"}`
+        ? `the password of user "${user}" cannot be decrypted: ${credential.why ?? "no matching key"}`
         : `user "${user}" has neither a usable password in pgpool.conf nor one in pool_passwd`,
   });
 }

@@ -21,9 +21,9 @@ export const isDenied = (error: unknown): error is AuthenticationFailed =>
 export function sessionDenied(error: AuthenticationFailed): AuthenticationFailed {
   if (error instanceof BackendTlsFailed) return error;
   const isFromServer = error instanceof BackendRefused;
-  return new AuthenticationFailed("the server no longer accepts the log-in of this session", {
+  return new AuthenticationFailed("the server no longer accepts the login of this session", {
     sqlstate: (isFromServer ? error.code : undefined) ?? INVALID_PASSWORD,
-    detail: isFromServer ? error.detail : "It asks for another password than at the last log-in.",
+    detail: isFromServer ? error.detail : "The password has changed since the last login.",
     hint: "Connect again.",
   });
 }
@@ -38,7 +38,7 @@ export const settingsDenied = (error: BackendRefused): AuthenticationFailed =>
 
 export const noPassword = (): AuthenticationFailed =>
   new AuthenticationFailed("failed to authenticate with backend", {
-    detail: "It asks for a password, and the last log-in needed none.",
+    detail: "The server now requires a password, but the last login used none.",
   });
 
 export const roleReplaced = (user: string): AuthenticationFailed =>

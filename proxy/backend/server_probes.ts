@@ -98,7 +98,7 @@ export async function withTimeout<T>(
 ): Promise<T> {
   const timeout = new AbortController();
   const timer = setTimeout(
-    () => timeout.abort(new Error(`no answer in ${timeoutMs} ms`)),
+    () => timeout.abort(new Error(`no response within ${timeoutMs} ms`)),
     clampDelay(timeoutMs),
   );
   try {

@@ -58,7 +58,7 @@ export class Memcached implements SharedStore {
       const added = await this.#request(/^(?:NOT_)?STORED$/, add, Buffer.from("1"));
       if (added.line === "STORED") return;
     }
-    throw new Error("a counter comes and goes");
+    throw new Error("could not increment or create a memcached counter");
   }
 
   async delete(key: string): Promise<void> {
@@ -81,7 +81,9 @@ export class Memcached implements SharedStore {
     const line = this.#connection;
     const response = await line.send(command, value);
     if (expected.test(response.line)) return response;
-    const error = new Error(`memcached answered ${JSON.stringify(response.line.slice(0, 100))}`);
+    const error = new Error(
+      `unexpected memcached response ${JSON.stringify(response.line.slice(0, 100))}`,
+    );
     line.end(error);
     throw error;
   }
@@ -112,7 +114,7 @@ class MemcachedConnection {
   send(command: string, value: Uint8Array | undefined): Promise<MemcachedResponse> {
     const { promise, resolve, reject } = Promise.withResolvers<MemcachedResponse>();
     const timer = setTimeout(
-      () => this.end(new Error(`no answer in ${TIMEOUT_MS} ms`)),
+      () => this.end(new Error(`no response within ${TIMEOUT_MS} ms`)),
       TIMEOUT_MS,
     );
     this.#pending.push({ resolve, reject, timer });
@@ -147,7 +149,7 @@ class MemcachedConnection {
     const end = this.#buffer.indexOf(newline);
     this.#bytesNeeded = this.#buffer.length + 1;
     if (end < 0) {
-      if (this.#buffer.length > LINE_LENGTH_MAX) this.end(new Error("this is no memcached"));
+      if (this.#buffer.length > LINE_LENGTH_MAX) this.end(new Error("invalid memcached response"));
       return false;
     }
     const line = this.#buffer.toString("latin1", 0, end);
@@ -170,7 +172,7 @@ class MemcachedConnection {
   #onResponse(line: string): void {
     const pending = this.#pending.shift();
     if (pending === undefined) {
-      this.end(new Error("an answer that nobody has asked for"));
+      this.end(new Error("unsolicited memcached response"));
       return;
     }
     clearTimeout(pending.timer);

@@ -43,8 +43,8 @@ export function idleTimeoutError(
   if (isPaused) return undefined;
   if (exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
   if (leases?.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
-  return new ClientIdle("terminating connection that kept a shared server connection", {
-    detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s), and keeps the connection for this: ${leases.pinReason}.`,
+  return new ClientIdle("terminating idle connection that pinned a server connection", {
+    detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s). Pin reason: ${leases.pinReason}.`,
   });
 }
 

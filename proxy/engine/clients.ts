@@ -342,12 +342,12 @@ export const adminShutdown = (): PgpoolError =>
 
 const noFreeSlot = (slotCount: number) =>
   new TooManyClients("sorry, too many clients already", {
-    detail: `All ${slotCount} places for clients are held by connections that stay open.`,
-    hint: "Make the client's connection pool smaller, let idle connections end, or raise num_init_children.",
+    detail: `All ${slotCount} client slots are held by long-lived connections.`,
+    hint: "Reduce the application's pool size, close idle connections, or raise num_init_children.",
   });
 
 const tooManyShared = (limit: number) =>
   new TooManyClients("sorry, too many clients already", {
-    detail: `${limit} clients share server connections.`,
+    detail: `${limit} clients are connected in transaction or statement pooling.`,
     hint: "Raise max_client_conn.",
   });

@@ -11,7 +11,7 @@ const POLL_INTERVAL_MS = 25;
 
 /** An operator may stop the server as soon as PAUSE reports success. */
 export function requirePaused(gate: Pick<Gate, "isPaused">, database: string | undefined): void {
-  if (!gate.isPaused(database)) throw new ConsoleError("RESUME has ended the pause");
+  if (!gate.isPaused(database)) throw new ConsoleError("PAUSE was canceled by RESUME");
 }
 
 /** Resolves on completion. If `signal` aborts a PAUSE, the caller must undo it. */

@@ -93,7 +93,7 @@ export class DeadlockSearch {
     } catch (error) {
       this.#failures++;
       const detail = asError(error).message;
-      this.#engine.log.write("LOG", "could not ask the nodes for a deadlock among them", {
+      this.#engine.log.write("LOG", "could not check for a cross-node deadlock", {
         detail,
       });
     } finally {
@@ -191,7 +191,7 @@ function cancelVictim({ victim, node, cycle }: Deadlock<WaitingClient>, cause: s
   const detail = cycle.map(describeWait).join("\n");
   const hint = mayCancel
     ? `${cause}, so pgpool cancels the statement.`
-    : `${cause}. pgpool cancels nothing, as the nodes could then differ.`;
+    : `${cause}. No statement is canceled, because the nodes could diverge.`;
   client.log.write("WARNING", message, { detail, hint });
   const error = errorResponse({ severity: "ERROR", code: "40P01", message, detail, hint });
   if (mayCancel) client.session.run(() => wait.cancel(node, error));

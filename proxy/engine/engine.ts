@@ -480,8 +480,8 @@ export class Engine implements LoginEngine {
     if (!isLiveIn(this.#state, node)) return;
     const { hostname, port } = this.addressOf(node);
     const text = isSlow
-      ? `DB node ${node} (${hostname}:${port}) keeps log-ins waiting: they go on without it until it answers`
-      : `DB node ${node} (${hostname}:${port}) is used by log-ins again`;
+      ? `DB node ${node} (${hostname}:${port}) is slow to accept connections: logins skip it until it responds`
+      : `DB node ${node} (${hostname}:${port}) is used for logins again`;
     this.log.write(isSlow ? "WARNING" : "LOG", text);
   }
 

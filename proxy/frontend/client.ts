@@ -203,7 +203,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   /** A disconnecting client's queued statement must not run or delay other waiters. */
   onHangup(): void {
     if (this.isPaused || this.leases?.isWaiting)
-      this.session.end({ kind: "broken", reason: "the client left while it waited" });
+      this.session.end({ kind: "broken", reason: "the client disconnected while waiting" });
   }
 
   onClose(error: Error | undefined): void {
@@ -487,5 +487,5 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 /** How long an idle client's requests stay cached. */
 const REQUEST_CACHE_TTL_MS = 5000;
 const cancelledInQueue = new CanceledWhileWaiting("a free server connection");
-const cancelledDuringInternalQuery = new CanceledWhileWaiting("a query of pgpool");
+const cancelledDuringInternalQuery = new CanceledWhileWaiting("an internal query");
 const lostByEof = "EOF encountered with backend";

@@ -158,6 +158,6 @@ async function execute(
 }
 
 const simpleQueryOnly = () =>
-  new PgpoolError("the console takes simple queries only", {
-    hint: "Switch off prepared statements in the driver.",
+  new PgpoolError("the console supports only the simple query protocol", {
+    hint: "Disable prepared statements in the driver.",
   });

@@ -119,8 +119,8 @@ export class LoginDelays {
     const { user, address, count } = this.#failed.fail(attempt, this.#deps.steadyClock());
     this.#deps.others?.loginEnded(attempt.origin, false);
     if (count !== limits.after) return;
-    log.write("WARNING", `log-ins of user "${user}" from ${address} are delayed from now on`, {
-      detail: `${count} have failed in a row.`,
+    log.write("WARNING", `logins of user "${user}" from ${address} are now delayed`, {
+      detail: `${count} consecutive logins failed.`,
     });
   }
 

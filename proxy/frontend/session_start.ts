@@ -180,6 +180,7 @@ export const allNodesDown = () =>
 export const nodeAttachedError = () =>
   new BackendUnavailable("terminating connection because a DB node was attached", {
     sqlstate: "57P01",
-    detail: "this session began without it, and its writes would not reach it",
+    detail:
+      "The session has no connection to the node, so its writes would not be replicated there.",
     hint: "connect again",
   });

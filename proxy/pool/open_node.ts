@@ -22,7 +22,7 @@ async function secretOf({
 }): Promise<BackendSecret> {
   if (secret !== undefined) return secret;
   throw new BackendUnavailable("failed to authenticate to another backend", {
-    detail: "it asks for a password, and the one before did not",
+    detail: "This backend requires a password, but the previous one did not.",
   });
 }
 
@@ -86,7 +86,7 @@ function abortWhenDetached(
     const isLiveNow = engine.draining.isStillLive(node);
     if (!wasLive && !isLiveNow)
       login.abort(
-        new NotAccepting(`DB node ${node} was detached during the log-in`, {
+        new NotAccepting(`DB node ${node} was detached during login`, {
           hint: "Connect again.",
         }),
       );

@@ -123,7 +123,7 @@ const settingsLost = (node: NodeId) =>
   new SettingsLost(`A new connection to DB node ${node} would not have them.`);
 
 const noWritableNode = () =>
-  new BackendUnavailable("there is no DB node that takes writes", {
+  new BackendUnavailable("no primary node is available", {
     sqlstate: "57P01",
     detail: `none was found within ${PRIMARY_WAIT_MS / 1000} seconds after the last one was lost`,
   });

@@ -42,7 +42,7 @@ export async function replaySettings(
   } catch (error) {
     close();
     if (!(error instanceof BackendRefused) || error.isTemporary) throw error;
-    throw new SettingsLost(`DB node ${backend.node} has refused them: ${error.detail}`);
+    throw new SettingsLost(`DB node ${backend.node} rejected them: ${error.detail}`);
   } finally {
     signal.removeEventListener("abort", close);
   }

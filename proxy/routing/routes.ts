@@ -35,7 +35,7 @@ export type NodesRoute = {
 
 const notBalancedTexts: { readonly [R in RouteReason]?: string } = {
   system_catalog: "systems catalogs are used",
-  unreadable_catalogs: "the user may not read the catalogs",
+  unreadable_catalogs: "the user lacks permission to read the catalogs",
   temporary_table: "temporary tables are used",
   unlogged_table: "unlogged tables are used",
   writing_function: "writing functions are used",

@@ -29,7 +29,7 @@ import type { NodeWait } from "./replication/node_wait.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
 
-export const cancelledWithoutPrimary = new CanceledWhileWaiting("a DB node that takes writes");
+export const cancelledWithoutPrimary = new CanceledWhileWaiting("a primary node");
 const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
 
 /** The messages that PostgreSQL accepts during COPY FROM STDIN. */
@@ -375,7 +375,7 @@ export class Session implements HandledSession {
   }
 
   abortCopy(): true {
-    this.finish({ kind: "broken", reason: "the client left in the middle of COPY" });
+    this.finish({ kind: "broken", reason: "the client disconnected during COPY" });
     return true;
   }
 

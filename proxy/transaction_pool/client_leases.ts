@@ -465,7 +465,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     this.#awaited?.cancelWait();
     session.nodeLost(
       link,
-      "no connection to it has become free, and others may wait for this session's locks",
+      "its pool is exhausted, and other sessions may be waiting for this session's locks",
     );
   }
 

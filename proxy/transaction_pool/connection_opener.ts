@@ -114,7 +114,7 @@ export class ConnectionOpener {
     const { engine } = this.#deps;
     const isStandby = node !== primaryOrMain(engine.state);
     if (isStandby && engine.slowStandbys.isSlow(node))
-      throw new BackendUnavailable(`DB node ${node} keeps log-ins waiting`);
+      throw new BackendUnavailable(`DB node ${node} is slow to accept connections`);
     const timeoutMs = (isStandby && engine.addressOf(node).connectTimeoutMs) || LOGIN_TIMEOUT_MS;
     const secretFor = () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword()));
     return await withTimeout(timeoutMs + TIMEOUT_MARGIN_MS, (signal) =>

@@ -521,10 +521,10 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   startServerTls(): Promise<void> {
-    return Promise.reject(new Error("a lease is not encrypted by itself"));
+    return Promise.reject(new Error("cannot start TLS on a lease"));
   }
 
   startClientTls(): Promise<void> {
-    return Promise.reject(new Error("a lease is not encrypted by itself"));
+    return Promise.reject(new Error("cannot start TLS on a lease"));
   }
 }

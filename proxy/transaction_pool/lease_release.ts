@@ -90,7 +90,7 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
     }
   } catch (error) {
     // The connection's state is unknown, so it must not be reused.
-    const message = `could not clean a connection to DB node ${node}`;
+    const message = `could not reset a connection to DB node ${node}`;
     const isExpected = client.sessionState?.pinReason === UNREADABLE;
     client.host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
     server.isOutdated = true;

@@ -547,11 +547,11 @@ const acquireTimeout = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
     detail: isCapped
       ? `All connections that ${CAPS} allows were in use for ${waitMs / 1000} s.`
       : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
-    hint: `Raise ${isCapped ? CAPS : "default_pool_size"}, or look in SHOW pool_clients for sessions that keep theirs.`,
+    hint: `Raise ${isCapped ? CAPS : "default_pool_size"}, or check SHOW pool_clients for pinned sessions.`,
   });
 
 const deadlock = () =>
-  new AcquireTimeout("no server connection can become free", {
-    detail: `All connections that ${CAPS} allows are held by sessions that wait for each other's.`,
+  new AcquireTimeout("deadlock detected while waiting for a server connection", {
+    detail: `All connections that ${CAPS} allows are held by sessions that are waiting for each other.`,
     hint: "Roll back, and try the transaction again.",
   });

@@ -72,7 +72,7 @@ export class SessionStateLost extends PgpoolError {
 
   constructor(node: NodeId) {
     super(`unable to restore the state of the session from DB node ${node}`, {
-      detail: "Its last transaction may have changed settings or made temporary objects there.",
+      detail: "Its last transaction may have changed settings or created temporary objects there.",
       hint: "Connect again.",
     });
   }

@@ -363,8 +363,7 @@ export class SessionStateTracker {
     state.pinReason = pinReason;
     this.#updateDirty();
     const { log } = this.#deps.host;
-    if (pinReason === undefined)
-      log.write("LOG", `session shares its connection to DB node ${node} again`);
-    else log.write("LOG", `session keeps its connection to DB node ${node}: ${pinReason}`);
+    if (pinReason === undefined) log.write("LOG", `session is unpinned from DB node ${node}`);
+    else log.write("LOG", `session is pinned to DB node ${node}: ${pinReason}`);
   }
 }

@@ -60,7 +60,7 @@ async function resolveTarget(
     return await withTimeout(() => addressesOf(target), timeoutMs, signal);
   } catch (error) {
     if (codeOf(error) !== "ETIMEDOUT" && signal?.aborted !== true) throw error;
-    throw systemError("EAI_AGAIN", "host name was not resolved in time");
+    throw systemError("EAI_AGAIN", "host name lookup timed out");
   }
 }
 
@@ -117,7 +117,9 @@ function withTimeout<T>(
 }
 
 function abortReason(signal: AbortSignal | undefined): Error {
-  return signal?.reason instanceof Error ? signal.reason : new Error("connect was given up");
+  return signal?.reason instanceof Error
+    ? signal.reason
+    : new Error("connection attempt was aborted");
 }
 
 function timedOut(): Error {

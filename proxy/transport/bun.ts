@@ -381,7 +381,7 @@ export async function adoptDescriptor(
     options as unknown as Bun.UnixSocketOptions<BunConn | undefined>,
   );
   const conn = socket.data;
-  if (conn === undefined) throw new Error("connection was closed while it was taken over");
+  if (conn === undefined) throw new Error("connection was closed during socket handover");
   return conn;
 }
 
@@ -402,7 +402,7 @@ async function dial(address: DialAddress, signal: AbortSignal): Promise<Conn> {
     ? Bun.connect<BunConn | undefined>({ ...options, unix: address.path })
     : Bun.connect<BunConn | undefined>({ ...options, hostname: address.host, port: address.port }));
   const conn = socket.data;
-  if (conn === undefined) throw new Error("connection was closed while it was opened");
+  if (conn === undefined) throw new Error("connection was closed while connecting");
   if (signal.aborted) conn.destroy();
   return conn;
 }

@@ -59,7 +59,7 @@ export class DnsCache {
     const { addresses } = entry;
     if (found !== undefined || addresses === undefined) return found ?? (await pending);
     if (!entry.isStale) {
-      const message = `host name "${host}" could not be resolved: its last address is used`;
+      const message = `host name "${host}" could not be resolved: using its cached address`;
       this.#log.write("WARNING", message, { detail: addresses.join(", ") });
     }
     entry.isStale = true;

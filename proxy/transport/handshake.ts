@@ -16,7 +16,7 @@ export const secureOptionsOf = ({ honorCipherOrder }: ServerTls): number =>
 
 /** A runtime-independent handshake error, with the original as its cause. */
 export function tlsFailure(cause: Error | null): Error {
-  const reason = cause?.message || "the peer closed the connection or does not speak TLS";
+  const reason = cause?.message || "the peer closed the connection or does not support TLS";
   return new Error(`TLS handshake failed: ${reason}`, { cause: cause ?? undefined });
 }
 

@@ -62,7 +62,7 @@ export async function openListeners<Client>(
   const failures: string[] = [];
   const { addresses: unique, duplicates } = await dedupeAddresses(withoutLongPaths(addresses, log));
   for (const name of duplicates) {
-    log.write("LOG", `"${name}" is listened at already, under another name`);
+    log.write("LOG", `"${name}" duplicates another listen address`);
   }
   for (const address of unique) {
     const name = address.kind === "tcp" ? `${address.host}:${address.port}` : address.path;

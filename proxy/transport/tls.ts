@@ -241,7 +241,7 @@ function caBundleOf(config: TlsConfig, readFile: ReadFile, extras: TlsExtras): s
   return all.join("") || undefined;
 }
 
-const NO_CERTIFICATE = "there is no certificate in it";
+const NO_CERTIFICATE = "it contains no certificate";
 
 /** Each CA has a separate CRL, and the TLS library reads only the first in a string. */
 function revocationListsOf(text: string): string[] {
@@ -267,7 +267,7 @@ function textOf(config: TlsConfig, parameter: Parameter, readFile: ReadFile): st
 function chainOf(config: TlsConfig, parameter: Parameter, text: string): string {
   // CAs are independent of each other, but a chain must be complete.
   if (hasCutOffCertificate(text))
-    throw parameterError(config, parameter, "a certificate in it is cut off");
+    throw parameterError(config, parameter, "it contains a truncated certificate");
   const all = certificatesIn(text);
   if (all.length === 0)
     throw parameterError(config, parameter, indentationIn(text) ?? NO_CERTIFICATE);
@@ -286,7 +286,7 @@ function checkPair(
   const certificate = certificateOf(config, "ssl_cert", leaf);
   if (!certificate.checkPrivateKey(privateKey)) {
     const indentation = indentationIn(cert);
-    const reason = `it does not belong to the certificate in ssl_cert "${config.ssl_cert}"`;
+    const reason = `it does not match the certificate in ssl_cert "${config.ssl_cert}"`;
     throw parameterError(
       config,
       "ssl_key",
@@ -302,7 +302,7 @@ function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undef
     throw parameterError(
       config,
       "ssl_key",
-      "it is encrypted, and ssl_passphrase_command gives nothing",
+      "it is encrypted, and ssl_passphrase_command returned no passphrase",
     );
   }
   try {
@@ -310,7 +310,7 @@ function privateKeyOf(config: TlsConfig, key: string, passphrase: string | undef
       passphrase === undefined ? { key, format: "pem" } : { key, format: "pem", passphrase },
     );
   } catch (error) {
-    const reason = isEncrypted ? "the output of ssl_passphrase_command does not open it" : error;
+    const reason = isEncrypted ? "the output of ssl_passphrase_command does not decrypt it" : error;
     throw parameterError(config, "ssl_key", reason);
   }
 }
@@ -347,9 +347,7 @@ export const misplacedIn = (text: string): readonly { pem: string; line: number 
 /** Reports the first indented certificate, which the TLS library would ignore. */
 export function indentationIn(text: string): string | undefined {
   const at = /^[ \t]+-----BEGIN (?:X509 )?CERTIFICATE-----/m.exec(text)?.index;
-  return at === undefined
-    ? undefined
-    : `line ${lineAt(text, at)} has a blank in front of -----BEGIN`;
+  return at === undefined ? undefined : `line ${lineAt(text, at)} has whitespace before -----BEGIN`;
 }
 
 const lineAt = (text: string, index: number): number => text.slice(0, index).split("\n").length;

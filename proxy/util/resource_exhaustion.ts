@@ -7,7 +7,7 @@ import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
 export const resourceExhausted = (exhaustion: string): BackendUnavailable =>
   new BackendUnavailable("pgpool cannot open another connection now", {
     detail: exhaustion,
-    hint: "The servers may be well. Try again when others have left.",
+    hint: "Retry later, or raise the resource limits on the pgpool host.",
     sqlstate: "53000",
   });
 

@@ -25,7 +25,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
     // Copying evaluates the getters.
     slots: engine.slots.all.map(({ index }, at) => {
       const slot = processes[at];
-      if (slot === undefined) throw new Error("a place has no process");
+      if (slot === undefined) throw new Error("pool entry has no process");
       return {
         index,
         process: { ...slot, pools: slot.pools.map((set) => set && { ...set }) },

@@ -129,7 +129,7 @@ export class RpcChannel<Remote extends RpcMethods<Remote>> {
 
   async #dispatch({ id, name, args }: Message & { readonly kind: "call" }): Promise<void> {
     const handler = this.#handlers[name];
-    if (handler === undefined) throw new Error(`nobody here does "${name}"`);
+    if (handler === undefined) throw new Error(`unknown RPC method "${name}"`);
     if (id === undefined) {
       handler.apply(this.#handlers, args);
       return;
@@ -152,7 +152,7 @@ export class RpcChannel<Remote extends RpcMethods<Remote>> {
   }
 }
 
-const closedError = () => new Error("the other process has ended");
+const closedError = () => new Error("the peer process exited");
 
 const LENGTH_SIZE = 4;
 

@@ -63,7 +63,7 @@ export class WorkerProcess {
       this.#hasExited = true;
       clearInterval(pingTimer);
       closeDescriptor(clients);
-      return this.#isHung ? "it had stopped answering, and was killed" : exitReason;
+      return this.#isHung ? "it stopped responding and was killed" : exitReason;
     });
     const decoder = new MessageDecoder();
     const handleRequest = async (request: ReportRequest) =>
@@ -143,7 +143,7 @@ export class WorkerProcess {
   /** Passes a client's socket to the worker. Throws when that is not possible now. */
   sendClient(client: AcceptedSocket): void {
     // The descriptor may have been reused.
-    if (this.#hasExited || this.calls.isClosed) throw new Error("it has ended");
+    if (this.#hasExited || this.calls.isClosed) throw new Error("the worker has exited");
     passClient(this.#clientsFd, client, this.calls.sent);
     closeDescriptor(client.descriptor);
     this.#clientsSent++;

@@ -109,7 +109,7 @@ export class Workers implements ClientService {
       await Promise.all(Array.from({ length: count }, (_, index) => this.#start(index)));
     } catch (error) {
       const detail = error instanceof Error ? error.message : String(error);
-      throw new PgpoolError("a worker does not start", { detail });
+      throw new PgpoolError("could not start a worker", { detail });
     }
     const pids = this.#serving.map(({ pid }) => pid).join(", ");
     this.#log.write("LOG", `${count} workers serve clients: processes ${pids}`);
@@ -176,8 +176,8 @@ export class Workers implements ClientService {
     this.#workers[index] = undefined;
     this.#reports.onWorkerExit(worker);
     if (this.#phase === "closed") return;
-    const successor = this.#phase === "serving" ? " Another worker takes its place." : "";
-    this.#log.write("WARNING", `worker ${index} (process ${worker.pid}) has ended: ${exitReason}`, {
+    const successor = this.#phase === "serving" ? " A replacement worker is starting." : "";
+    this.#log.write("WARNING", `worker ${index} (process ${worker.pid}) exited: ${exitReason}`, {
       detail: `Its clients have lost their connections.${successor}`,
     });
     if (this.#phase === "serving")
@@ -284,7 +284,7 @@ export class Workers implements ClientService {
   // ---------------------------------------------------------------- clients
 
   accept(client: NewClient): void {
-    if (!isSocket(client)) throw new Error("workers need the descriptors of their clients");
+    if (!isSocket(client)) throw new Error("workers require a transport with raw sockets");
     this.#dispatch(client);
   }
 

@@ -99,7 +99,7 @@ for (const [name, driver, driverTest] of drivers) {
         expect(Number(in_use) + Number(idle)).toBeLessThanOrEqual(connections);
         expect(waiting).toBe("0");
       }
-      expect(shared.pgpool.log()).not.toContain("keeps its connection");
+      expect(shared.pgpool.log()).not.toContain("session is pinned");
     },
     300_000,
   );

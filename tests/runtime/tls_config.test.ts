@@ -96,19 +96,19 @@ describe("serverTlsOf", () => {
     [
       "a certificate that is none",
       { ssl_cert: "garbage" },
-      'ssl_cert "garbage": there is no certificate',
+      'ssl_cert "garbage": it contains no certificate',
     ],
     [
       "a certificate behind a blank",
       { ssl_cert: "indented" },
-      'ssl_cert "indented": line 1 has a blank in front of -----BEGIN',
+      'ssl_cert "indented": line 1 has whitespace before -----BEGIN',
     ],
     ["a certificate that is broken", { ssl_cert: "broken" }, 'ssl_cert "broken": '],
-    ["a chain that is cut off", { ssl_cert: "cut" }, 'ssl_cert "cut": a certificate in it is cut'],
+    ["a chain that is cut off", { ssl_cert: "cut" }, 'ssl_cert "cut": it contains a truncated'],
     [
       "the key of another",
       { ssl_key: "other.key" },
-      'ssl_key "other.key": it does not belong to the certificate in ssl_cert "cert"',
+      'ssl_key "other.key": it does not match the certificate in ssl_cert "cert"',
     ],
     ["an authority that is none", { ssl_ca_cert: "garbage" }, "ssl_ca_cert"],
     ["an authority that is broken", { ssl_ca_cert: "broken" }, 'ssl_ca_cert "broken": '],

@@ -57,7 +57,7 @@ export function parseSequenceValues(value: string | null | undefined): SequenceV
     const name = `${quoteName(String(schema))}.${quoteName(String(sequence))}`;
     if (hasUsage !== true) unreadable.push(`permission denied for sequence ${name}`);
     else if (Number(cached) > 1)
-      unreadable.push(`sequence ${name} gives ${cached} numbers at a time`);
+      unreadable.push(`sequence ${name} caches ${cached} values per session`);
     else if (typeof last === "string") values.push({ name, last });
   }
   return { values, unreadable };

@@ -105,11 +105,11 @@ class Helper {
     });
     const end = (how: string) => {
       clearTimeout(this.#timer);
-      this.#response?.reject(new Error(`the process that speaks to PAM ${how}`));
+      this.#response?.reject(new Error(`the PAM helper process ${how}`));
       onEnd();
     };
-    this.#child.once("exit", (code, signal) => end(`has ended with ${signal ?? code}`));
-    this.#child.once("error", ({ message }) => end(`does not start: ${message}`));
+    this.#child.once("exit", (code, signal) => end(`exited with ${signal ?? code}`));
+    this.#child.once("error", ({ message }) => end(`could not start: ${message}`));
     this.#child.stdin?.on("error", () => {}); // reported by the "exit" event
     this.#child.stdio[RESPONSE_DESCRIPTOR]?.on("data", (chunk: Buffer) =>
       this.#onData(String(chunk)),
@@ -120,7 +120,7 @@ class Helper {
     const response = Promise.withResolvers<PamResponse>();
     this.#response = response;
     this.setTimer(timeoutMs, () => {
-      response.reject(new Error("PAM does not answer in time"));
+      response.reject(new Error("PAM authentication timed out"));
       this.end();
     });
     this.#child.stdin?.write(`${JSON.stringify(request)}\n`);

@@ -38,7 +38,7 @@ let opened: Pam | undefined;
 
 function openPam() {
   const ffi = process.getBuiltinModule("bun:ffi") as Ffi | undefined;
-  if (ffi === undefined) throw new Error("PAM needs the compiled program, or Bun");
+  if (ffi === undefined) throw new Error("PAM requires the pgpool executable or Bun");
   const { FFIType: T } = ffi;
   try {
     const { symbols } = ffi.dlopen(LIBRARY, {
@@ -138,7 +138,7 @@ class Conversation {
     for (const { style, text } of prompts) {
       if (style === PAM_ERROR_MSG) this.#recordError(text);
       else if (style !== PAM_PROMPT_ECHO_OFF && style !== PAM_TEXT_INFO) {
-        this.errors.push(`it asks for more than a password: "${text}"`);
+        this.errors.push(`unsupported PAM prompt: "${text}"`);
         return PAM_CONV_ERR;
       }
     }

@@ -145,7 +145,7 @@ export class InternalResponses {
   /** The response to a message for an internal statement or portal. */
   response(frame: Frame, isFailed: boolean): InternalResponse {
     const { internal, portals } = this.#session.names;
-    if (internal === undefined) throw new Error("pgpool has prepared no statement of its own");
+    if (internal === undefined) throw new Error("no internal statement is prepared");
     if (isFailed && frame.type !== FRONTEND.Close) {
       return { kind: "error", response: transactionFailed };
     }

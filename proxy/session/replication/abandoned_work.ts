@@ -59,7 +59,7 @@ export class AbandonedWork {
     const { replication } = this.#host;
     if (!this.#cancelled.has(replica)) {
       this.#cancelled.add(replica);
-      const message = `what failed on the main node still runs on node ${replica.id}: canceling it`;
+      const message = `a statement that failed on the main node is still running on node ${replica.id}: canceling it`;
       replication.warn(message);
     }
     this.#cancels.send(replica);

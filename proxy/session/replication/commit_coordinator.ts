@@ -206,7 +206,10 @@ export class CommitCoordinator {
     this.#group.clearCommitRoles();
     const notUndone = replicas.filter((_, i) => undone[i]?.lost || undone[i]?.error !== undefined);
     for (const { id } of notUndone)
-      this.#host.replication.warn(`node ${id} has kept what others refused: ${request.sql}`, sql);
+      this.#host.replication.warn(
+        `node ${id} committed a statement that failed on other nodes: ${request.sql}`,
+        sql,
+      );
     if (rejection?.failure === undefined || undone.some(({ error }) => error !== undefined)) {
       return yield* this.#group.mismatches.onKindMismatch(request.sql, agreement);
     }

@@ -11,7 +11,7 @@ import type { NodeExchange, NodeRequest, ReplicaGroupHost, Script } from "./scri
 
 const FAILED_ELSEWHERE = "COPY has failed on another node";
 const copyFail = encodeFrontend({ kind: "CopyFail", reason: FAILED_ELSEWHERE });
-const MISPLACED = "pgpool: a message that is no data";
+const MISPLACED = "pgpool: unexpected message during COPY";
 const none: readonly never[] = [];
 
 /** Whether the node rejected the COPY or failed during it. */

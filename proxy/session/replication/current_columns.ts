@@ -50,7 +50,7 @@ const serializationFailure = ({ message }: Error): Uint8Array =>
     severity: "ERROR",
     code: "40001",
     message: "could not serialize access due to a concurrent change of the table's definition",
-    detail: `pgpool could not read the present columns on another connection: ${message}`,
+    detail: `pgpool could not read the current columns on another connection: ${message}`,
     hint: "The transaction might succeed if retried.",
   });
 

@@ -34,7 +34,7 @@ const none: readonly never[] = [];
 const LOOKUPS_MAX = 500;
 const NOT_ANALYZED = "the nodes may differ after a statement that pgpool cannot analyse";
 const NOT_ANALYZED_DETAIL =
-  "It is too long, has over 500 signs or comments in a row, or has a backslash while standard_conforming_strings is off. Each node uses its own time for it, also in defaults.";
+  "It is too long, has over 500 consecutive operator characters or comments, or has a backslash while standard_conforming_strings is off. Timestamps, including column defaults, are evaluated separately on each node.";
 
 export class Destinations {
   readonly #host: ReplicaGroupHost;

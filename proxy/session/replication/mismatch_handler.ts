@@ -71,7 +71,7 @@ export class MismatchHandler {
     if (main.failure === undefined || !isUndoneByRollback(analysis) || !others.hadResponses)
       return false;
     if (replication.settings().replication_stop_on_mismatch) return false;
-    const detail = `Another client may have committed in between, or the data differ. The statement is undone on all nodes. If it or a trigger has called nextval(), that sequence may differ. Statement: "${sql}" ${details}`;
+    const detail = `Another client may have committed in between, or the data differ. The statement was rolled back on all nodes. If it or a trigger has called nextval(), that sequence may differ. Statement: "${sql}" ${details}`;
     replication.warn("a statement has failed on the main node but not on all nodes", detail);
     return true;
   }

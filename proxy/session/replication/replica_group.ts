@@ -295,7 +295,7 @@ export class ReplicaGroup {
     }
   }
 
-  *terminateNoNodes(why = "no DB node is left"): Script<never> {
+  *terminateNoNodes(why = "no DB node is available"): Script<never> {
     const message = "unable to read data from DB node";
     this.#host.client.end(
       { kind: "broken", reason: why },

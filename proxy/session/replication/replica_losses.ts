@@ -79,7 +79,7 @@ export class ReplicaLosses {
     const end = { kind: "broken", reason: link.lossReason } as const;
     session.toClient(link.fatalError ?? connectionLost("FATAL", link, link.lossReason));
     this.#suspect.delete(link);
-    session.executor.onConnectionLost(`the connection to node ${link.id} has ended`);
+    session.executor.onConnectionLost(`the connection to node ${link.id} was lost`);
     if (link.commit === "bound") {
       // The other nodes have committed what this one may lack, so they finish the work.
       group.mismatches.onLostDuringCommit(link);

@@ -55,7 +55,7 @@ const none: readonly never[] = [];
 const ABORTED_BY = "deadlock, serialization failure or cancel";
 const STOPPED = "it was stopped on the main node";
 const CANCELLED = "it was cancelled on some nodes";
-const PARTLY_COMMITTED = "the nodes may differ after a statement that commits in steps";
+const PARTLY_COMMITTED = "the nodes may differ after a statement that commits internally";
 const same: Agreement = { kind: "same" };
 
 const failure = ({ completed }: { readonly completed: number }): Outcome => ({

@@ -36,7 +36,7 @@ export class CodeSummaries {
     const which = `function "${name}" in database "${this.#database}"`;
     this.#log.write("WARNING", `${which} is IMMUTABLE but reads a setting`, {
       detail:
-        "Its value stays in plans, so a shared connection discards these for each client, which takes time.",
+        "Its result is stored in cached plans, so pgpool runs DISCARD PLANS when a connection changes clients.",
       hint: "Declare the function STABLE.",
     });
   }
@@ -49,8 +49,8 @@ export class CodeSummaries {
       `could not read the functions and views of database "${this.#database}"`,
       {
         detail:
-          "Writes on shared connections are slower, and what a view or policy sets may reach the next client.",
-        hint: "The log of the server has the cause.",
+          "In transaction pooling, writes are slower, and settings changed by a view or policy may leak to the next client.",
+        hint: "See the server log for the cause.",
       },
     );
   }

@@ -14,7 +14,7 @@ export async function runtimeDescriptor(): Promise<number> {
   const descriptor = epollDescriptors().find((candidate) => watches(candidate, watched));
   socket.terminate();
   closeDescriptor(peer);
-  if (descriptor === undefined) throw new Error("the event loop of the runtime cannot be found");
+  if (descriptor === undefined) throw new Error("could not find the runtime's epoll descriptor");
   return descriptor;
 }
 

@@ -47,7 +47,7 @@ import {
 /** Starts the event loop for sockets in this thread. Rejects outside Linux, or with an unknown CPU or libc. */
 export async function openKernelTransport(inherited?: InheritedSockets): Promise<Transport> {
   if (process.platform !== "linux" || cpuArch === undefined) {
-    throw new Error(`sockets of ${process.platform} on ${process.arch} are not known here`);
+    throw new Error(`the kernel transport does not support ${process.platform} on ${process.arch}`);
   }
   const poller = new EpollPoller(await runtimeDescriptor(), cpuArch);
   new SocketLoop(poller);

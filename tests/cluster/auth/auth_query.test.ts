@@ -132,7 +132,7 @@ test("a role that may not log in, or whose password has expired, is rejected imm
     await primary.sql(`ALTER ROLE bob ${back}`);
     expect([back, await attempt(pgpool, "bob", "secret")]).toEqual([back, "in"]);
   }
-  await pgpool.logged(/auth_query finds no user "bob" who may log in/);
+  await pgpool.logged(/auth_query found no user "bob" with login permission/);
   await pgpool.logged(/user "bob" has no password, or one that has expired/);
 });
 
@@ -231,7 +231,7 @@ test("mismatched verifiers are reported with a hint, and a common verifier works
     return error;
   };
   const error = await login();
-  expect(error?.D).toContain(`is not the one of server 1 (127.0.0.1:${servers[1]?.port})`);
+  expect(error?.D).toContain(`differs from that of server 1 (127.0.0.1:${servers[1]?.port})`);
   expect(error?.H).toContain('ALTER ROLE "alice" PASSWORD');
   const verifier = await servers[0]?.value(
     "SELECT rolpassword FROM pg_authid WHERE rolname = 'alice'",
@@ -250,7 +250,7 @@ test("mismatched verifiers are reported with a hint, and a common verifier works
 
 describe("an unavailable primary", () => {
   const hba = ["host all postgres all trust", "host all all all scram-sha-256"];
-  const unchecked = "57P03 the password cannot be checked now";
+  const unchecked = "57P03 password lookup is temporarily unavailable";
 
   test.each([
     ["by_rule", "session", { hba }],

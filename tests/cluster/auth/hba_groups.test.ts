@@ -79,9 +79,9 @@ groupTest("a failed membership lookup does not fall through to later rules", asy
   await using own = new Scope();
   const rules = ["host all +staff all reject", "host all all all trust"];
   const alone = await start(own, rules, { config: {} });
-  await alone.logged(/nobody knows who belongs to "\+staff"/);
+  await alone.logged(/cannot look up the members of "\+staff"/);
   expect(await admitted(alone)).toEqual([]);
-  await alone.logged(/line 2 of pool_hba.conf asks for the user's roles: auth_user is not set/);
+  await alone.logged(/line 2 of pool_hba.conf requires a role lookup: auth_user is not set/);
   const wrong = await start(own, rules, { config: { auth_user: "stranger" } });
   expect(await admitted(wrong)).toEqual([]);
   await wrong.logged(/could not ask for the roles of "alice" in database "postgres": .*stranger/);

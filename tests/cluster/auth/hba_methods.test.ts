@@ -80,7 +80,7 @@ ldapTest(
       const log = (pattern: RegExp) => pgpool.logged(pattern);
       if (name === "unreachable") {
         expect(await attempt(pgpool.tcp, "alice", "ldap-secret")).toMatchObject({ C: "28P01" });
-        await log(/no LDAP server answers: ldap:\/\/127.0.0.1:\d+: .+/);
+        await log(/could not connect to any LDAP server: ldap:\/\/127.0.0.1:\d+: .+/);
         continue;
       }
       expect([name, await attempt(pgpool.tcp, "alice", "ldap-secret")]).toEqual([name, undefined]);
@@ -88,8 +88,8 @@ ldapTest(
       expect([name, wrong?.C]).toEqual([name, "28P01"]);
       expect(wrong?.text).not.toContain("ldap://");
       expect(await attempt(pgpool.tcp, "carol", "ldap-secret")).toMatchObject({ C: "28P01" });
-      await log(/ldaps?:\/\/\S+: .*(?:invalid credentials|finds nobody)/);
-      await log(/the client met line 2 of pool_hba.conf, method ldap/);
+      await log(/ldaps?:\/\/\S+: .*(?:invalid credentials|returned no entries)/);
+      await log(/connection matched line 2 of pool_hba.conf, method ldap/);
       expect(pgpool.log()).not.toContain("-secret");
       await pgpool.stop();
     }
@@ -229,11 +229,11 @@ psqlTest("certificates: with a user map, and in addition to a password", async (
   };
   expect(await ask("postgres", "bob", carol)).toBe("in");
   expect(await ask("postgres", "alice", carol)).toBe("FATAL");
-  await pgpool.logged(/no line of map "mail" in pool_ident.conf lets "carol@x.org" be "alice"/);
+  await pgpool.logged(/no line of map "mail" in pool_ident.conf maps "carol@x.org" to "alice"/);
   expect(await ask("template1", "alice", staff)).toBe("in");
   expect(await ask("template1", "bob", staff)).toBe("FATAL");
   expect(await ask("template1", "alice", alice)).toBe("FATAL");
-  await pgpool.logged(/map "staff" in pool_ident.conf lets "CN=alice" be "alice"/);
+  await pgpool.logged(/map "staff" in pool_ident.conf maps "CN=alice" to "alice"/);
   expect(await ask("test", wholeName, staff)).toBe("in");
   expect(await ask("test", wholeName, alice)).toBe("FATAL");
   await pgpool.logged(/the distinguished name of the client's certificate is "CN=alice"/);
@@ -242,7 +242,7 @@ psqlTest("certificates: with a user map, and in addition to a password", async (
   expect(await ask("test", "alice", carol)).toBe("FATAL");
   await pgpool.logged(/the common name of the client's certificate is "carol@x.org"/);
   expect(await ask("test", "alice")).toBe("FATAL");
-  await pgpool.logged(/the client showed no certificate of an authority in ssl_ca_cert/);
+  await pgpool.logged(/the client presented no certificate signed by a CA in ssl_ca_cert/);
   expect(await ask("test", "bob", carol)).toBe("in");
   expect(await ask("test", "bob")).toBe("FATAL");
 });

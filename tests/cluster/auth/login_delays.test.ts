@@ -70,7 +70,7 @@ describe.each(Object.keys(setups) as (keyof typeof setups)[])(
       // At once, since the later ones would wait: the next one now does so for a minute.
       const errors = await Promise.all(Array.from({ length: 12 }, () => attempt(pgpool, "wrong")));
       expect(errors.map((error) => error?.C)).toEqual(Array(12).fill("28P01"));
-      await pgpool.logged(/log-ins of user "ann" from 127\.0\.0\.1 are delayed from now on/);
+      await pgpool.logged(/logins of user "ann" from 127\.0\.0\.1 are now delayed/);
       const guesses = await Promise.all(
         Array.from({ length: 5 }, async () => {
           const client = await RawClient.connect(pgpool.tcp, 60_000);

@@ -95,7 +95,7 @@ pamTest("pam: checks password and account without blocking other logins", async 
   expect(wrong?.text).toContain('PAM authentication with pgpool failed for user "alice"');
   expect(wrong?.text).not.toContain(name);
   await pgpool.logged(new RegExp(`PAM service "${name}", auth: .+\\n`));
-  await pgpool.logged(/the client met line 3 of pool_hba.conf, method pam/);
+  await pgpool.logged(/connection matched line 3 of pool_hba.conf, method pam/);
   expect(await attempt(pgpool.tcp, "bob", "right horse")).toMatchObject({ C: "28P01" });
   await pgpool.logged(new RegExp(`PAM service "${name}", account: .+\\n`));
   expect(await attempt(pgpool.tcp, "alice", "")).toMatchObject({ C: "28P01" });

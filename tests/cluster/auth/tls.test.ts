@@ -285,7 +285,7 @@ test("an unusable TLS file fails startup and is named in the error", async () =>
   const { code, stderr } = await runCommand(pgpool.argv, { deadlineMs: 20_000, cwd: mine.dir });
   expect(code).toBe(3);
   expect(stderr).toContain("could not initialise TLS");
-  expect(stderr).toContain(`ssl_key "${config.ssl_key}": it does not belong to the certificate`);
+  expect(stderr).toContain(`ssl_key "${config.ssl_key}": it does not match the certificate`);
 });
 
 describe("a reload", () => {

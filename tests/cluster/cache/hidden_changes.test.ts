@@ -107,6 +107,6 @@ test.each(["session", "transaction"])(
     expect(await after((client) => client.rows(long))).toMatchObject([
       { port: String(standby.port) },
     ]);
-    expect(pgpool.log()).not.toContain("session keeps its connection");
+    expect(pgpool.log()).not.toContain("session is pinned");
   },
 );

@@ -40,7 +40,7 @@ test(
       } finally {
         standby.continue();
       }
-      await pgpool.logged(/is used by log-ins again/);
+      await pgpool.logged(/is used for logins again/);
       expect(await read()).toEqual([{ port: String(standby.port) }]);
     },
   ),

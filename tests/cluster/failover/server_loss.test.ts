@@ -385,7 +385,7 @@ describe("a standby", () => {
         return RawClient.login(pgpool.tcp, { ...login, parameters }, 20_000);
       };
       const first = await newcomer("first");
-      await pgpool.logged(/DB node 1 .* keeps log-ins waiting/);
+      await pgpool.logged(/DB node 1 .* is slow to accept connections/);
       const waited: number[] = [];
       for (let i = 0; i < 10; i++) {
         const started = performance.now();
@@ -402,7 +402,7 @@ describe("a standby", () => {
     } finally {
       standby.continue();
     }
-    await pgpool.logged(/DB node 1 .* is used by log-ins again/);
+    await pgpool.logged(/DB node 1 .* is used for logins again/);
   }, 300_000);
 
   test.each(["session", "transaction"])(
@@ -421,7 +421,7 @@ describe("a standby", () => {
       });
       const started = performance.now();
       await RawClient.session(pgpool.tcp, login, (client) => client.rows("SELECT 1"));
-      await pgpool.logged(/DB node 1 .* keeps log-ins waiting/);
+      await pgpool.logged(/DB node 1 .* is slow to accept connections/);
       // That is the time limit of pgpool's first query.
       expect(performance.now() - started).toBeLessThan(10_000);
     },

@@ -344,9 +344,9 @@ export class Pgpool {
     const doubtful = new Map<string, boolean>();
     let times = 0;
     for (const [, node = "", verb] of log.matchAll(
-      /DB node (\d+) \(\S+\) (keeps log-ins waiting|is used by log-ins again)/g,
+      /DB node (\d+) \(\S+\) (is slow to accept connections|is used for logins again)/g,
     )) {
-      const begins = verb === "keeps log-ins waiting";
+      const begins = verb === "is slow to accept connections";
       if (begins) times++;
       doubtful.set(node, begins);
     }

@@ -417,7 +417,7 @@ describe("workers = 2", () => {
       pgpool.signal("SIGTERM");
       await pgpool.logged(/shutting down by signal 15/);
       process.kill(workersOf(pgpool)[0] ?? Number.NaN, "SIGKILL");
-      await pgpool.logged(/worker \d \(process \d+\) has ended: SIGKILL/);
+      await pgpool.logged(/worker \d \(process \d+\) exited: SIGKILL/);
       for (const client of clients) client.destroy();
     }),
   );

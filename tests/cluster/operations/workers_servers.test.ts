@@ -119,7 +119,7 @@ pgTest("when workers die one by one, only their clients notice, and nothing is l
 pgTest("a client that waits for a slot gets that of a worker which was replaced meanwhile", () =>
   withCluster({ pgpool: { config: { workers: 2, num_init_children: 2 } } }, async ({ pgpool }) => {
     for (const pid of workersOf(pgpool).slice(1)) process.kill(pid, "SIGKILL");
-    await pgpool.logged(/has ended/);
+    await pgpool.logged(/\) exited: /);
     const login = () => RawClient.login(pgpool.tcp, { user: "postgres", database: "test" });
     const clients = await Promise.all([login(), login()]);
     for (const client of clients) expect(await client.rows("SELECT 1 AS n")).toEqual([{ n: "1" }]);

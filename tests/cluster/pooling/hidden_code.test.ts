@@ -126,7 +126,7 @@ test("a first read in the extended protocol makes pgpool read the code too", () 
 test("a view's advisory lock pins the connection", () =>
   sharing('CREATE VIEW v AS SELECT pg_try_advisory_lock(1, 2) AS "{ä"', async (a) => {
     for (const sql of ["SELECT FROM pg_am", "TABLE v"]) await a.rows(sql);
-    await pgpool.logged(/keeps its connection to DB node 0: advisory lock/);
+    await pgpool.logged(/is pinned to DB node 0: advisory lock/);
   }));
 
 test("a user who may not read all catalogs keeps what a view's function sets", () =>

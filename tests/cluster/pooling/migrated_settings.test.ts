@@ -454,7 +454,7 @@ test(
     await testCluster.nodes[0]?.sql("DROP ROLE dropped");
     await restart(testCluster);
     expect((await client.query("SELECT 1")).errors).toMatchObject([
-      { S: "FATAL", C: "57P01", D: 'DB node 0 has refused them: role "dropped" does not exist' },
+      { S: "FATAL", C: "57P01", D: 'DB node 0 rejected them: role "dropped" does not exist' },
     ]);
     client.destroy();
   }),

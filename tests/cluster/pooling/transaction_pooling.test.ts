@@ -121,7 +121,7 @@ test.each([
   };
   await client.rows(begins);
   await eventually(bonds, (all) => all.join() === bond);
-  await pgpool.logged(new RegExp(`session keeps its connection to DB node 0: ${bond}`));
+  await pgpool.logged(new RegExp(`session is pinned to DB node 0: ${bond}`));
   await client.rows(ends);
   await eventually(bonds, (all) => all.length === 0);
   await client.terminate();

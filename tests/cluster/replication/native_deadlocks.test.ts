@@ -194,7 +194,7 @@ deadlockTest(
       const clients = await crossCopies(testCluster, "COPY t FROM STDIN; COMMIT");
       await eventually(
         () => pgpool.log(),
-        (log) => log.includes("pgpool cancels nothing"),
+        (log) => log.includes("No statement is canceled"),
         { deadlineMs: 20_000 },
       );
       for (const client of clients) client.destroy();

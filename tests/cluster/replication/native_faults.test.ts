@@ -181,7 +181,9 @@ faultsTest(
       const codesOf = async (sql: string) => (await client.query(sql)).errors.map(({ C }) => C);
       await pgpool.sql("ALTER SEQUENCE child_id_seq CACHE 20");
       expect(await codesOf(cancelled)).toEqual(["57014"]);
-      expect(pgpool.log()).toContain('sequence "public"."child_id_seq" gives 20 numbers at a time');
+      expect(pgpool.log()).toContain(
+        'sequence "public"."child_id_seq" caches 20 values per session',
+      );
       await pgpool.sql("ALTER SEQUENCE child_id_seq CACHE 1");
 
       // To insert is to take an identity's numbers, whoever may not otherwise.
@@ -214,7 +216,9 @@ faultsTest(
       );
       expect(await codes).toEqual(["57014"]);
       expect((await altered).errors).toEqual([]);
-      expect(pgpool.log()).toContain("what failed on the main node still runs on node 0");
+      expect(pgpool.log()).toContain(
+        "a statement that failed on the main node is still running on node 0",
+      );
       await overtaking.query("ROLLBACK");
       await run("ROLLBACK");
       await holder.query("ROLLBACK");

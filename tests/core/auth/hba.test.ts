@@ -309,12 +309,12 @@ describe("parseHba refuses the whole file for", () => {
     [
       "a password with a blank in it, which is not repeated",
       "local all all ldap ldapserver=x ldapbindpasswd=my secret",
-      "what stands behind ldapbindpasswd is no authentication option",
+      "invalid authentication option after ldapbindpasswd",
     ],
     [
       "a password with a blank and a sign in it, which is not repeated",
       "local all all ldap ldapserver=x ldapbindpasswd=my secret=1",
-      "what stands behind ldapbindpasswd is no authentication option",
+      "invalid authentication option after ldapbindpasswd",
     ],
     [
       "a password in the place of the method, which is not repeated",
@@ -417,7 +417,7 @@ describe("parseHba only warns", () => {
     [
       "a star for an address",
       "host all all * trust",
-      'address "*" is taken for a host name and matches nobody',
+      'address "*" is treated as a host name and matches no client',
     ],
     [
       "two ways to search, one in a URL",
@@ -434,7 +434,7 @@ describe("parseHba only warns", () => {
       "local all all ldap ldapurl=ldap://h/dc=x?uid?on",
       'could not parse LDAP URL "ldap://h/dc=x?uid?on"',
     ],
-    ["groups", "local samerole +admins trust", 'nobody knows who belongs to "samerole"'],
+    ["groups", "local samerole +admins trust", 'cannot look up the members of "samerole"'],
   ];
   test.each(cases)("%s", (_, line, message) => {
     const file = parse(line, {}, false);
@@ -593,7 +593,7 @@ describe("matchHba", () => {
       expect(decide(`${line}\n${weaker}`)).toMatchObject({ kind: "rule", rule: { line: 2 } });
     }
     expect(hbaRefusal(tcp, decide("host all +staff all trust")).cause).toMatchObject({
-      message: "line 1 of pool_hba.conf asks for the user's roles: auth_user is not set",
+      message: "line 1 of pool_hba.conf requires a role lookup: auth_user is not set",
     });
   });
 

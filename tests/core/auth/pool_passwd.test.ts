@@ -86,7 +86,7 @@ describe("PasswordEntries warns about", () => {
     [
       "an md5 hash that was cut",
       `u:md5${"0".repeat(31)}\n`,
-      "this is taken for the password itself, as an md5 hash has 32 digits",
+      "treated as a cleartext password, because an md5 hash has 32 digits",
     ],
     [
       "an md5 hash in capitals",

@@ -4,8 +4,8 @@ import { emptyMap, emptySet, writableMap, writableSet } from "../../../core/base
 test("nothing can be added to the shared collections, and each owner gets its own", () => {
   const map: Map<string, number> = emptyMap;
   const set: Set<string> = emptySet;
-  expect(() => map.set("a", 1)).toThrow("belongs to all sessions");
-  expect(() => set.add("a")).toThrow("belongs to all sessions");
+  expect(() => map.set("a", 1)).toThrow("cannot modify the shared");
+  expect(() => set.add("a")).toThrow("cannot modify the shared");
   const mine = writableMap(map).set("a", 1);
   expect([...mine]).toEqual([["a", 1]]);
   expect(writableMap(mine)).toBe(mine);

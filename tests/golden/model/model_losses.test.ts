@@ -129,7 +129,7 @@ class Ledger {
         if (errorField(received, "C") === "25P02" && this.#status === "I" && !this.#heard.began)
           this.contradictions.push("a transaction has failed, but none is open");
         this.#mayLackBegin ||= this.sendsBegin && errorField(received, "C") === "57P01";
-        if (errorField(received, "H")?.startsWith("It may have been executed"))
+        if (errorField(received, "H")?.startsWith("The statement may have been executed"))
           this.isUncertain = true;
         break;
       case "ReadyForQuery":

@@ -23,7 +23,9 @@ test("a server that agrees to StartTLS and then hangs counts as one that does no
     const closed = once(socket, "close");
     jest.advanceTimersByTime(10_000);
     jest.useRealTimers();
-    expect(await requested.catch(String)).toMatch(/no LDAP server answers: .*StartTLS timed out/);
+    expect(await requested.catch(String)).toMatch(
+      /could not connect to any LDAP server: .*StartTLS timed out/,
+    );
     await closed;
   } finally {
     jest.useRealTimers();

@@ -53,7 +53,7 @@ describe("a backend", () => {
   test("has a pending cancel forever if its outcome is unknown", async () => {
     const backend = await open(new ServerConn([receive(acceptLogin)]));
     const cancelled = backend.cancel(depsOf(new ServerConn([])), 1);
-    await expect(cancelled).rejects.toThrow("has not closed the connection within 1 ms");
+    await expect(cancelled).rejects.toThrow("did not close the connection within 1 ms");
     expect(backend.mayBeCancelled).toBe(true);
   });
 

@@ -42,7 +42,7 @@ describe("classification of a connection failure", () => {
   test.each(rows)("%s", (_, error, failing) => expect(classifyFailure(error)).toBe(failing));
 
   test("is reported in one line", () => {
-    expect(reasonOf(new ProbeTimeout(100))).toBe("no answer within 100 ms");
+    expect(reasonOf(new ProbeTimeout(100))).toBe("no response within 100 ms");
     expect(reasonOf(refusedWith("28P01"))).toBe("why");
     expect(reasonOf(undefined)).toBe("undefined");
   });

@@ -50,7 +50,7 @@ test("a successful login releases waiting clients and is logged", async () => {
   for (const attempt of await Promise.all(waiting)) delays.end(attempt, right, log);
   expect(delays.view()).toEqual({ delayedCount: 2, waitingCount: 0, origins: [] });
   expect(lines).toEqual([
-    'WARNING log-ins of user "ann" from 10.0.0.7 are delayed from now on',
+    'WARNING logins of user "ann" from 10.0.0.7 are now delayed',
     'LOG user "ann" from 10.0.0.7 has logged in after 12 failures',
   ]);
 });

@@ -28,7 +28,7 @@ describe("a host name that no longer resolves", () => {
     responses.clear();
     expect(await names.resolve("db")).toEqual(["10.0.0.1"]);
     expect(await names.resolve("db")).toEqual(["10.0.0.1"]);
-    expect(written).toEqual(['host name "db" could not be resolved: its last address is used']);
+    expect(written).toEqual(['host name "db" could not be resolved: using its cached address']);
     responses.set("db", ["10.0.0.2"]);
     expect(await names.resolve("db")).toEqual(["10.0.0.2"]);
     expect(written[1]).toBe('host name "db" is resolved again');

@@ -45,8 +45,8 @@ describe.skipIf(process.platform !== "linux")("RPC calls", () => {
     const left = asking.call("wait", []);
     answering.end();
     await ended;
-    expect(left).rejects.toThrow("the other process has ended");
-    expect(asking.call("double", [1])).rejects.toThrow("the other process has ended");
+    expect(left).rejects.toThrow("the peer process exited");
+    expect(asking.call("double", [1])).rejects.toThrow("the peer process exited");
   });
 
   test("preserve patterns and maps", async () => {

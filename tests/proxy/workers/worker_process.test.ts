@@ -24,13 +24,13 @@ const onLinux = test.skipIf(process.platform !== "linux");
 
 onLinux("a worker that has stopped answering is killed", async () => {
   const worker = await start("sleep", 5);
-  expect(await worker.exited).toBe("it had stopped answering, and was killed");
+  expect(await worker.exited).toBe("it stopped responding and was killed");
 });
 
 onLinux("a program that cannot be run has ended, and takes no client", async () => {
   const worker = await start("/nowhere/pgpool");
   expect(await worker.exited).toContain("ENOENT");
-  expect(() => worker.sendClient({ descriptor: -1, kind: "tcp" })).toThrow("it has ended");
+  expect(() => worker.sendClient({ descriptor: -1, kind: "tcp" })).toThrow("the worker has exited");
 });
 
 describe("when a worker dies", () => {
@@ -44,7 +44,7 @@ describe("when a worker dies", () => {
     worker.sendClient(client);
     kill(worker);
     const clients = await returned.promise;
-    expect(() => worker.sendClient(client)).toThrow("it has ended");
+    expect(() => worker.sendClient(client)).toThrow("the worker has exited");
     closeDescriptor(other);
     return clients.map(({ kind, descriptor }) => {
       const isSame = fstatSync(descriptor).ino === ino;

@@ -31,7 +31,7 @@ export function connectionLost(
   return errorResponse({ severity, code: "57P01", message, detail, hint });
 }
 
-const unknownOutcome = "It may have been executed all the same: look before you repeat it.";
+const unknownOutcome = "The statement may have been executed. Check its outcome before retrying.";
 
 interface LossOptions extends EmulationOptions {
   readonly reason: string;

@@ -53,7 +53,7 @@ export function inspectBeforeSwitch(session: MovingSession, client: { onIdle(): 
  * A connection dropped for this reason stays open: `Reconnection` uses it to look up the function
  * bodies.
  */
-export const UNINSPECTED = "functions may have made settings that its connection lacks";
+export const UNINSPECTED = "functions may have changed settings that its connection lacks";
 
 /**
  * Why this connection cannot become the primary link as is. Under transaction pooling, settings are
@@ -66,7 +66,7 @@ function settingsMismatch(session: MovingSession, node: NodeId): string | undefi
   return hasCalled && node !== primaryLink.id ? UNINSPECTED : undefined;
 }
 
-const newPrimaryReason = (node: NodeId): string => `DB node ${node} takes the writes now`;
+const newPrimaryReason = (node: NodeId): string => `DB node ${node} is now the primary`;
 
 /**
  * Whether the session must leave a former primary that still works, so that clients never write to

@@ -7,7 +7,7 @@ import type { SessionContext } from "../context.ts";
 import { analysisOfPending } from "../pending_statements.ts";
 import { subjectOf } from "../subjects.ts";
 
-export const DIVERGED = "its answer differs from the main node's";
+export const DIVERGED = "its response differs from the main node's";
 
 /** Whether the message leaves no state after its transaction, so that the node can stay in use. */
 export function leavesNoState(pending: PendingResponse): boolean {

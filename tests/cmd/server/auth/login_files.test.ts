@@ -159,7 +159,7 @@ describe("pool_passwd", () => {
       ],
       [
         put("dos", "right\r\n"),
-        `the key in "${join(dir, "dos")}" does not match the encryption key: it ends with a carriage return, as Windows writes lines`,
+        `the key in "${join(dir, "dos")}" does not match the encryption key: it ends with a carriage return (Windows line ending)`,
       ],
       [put("right", "right\n"), undefined],
     ];
@@ -223,7 +223,7 @@ describe("TLS", () => {
     [{ backend_sslrootcert: "system" }, "cannot use the system's CAs"],
     [{ backend_sslmode: "prefer", backend_sslnegotiation: "direct" }, "conflicts with"],
     [{ backend_sslrootcert: "missing" }, 'backend_sslrootcert "missing": could not read'],
-    [{ backend_sslrootcert: "key" }, "there is no certificate in it"],
+    [{ backend_sslrootcert: "key" }, "it contains no certificate"],
     [{ backend_sslcrl: "cert" }, "requires backend_sslrootcert"],
     [{ backend_sslrootcert: "cert", backend_sslcrl: "key" }, 'backend_sslcrl "key"'],
     [{ backend_sslcert: "cert" }, "backend_sslkey is not set"],
@@ -248,7 +248,7 @@ describe("TLS", () => {
     const missing = `ssl_key "key": could not read "${join(dir, "key")}": No such file or directory`;
     expect(refusalOf(() => read({})).detail).toBe(missing);
     put("key", certificates.client.key);
-    expect(refusalOf(() => read({})).detail).toMatch(/^ssl_key "key": it does not belong to/);
+    expect(refusalOf(() => read({})).detail).toMatch(/^ssl_key "key": it does not match/);
     expect(refusalOf(() => read({ ssl_cert: "" })).detail).toBe("ssl_cert is not set");
   });
 
@@ -280,7 +280,7 @@ describe("TLS", () => {
       refusalOf(() => read({ ssl_passphrase_command })).detail;
     expect(detailOf("echo secret; exit 7")).toBe("ssl_passphrase_command has failed: exit code 7");
     expect(detailOf("echo secret")).toBe(
-      'ssl_key "key": the output of ssl_passphrase_command does not open it',
+      'ssl_key "key": the output of ssl_passphrase_command does not decrypt it',
     );
   });
 
@@ -312,10 +312,10 @@ describe("TLS", () => {
   test("names the line of an indented certificate", () => {
     putPair();
     const { server, ca } = certificates;
-    const blankIn = (line: number) => `line ${line} has a blank in front of -----BEGIN`;
+    const blankIn = (line: number) => `line ${line} has whitespace before -----BEGIN`;
     put("cert", ` ${server.cert}${ca}`);
     expect(refusalOf(() => read({})).detail).toBe(
-      `ssl_key "key": it does not belong to the certificate in ssl_cert "cert", whose ${blankIn(1)}`,
+      `ssl_key "key": it does not match the certificate in ssl_cert "cert", whose ${blankIn(1)}`,
     );
     put("cert", `${server.cert} ${ca}`);
     const line = server.cert.split("\n").length;
@@ -352,7 +352,9 @@ describe("TLS", () => {
       messages: [inFile],
     });
     put("ca", ca.replace(/^/gm, "#"));
-    expect(refusalOf(() => read({ ssl_ca_cert: "ca" })).detail).toEndWith("no certificate in it");
+    expect(refusalOf(() => read({ ssl_ca_cert: "ca" })).detail).toEndWith(
+      "contains no certificate",
+    );
   });
 
   test("warns of the expiry of a certificate without a subject, also in a check", () => {

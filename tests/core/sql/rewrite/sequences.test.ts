@@ -15,7 +15,7 @@ test("only used sequences are returned, with quoted names", () => {
       { name: '"A""b"."s"', last: "-9223372036854775808" },
     ],
     unreadable: [
-      'sequence "x"."z" gives 20 numbers at a time',
+      'sequence "x"."z" caches 20 values per session',
       'permission denied for sequence "x"."w"',
     ],
   });

@@ -39,15 +39,15 @@ test("success, timeout and process exit", async () => {
   );
   expect(await reasonOf(pam.authenticate(lookupOf("alice"), 10_000))).toBe("let in");
   expect(await reasonOf(pam.authenticate(lookupOf("bob"), 10_000))).toBe(
-    "the process that speaks to PAM has ended with 7",
+    "the PAM helper process exited with 7",
   );
   expect(await reasonOf(pam.authenticate(lookupOf("carol"), 50))).toBe(
-    "PAM does not answer in time",
+    "PAM authentication timed out",
   );
   expect(await reasonOf(pam.authenticate(lookupOf("alice"), 10_000))).toBe("let in");
   pam.close();
   const none = new PamHelpers({ file: "/nowhere/pgpool", args: [] });
   expect(await reasonOf(none.authenticate(lookupOf("alice"), 10_000))).toMatch(
-    /does not start: .+/,
+    /could not start: .+/,
   );
 });
