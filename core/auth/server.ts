@@ -340,6 +340,7 @@ export const invalidPassword = (
 ): AuthenticationFailed =>
   new AuthenticationFailed(message, {
     detail,
+    hint: "Check the user name and password.",
     severity: "ERROR",
     sqlstate: "28P01",
     cause: hidden,

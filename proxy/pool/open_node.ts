@@ -112,6 +112,7 @@ function unreachable(
     control.suspect(node, error.detail ?? error.message);
     return new NotAccepting("failed to create a backend connection", {
       detail: "executing failover on backend",
+      hint: `DB node ${node} is unreachable. Reconnect, and see the pgpool log for the cause.`,
     });
   }
   const why = config.failover_on_backend_error

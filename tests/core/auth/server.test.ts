@@ -272,6 +272,7 @@ describe("messages and severities", () => {
       severity: "ERROR",
       message: "authentication failed",
       detail: 'username "bob" or password does not exist in backend',
+      hint: "Check the user name and password.",
     });
   });
 
