@@ -50,25 +50,22 @@ export class FreshReads implements Freshness {
     this.#earlyCommits = new EarlyCommits(this.#cache.versions);
   }
 
-  of(
-    analysis: StatementAnalysis | undefined,
-    node: NodeId,
-  ): "shown" | "missing" | FreshnessLookups {
+  of(analysis: StatementAnalysis | undefined, node: NodeId): "fresh" | "stale" | FreshnessLookups {
     this.#missing = undefined;
     const found = this.#check(analysis, node);
     this.#rounds = typeof found === "object" ? this.#rounds + 1 : 0;
     if (this.#rounds <= ROUNDS_MAX) return found;
     this.#rounds = 0;
-    return "missing";
+    return "stale";
   }
 
   #check(
     analysis: StatementAnalysis | undefined,
     node: NodeId,
-  ): "shown" | "missing" | FreshnessLookups {
+  ): "fresh" | "stale" | FreshnessLookups {
     const changes = this.#session.uncommitted();
     // The transaction has uncommitted DDL.
-    if (changes.kind === "database" || changes.kind === "all") return "missing";
+    if (changes.kind === "database" || changes.kind === "all") return "stale";
     // The snapshot taken now serves all reads of the transaction.
     const reads = this.#session.keepsSnapshot() ? "anything" : this.#dependenciesOf(analysis);
     if (isLookupList(reads)) return { lookups: reads, node: undefined };
@@ -77,23 +74,23 @@ export class FreshReads implements Freshness {
       reads.tables.length === 0 &&
       analysis?.indirectTempAccess === "nothing"
     )
-      return "shown";
-    if (changes.kind === "tables" && this.#affects(changes, reads)) return "missing";
+      return "fresh";
+    if (changes.kind === "tables" && this.#affects(changes, reads)) return "stale";
     // The standby has taken the snapshot before its replay position was known.
-    if (this.#hasSnapshot) return "missing";
+    if (this.#hasSnapshot) return "stale";
     const needed = this.#requiredVersion(reads, node);
-    if (needed === undefined) return "missing";
+    if (needed === undefined) return "stale";
     if (this.#hasReplayed(node, needed)) {
       this.#recordRead(node, reads);
-      return "shown";
+      return "fresh";
     }
     this.#missing = reads;
-    if (!this.#session.reportsWalPosition(node)) return "missing";
+    if (!this.#session.reportsWalPosition(node)) return "stale";
     switch (
       this.#cache.standbys.nextQuery(this.#session.serverOf(node), needed, this.#session.canQuery())
     ) {
       case "nothing":
-        return "missing";
+        return "stale";
       case "position":
         return { lookups: [{ kind: "position" }], node: undefined };
       case "replayed":
@@ -160,7 +157,7 @@ export class FreshReads implements Freshness {
     return this.#earlyCommits.arePending;
   }
 
-  whenEven(then: () => void): void {
+  whenVisible(then: () => void): void {
     this.#earlyCommits.whenVisible(then);
   }
 

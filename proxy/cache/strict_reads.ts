@@ -45,31 +45,28 @@ export class StrictReads implements Freshness {
     this.#session = session;
   }
 
-  of(
-    analysis: StatementAnalysis | undefined,
-    node: NodeId,
-  ): "shown" | "missing" | FreshnessLookups {
+  of(analysis: StatementAnalysis | undefined, node: NodeId): "fresh" | "stale" | FreshnessLookups {
     this.#missing = undefined;
     const found = this.#check(analysis, node);
     if (typeof found === "object" && ++this.#rounds <= ROUNDS_MAX) return found;
     this.readFailed();
-    return found === "shown" ? "shown" : "missing";
+    return found === "fresh" ? "fresh" : "stale";
   }
 
   #check(
     analysis: StatementAnalysis | undefined,
     node: NodeId,
-  ): "shown" | "missing" | FreshnessLookups {
-    if (analysis !== undefined && readsNothing(analysis)) return "shown";
+  ): "fresh" | "stale" | FreshnessLookups {
+    if (analysis !== undefined && readsNothing(analysis)) return "fresh";
     const { standbys, versions } = this.#cache;
     const { serverOf, openSince, reportsWalPosition, uncommitted, keepsSnapshot } = this.#session;
     // The query would take the transaction's snapshot before the replay position is known.
-    if (uncommitted().kind !== "nothing" || keepsSnapshot()) return "missing";
+    if (uncommitted().kind !== "nothing" || keepsSnapshot()) return "stale";
     this.#requiredVersion ??= versions.mark();
     if (standbys.hasReplayed(serverOf(node), this.#requiredVersion, openSince(node)))
-      return "shown";
+      return "fresh";
     this.#missing = this.#requiredVersion;
-    if (!reportsWalPosition(node)) return "missing";
+    if (!reportsWalPosition(node)) return "stale";
     if (!standbys.hasPosition(this.#requiredVersion)) {
       // Other pgpools sharing memcached cannot cache an orphaned writer's tables until its backend
       // exits.
@@ -77,7 +74,7 @@ export class StrictReads implements Freshness {
       const orphanLookups = pids === undefined ? [] : [{ kind: "processes", pids } as const];
       return { lookups: [{ kind: "position" }, ...orphanLookups], node: undefined };
     }
-    if (this.#queriedVersion === this.#requiredVersion) return "missing";
+    if (this.#queriedVersion === this.#requiredVersion) return "stale";
     if (this.#session.canQuery()) this.#queriedVersion = this.#requiredVersion;
     return { lookups: [{ kind: "replayed" }], node };
   }
@@ -109,7 +106,7 @@ export class StrictReads implements Freshness {
 
   readonly alwaysQueries = true;
   readonly isAhead = false;
-  whenEven(): void {}
+  whenVisible(): void {}
   onResponsesComplete(): void {}
   onPrimaryResponse(): void {}
   transactionEnded(): void {}

@@ -111,7 +111,7 @@ const nameOf = ({ schema, name }: RelationName): string =>
 export function explainRoute(
   analysis: StatementAnalysis,
   sql: string,
-  route: Exclude<Route, { kind: "ask" }>,
+  route: Exclude<Route, { kind: "lookup" }>,
   session: RoutingSession,
   view: RoutingView,
   lookups: RecordedLookups,

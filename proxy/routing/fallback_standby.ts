@@ -8,7 +8,7 @@ import { isLagging, isUsable, primaryOf, redirectOf } from "./balance.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
-/** Call this when `Freshness.of` has returned "missing" for the node `first`. */
+/** Call this when `Freshness.of` has returned "stale" for the node `first`. */
 export function fallbackStandby(
   first: NodeId,
   session: RoutingSession,

@@ -14,7 +14,7 @@ export interface Freshness {
    * Whether this node has all changes that the statement must see. Without `analysis`, it may read
    * any table.
    */
-  of(analysis: StatementAnalysis | undefined, node: NodeId): "shown" | "missing" | FreshnessLookups;
+  of(analysis: StatementAnalysis | undefined, node: NodeId): "fresh" | "stale" | FreshnessLookups;
   /**
    * Whether this node is known to be fresh enough for a stateless read outside a transaction.
    * Neither sends nor schedules queries.
@@ -22,7 +22,7 @@ export interface Freshness {
   isFresh(analysis: StatementAnalysis, node: NodeId): boolean;
   /**
    * Whether this node is known to have the changes that another one lacks, after `of` has returned
-   * "missing" for that one. Sends no queries.
+   * "stale" for that one. Sends no queries.
    */
   isFreshFallback(node: NodeId): boolean;
   /**

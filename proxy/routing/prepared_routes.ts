@@ -42,7 +42,7 @@ export function decidePrepared(
   }
   const rerouted =
     statement.kind === "execute" ? reroute(analysis, prepared, session, view) : undefined;
-  if (rerouted?.kind === "ask") return rerouted;
+  if (rerouted?.kind === "lookup") return rerouted;
   const { nodes } = rerouted?.kind === "nodes" && rerouted.main !== primary ? rerouted : prepared;
   const first = nodes[0] ?? primary;
   const isOnPrimary = nodes.includes(primary);
@@ -54,16 +54,16 @@ export function decidePrepared(
   const functionLookups = reader === undefined ? undefined : functionLookupRoute(analysis, view);
   if (functionLookups !== undefined) return functionLookups;
   const visibility = reader === undefined ? undefined : view.freshness?.of(undefined, reader);
-  if (typeof visibility === "object") return { kind: "ask", lookups: [], freshness: visibility };
+  if (typeof visibility === "object") return { kind: "lookup", lookups: [], freshness: visibility };
   const moves =
-    visibility === "missing" ||
+    visibility === "stale" ||
     ((!isOnPrimary || isRead) && mustMove(analysis, nodes, prepared, session, view));
   // The schema or the configured lists may have changed since PREPARE.
   const { readAnalysis, sql = "" } = prepared;
   const stays = reader !== undefined && !requiresPrimary && !moves;
   const forcedRoute =
     stays && readAnalysis ? routeByCatalog(readAnalysis, sql, session, view) : undefined;
-  if (forcedRoute?.kind === "ask") return forcedRoute;
+  if (forcedRoute?.kind === "lookup") return forcedRoute;
   if (requiresPrimary || moves || forcedRoute !== undefined) {
     const route = rules.routes.one(primary, isOnPrimary ? "prepared_statement" : "prepared_again");
     return isOnPrimary ? route : { ...route, reprepare: { name, sql: prepared.sql } };
@@ -72,7 +72,7 @@ export function decidePrepared(
   const lookups = readsOnStandby
     ? [...snapshotLookups(session, catalog), ...executedFunctionLookups(session, catalog)]
     : [];
-  if (lookups.length > 0) return { kind: "ask", lookups };
+  if (lookups.length > 0) return { kind: "lookup", lookups };
   if (isRead && nodes.length > 1) {
     const standby = nodes.find((node) => node !== primary) ?? primary;
     return rules.routes.one(standby, "prepared_statement");

@@ -30,7 +30,7 @@ export function previewRoute(
   // Copy-on-write, so that routing does not modify the session.
   const after: RoutingSession = Object.create(session);
   const route = routeOverride ?? decideRoute(analysis, sql, protocol, after, recording);
-  if (route.kind === "ask") return route;
+  if (route.kind === "lookup") return route;
   const why = explainRoute(analysis, sql, route, after, recording, lookups);
   return { kind: "preview", route, why };
 }

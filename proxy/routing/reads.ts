@@ -45,14 +45,14 @@ export function decideRead(
     if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
     node = reselectReadNode(session, view);
   }
-  const visibility = node === primary ? "shown" : (view.freshness?.of(analysis, node) ?? "shown");
-  if (visibility === "shown") return rules.routes.one(node, "load_balanced");
-  if (visibility === "missing") {
+  const visibility = node === primary ? "fresh" : (view.freshness?.of(analysis, node) ?? "fresh");
+  if (visibility === "fresh") return rules.routes.one(node, "load_balanced");
+  if (visibility === "stale") {
     const other = fallbackStandby(node, session, view);
     if (other !== undefined) return rules.routes.one(other, "other_standby");
     return rules.routes.one(primary, "not_replayed");
   }
-  return { kind: "ask", lookups: [], freshness: visibility };
+  return { kind: "lookup", lookups: [], freshness: visibility };
 }
 
 /**
@@ -65,7 +65,7 @@ export function routeByCatalog(
   view: RoutingView,
 ): Route | undefined {
   const lookups = missingLookups(analysis, session, view);
-  if (lookups !== undefined) return { kind: "ask", lookups };
+  if (lookups !== undefined) return { kind: "lookup", lookups };
   const reason = primaryReasonFromCatalog(analysis, sql, session, view);
   return reason && view.rules.routes.one(primaryOf(view.cluster), reason);
 }
@@ -306,5 +306,5 @@ export function functionLookupRoute(
   addFunctionLookups(analysis.calledFunctions, view.rules, view.catalog, (each) =>
     lookups.push(each),
   );
-  return lookups.length > 0 ? { kind: "ask", lookups } : undefined;
+  return lookups.length > 0 ? { kind: "lookup", lookups } : undefined;
 }

@@ -102,7 +102,7 @@ function mainNodeReason(
 function lookupRoute(lookups: readonly CatalogLookup[], session: RoutingSession): Route {
   const isIncluded = lookups.some(({ kind }) => kind === "isolation");
   const isUnknown = session.hasBegun && session.isolation === "unknown" && !isIncluded;
-  return { kind: "ask", lookups: isUnknown ? [...lookups, { kind: "isolation" }] : lookups };
+  return { kind: "lookup", lookups: isUnknown ? [...lookups, { kind: "isolation" }] : lookups };
 }
 
 /** Ignores functions in an INSERT; otherwise every row of a batch would need a lookup. */

@@ -52,7 +52,7 @@ export type Route =
 
 /** Metadata is missing. The session must look it up, cache it and route again. */
 export type LookupRoute = {
-  readonly kind: "ask";
+  readonly kind: "lookup";
   /** No random number was used before these queries. */
   readonly lookups: readonly CatalogLookup[];
   /** For `read_consistency`. "ahead": the session must wait for the primary (`Freshness.isAhead`). */

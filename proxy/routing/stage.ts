@@ -10,9 +10,9 @@ export type Stage = number;
 export const NO_TRANSACTION: Stage = 0;
 
 /**
- * Whether a node has begun the transaction. `unbegun`: BEGIN is deferred until its first statement.
+ * Whether a node has begun the transaction. `deferred`: BEGIN is deferred until its first statement.
  */
-export type BeginState = "none" | "unbegun" | "begun";
+export type BeginState = "none" | "deferred" | "begun";
 
 /** The primary, and the standby for the session's reads. */
 export type Role = "primary" | "reader";
@@ -50,9 +50,9 @@ export function stageOf(
   let stage = OPEN | (levelOf(session, primary) << LEVEL_SHIFT);
   if (session.writing) stage |= HAS_WRITTEN;
   if (session.setOnPrimary === "transaction") stage |= HAS_SET;
-  if (onPrimary === "unbegun") stage |= PRIMARY_DEFERRED;
+  if (onPrimary === "deferred") stage |= PRIMARY_DEFERRED;
   if (onReader !== "none") stage |= WITH_READER;
-  return onReader === "unbegun" ? stage | READER_DEFERRED : stage;
+  return onReader === "deferred" ? stage | READER_DEFERRED : stage;
 }
 
 /**
@@ -85,7 +85,7 @@ export const isolationIn = (stage: Stage): RoutingSession["isolation"] =>
 
 export function beginStateIn(stage: Stage, role: Role): BeginState {
   if ((stage & (role === "primary" ? OPEN : WITH_READER)) === 0) return "none";
-  return stage & (role === "primary" ? PRIMARY_DEFERRED : READER_DEFERRED) ? "unbegun" : "begun";
+  return stage & (role === "primary" ? PRIMARY_DEFERRED : READER_DEFERRED) ? "deferred" : "begun";
 }
 
 /** Whether two servers have the transaction. */

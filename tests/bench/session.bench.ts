@@ -53,7 +53,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
   router.catalog.catalogAccess.record(accessCodes.all);
   for (const text of [`${sql}1`, `${sql}$1`]) {
     const route = router.decide(parser.analysis(text), text, "simple");
-    if (route.kind === "ask")
+    if (route.kind === "lookup")
       router.lookups.onResult(
         route.lookups,
         route.lookups.map(() => "-"),

@@ -113,7 +113,7 @@ export function splitAfterDdl(
   const analysis = analyze(text);
   if (
     !mayInvalidateColumns(analysis) ||
-    analysis.blockBehavior !== "undone" ||
+    analysis.blockBehavior !== "transactional" ||
     lexerSettings.test(text)
   )
     return [whole];
@@ -136,7 +136,7 @@ export const mayPrecedeSnapshot = (
   status: PartsContext["status"],
 ): boolean =>
   (statement.kind === "set" || precedesSnapshot(statement)) &&
-  (status === "T" || (status === "I" && blockBehavior === "undone"));
+  (status === "T" || (status === "I" && blockBehavior === "transactional"));
 
 /**
  * A preceding internal query would take the snapshot, making a leading SET TRANSACTION fail and

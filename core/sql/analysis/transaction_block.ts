@@ -61,10 +61,10 @@ const noBlockNeededTags: ReadonlySet<string> = new Set([
 ]);
 
 /**
- * `preventedInBlockTags`: fails inside a block, or must fail outside one. `idle`: a block makes no difference.
- * `undone`: all changes can be rolled back.
+ * `refused`: fails inside a block, or must fail outside one. `idle`: a block makes no difference.
+ * `transactional`: all changes can be rolled back.
  */
-export type BlockBehavior = "refused" | "idle" | "undone";
+export type BlockBehavior = "refused" | "idle" | "transactional";
 
 /** These alone are an error outside of a block, which the client must get. */
 const needsBlock = ({ tag, node }: TaggedNode): boolean =>
@@ -74,7 +74,7 @@ export function blockBehavior(statements: readonly TaggedNode[]): BlockBehavior 
   const [first] = statements;
   const isAlone = statements.length === 1 && first !== undefined;
   if (isAlone ? isRefused(first) || needsBlock(first) : areRefused(statements)) return "refused";
-  return statements.some(({ tag }) => !noBlockNeededTags.has(tag)) ? "undone" : "idle";
+  return statements.some(({ tag }) => !noBlockNeededTags.has(tag)) ? "transactional" : "idle";
 }
 
 /**

@@ -324,7 +324,7 @@ export class SessionCache {
     if (request === "ahead") {
       const { waits } = this.#session.ports.recorder;
       waits.begin();
-      this.freshness?.whenEven(() => {
+      this.freshness?.whenVisible(() => {
         waits.end();
         this.#session.resume();
       });

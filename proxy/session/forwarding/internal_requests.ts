@@ -44,7 +44,7 @@ export class InternalRequests {
       transaction.reportedStatus === "E",
     );
     switch (reply.kind) {
-      case "ask":
+      case "lookup":
         return this.#internalQueries.resolveRoute(reply, "extended", false);
       case "error":
         return this.reject(reply.response);

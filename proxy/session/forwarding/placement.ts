@@ -130,7 +130,7 @@ export class Placement {
     }
     const route = session.router.decide(analysis, sql, "extended");
     switch (route.kind) {
-      case "ask":
+      case "lookup":
         if (step === "Parse" && this.#mustSkipLookup(analysis)) return this.#guess(analysis);
         this.#internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
         return undefined;

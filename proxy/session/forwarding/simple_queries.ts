@@ -171,7 +171,7 @@ export class SimpleQueries {
     const route = isIdle
       ? router.stateless.decide(analysis, sql, "simple")
       : router.decide(analysis, sql, "simple");
-    if (route.kind === "ask") {
+    if (route.kind === "lookup") {
       return internalQueries.resolveRoute(route, "simple", takesSnapshot(analysis, "Execute"));
     }
     if (route.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {

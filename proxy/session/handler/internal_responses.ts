@@ -52,7 +52,7 @@ export const needsLookup = (response: unknown): response is LookupRoute =>
   typeof response === "object" &&
   response !== null &&
   "kind" in response &&
-  response.kind === "ask";
+  response.kind === "lookup";
 
 export class InternalResponses {
   readonly #session: SessionDeps;
@@ -159,7 +159,7 @@ export class InternalResponses {
     const { router } = this.#session;
     const analysis = router.analysis(sql);
     const preview = router.preview(analysis, sql, protocol);
-    if (preview.kind === "ask") return preview;
+    if (preview.kind === "lookup") return preview;
     const { route, why: reason } = preview;
     if (route.kind === "proxy") return routeTable(reason, []);
     const targets = this.#session.targetsOf(analysis, route, protocol);

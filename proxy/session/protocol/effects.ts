@@ -62,7 +62,7 @@ export function isUndoneByRollback(analysis: StatementAnalysis): boolean {
   const { statement, multiStatement, blockBehavior, stateFlags } = analysis;
   if (statement.kind !== "other") return looksStateless(analysis);
   if (multiStatement || isCallOrDo(analysis)) return false;
-  return blockBehavior === "undone" && stateFlags.acquires === stateFlag.nothing;
+  return blockBehavior === "transactional" && stateFlags.acquires === stateFlag.nothing;
 }
 
 /** Whether the statement sets a timeout or a name such as `app.tenant` for its transaction, and no other setting. */

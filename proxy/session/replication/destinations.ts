@@ -74,7 +74,7 @@ export class Destinations {
     const { router } = this.#host;
     const route = yield* this.withLookups(() => {
       const decided = router.decide(analysis, sql, protocol);
-      return decided.kind === "ask" && group.failed ? undefined : decided;
+      return decided.kind === "lookup" && group.failed ? undefined : decided;
     });
     if (route === undefined)
       return { kind: "replicas", replicas: group.members, why: "replicated" };
@@ -94,7 +94,7 @@ export class Destinations {
     if (this.#lacksSnapshot && !takesSnapshots && readsData(analysis)) return undefined;
     if (this.mayNamePortal(analysis)) return undefined;
     const route = this.#host.router.decide(analysis, sql, protocol);
-    return route.kind === "ask" ? undefined : this.#fromRoute(route);
+    return route.kind === "lookup" ? undefined : this.#fromRoute(route);
   }
 
   /** Whether the cursor that the statement names may be the portal of a read, which only some nodes have. */
@@ -111,7 +111,7 @@ export class Destinations {
     return isSnapshotMode && (inTransaction || internal) && !hasSnapshot;
   }
 
-  #fromRoute(route: Exclude<Route, { kind: "ask" }>): Destination {
+  #fromRoute(route: Exclude<Route, { kind: "lookup" }>): Destination {
     if (route.kind === "proxy") return route;
     const { why } = route;
     return { kind: "replicas", replicas: this.#replicasOf(route.nodes, why), why };

@@ -58,7 +58,7 @@ export class InternalTransaction {
     if (analysis.blockBehavior === "refused")
       return mayDiffer && (yield* this.#isAtomicCall(analysis));
     // the following messages belong to the same transaction, wherever they go
-    return (!last && needsTransaction) || (mayDiffer && analysis.blockBehavior === "undone");
+    return (!last && needsTransaction) || (mayDiffer && analysis.blockBehavior === "transactional");
   }
 
   /**

@@ -57,7 +57,7 @@ export function mayRunInParallel({
     return (
       analysis.onlySettings &&
       !analysis.containsTransactionEnd &&
-      analysis.blockBehavior !== "undone"
+      analysis.blockBehavior !== "transactional"
     );
   // Parsing a write after the SET locks its table.
   if (statement.kind === "set" || discardsAll(statement)) return !requiresSnapshot;

@@ -87,7 +87,7 @@ export type NodeQuery = {
  * inside a transaction, where all statements share one timestamp.
  */
 export const pipelinesTimestamp = ({ rewriting, analysis }: NodeQuery): boolean =>
-  rewriting?.stable === true && analysis.blockBehavior === "undone";
+  rewriting?.stable === true && analysis.blockBehavior === "transactional";
 
 /**
  * The number of CommandComplete messages forwarded, which come from the first node that is not
@@ -219,7 +219,7 @@ export class ReplicatedQueries {
     session.clearNextRequest();
     yield* this.#segments.batch.drain();
     session.ports.recorder.statement(originalSql);
-    const isOneBlock = whole.analysis.blockBehavior === "undone";
+    const isOneBlock = whole.analysis.blockBehavior === "transactional";
     for (const [index, { from, to, isInBlock = isOneBlock }] of parts.entries()) {
       const sql = whole.sql.slice(from, to);
       const analysis = router.analysis(sql);
@@ -285,7 +285,7 @@ export class ReplicatedQueries {
       {
         ...simpleRequest,
         sql,
-        analysis: part?.isInBlock ? { ...analysis, blockBehavior: "undone" } : analysis,
+        analysis: part?.isInBlock ? { ...analysis, blockBehavior: "transactional" } : analysis,
         last,
         requiresSnapshot: readsData(analysis),
         repeatable: analysis.destination === "either",

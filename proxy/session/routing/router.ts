@@ -262,7 +262,7 @@ export class SessionRouter extends SqlDecoder {
     // primary.
     if (route.kind === "nodes" && route.why !== "load_balanced" && analysis.readTables.length > 0)
       this.catalog.recheckTemporaries();
-    if (route.kind !== "ask") this.lookups.afterDecision();
+    if (route.kind !== "lookup") this.lookups.afterDecision();
     // The result may be cached until the next write, which therefore must not take the fast path.
     else if (route.lookups.some(({ kind }) => kind === "temporary")) this.stateless.invalidate();
     return route;
@@ -307,7 +307,7 @@ export class SessionRouter extends SqlDecoder {
     const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
     const routeOverride = this.#routeOverride(analysis, protocol);
     const preview = previewRoute(analysis, sql, protocol, this.session, view, routeOverride);
-    if (preview.kind !== "ask") this.lookups.afterPreview();
+    if (preview.kind !== "lookup") this.lookups.afterPreview();
     return preview;
   }
 
@@ -493,4 +493,4 @@ export class SessionRouter extends SqlDecoder {
   }
 }
 
-const waitForPrimary: Route = { kind: "ask", lookups: [], freshness: "ahead" };
+const waitForPrimary: Route = { kind: "lookup", lookups: [], freshness: "ahead" };

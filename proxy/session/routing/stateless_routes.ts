@@ -80,8 +80,8 @@ export class StatelessRoutes {
     const cached = this.#cache.find(analysis, dependencies, now);
     if (cached !== undefined) {
       const visibility = this.#checkFreshness(analysis, cached);
-      if (visibility === "shown") return cached;
-      if (visibility !== "missing") return { kind: "ask", lookups: [], freshness: visibility };
+      if (visibility === "fresh") return cached;
+      if (visibility !== "stale") return { kind: "lookup", lookups: [], freshness: visibility };
     }
     const { catalog, lookups } = this.#router;
     catalog.takeExpiry();
@@ -217,7 +217,7 @@ export class StatelessRoutes {
     { nodes: [node] }: NodesRoute,
   ): ReturnType<Freshness["of"]> {
     const { freshness } = this.#router;
-    return freshness === undefined || node === undefined ? "shown" : freshness.of(analysis, node);
+    return freshness === undefined || node === undefined ? "fresh" : freshness.of(analysis, node);
   }
 
   /** Frees the routes that no other session shares. */

@@ -166,7 +166,7 @@ export class InternalStatements {
           ? this.#explain(statement.sql)
           : this.#runAdmin(statement.sql, statement.analysis);
       if (!("kind" in response)) rows = response.rows;
-      else if (response.kind === "ask") return response;
+      else if (response.kind === "lookup") return response;
       else if (response.kind === "error")
         return { kind: "error", response: encodeAdminResponse(response) };
       else if (response.kind === "done") return done(encodeAdminResponse(response));

@@ -82,7 +82,7 @@ function scene(scope: "session" | "global") {
     of: (sql: string, node = first) => {
       const isKnown = fresh.isFresh(info(sql), node);
       const found = fresh.of(info(sql), node);
-      if (isKnown) expect(found).toBe("shown");
+      if (isKnown) expect(found).toBe("fresh");
       return found;
     },
     shows: (sql: string, node = first) => fresh.isFresh(info(sql), node),
@@ -135,9 +135,9 @@ describe("global", () => {
     cache.standbys.recordPosition(cache.versions.now, { lsn: 100n, timeline: 1 });
     expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
     cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
-    expect(of("SELECT * FROM a")).toBe("missing");
+    expect(of("SELECT * FROM a")).toBe("stale");
     replay();
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
   });
 
   test("decides immediately whether a standby is fresh enough", () => {
@@ -157,39 +157,39 @@ describe("global", () => {
     write("a");
     replay();
     write("a");
-    expect(of("SELECT * FROM b")).toBe("shown");
-    expect(of("SELECT * FROM v")).toBe("shown");
+    expect(of("SELECT * FROM b")).toBe("fresh");
+    expect(of("SELECT * FROM v")).toBe("fresh");
     write("b");
-    expect(of("SELECT * FROM v")).not.toBe("shown");
+    expect(of("SELECT * FROM v")).not.toBe("fresh");
   });
 
   test("a table whose name is in another encoding may be any", () => {
     const { of, write, replay } = scene("global");
     replay();
-    expect(of("SELECT * FROM gr\ufffd\ufffde")).toBe("shown");
+    expect(of("SELECT * FROM gr\ufffd\ufffde")).toBe("fresh");
     write("a");
-    expect(of("SELECT * FROM gr\ufffd\ufffde")).not.toBe("shown");
+    expect(of("SELECT * FROM gr\ufffd\ufffde")).not.toBe("fresh");
   });
 
   test("a read with unknown dependencies waits for all writes", () => {
     const { of, write, replay } = scene("global");
     replay();
-    expect(of("SELECT * FROM w")).toBe("shown");
+    expect(of("SELECT * FROM w")).toBe("fresh");
     write("a");
-    expect(of("SELECT * FROM w")).not.toBe("shown");
-    expect(of("SELECT b.f FROM b")).not.toBe("shown");
-    expect(of("SELECT b.i FROM b")).toBe("shown");
-    expect(of("SELECT 1")).toBe("shown");
+    expect(of("SELECT * FROM w")).not.toBe("fresh");
+    expect(of("SELECT b.f FROM b")).not.toBe("fresh");
+    expect(of("SELECT b.i FROM b")).toBe("fresh");
+    expect(of("SELECT 1")).toBe("fresh");
   });
 
   test("an in-flight commit may already be visible to others", () => {
     const { of, begin, replay } = scene("global");
     replay();
     const commit = begin("a");
-    expect(of("SELECT * FROM a")).toBe("missing");
-    expect(of("SELECT * FROM b")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("stale");
+    expect(of("SELECT * FROM b")).toBe("fresh");
     commit();
-    expect(of("SELECT * FROM a")).not.toBe("shown");
+    expect(of("SELECT * FROM a")).not.toBe("fresh");
   });
 });
 
@@ -204,12 +204,12 @@ describe("changes unavailable on a standby", () => {
     natures("to_regclass", "reads");
     natures("made", "plain");
     replay();
-    expect(of(sql)).toBe("shown");
+    expect(of(sql)).toBe("fresh");
     redefine();
-    expect(of(sql)).not.toBe("shown");
-    expect(of("SELECT 1")).toBe("shown");
+    expect(of(sql)).not.toBe("fresh");
+    expect(of("SELECT 1")).toBe("fresh");
     replay();
-    expect(of(sql)).toBe("shown");
+    expect(of(sql)).toBe("fresh");
   });
 
   test("the session's uncommitted changes", () => {
@@ -217,11 +217,11 @@ describe("changes unavailable on a standby", () => {
       const { of, replay, changed } = scene(scope);
       replay();
       changed({ kind: "tables", names: ["b"] });
-      expect([of("SELECT * FROM v"), of("SELECT * FROM a")]).toEqual(["missing", "shown"]);
+      expect([of("SELECT * FROM v"), of("SELECT * FROM a")]).toEqual(["stale", "fresh"]);
       changed({ kind: "database", isDdl: true });
-      expect([of("SELECT * FROM a"), of("SELECT * FROM unknown")]).toEqual(["missing", "missing"]);
+      expect([of("SELECT * FROM a"), of("SELECT * FROM unknown")]).toEqual(["stale", "stale"]);
       changed({ kind: "nothing" });
-      expect(of("SELECT * FROM v")).toBe("shown");
+      expect(of("SELECT * FROM v")).toBe("fresh");
     }
   });
 });
@@ -233,21 +233,21 @@ describe.each(["session", "global"] as const)(
       const { of, begin, replay } = scene(scope);
       replay();
       const commit = begin("a");
-      expect([of("SELECT * FROM a"), of("SELECT * FROM b")]).toEqual(["missing", "shown"]);
+      expect([of("SELECT * FROM a"), of("SELECT * FROM b")]).toEqual(["stale", "fresh"]);
       commit();
       replay();
-      expect(of("SELECT * FROM a")).toBe("shown");
+      expect(of("SELECT * FROM a")).toBe("fresh");
     });
 
     test("for a commit during the read, which then waits for the primary", async () => {
       const { of, begin, replay, fresh } = scene(scope);
       replay();
-      expect(of("SELECT * FROM a")).toBe("shown");
+      expect(of("SELECT * FROM a")).toBe("fresh");
       const [commit, another] = [begin("a"), begin("b")];
       fresh.onResponsesComplete();
       expect(fresh.isAhead).toBe(true);
       let isEven = false;
-      const even = new Promise<void>((resolve) => fresh.whenEven(resolve)).then(() => {
+      const even = new Promise<void>((resolve) => fresh.whenVisible(resolve)).then(() => {
         isEven = true;
       });
       await Promise.resolve();
@@ -261,7 +261,7 @@ describe.each(["session", "global"] as const)(
     test("but not if all data read was committed earlier", () => {
       const { of, begin, replay, fresh } = scene(scope);
       replay();
-      expect(of("SELECT * FROM a")).toBe("shown");
+      expect(of("SELECT * FROM a")).toBe("fresh");
       begin("b");
       fresh.onResponsesComplete();
       begin("a");
@@ -290,16 +290,16 @@ test("one read checks for external DDL after a minute", () => {
   };
   database.catalog = undefined;
   learn();
-  expect(of("SELECT 1 FROM a")).not.toBe("shown");
+  expect(of("SELECT 1 FROM a")).not.toBe("fresh");
   replay();
-  expect(of("SELECT 1 FROM a")).toBe("shown");
+  expect(of("SELECT 1 FROM a")).toBe("fresh");
   pass(59);
-  expect(of("SELECT 1 FROM a")).toBe("shown");
+  expect(of("SELECT 1 FROM a")).toBe("fresh");
   pass(1);
   expect(of("SELECT 1 FROM a")).toEqual({ lookups: [lookup], node: undefined });
-  expect(of("SELECT 1 FROM a")).toBe("shown");
+  expect(of("SELECT 1 FROM a")).toBe("fresh");
   learn();
-  expect(of("SELECT 1 FROM a")).toBe("shown");
+  expect(of("SELECT 1 FROM a")).toBe("fresh");
   pass(60);
   expect(of("SELECT 1 FROM a")).toMatchObject({ lookups: [lookup] });
   learn({ cascades: [["b", "a"]] });
@@ -313,9 +313,9 @@ test("the snapshot of a replay LSN query may be too old", () => {
   repeatable();
   expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
   replay();
-  expect(of("SELECT * FROM a")).toBe("missing");
+  expect(of("SELECT * FROM a")).toBe("stale");
   fresh.transactionEnded();
-  expect(of("SELECT * FROM a")).toBe("shown");
+  expect(of("SELECT * FROM a")).toBe("fresh");
 });
 
 test.each(["session", "global"] as const)(
@@ -325,12 +325,12 @@ test.each(["session", "global"] as const)(
     replay();
     write("a");
     fresh.onPrimaryResponse();
-    expect([of("SELECT * FROM b"), of("SELECT 1")]).toEqual(["shown", "shown"]);
+    expect([of("SELECT * FROM b"), of("SELECT 1")]).toEqual(["fresh", "fresh"]);
     repeatable();
-    for (const first of ["SELECT * FROM b", "SELECT 1"]) expect(of(first)).not.toBe("shown");
+    for (const first of ["SELECT * FROM b", "SELECT 1"]) expect(of(first)).not.toBe("fresh");
     fresh.transactionEnded();
     replay();
-    for (const first of ["SELECT * FROM b", "SELECT 1"]) expect(of(first)).toBe("shown");
+    for (const first of ["SELECT * FROM b", "SELECT 1"]) expect(of(first)).toBe("fresh");
   },
 );
 
@@ -341,13 +341,13 @@ describe("fallback to another standby", () => {
     fresh.onPrimaryResponse();
     replay([second]);
     cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
-    expect(of("SELECT * FROM a")).toBe("missing");
+    expect(of("SELECT * FROM a")).toBe("stale");
     expect(fresh.isFreshFallback(second)).toBe(true);
     write("a");
     fresh.onPrimaryResponse();
     cache.standbys.recordPosition(cache.versions.now, { lsn: 200n, timeline: 1 });
     cache.standbys.recordReplayed(first, { lsn: 199n, timeline: 1 });
-    expect(of("SELECT * FROM a")).toBe("missing");
+    expect(of("SELECT * FROM a")).toBe("stale");
     expect(fresh.isFreshFallback(second)).toBe(false);
   });
 
@@ -355,10 +355,10 @@ describe("fallback to another standby", () => {
     const { of, begin, replay, changed, fresh } = scene("global");
     replay();
     changed({ kind: "tables", names: ["a"] });
-    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["stale", false]);
     changed({ kind: "nothing" });
     begin("a");
-    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["stale", false]);
   });
 
   test("nor when the snapshot has been taken", () => {
@@ -368,7 +368,7 @@ describe("fallback to another standby", () => {
     repeatable();
     expect(of("SELECT * FROM a")).toEqual({ lookups: [{ kind: "replayed" }], node: first });
     cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
-    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", false]);
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["stale", false]);
   });
 
   test("session: the first standby must then catch up with it", () => {
@@ -379,9 +379,9 @@ describe("fallback to another standby", () => {
     cache.standbys.recordReplayed(first, { lsn: 99n, timeline: 1 });
     write("b");
     replay([second]);
-    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["missing", true]);
-    expect(of("SELECT * FROM b", second)).toBe("shown");
-    expect(of("SELECT * FROM b", first)).not.toBe("shown");
+    expect([of("SELECT * FROM a"), fresh.isFreshFallback(second)]).toEqual(["stale", true]);
+    expect(of("SELECT * FROM b", second)).toBe("fresh");
+    expect(of("SELECT * FROM b", first)).not.toBe("fresh");
   });
 });
 
@@ -398,32 +398,32 @@ describe("session", () => {
     fresh.onPrimaryResponse();
     replay();
     write("a");
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
     restart();
     cache.standbys.recordReplayed(first, { lsn: 100n, timeline: 1 }); // as before the write
-    expect(of("SELECT * FROM a")).not.toBe("shown");
+    expect(of("SELECT * FROM a")).not.toBe("fresh");
     replay();
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
   });
 
   test("other sessions' writes matter once this one may have seen them", () => {
     const { of, write, replay, fresh } = scene("session");
     write("a");
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
     fresh.onPrimaryResponse();
-    expect(of("SELECT * FROM a")).not.toBe("shown");
+    expect(of("SELECT * FROM a")).not.toBe("fresh");
     replay();
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
     write("a");
-    expect(of("SELECT * FROM a")).toBe("shown");
+    expect(of("SELECT * FROM a")).toBe("fresh");
   });
 
   test("another standby must catch up with the first", () => {
     const { of, write, replay } = scene("session");
     write("a");
     replay([first]);
-    expect(of("SELECT * FROM a", first)).toBe("shown");
-    expect(of("SELECT * FROM a", second)).not.toBe("shown");
+    expect(of("SELECT * FROM a", first)).toBe("fresh");
+    expect(of("SELECT * FROM a", second)).not.toBe("fresh");
   });
 
   test("a change that was being committed may have been seen", () => {
@@ -431,8 +431,8 @@ describe("session", () => {
     const commit = begin("a");
     fresh.onPrimaryResponse();
     replay();
-    expect(of("SELECT * FROM a")).toBe("missing");
+    expect(of("SELECT * FROM a")).toBe("stale");
     commit();
-    expect(of("SELECT * FROM a")).not.toBe("shown");
+    expect(of("SELECT * FROM a")).not.toBe("fresh");
   });
 });

@@ -37,7 +37,7 @@ test("each read queries both servers and goes to a caught-up standby", () => {
     standbys.recordPosition(versions.now, { lsn, timeline: 1 });
     expect(reads.of(read, node)).toEqual(replayed);
     standbys.recordReplayed(node, { lsn, timeline: 1 });
-    expect(reads.of(read, node)).toBe("shown");
+    expect(reads.of(read, node)).toBe("fresh");
   }
 });
 
@@ -47,7 +47,7 @@ test("a lagging standby is queried once per read", () => {
   standbys.recordPosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
   standbys.recordReplayed(node, { lsn: 99n, timeline: 1 });
-  expect(reads.of(read, node)).toBe("missing");
+  expect(reads.of(read, node)).toBe("stale");
   expect(reads.of(read, node)).toEqual(position);
 });
 
@@ -58,7 +58,7 @@ test("a read falls back to a standby that other sessions have checked meanwhile"
   standbys.recordPosition(versions.now, { lsn: 100n, timeline: 1 });
   expect(reads.of(read, node)).toEqual(replayed);
   standbys.recordReplayed(node, { lsn: 99n, timeline: 1 });
-  expect([reads.of(read, node), reads.isFreshFallback(other)]).toEqual(["missing", false]);
+  expect([reads.of(read, node), reads.isFreshFallback(other)]).toEqual(["stale", false]);
   standbys.recordReplayed(other, { lsn: 100n, timeline: 1 });
   expect(reads.isFreshFallback(other)).toBe(true);
 });
@@ -76,14 +76,14 @@ test("a failed LSN query leaves no state for the next read", () => {
 test("a server that returns no LSN is not polled endlessly", () => {
   const { reads } = scene();
   const found = Array.from({ length: 6 }, () => reads.of(read, node));
-  expect(found).toContain("missing");
+  expect(found).toContain("stale");
 });
 
 test("a read of no tables needs no query, and written data is read where it was written", () => {
-  expect(scene().reads.of(parser.analysis("SELECT 1"), node)).toBe("shown");
+  expect(scene().reads.of(parser.analysis("SELECT 1"), node)).toBe("fresh");
   const uncommitted = () => ({ kind: "tables", names: ["b"] });
   const { reads } = scene({ uncommitted });
-  expect([reads.of(read, node), reads.isFreshFallback(nodeId(2))]).toEqual(["missing", false]);
+  expect([reads.of(read, node), reads.isFreshFallback(nodeId(2))]).toEqual(["stale", false]);
 });
 
 test("a disconnected writer leaves no record", () => {

@@ -77,7 +77,7 @@ function answering<T extends { readonly kind: string }>(
 ): T {
   for (let requested = 0; requested < 10; requested++) {
     const outcome = decide();
-    if (outcome.kind !== "ask") return outcome as T;
+    if (outcome.kind !== "lookup") return outcome as T;
     const { lookups } = outcome as LookupRoute;
     router.lookups.sqlOf(lookups);
     router.lookups.onResult(lookups, lookups.map(responseOf));
@@ -254,7 +254,7 @@ test("a read that another standby serves names the lagging node", () => {
   const router = routerOf({ settings: { read_consistency: "global" }, standbys: 2 });
   const first = router.loadBalanceNode;
   router.freshness = {
-    of: () => "missing",
+    of: () => "stale",
     isFresh: () => false,
     isFreshFallback: (node) => node !== first,
     isAhead: false,

@@ -179,7 +179,7 @@ describe("catalog lookups", () => {
         throw new Error("drawn");
       },
     });
-    if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
+    if (route.kind !== "lookup") throw new Error(`decided ${route.kind}`);
     const kinds = route.lookups.map((lookup) => lookup.kind).sort();
     expect(kinds).toEqual([
       ...["any_temporary", "function", "function", "isolation", "relation", "relation"],
@@ -193,7 +193,7 @@ describe("catalog lookups", () => {
     "PREPARE p AS SELECT * FROM t",
   ])("%s goes where its SELECT would", (sql) => {
     const route = decide(sql, { catalog: unknown });
-    if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
+    if (route.kind !== "lookup") throw new Error(`decided ${route.kind}`);
     expect(route.lookups.map(({ kind }) => kind)).toEqual(["relation", "temporary"]);
     const why = (known: Parameters<typeof catalogOf>[0]) =>
       nodesOf(decide(sql, { catalog: catalogOf(known) })).why;
@@ -224,7 +224,7 @@ describe("catalog lookups", () => {
   test("never more than a row has columns for", () => {
     const tables = Array.from({ length: 2000 }, (_, i) => `t${i}`).join(", ");
     const route = decide(`SELECT 1 FROM ${tables}`, { catalog: unknown });
-    expect(route.kind === "ask" && route.lookups.length).toBe(500);
+    expect(route.kind === "lookup" && route.lookups.length).toBe(500);
   });
 
   test("the isolation level is queried once per session, until something may have changed it", () => {
@@ -243,7 +243,7 @@ describe("catalog lookups", () => {
       ["SET default_transaction_isolation TO serializable", "I"],
       ["BEGIN", "T"],
     ]);
-    expect(decide("SELECT 1")).toEqual({ kind: "ask", lookups: [{ kind: "isolation" }] });
+    expect(decide("SELECT 1")).toEqual({ kind: "lookup", lookups: [{ kind: "isolation" }] });
   });
 
   test("a level given with BEGIN needs no lookup", () => {
@@ -608,7 +608,7 @@ describe("session state created by functions", () => {
     const analysis = parser.analysis("CALL set_tenant('a')");
     recordSuccess(session, analysis, view().rules, unknown, [nodeId(0)]);
     const route = decide("SELECT * FROM t", { catalog: unknown });
-    expect(route).toMatchObject({ kind: "ask", lookups: [{ kind: "function" }] });
+    expect(route).toMatchObject({ kind: "lookup", lookups: [{ kind: "function" }] });
     expect(why("SELECT * FROM t")).toBe("set_on_primary");
   });
 });
@@ -699,7 +699,7 @@ describe("a transaction with one snapshot", () => {
     );
     if (session.isolation === "unknown") {
       expect(decide("TABLE t", { settings })).toMatchObject({ lookups: [{ kind: "isolation" }] });
-      expect(decide("EXECUTE p", { settings })).toMatchObject({ kind: "ask" });
+      expect(decide("EXECUTE p", { settings })).toMatchObject({ kind: "lookup" });
       recordIsolation(session, "repeatable read");
     }
     expect(why("SELECT * FROM t")).toBe("one_snapshot");
@@ -754,7 +754,7 @@ describe("a transaction with one snapshot", () => {
     ] as const) {
       session = new RoutingSession({ user: "u", database: "d" });
       succeed([["BEGIN", "T"]], settings);
-      expect(decide("TABLE t", { settings })).toMatchObject({ kind: "ask" });
+      expect(decide("TABLE t", { settings })).toMatchObject({ kind: "lookup" });
       recordIsolation(session, response);
       expect(nodesOf(decide("TABLE t", { settings, catalog })).why).toBe(why);
     }
@@ -942,7 +942,7 @@ describe("the load-balance node", () => {
 describe("a read whose standby lags", () => {
   /** These nodes show what is read. */
   const shownBy = (...nodes: readonly number[]): Freshness => ({
-    of: (_, node) => (nodes.includes(node) ? "shown" : "missing"),
+    of: (_, node) => (nodes.includes(node) ? "fresh" : "stale"),
     isFresh: (_, node) => nodes.includes(node),
     isFreshFallback: (node) => nodes.includes(node),
     isAhead: false,
@@ -1023,7 +1023,7 @@ describe("in replication modes", () => {
     registry.onSqlDone(prepare, [], view.catalog);
     const catalog = { ...view.catalog, columns: () => undefined };
     const route = decide("EXECUTE p", { ...around, catalog });
-    if (route.kind !== "ask") throw new Error(`decided ${route.kind}`);
+    if (route.kind !== "lookup") throw new Error(`decided ${route.kind}`);
     expect(route.lookups.map(({ kind }) => kind)).toEqual(["columns"]);
     expect(nodesOf(decide("EXECUTE p", around)).nodes).toEqual([nodeId(0), nodeId(1)]);
   });

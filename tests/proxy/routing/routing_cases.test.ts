@@ -80,7 +80,7 @@ class Walk {
   decide(sql: string, protocol: "simple" | "extended"): Route {
     const analysis = parser.analysis(sql);
     const route = decideRoute(analysis, sql, protocol, this.session, this.view);
-    if (route.kind !== "ask") return route;
+    if (route.kind !== "lookup") return route;
     expect(route.lookups).toEqual([{ kind: "isolation" }]);
     recordIsolation(this.session, this.#serializable ? "serializable" : "read committed");
     return decideRoute(analysis, sql, protocol, this.session, this.view);

@@ -15,7 +15,7 @@ export function routed(
   onAsk: () => void = () => {},
 ): Route {
   let route = router.decide(analysis, sql, "simple");
-  while (route.kind === "ask") {
+  while (route.kind === "lookup") {
     onAsk();
     router.lookups.sqlOf(route.lookups);
     router.lookups.onResult(route.lookups, route.lookups.map(harmless));

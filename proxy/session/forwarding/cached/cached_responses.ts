@@ -78,7 +78,7 @@ export class CachedResponses {
     const route = isIdle
       ? router.stateless.decide(analysis, sql, "extended")
       : router.decide(analysis, sql, "extended");
-    if (route.kind === "ask") {
+    if (route.kind === "lookup") {
       this.#extended.internalQueries.resolveRoute(
         route,
         "extended",

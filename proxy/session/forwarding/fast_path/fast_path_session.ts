@@ -164,7 +164,7 @@ export class FastPathSession implements FastPathHost {
       void this.#onSent(link, cached, deferredBegin.sql, reason, true);
     for (const link of links) {
       const role = link === this.#session.primaryLink ? "primary" : "reader";
-      if (beginStateIn(stage, role) === "unbegun")
+      if (beginStateIn(stage, role) === "deferred")
         deferredBeginsOf(this.#session).addFromFastPath(
           link,
           deferredBegin.standalone(role),

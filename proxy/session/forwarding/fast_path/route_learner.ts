@@ -117,7 +117,7 @@ export class RouteLearner {
   ): void {
     if (next === NO_TRANSACTION) return;
     const { nodes, primaryLink, router } = this.#session;
-    const presence = nodes.isPooled && begin.links.length > 1 ? "unbegun" : "begun";
+    const presence = nodes.isPooled && begin.links.length > 1 ? "deferred" : "begun";
     const stage = stageAfterBegin(router.session, primaryLink.id, presence, begin.links.length);
     const rest = bytes.subarray(size);
     const request = this.#sender.lastRun(rest, stage);

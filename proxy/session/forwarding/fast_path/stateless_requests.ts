@@ -128,7 +128,7 @@ export class StatelessRequests implements RequestSender {
 
   #presenceOn(link: NodeLink | undefined): BeginState {
     if (link === undefined || link.status === IDLE) return "none";
-    return this.session.nodes.deferred?.has(link) === true ? "unbegun" : "begun";
+    return this.session.nodes.deferred?.has(link) === true ? "deferred" : "begun";
   }
 
   /** Looks up the request in the shared cache if it fills `bytes`. A hit avoids SQL analysis. */
@@ -445,7 +445,7 @@ export class StatelessRequests implements RequestSender {
     // The arguments of a function may name prepared statements, which the node would need.
     if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "fallback";
     const route = router.stateless.decide(analysis, sql, protocol);
-    if (route.kind === "ask") {
+    if (route.kind === "lookup") {
       // Routing again would treat the lookup as already sent.
       this.#internalQueries.resolveRoute(route, protocol, true);
       return "lookup";

@@ -80,7 +80,7 @@ export function mayFollow(
   const { analysis } = executed;
   // Drivers execute one write many times to write many rows.
   if (next === executed && analysis.statement.kind === "write")
-    return analysis.blockBehavior === "undone";
+    return analysis.blockBehavior === "transactional";
   const kind = kindOf(next);
   if (isSimpleSet(executed) && (kind === "set" || kind === "write")) return true;
   // Nothing else is pipelined after a write. It might block on a lock on the main node and delay

@@ -294,13 +294,13 @@ describe("pg_terminate_backend", () => {
 });
 
 test.each([
-  ["DO 'BEGIN UPDATE t SET committed_at = last_commit; END'", "undone"],
+  ["DO 'BEGIN UPDATE t SET committed_at = last_commit; END'", "transactional"],
   ["DO E'BEGIN\\nCOMMIT; END'", "refused"],
   ["DO 'BEGIN CALL p(); END'", "refused"],
   ["CALL p()", "refused"],
-  ["CALL p(); DO 'BEGIN COMMIT; END'", "undone"],
+  ["CALL p(); DO 'BEGIN COMMIT; END'", "transactional"],
   ["CALL p(); COMMIT", "refused"],
-  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL p()", "undone"],
+  ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; CALL p()", "transactional"],
   ["RESET ALL; DISCARD TEMP", "refused"],
   ["DO LANGUAGE plperl 'spi_rollback();'", "refused"],
   ["DO LANGUAGE plpython3u 'plpy.commit()'", "refused"],

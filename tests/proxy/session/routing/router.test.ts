@@ -86,7 +86,7 @@ test("new sessions share the routes of simple reads until their state changes", 
   const [first, second, third] = [asking.session(), asking.session(), asking.session()];
   const route = (router: SessionRouter) =>
     router.stateless.decide(router.analysis(sql), sql, "simple");
-  expect(route(first).kind).toBe("ask");
+  expect(route(first).kind).toBe("lookup");
   asking.run(first, sql);
   const known = route(first);
   expect(known).toMatchObject({ kind: "nodes", nodes: [1] });
@@ -135,7 +135,7 @@ test("after a view whose function may have created a table, a cached route is re
   const decided = (sql: string, response: string): string => {
     const analysis = router.analysis(sql);
     let route = router.stateless.decide(analysis, sql, "simple");
-    while (route.kind === "ask") {
+    while (route.kind === "lookup") {
       const { lookups } = route;
       router.lookups.sqlOf(lookups);
       router.lookups.onResult(
@@ -171,7 +171,7 @@ test("strict: a read that the standby lacks goes to the primary, though the last
   const decided = (lag: bigint): string => {
     for (let lookups = 0; lookups < 20; lookups++) {
       const route = router.stateless.decide(analysis, sql, "simple");
-      if (route.kind !== "ask") return route.kind === "nodes" ? route.why : route.kind;
+      if (route.kind !== "lookup") return route.kind === "nodes" ? route.why : route.kind;
       const { freshness } = route;
       if (freshness === undefined) {
         router.lookups.sqlOf(route.lookups);
@@ -205,5 +205,5 @@ test("a route expires with the catalog entries it used", () => {
   now = 1999;
   expect(router.stateless.cachedNode(router.analysis(sql))).toBe(nodeId(1));
   now = 2000;
-  expect(decided()).toBe("ask");
+  expect(decided()).toBe("lookup");
 });
