@@ -31,7 +31,14 @@ function outcome(node: NodeId, code: string): string {
   const links = [{ id: primary }, { id: standby }];
   const resume = () => received.push("goes on");
   const run = (work: () => void) => work();
-  const session = { links, primaryLink: links[0], nodesChanged: resume, nodeLost: resume, run };
+  const session = {
+    connectionAcquired: () => false,
+    currentLinks: () => links,
+    primaryLink: links[0],
+    nodesChanged: resume,
+    nodeLost: resume,
+    run,
+  };
   const host = { activeSession: session, session, failed: () => received.push("fails") };
   const leases = new ClientLeases(
     {
@@ -105,10 +112,11 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
   const cleaning: Promise<void>[] = [];
   const host = {
     activeSession: {
+      connectionAcquired: () => false,
       guardAsync: (work: Promise<void>) => cleaning.push(work),
       busy: false,
       primaryLink: { id: primary },
-      links: [undefined, link],
+      currentLinks: () => [undefined, link],
       nodesChanged() {},
       onInternalQuery() {},
       router: { onSettingsReplayable() {}, onSettingsPinned() {} },
@@ -159,10 +167,11 @@ test.each([false, true])(
     const cleaning: Promise<void>[] = [];
     const host = {
       activeSession: {
+        connectionAcquired: () => false,
         guardAsync: (work: Promise<void>) => cleaning.push(work),
         busy: false,
         primaryLink: link,
-        links: [link],
+        currentLinks: () => [link],
         nodesChanged() {},
         onInternalQuery() {},
         router: { onSettingsReplayable() {}, onSettingsPinned() {} },
@@ -234,10 +243,11 @@ async function learned(
     const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
     const host = {
       activeSession: {
+        connectionAcquired: () => false,
         guardAsync: (work: Promise<void>) => cleaning.push(work),
         busy: false,
         primaryLink: links[0],
-        links,
+        currentLinks: () => links,
         linkTo: (node: number) => links[node],
         nodesChanged() {},
         onInternalQuery() {},
@@ -327,14 +337,14 @@ test("no other client gets a connection that its server is ending", () => {
   const given: boolean[] = [];
   const pool = { tryAcquire: () => server, release: () => given.push(server.isOutdated) };
   const link = new NodeLink(standby, server.backend.conn);
-  const session = { busy: false, links: [undefined, link], released: () => false };
+  const session = { busy: false, currentLinks: () => [undefined, link], released: () => false };
   const leases = new ClientLeases(
     {
       mode: "transaction",
       pools: { pool: () => pool, implicitCode: knownCode() } as unknown as UserPools,
       login: { settings: noSettings, reported: server.reported, loginResponse: greeting } as never,
     },
-    { activeSession: session } as unknown as LeaseHost,
+    { activeSession: session, session } as unknown as LeaseHost,
   );
   const { lease } = leases.open(standby);
   for (const connection of ["open", "terminating"] as const) {
@@ -356,7 +366,7 @@ test("a transaction without a free connection retries its BEGIN every second", (
       activeSession: {
         busy: false,
         inTransaction,
-        links,
+        currentLinks: () => links,
         lacks: () => false,
         nodesChanged: () => reminded++,
       },
@@ -415,7 +425,7 @@ async function examined(sql: string, examination: Examination) {
     guardAsync: (work: Promise<void>) => cleaning.push(work),
     busy: false,
     primaryLink: links[0],
-    links,
+    currentLinks: () => links,
     linkTo: (node: number) => links[node],
     nodesChanged() {},
     onInternalQuery() {},
@@ -424,6 +434,7 @@ async function examined(sql: string, examination: Examination) {
   };
   const host = {
     activeSession: session,
+    session,
     log: { write() {} },
     terminate: ({ severity, sqlstate }: PgpoolError) => errors.push(`${severity} ${sqlstate}`),
   };
