@@ -53,7 +53,7 @@ const bodies = {
     ...[`PERFORM "set_config"('a.b', '', false)`, "UPDATE pg_settings SET setting = 1"],
     ...[
       `PERFORM public."Enter" /* a */ ()`,
-      "PERFORM LEAVES0()",
+      "PERFORM STATEFUL0()",
       "PERFORM upper(1)",
       "PERFORM größe()",
     ],
