@@ -52,8 +52,8 @@ export type Command<F extends Flags> = {
   readonly version?: string;
   /** Some of Pgpool-II's programs print their version to stderr, where scripts read it. */
   readonly versionTo?: "stderr";
-  /** Pgpool-II's setup scripts exit with 1 after --help. */
-  readonly helpExitCode?: 1;
+  /** Under this program name --help exits with 1, as Pgpool-II's setup scripts do. */
+  readonly helpFailsAs?: string;
   /** What to print after an option error (itself always on stderr): the usage or a hint. */
   readonly misuse: OutputSpec & {
     /** "hint_and_newline" adds an empty line, as Pgpool-II's pcp programs do. */
@@ -85,7 +85,7 @@ export async function runCommand<F extends Flags>(
       return await command.run(parsed.values, parsed.operands, call);
     case "help":
       call.out(helpText(command, call.program));
-      return command.helpExitCode ?? 0;
+      return call.program === command.helpFailsAs ? 1 : 0;
     case "version":
       print(call, command.versionTo ?? "stdout", `${command.version ?? command.name}\n`);
       return 0;

@@ -79,7 +79,7 @@ export const setupCommand: Command<typeof flags> = defineCommand({
 USE_PG_REWIND, TEST_SAMPLES, ENABLE_TEST, PGPOOLDEBUG, CHECK_TIME_WAIT (seconds to wait for pgpool).
 The user who runs the servers is the superuser and the pcp user; the password is the same word.
 `,
-  helpExitCode: 1,
+  helpFailsAs: "pgpool_setup",
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
     if (operands.length > 0) return usageError(setupCommand, call, undefined);

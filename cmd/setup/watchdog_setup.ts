@@ -69,7 +69,7 @@ All pgpools share the PostgreSQL clusters in pgpool0.
 Environment: W_NUM_PGPOOL (-wn), W_BASE_PORT (-wp), PGPOOL_SETUP (path of pgpool_setup), and the
 variables of pgpool_setup.
 `,
-  helpExitCode: 1,
+  helpFailsAs: "watchdog_setup",
   misuse: { show: "usage", to: "stdout", exitCode: 1 },
   async run(values, operands, call) {
     if (operands.length > 0) return usageError(watchdogSetupCommand, call, undefined);

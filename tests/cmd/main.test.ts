@@ -134,9 +134,14 @@ describe("main()", () => {
     for (const words of commands) {
       const help = await send("pgpool", ...words, "--help");
       expect([words, help.err, help.out.includes("\nUsage:\n")]).toEqual([words, "", true]);
+      expect([words, help.exitCode]).toEqual([words, 0]);
       if (!help.out.includes("-h, --host"))
         expect(await send("pgpool", ...words, "-h")).toEqual(help);
     }
+  });
+
+  test.each(["pgpool_setup", "watchdog_setup"])("%s --help exits with 1", async (name) => {
+    expect(await send(name, "--help")).toMatchObject({ err: "", exitCode: 1 });
   });
 
   test.each([

@@ -204,7 +204,7 @@ setupTest("a directory that is not empty is rejected and left as it was", async 
 
 setupTest("invalid arguments print the usage on stdout with exit code 1", async () => {
   const usage = /Usage:\n {2}pgpool setup /;
-  for (const args of [["--help"], ["-o"], ["word"]]) {
+  for (const args of [["-o"], ["word"]]) {
     const { code, stdout } = await setup("/", args);
     expect(code).toBe(1);
     expect(stdout).toMatch(usage);

@@ -84,7 +84,7 @@ setupTest("a single pgpool is rejected, and a directory in use is left unchanged
   });
   const usage = await setup("/", "--help");
   expect([usage.code, usage.stdout.includes("Usage:\n  pgpool watchdog setup ")]).toEqual([
-    1,
+    0,
     true,
   ]);
 });
