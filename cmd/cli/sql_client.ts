@@ -66,7 +66,7 @@ export class SqlClient {
       },
       password: () => {
         if (password !== undefined) return password;
-        this.#end(new SqlError("the server asks for a password", "28000"));
+        this.#end(new SqlError("the server requires a password", "28000"));
         return new Promise<string>(() => {}); // the package does not handle a rejection
       },
     };
@@ -143,7 +143,7 @@ export class SqlClient {
   async #login(target: SqlTarget, usesTls: boolean, sql: string): Promise<SqlResult> {
     const timer = setTimeout(() => {
       const isLoggedIn = "server_version" in this.#sql.parameters;
-      if (!isLoggedIn) this.#end(new Error("the server did not answer"));
+      if (!isLoggedIn) this.#end(new Error("the server did not respond"));
     }, loginTimeoutMs);
     try {
       await this.#unlessEnded(this.#open(target, usesTls));

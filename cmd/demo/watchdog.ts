@@ -200,7 +200,7 @@ const RESPONSE_TIMEOUT_MS = 1000;
 
 async function withTimeout<T>(promise: Promise<T>): Promise<T> {
   const timeout = delay(RESPONSE_TIMEOUT_MS).then(() => {
-    throw new Error(`no answer within ${RESPONSE_TIMEOUT_MS / 1000} s`);
+    throw new Error(`no response within ${RESPONSE_TIMEOUT_MS / 1000} s`);
   });
   return await Promise.race([promise, timeout]);
 }

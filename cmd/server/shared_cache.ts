@@ -36,7 +36,7 @@ export function sharedResults(
         onChanged,
         onLost: (reason) => {
           const detail = `memcached at ${host}:${port}: ${reason}`;
-          log.write("LOG", "query cache is not used until memcached answers again", { detail });
+          log.write("LOG", "query cache is not used until memcached responds again", { detail });
         },
         onConnected: () => log.write("LOG", `query cache uses memcached at ${host}:${port}`),
         clock: Date.now,

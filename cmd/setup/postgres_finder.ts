@@ -53,7 +53,7 @@ export async function findPostgres(search: PostgresSearch = {}): Promise<Postgre
 const howToInstall = {
   detail:
     "looked in $PGBIN, pg_config --bindir and /usr/lib/postgresql, and for micromamba, mamba and conda on the PATH",
-  hint: "Debian and Ubuntu: apt install postgresql. macOS: brew install postgresql. Elsewhere: install micromamba, with which pgpool gets PostgreSQL by itself, or set PGBIN to the directory of initdb.",
+  hint: "Debian and Ubuntu: apt install postgresql. macOS: brew install postgresql. Elsewhere: install micromamba, which pgpool uses to download PostgreSQL, or set PGBIN to the directory of initdb.",
   exitCode: 1,
 } as const;
 

@@ -489,7 +489,7 @@ function readyTimeoutMs({ CHECK_TIME_WAIT }: NodeJS.ProcessEnv): number {
 async function waitReady(port: number, whilePid: string | undefined): Promise<number> {
   const user = serverOwner(undefined).name;
   await cluster.waitFor(
-    `pgpool to answer on port ${port}`,
+    `pgpool to respond on port ${port}`,
     async () => {
       const pid = parsePid(whilePid ?? "");
       if (pid !== undefined && !isAlive(pid)) {

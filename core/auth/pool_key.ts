@@ -51,7 +51,7 @@ export function keyAnomaly(keyText: Uint8Array): string | undefined {
   }
   const last = keyText.at(-1);
   if (last === 0x0d) return "ends with a carriage return (Windows line ending)";
-  return last === 0x20 || last === 0x09 ? "ends with a blank" : undefined;
+  return last === 0x20 || last === 0x09 ? "ends with whitespace" : undefined;
 }
 
 /** A warning about a key file's type or permissions. */

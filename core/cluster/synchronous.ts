@@ -116,7 +116,7 @@ export function dataLossRisk(
 }
 
 function faultOf(standby: StandbyReport | undefined): string {
-  if (standby === undefined) return "does not answer";
+  if (standby === undefined) return "does not respond";
   return standby.hasTarget
     ? "has a recovery target"
     : "still replays the WAL from before its restart";

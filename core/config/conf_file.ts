@@ -244,7 +244,7 @@ class LineReader {
     if (new RegExp(`^[${typographic}]`).test(rest)) {
       throw new LineSyntaxError(`the value of "${name}" has typographic quotes: ${excerpt(rest)}`);
     }
-    const after = before === "" ? "" : ` behind ${excerpt(before)}`;
+    const after = before === "" ? "" : ` after ${excerpt(before)}`;
     throw new LineSyntaxError(`${excerpt(rest)}${after} cannot be part of the value of "${name}"`);
   }
 

@@ -160,7 +160,7 @@ export class AuthQuery implements ServerPasswords {
       error instanceof BackendRefused
         ? redactQuoted(rawReason, `${sql} ${user} ${database}`)
         : rawReason;
-    const problem = `auth_user "${user}" could not ask for ${wanted} in database "${database}": ${reason}`;
+    const problem = `auth_user "${user}" could not look up ${wanted} in database "${database}": ${reason}`;
     this.#deps.log.write("WARNING", problem, { hint: hintFor(error, spec) });
     return problem;
   }

@@ -118,7 +118,7 @@ export class Members {
       if (detail === this.#lastWarning) return;
       this.#lastWarning = detail;
       const isKnown = this.#slots.some((slot) => slot !== undefined);
-      const message = `could not query cluster_source: ${isKnown ? "the servers known so far are used" : "clients wait until it does"}`;
+      const message = `could not query cluster_source: ${isKnown ? "the servers known so far are used" : "clients wait until it responds"}`;
       log.write("WARNING", message, { detail });
     }
   }

@@ -439,7 +439,7 @@ export class StreamingCheck {
     const reason = reasonOf(error);
     if (this.#failures.get(node) === reason) return;
     this.#failures.set(node, reason);
-    const message = `could not ask DB node id: ${node} for its role`;
+    const message = `could not query the role of DB node id: ${node}`;
     const isLoginRejected = classifyFailure(error) === "alive";
     const hint = isLoginRejected
       ? "sr_check_user must be able to log in to every server"

@@ -131,7 +131,7 @@ export class OnlineRecovery {
       await this.#copy(source, plan);
       await this.#startServer(source, plan);
     });
-    this.#setProgress(plan, "waiting until the server answers");
+    this.#setProgress(plan, "waiting for the server to start");
     await this.#waitUntilReady(plan);
     const isInUse = () => control.state.nodes.some((node) => node.id === plan.node && isLive(node));
     // With `cluster_source` a standby may have been attached already, when it began to stream.
@@ -180,7 +180,7 @@ export class OnlineRecovery {
         await this.#stage(source, plan, "2nd stage", config.recovery_2nd_stage_command);
         await this.#startServer(source, plan);
       });
-      this.#setProgress(plan, "waiting until the server answers");
+      this.#setProgress(plan, "waiting for the server to start");
       await this.#waitUntilReady(plan, end);
       const unsafeReason = await (await quiescing)?.verify();
       if (unsafeReason !== undefined) {

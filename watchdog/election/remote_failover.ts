@@ -8,8 +8,8 @@ import type { DetachedPrimary } from "../protocol/bodies.ts";
 export type RemoteFailover = {
   readonly detached: DetachedPrimary;
   /** The leader's last status, serialized, and its arrival time in milliseconds. */
-  readonly told: string;
-  readonly heardAt: number;
+  readonly lastStatus: string;
+  readonly receivedAt: number;
   /** The request that this pgpool has started since. */
   readonly begun?: FailoverRequest["kind"];
 };
@@ -19,13 +19,13 @@ const LEADER_TIMEOUT_MS = 10_000;
 
 /** The next leader resumes the failover. A pgpool without a leader or a quorum only searches for the primary. */
 export function requestAfterLeaderLoss(
-  { detached, heardAt, begun }: RemoteFailover,
+  { detached, receivedAt, begun }: RemoteFailover,
   isLeader: boolean,
   now: number,
 ): FailoverRequest | undefined {
   if (begun === "resume") return undefined;
   const { node, byOperator } = detached;
   if (isLeader) return { kind: "resume", node: nodeId(node), byOperator };
-  const isDue = begun === undefined && now - heardAt >= LEADER_TIMEOUT_MS;
+  const isDue = begun === undefined && now - receivedAt >= LEADER_TIMEOUT_MS;
   return isDue ? { kind: "find", lost: undefined } : undefined;
 }

@@ -29,7 +29,7 @@ export const isLocalLeader = ({ node, self }: Step, leader: LeaderRecord | undef
 /** Leaves the cluster before the lease can expire. */
 export function checkLeaseExpiry(step: Step): void {
   const { lease } = step.node;
-  if (lease !== undefined && step.now >= safeUntil(lease)) onEtcdLost(step, "it does not answer");
+  if (lease !== undefined && step.now >= safeUntil(lease)) onEtcdLost(step, "it does not respond");
 }
 
 /** Leaves the cluster, and joins again later with a new lease. The old one is never renewed. */

@@ -310,7 +310,7 @@ export class DelegateIp {
       });
     } else {
       this.#log.write("WARNING", "failed to acquire the delegate IP address", {
-        detail: `the address does not answer: ${pingError}`,
+        detail: `the address does not respond: ${pingError}`,
       });
     }
     await again;

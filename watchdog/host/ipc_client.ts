@@ -25,7 +25,7 @@ export function sendIpcRequest(
     const socket = connect(path);
     let hasData = false;
     const timer = setTimeout(() => {
-      finish({ kind: "unreachable", reason: `no answer within ${timeoutMs / 1000} s` });
+      finish({ kind: "unreachable", reason: `no response within ${timeoutMs / 1000} s` });
     }, clampDelay(timeoutMs));
     const finish = (result: IpcResult) => {
       clearTimeout(timer);

@@ -104,7 +104,7 @@ export function recordQuery(
   lifePoints: number,
 ): readonly [QueriedNode, LifecheckReport | undefined] {
   if (succeeded) {
-    const report = { node: node.id, alive: true, text: "node answers queries again" };
+    const report = { node: node.id, alive: true, text: "node responds to queries again" };
     return [{ ...node, points: lifePoints, dead: false }, node.dead ? report : undefined];
   }
   const points = Math.max(0, node.points - 1);

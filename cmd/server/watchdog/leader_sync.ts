@@ -140,8 +140,8 @@ export class LeaderSync {
     const { status } = response;
     const detached = status.detached ?? status.unreplaced;
     const reported = JSON.stringify(status);
-    const isUnchanged = this.#failover?.told === reported;
-    this.#failover = detached && { detached, told: reported, heardAt: performance.now() };
+    const isUnchanged = this.#failover?.lastStatus === reported;
+    this.#failover = detached && { detached, lastStatus: reported, receivedAt: performance.now() };
     if (!isUnchanged) {
       this.#deps.log("syncing the backend states from the LEADER watchdog node");
       for (const message of differences(cluster.state, status)) this.#deps.log(message);

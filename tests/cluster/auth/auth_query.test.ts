@@ -156,7 +156,7 @@ test("a missing privilege is logged with a hint", async () => {
   const pgpool = await start(own, { config: { auth_dbname: "test" } });
   expect(await attempt(pgpool, "alice", "secret")).toBe(wrong);
   await pgpool.logged(
-    /auth_user "checker" could not ask for the password of "alice" in database "test"/,
+    /auth_user "checker" could not look up the password of "alice" in database "test"/,
   );
   await pgpool.logged(/In database "test": GRANT SELECT \(rolname, rolpassword/);
   expect(pgpool.log()).not.toContain("SCRAM-SHA-256$");

@@ -84,5 +84,5 @@ groupTest("a failed membership lookup does not fall through to later rules", asy
   await alone.logged(/line 2 of pool_hba.conf requires a role lookup: auth_user is not set/);
   const wrong = await start(own, rules, { config: { auth_user: "stranger" } });
   expect(await admitted(wrong)).toEqual([]);
-  await wrong.logged(/could not ask for the roles of "alice" in database "postgres": .*stranger/);
+  await wrong.logged(/could not look up the roles of "alice" in database "postgres": .*stranger/);
 });

@@ -48,7 +48,7 @@ async function waiting(scope: Scope): Promise<Pgpool> {
       patroni_endpoints: `http://127.0.0.1:${await freePort()}`,
     },
   });
-  await pgpool.logged(/does not answer: clients wait until it does/);
+  await pgpool.logged(/could not query cluster_source: clients wait until it responds/);
   return pgpool;
 }
 

@@ -32,7 +32,7 @@ test("login to an unresponsive server times out", async () => {
     await session.next().finally(resolve); // ends when the client has closed the connection
   };
   await withServer({ onConnect }, async (server) => {
-    await expect(SqlClient.connect(server, login)).rejects.toThrow("the server did not answer");
+    await expect(SqlClient.connect(server, login)).rejects.toThrow("the server did not respond");
     await closed;
   });
 });

@@ -287,7 +287,7 @@ describe("an acknowledged commit", () => {
     [
       "was never asked, and one is silent",
       { primaryInfo: undefined, standbys: one },
-      /node 2 does not answer/,
+      /node 2 does not respond/,
     ],
   ];
   test.each(rows)("%s", (_, changes, expected) => {
@@ -296,9 +296,9 @@ describe("an acknowledged commit", () => {
   });
 
   test.each<[string, string, number[], RegExp]>([
-    ["ANY 1 (twin)", "quorum", [1, 2], /"twin" does not answer/],
-    ["twin", "sync", [1, 2], /"twin" does not answer/],
-    ["ANY 2 (*)", "quorum", [1], /"twin" does not answer/],
+    ["ANY 1 (twin)", "quorum", [1, 2], /"twin" does not respond/],
+    ["twin", "sync", [1, 2], /"twin" does not respond/],
+    ["ANY 2 (*)", "quorum", [1], /"twin" does not respond/],
     ["ANY 2 (*)", "quorum", [1, 2], /promote 1/],
     ["twin", "sync", [1, 2, 3], /promote 1/],
   ])(
@@ -385,14 +385,14 @@ describe("a standby that has left before the primary", () => {
     const memory = after(rule, ...responses);
     const left = responses.length === 1 ? 1000n : 2000n;
     const at = (lsn: bigint) => decided({ primaryInfo: memory, standbys: [standby(1, { lsn })] });
-    expect(at(left - 1n)).toMatch(/"s2" does not answer/);
+    expect(at(left - 1n)).toMatch(/"s2" does not respond/);
     expect(at(left)).toBe("promote 1");
   });
 
   test("counts even when the rule no longer names it", () => {
     const before = after("s2", [["s2", "sync"]]);
     const memory = withFormerStandbys(memoryWith("s1", [["s1", "sync"]]), 2000n, before, []);
-    expect(decided({ primaryInfo: memory, standbys: one })).toMatch(/"s2" does not answer/);
+    expect(decided({ primaryInfo: memory, standbys: one })).toMatch(/"s2" does not respond/);
   });
 
   test("does not block promotion if the synchronous standby stayed", () => {

@@ -92,7 +92,7 @@ describe("a line is a setting", () => {
 
 describe("an invalid line is rejected with the reason", () => {
   const cases: [string, string][] = [
-    ["port = 2000;", '";" behind "2000" cannot be part of the value of "port"'],
+    ["port = 2000;", '";" after "2000" cannot be part of the value of "port"'],
     ["a = x, y", '"y" cannot be part of the value of "a"'],
     ["a = my server", '"server" cannot be part of the value of "a"'],
     ["a = 5 or more", '"more" cannot be part of the value of "a"'],

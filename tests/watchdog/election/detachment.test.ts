@@ -66,6 +66,6 @@ test.each<[string, RemoteFailover["begun"], boolean, number, string | undefined]
   ["so does one that gets its quorum late", "find", true, 20_000, "resume"],
   ["it resumes it once", "resume", true, 20_000, undefined],
 ])("when the leader is silent: %s", (_, begun, isLeader, now, kind) => {
-  const failover = { detached, told: "", heardAt: 0, ...(begun && { begun }) };
+  const failover = { detached, lastStatus: "", receivedAt: 0, ...(begun && { begun }) };
   expect<unknown>(requestAfterLeaderLoss(failover, isLeader, now)?.kind).toBe(kind);
 });

@@ -237,7 +237,7 @@ test("a failed command's output is logged", async () => {
     settings = { ...settings, arping_cmd: "/bin/true" };
     address.restore();
     await address.settled();
-    expect(output.join()).toMatch(/^the address does not answer: .*ENOENT/);
+    expect(output.join()).toMatch(/^the address does not respond: .*ENOENT/);
     address.deEscalate();
     await address.settled();
   } finally {
