@@ -174,11 +174,11 @@ class LineScanner {
 
   constructor(line: string) {
     this.#line = line;
+    this.#skipWhitespace();
   }
 
   /** Whether only whitespace or a comment remains. */
   get atEnd(): boolean {
-    this.#skipWhitespace();
     return this.#at >= this.#line.length || this.#line[this.#at] === "#";
   }
 
@@ -192,6 +192,7 @@ class LineScanner {
       const text = this.#readText();
       const commaFollows = this.#line[this.#at] === ",";
       if (commaFollows) this.#at++;
+      this.#skipWhitespace();
       if (text !== "" || quoted) return { token: { text, quoted }, commaFollows };
     }
     return undefined;
