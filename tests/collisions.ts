@@ -8,7 +8,7 @@ export const collisions: readonly (readonly [hash: string, one: string, other: s
   ["CityHash32", "SELECT 481656376", "SELECT 2531706005"],
   ["FNV-1a", "SELECT 998598466", "SELECT 174159074"],
   ["Java's hashCode", "SELECT 3853730983", "SELECT 1409977000"],
-  // With the three zero bytes that stand behind them in a Parse message.
+  // With the three zero bytes that stand after them in a Parse message.
   ["MurmurHash2 of a Parse", "SELECT 1981856899", "SELECT 2032467325"],
   ["MurmurHash3 of a Parse", "SELECT 2225640829", "SELECT 1263115043"],
   ["xxHash32 of a Parse", "SELECT 2451043765", "SELECT 2279126063"],

@@ -107,7 +107,7 @@ describe("commands", () => {
       .filter(([program = ""]) => ours.has(program.split("/").at(-1) ?? ""));
   }
 
-  /** What the program says of the options: with --help behind them it does nothing else. */
+  /** What the program says of the options: with --help after them it does nothing else. */
   async function complaintOf([program = "", ...args]: readonly string[]): Promise<string> {
     if (args.join(" ") === "version") return ""; // no options to check
     let output = "";

@@ -130,7 +130,7 @@ test.each([
   ["DISCARD; BEGIN; write S", "1 1 1 1 3 3"],
   ["reset; write S", "1 1 1 1 5 5"],
   ["reset; read S", "1 1 2 2 2 2"],
-  // Behind statements whose answer shows what is left of the transaction and of names.
+  // After statements whose answer shows what is left of the transaction and of names.
   ["PREPARE; | DEALLOCATE write S", "1 1 1 1 6 6"],
   ["PREPARE; | DEALLOCATE; write;", "1 1 1 1 6 6"],
   ["writes; write; read;", "1 1 2 2 8 9"],
@@ -207,10 +207,10 @@ describe.each<readonly [string, () => Partial<FixtureOptions>]>([
     ["BEGIN write LISTEN COMMIT S", "1 1 1 1"],
     ["-a S | writes; a=write S", "1 1 1 1"],
     ["-a S | BEGIN; | fail; | ROLLBACK; a=write S", "1 1 1 1"],
-    // Behind a BEGIN that pgpool has answered.
+    // After a BEGIN that pgpool has answered.
     ["BEGIN; | write S write S", "1 1 1 2"],
     ["BEGIN; | write; COMMIT; write;", "1 1 1 2"],
-    // Behind a failed transaction.
+    // After a failed transaction.
     ["BEGIN; | fail; | ROLLBACK; write;", "1 1 1 1"],
     ["BEGIN; | SAVEPOINT; | fail; | UNDO write S", "1 1 1 1"],
     ["BEGIN; | fail; | ROLLBACK; BEGIN; write;", "1 1 2 2"],

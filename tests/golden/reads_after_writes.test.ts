@@ -36,7 +36,7 @@ function nodesOfLast(value: string, shares: boolean, turns: readonly string[]): 
 }
 
 const prepared = `Q PREPARE w AS ${write}`;
-/** The read is parsed in front of these statements, and bound behind them. */
+/** The read is parsed in front of these statements, and bound after them. */
 const around = (...sql: string[]) => [
   `P "r" ${read} | ${sql.map(run).join(" | ")} | B "last" "r"`,
   'E "last" | S',

@@ -16,7 +16,7 @@ const set = "SET application_name = 'app'";
 const failing = "INSERT INTO missing VALUES (1)";
 const refusal = errorResponse({ severity: "ERROR", code: "40001", message: "refused" });
 
-/** The answers are heard at each `null`. The primary alone refuses the statement behind `refusal`. */
+/** The answers are heard at each `null`. The primary alone refuses the statement after `refusal`. */
 function runScenario(steps: readonly (string | Uint8Array | null)[]) {
   const fixture = new Fixture({ nodes: 2 });
   const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];

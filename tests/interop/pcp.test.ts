@@ -227,7 +227,7 @@ const pcpProcesses = () =>
     .log()
     .match(/PCP process: \d+ started/g)?.length ?? 0;
 
-/** It does so a second behind the failover, and cuts off whom the old one is about to answer. */
+/** It does so a second after the failover, and cuts off whom the old one is about to answer. */
 const untilPcpProcesses = (count: number) =>
   eventually(pcpProcesses, (begun) => begun >= count, { what: "the new PCP process" });
 

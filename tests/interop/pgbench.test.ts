@@ -50,7 +50,7 @@ for (const mode of ["simple", "extended", "prepared"]) {
 
   pgbenchTest(`runs SELECTs ${mode} on the standby`, async () => {
     const readThere = async () => {
-      // After one slow log-in all others skip the standby for a second or more.
+      // After one slow login all others skip the standby for a second or more.
       await balanced().pgpool.sessionAllNodes(
         { user: superuser, database: "test" },
         async () => {},
@@ -61,7 +61,7 @@ for (const mode of ["simple", "extended", "prepared"]) {
       const after = await selects();
       return (after[1] ?? 0) - (before[1] ?? 0);
     };
-    // A log-in for which the standby takes too long goes without it.
+    // A login for which the standby takes too long goes without it.
     let there = 0;
     for (let tries = 0; tries < 3 && there < 400; tries++) there = await readThere();
     expect(there).toBeGreaterThanOrEqual(400);

@@ -328,7 +328,7 @@ test.each(["session", "transaction"])(
     await primary.sql(
       `SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '${role}'`,
     );
-    // Log-ins that follow each other closely share a check, so each waits until the server has been idle.
+    // Logins that follow each other closely share a check, so each waits until the server has been idle.
     const busy = `SELECT count(*) FROM pg_stat_activity WHERE usename = 'alice'
       AND (state <> 'idle' OR state_change > clock_timestamp() - interval '20 ms')`;
     for (let round = 0; round < 5; round++) {

@@ -22,7 +22,7 @@ type Demand = (typeof demands)[number];
  * Ours, not Pgpool's: A and B in place of its F1 to F3 and, without an entry, E1 and E2 (an unknown
  * user fails as a wrong password does); C in `password off trust none` and d in `trust on password
  * none` (it let any password in, the second time); c in the column md5, for a server that wants something
- * else than an md5 hash; and the column SCRAM. Behind a slash is what happens
+ * else than an md5 hash; and the column SCRAM. After a slash is what happens
  * in front of one node, when that differs: `s` means that the server asks the client itself, and that
  * the connection is not kept.
  */

@@ -25,7 +25,7 @@ beforeAll(async () => {
 }, 300_000);
 afterAll(() => scope.close());
 
-/** Counts the log-ins of `app`, and gives each a tenant of its own. */
+/** Counts the logins of `app`, and gives each a tenant of its own. */
 const trigger = `
   CREATE FUNCTION welcome() RETURNS event_trigger LANGUAGE plpgsql AS $$BEGIN
     IF session_user <> 'app' THEN RETURN; END IF;

@@ -20,7 +20,7 @@ const withFixture = maintenanceFixture();
 const simple = (sql: string) => frame("Q", cString(sql));
 const extended = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute(), sync]);
 
-/** The codes of the errors, and the status of the transaction behind them. */
+/** The codes of the errors, and the status of the transaction after them. */
 async function outcomeOf(client: RawClient, request: Uint8Array): Promise<string> {
   client.send(request);
   const frames = await client.until("Z");

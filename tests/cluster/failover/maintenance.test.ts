@@ -8,7 +8,7 @@ const port = "SELECT current_setting('port') AS port";
 
 for (const pool_mode of ["session", "transaction"])
   test(
-    `${pool_mode}: a log-in ends when its hanging primary is detached`,
+    `${pool_mode}: a login ends when its hanging primary is detached`,
     withFixture(
       {
         pool_mode,

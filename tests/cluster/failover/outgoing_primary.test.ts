@@ -54,7 +54,7 @@ async function connect({ pgpool, scope }: TestCluster): Promise<RawClient> {
   return client;
 }
 
-/** Behind the first writes on a node pgpool reads the database's code. A session stays on its primary for that in any case. */
+/** After the first writes on a node pgpool reads the database's code. A session stays on its primary for that in any case. */
 async function writeFirst(testCluster: TestCluster): Promise<void> {
   const client = await connect(testCluster);
   for (let i = 0; i < 3; i++) await client.rows("INSERT INTO notes SELECT 0 WHERE false");

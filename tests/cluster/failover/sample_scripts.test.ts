@@ -240,7 +240,7 @@ scriptTest(
     await ask(fixture, 1, "CREATE TABLE later AS SELECT count(*) FROM kept");
     await eventually(() => ask(fixture, 2, "SELECT 'later'::regclass"));
 
-    // where pg_rewind fails it is to be copied anew; who refuses that says so, and ends with 0
+    // where pg_rewind fails it is to be copied again; who refuses that says so, and ends with 0
     for (const name of ["no_rewind", "refused"]) writeFileSync(join(scope.dir, name), "");
     expect((await follow(2)).code).toBe(1);
     expect(fixture.stubs.calls().at(-1)).toContain("pcp_recovery_node -w");

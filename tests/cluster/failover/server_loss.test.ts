@@ -126,7 +126,7 @@ describe("while there is no primary", () => {
     const pgpool = await inFront(own);
     const client = await RawClient.connect(pgpool.tcp, 60_000);
     const { key } = await client.login(login);
-    if (key === undefined) throw new Error("the log-in gave no key");
+    if (key === undefined) throw new Error("the login gave no key");
     await client.rows("INSERT INTO t VALUES (15)");
     await primary.stop("fast");
     let ended = false;

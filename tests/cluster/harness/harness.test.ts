@@ -156,7 +156,7 @@ ourTest("loginAllNodes() never returns a session that skipped a standby", () =>
       const login = { user: "postgres", database: "postgres" };
       standby?.suspend();
       await RawClient.session(pgpool.tcp, login, async () => {}).finally(() => standby?.continue());
-      // The standby is used again before this log-in has ended.
+      // The standby is used again before this login has ended.
       const slow = { ...login, parameters: { options: "-c post_auth_delay=2" } };
       const { rows } = await pgpool.sessionAllNodes(slow, (client) =>
         client.query("SELECT current_setting('port')"),

@@ -46,7 +46,7 @@ export class LeakCheck {
     server: Postgres | MockPostgres,
     login: Login = { user: superuser, database: "test" },
   ): Promise<LeakCheck> {
-    // With a short time limit for log-ins a busy machine may need several attempts.
+    // With a short time limit for logins a busy machine may need several attempts.
     const bystander = await eventually(() => RawClient.login(pgpool.tcp, login, 30_000));
     const account = () => takeAccount(bystander, server);
     // The slot of an earlier client becomes free soon after its socket has closed.

@@ -325,10 +325,10 @@ class Worker {
 
   static async login(target: Target, user: string, id: number): Promise<Worker> {
     const login = { user, database: "test" };
-    // Log-ins may be refused during a failover.
+    // Logins may be refused during a failover.
     const client = await eventually(() => RawClient.login(target, login, 60_000), undefined, {
       deadlineMs: 60_000,
-      what: "a log-in",
+      what: "a login",
     });
     return new Worker(client, id);
   }

@@ -9,7 +9,7 @@ import { cString, frame, int32s, type RawFrame, RawPeer } from "./raw_peer.ts";
 export type MockScript = {
   /** Replaces the whole session, with the startup packet. */
   readonly onConnect?: (session: MockSession) => Promise<void>;
-  /** Replaces AuthenticationOk. The log-in then continues as usual, unless the script has ended it. */
+  /** Replaces AuthenticationOk. The login then continues as usual, unless the script has ended it. */
   readonly onLogin?: (session: MockSession) => Promise<void>;
   /** Handles a simple query. Returns "done" when the script has answered it, with ReadyForQuery. */
   readonly onQuery?: (session: MockSession, sql: string) => Promise<"done" | "as usual">;

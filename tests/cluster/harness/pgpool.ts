@@ -311,7 +311,7 @@ export class Pgpool {
   }
 
   /**
-   * Opens a session with a connection to each node. A log-in waits only half a second for a standby, and a
+   * Opens a session with a connection to each node. A login waits only half a second for a standby, and a
    * busy machine may take longer. A session without that connection reads from other nodes.
    */
   async loginAllNodes(login: Login, deadlineMs?: number): Promise<RawClient> {
@@ -338,7 +338,7 @@ export class Pgpool {
     return (await this.loginAllNodes(login)).during(body);
   }
 
-  /** The number of nodes that log-ins have begun to skip, and of those that they skip now. */
+  /** The number of nodes that logins have begun to skip, and of those that they skip now. */
   #skipped(): { readonly times: number; readonly now: number } {
     const log = this.#process?.ownLog() ?? "";
     const doubtful = new Map<string, boolean>();

@@ -268,7 +268,7 @@ export class Postgres {
     this.#write("postgresql.conf", lines.join(""), "a");
   }
 
-  /** Replaces the rules of pg_hba.conf. They apply to new log-ins. */
+  /** Replaces the rules of pg_hba.conf. They apply to new logins. */
   async setHba(lines: readonly string[]): Promise<void> {
     this.#writeHba(lines);
     await this.reload();

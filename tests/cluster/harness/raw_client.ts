@@ -57,7 +57,7 @@ export class RawClient extends RawPeer {
     return new RawClient(socket, deadlineMs);
   }
 
-  /** Connects and logs in. Throws an error of the log-in. */
+  /** Connects and logs in. Throws an error of the login. */
   static async login(target: Target, login: Login, deadlineMs = 10_000): Promise<RawClient> {
     const client = await RawClient.connect(target, deadlineMs);
     const { error } = await client.login(login);

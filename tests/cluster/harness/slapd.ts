@@ -6,7 +6,7 @@ import type { ServerCertificate } from "./certificate.ts";
 import { findProgram, freePort, mustRun, type Scope } from "./machine.ts";
 
 export const ldapBase = "dc=example,dc=net";
-/** The only user who may search. A search without this log-in finds nothing. */
+/** The only user who may search. A search without this login finds nothing. */
 export const ldapReader = { name: `cn=reader,${ldapBase}`, password: "reader-secret" };
 
 export type LdapServer = { readonly port: number; readonly tlsPort: number };

@@ -9,7 +9,7 @@ export type Ack = { readonly id: number; readonly at: number; readonly port: num
 
 export class WriteLoad {
   readonly acked: Ack[] = [];
-  /** The errors of statements and log-ins. */
+  /** The errors of statements and logins. */
   readonly failures: string[] = [];
   /** The number of sessions that have ended unexpectedly. */
   sessionsLost = 0;

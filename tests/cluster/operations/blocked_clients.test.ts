@@ -68,7 +68,7 @@ test(
 );
 
 test(
-  "SHOW CLIENTS has the whole time for which a drain in raw mode holds a log-in",
+  "SHOW CLIENTS has the whole time for which a drain in raw mode holds a login",
   withFixture({ ...two, backend_clustering_mode: "raw" }, async ({ pgpool, connect, operator }) => {
     const first = await connect();
     const order = pcp(pgpool, "detach_node", "0", "-g");
@@ -77,7 +77,7 @@ test(
     const comers = (async () => {
       while (!isSeen) await (await connect()).terminate();
     })();
-    // A log-in looks every 250 ms whether it may go on.
+    // A login looks every 250 ms whether it may go on.
     isSeen = await eventually(async () =>
       (await operator.rows("SHOW CLIENTS")).some(
         ({ state, wait_us }) => state === "waiting" && Number(wait_us) > 400_000,

@@ -143,7 +143,7 @@ test("a fast stop does not wait for a login that waits for the DNS server", asyn
   await using own = new Scope();
   const aliases = join(own.dir, "aliases");
   await mustRun(["mkfifo", "-m", "666", aliases]);
-  // Each of these servers costs the log-in five seconds.
+  // Each of these servers costs the login five seconds.
   const servers = Array.from({ length: 20 }, (_, n) => `silent${n}`).join(" ");
   const pgpool = await create(own, {
     hba: [`host all all 127.0.0.1/32 ldap ldapserver="${servers}" ldapprefix=cn=`],

@@ -217,8 +217,8 @@ describe("hostile peers", () => {
     return bytes;
   };
   const cases: [string, Buffer, string][] = [
-    ["a request before the log-in", frame("L"), unauthorized],
-    ["an order before the log-in", frame("T", Buffer.from("f")), unauthorized],
+    ["a request before the login", frame("L"), unauthorized],
+    ["an order before the login", frame("T", Buffer.from("f")), unauthorized],
     ["an unknown letter", frame("K"), unauthorized],
     ["a length of 0", header("M", 0), invalid(0)],
     ["a length of 3", header("M", 3), invalid(3)],

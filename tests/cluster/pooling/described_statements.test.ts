@@ -79,7 +79,7 @@ const changesFor = (sql: string) => [
   "ALTER TABLE t ALTER b TYPE bigint",
 ];
 
-/** Alone, behind other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
+/** Alone, after other messages, in a transaction, and in a failed one. A Query would remove the unnamed statement. */
 function askings(name: string): readonly Messages[] {
   const run = (sql: string) => [closeStatement("one"), parse("one", sql), bind("one"), execute()];
   const requested = [describeStatement(name), sync];
@@ -280,7 +280,7 @@ const forms: Record<string, readonly [made: (sql: string) => readonly Messages[]
   };
 
 describe.each(Object.entries(forms))("a parameter of %s", (_, [make, requested]) => {
-  // The second text cannot be parsed anew, as its columns have two types then.
+  // The second text cannot be parsed again, as its columns have two types then.
   test.each(["INSERT INTO t (b) VALUES ($1)", "INSERT INTO t VALUES ($1, $1) RETURNING a"])(
     "keeps its type in %s",
     async (sql) => {

@@ -417,7 +417,7 @@ test(
 );
 
 test(
-  "a session that has called a harmless function needs no new log-in to the next primary",
+  "a session that has called a harmless function needs no new login to the next primary",
   withCluster(1, { ...promoting, backend_weight0: 0 }, async (testCluster) => {
     const [primary, standby] = testCluster.nodes as [Postgres, Postgres];
     await primary.sql("CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER app SUPERUSER");

@@ -42,7 +42,7 @@ for (const [source, config] of Object.entries({
 }
 
 test(
-  "a log-in tells a setting that was changed while the pool had no connections",
+  "a login tells a setting that was changed while the pool had no connections",
   withFixture({}, async ({ primary, pgpool, user, connect, operator }) => {
     await connect();
     await primary.sql(`ALTER ROLE ${user} SET TimeZone = 'Asia/Tokyo'`);
@@ -69,7 +69,7 @@ for (const pool_mode of ["session", "transaction"])
   );
 
 test(
-  "a log-in waits for a shared connection when the role may have no more",
+  "a login waits for a shared connection when the role may have no more",
   withFixture({ default_pool_size: 1 }, async ({ primary, user, connect }) => {
     await primary.sql(`ALTER ROLE ${user} CONNECTION LIMIT 1`);
     const first = await connect();
@@ -85,7 +85,7 @@ test(
 );
 
 test(
-  "so does one of the first log-ins, when later ones have filled the pool",
+  "so does one of the first logins, when later ones have filled the pool",
   withFixture({}, async ({ primary, user }) => {
     await using own = new Scope();
     // Without pool_hba.conf the client is asked for its password when the server asks.

@@ -171,7 +171,7 @@ test("idle connections to template1 do not block CREATE DATABASE", async () => {
     await inTemplate((other) => other.rows("DO 'BEGIN END'"));
     await client.rows("COMMIT");
     await client.rows("CREATE DATABASE from_within");
-    // The client has kept one connection, so it needs no new log-in.
+    // The client has kept one connection, so it needs no new login.
     const pid = "SELECT pg_backend_pid() AS pid";
     const before = await client.rows(pid);
     await primary.sql("CREATE ROLE ticking LOGIN");
@@ -447,7 +447,7 @@ test("a client that holds a connection too long is terminated, and excess client
 });
 
 test.each([
-  ["at log-in", { "app.tenant": "5" }, "SET search_path = x"],
+  ["at login", { "app.tenant": "5" }, "SET search_path = x"],
   ["within a function", {}, "SELECT enter_tenant('5')"],
   ["by a trigger", {}, "INSERT INTO entered VALUES (5)"],
 ])("a tenant set %s does not leak to the next client", async (_, parameters, sql) => {

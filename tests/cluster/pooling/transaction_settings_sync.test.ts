@@ -108,7 +108,7 @@ test.each(Object.keys(inserts))("nothing runs after a role that is rejected: %s"
   ]);
 });
 
-/** The server must read an altered role anew, and waits for a lock until `during` has ended. */
+/** The server must read an altered role again, and waits for a lock until `during` has ended. */
 function whileRoleWaits(
   name: string,
   send: () => void,

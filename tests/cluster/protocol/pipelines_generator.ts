@@ -231,7 +231,7 @@ const opened = fc
     step([...begin, ...work.flat(), ...(end ?? []), sync], 1, "nothing"),
   ]);
 
-/** Settings, savepoints and the ends of transactions between reads and writes, in one write behind the last answer. */
+/** Settings, savepoints and the ends of transactions between reads and writes, in one write after the last answer. */
 const mixed = fc
   .tuple(
     fc.constantFrom([], [], [query("DISCARD ALL")]),

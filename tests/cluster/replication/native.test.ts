@@ -28,7 +28,7 @@ const login = { user: superuser, database: "test" };
 const everywhere = (nodes: readonly Postgres[], sql: string) =>
   Promise.all(nodes.map(async (node) => JSON.stringify(await node.sql(sql))));
 
-/** A statement, the tags or the SQLSTATE that the client is told, and the status behind it. */
+/** A statement, the tags or the SQLSTATE that the client is told, and the status after it. */
 type Row = readonly [sql: string, told: string, status?: string];
 
 const rows: readonly Row[] = [

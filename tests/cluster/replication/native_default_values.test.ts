@@ -114,7 +114,7 @@ const conversations = {
   DateStyle: `${table("date", noon)} | SET DateStyle = SQL, DMY | ${insert} | RESET DateStyle | ${insert}`,
   IntervalStyle: `${table("int", "extract(epoch FROM interval '-1 day -2 hours')")} | SET IntervalStyle = sql_standard | ${insert} | RESET IntervalStyle | ${insert}`,
   backslashes: `${table("text", "'ä\\'")} | SET client_encoding = LATIN1 | SET standard_conforming_strings = off | ${insert} | RESET standard_conforming_strings | ${insert}`,
-  "a table that is made anew": `${plain} | ${update} | DROP TABLE t | EXECUTE s | ${plain}; EXECUTE s; COMMIT`,
+  "a table that is recreated": `${plain} | ${update} | DROP TABLE t | EXECUTE s | ${plain}; EXECUTE s; COMMIT`,
   "DEALLOCATE of what cannot be prepared again": `${plain} | ${update} | ALTER TABLE t DROP a | EXECUTE s | DEALLOCATE s | PREPARE s AS ${insert} | EXECUTE s`,
 };
 

@@ -32,20 +32,20 @@ const insert = "INSERT INTO t (i) VALUES (1)";
 const plain = "CREATE TABLE t (i int, a timestamptz)";
 const setDefault = `ALTER TABLE t ALTER a SET ${later}`;
 
-/** The definitions before the snapshot, and their change behind it. */
+/** The definitions before the snapshot, and their change after it. */
 const changes = {
   "a first default": [plain, setDefault],
   "another default": ["CREATE TABLE t (i int, a timestamptz DEFAULT now())", setDefault],
   "a new column": ["CREATE TABLE t (i int)", `ALTER TABLE t ADD a timestamptz ${later}`],
   "a new table": ["CREATE TABLE u ()", `${plain}; ${setDefault}`],
-  "a table that is made anew": [plain, `DROP TABLE t; ${plain}; ${setDefault}`],
+  "a table that is recreated": [plain, `DROP TABLE t; ${plain}; ${setDefault}`],
   "a domain's default": [
     "CREATE DOMAIN d AS timestamptz; CREATE TABLE t (i int, a d)",
     `ALTER DOMAIN d SET ${later}`,
   ],
 } as const;
 
-/** Another client makes `change` behind the snapshot. The transaction runs `own` before its INSERT. */
+/** Another client makes `change` after the snapshot. The transaction runs `own` before its INSERT. */
 const expectOneTime = (definitions: string, change: string, ...own: string[]) =>
   withReplicas(async ({ pgpool, nodes }) => {
     await pgpool.sql(definitions);
@@ -69,7 +69,7 @@ const withDefault = "CREATE TABLE t (i int, a timestamptz DEFAULT now())";
 const domain = "CREATE DOMAIN d AS int";
 const changeDomain = "ALTER DOMAIN d SET DEFAULT 1";
 
-/** The definitions before the snapshot, another client's change behind it, and what the transaction does before its write. */
+/** The definitions before the snapshot, another client's change after it, and what the transaction does before its write. */
 const ownChanges = {
   truncated: [withDefault, setDefault, "TRUNCATE t"],
   locked: [

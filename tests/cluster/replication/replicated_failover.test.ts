@@ -111,7 +111,7 @@ replicasTest(
       );
       await n0.sql("DROP DATABASE half", "postgres");
 
-      // In other modes a log-in does without a node that hangs.
+      // In other modes a login does without a node that hangs.
       n1.suspend();
       const client = await RawClient.login(pgpool.tcp, login, 60_000);
       const [, { status } = {}] = await pgpool.show("pool_nodes");

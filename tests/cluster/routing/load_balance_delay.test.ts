@@ -210,7 +210,7 @@ describe("replication_delay_source_cmd", () => {
     });
     const [, first, second] = fixture.nodes;
     await eventually(
-      () => Bun.file(`${script}.args`).text(), // written anew each second
+      () => Bun.file(`${script}.args`).text(), // written again each second
       (args) => args === `${first.host}:${first.port} ${second.host}:${second.port}\n`,
       { what: "the addresses of both standbys" },
     );

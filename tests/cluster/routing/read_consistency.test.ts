@@ -91,7 +91,7 @@ async function routed(pgpool: Pgpool, reason: string): Promise<number> {
   return rows.filter((row) => row[4] === reason).reduce((sum, row) => sum + Number(row[5]), 0);
 }
 
-/** One standby stops replaying again and again, the other is started anew, until `isOver`. */
+/** One standby stops replaying again and again, the other is started again, until `isOver`. */
 async function trouble(isOver: () => boolean): Promise<void> {
   const [lagging, restarting] = standbys;
   while (!isOver()) {

@@ -40,7 +40,7 @@ test(
 );
 
 test(
-  "a client that is never idle takes its prepared statement to a node that was down at its log-in",
+  "a client that is never idle takes its prepared statement to a node that was down at its login",
   withFixture(onStandby, async ({ primary, standby, pgpool, user }) => {
     await pgpool.pcp(["detach_node", "-n", "1"]);
     const client = new pg.Client({ ...pgpool.tcp, user, password: "old", database: "test" });

@@ -56,7 +56,7 @@ beforeAll(async () => {
   settings = {
     wd_etcd_endpoints: [nobody, ...etcd.endpoints.split(",")],
     wd_etcd_prefix: "/pgpool/",
-    // It outlasts an election of etcd and a new log-in on a busy machine.
+    // It outlasts an election of etcd and a new login on a busy machine.
     wd_etcd_lease: 15,
     wd_etcd_user: "pgpool",
     wd_etcd_password: "etcd-secret",

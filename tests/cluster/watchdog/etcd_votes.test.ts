@@ -77,7 +77,7 @@ claim("what most of them cannot reach is detached for all, once, by the leader",
   expect(failover.calls()).toBe(`node=${leader} backend=1\n`.repeat(2));
 });
 
-claim("an etcd that was made anew is told by them how the servers are", async () => {
+claim("an etcd that was recreated is told by them how the servers are", async () => {
   await etcd.recreate();
   await eventually(
     async () => (await etcd.ctl("get", "--print-value-only", "/pgpool/backends")).stdout,

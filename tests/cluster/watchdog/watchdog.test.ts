@@ -51,7 +51,7 @@ claim(
       const { stdout } = await pgpool.pcp(["watchdog_info"]);
       for (const node of cluster.nodes) {
         const state = node.id === leader ? "4 LEADER" : "7 STANDBY";
-        // Behind it stands whether the life check has begun.
+        // After it stands whether the life check has begun.
         expect(stdout).toContain(` ${node.pgpool.port} ${node.wdPort} ${state} 0 MEMBER `);
       }
     }

@@ -70,7 +70,7 @@ async function fixture(scope: Scope, store: Store, config: Config = {}) {
 const insert = "INSERT INTO t VALUES (1)";
 const count = "SELECT count(*) FROM t";
 
-/** Asks clients that are connected, since a log-in waits for the end of the failover. */
+/** Asks clients that are connected, since a login waits for the end of the failover. */
 async function untilDown(clients: readonly RawClient[], node: number): Promise<void> {
   for (const client of clients) {
     await eventually(
@@ -183,7 +183,7 @@ for (const [store, workers] of [
 }
 
 tests.watchdog(
-  "log-ins at a pgpool that starts during the leader's failover wait for the next primary",
+  "logins at a pgpool that starts during the leader's failover wait for the next primary",
   async () => {
     await using scope = new Scope();
     const { standby, cluster, leader, others, ...staged } = await fixture(scope, "watchdog");
@@ -285,7 +285,7 @@ for (const store of ["watchdog", "etcd"] as const) {
         staged.endCommand();
         await primary.stop("immediate");
         await leader.pgpool.logged(/=== Failover done/, 60_000);
-        // A log-in waits until its pgpool has heard of that.
+        // A login waits until its pgpool has heard of that.
         for (const node of others) await staged.connect(node);
         const writes = Promise.all(idle.map((client) => client.query(insert)));
         await leader.pgpool.kill();

@@ -257,7 +257,7 @@ describe("pass-through authentication", () => {
   const derive = (work: Derivation) => deriveScramKeys(work);
   const noSecret = () => Promise.reject(new Error("it knows no secret"));
 
-  /** PostgreSQL, our log-in, and a client behind us that has this password. */
+  /** PostgreSQL, our login, and a client behind us that has this password. */
   async function passThrough(method: HbaMethod, password: string) {
     const [toServer, fromServer, toClient, fromClient] = [1, 2, 3, 4].map(() => new Line());
     if (!toServer || !fromServer || !toClient || !fromClient) throw new Error("four lines");
@@ -295,7 +295,7 @@ describe("pass-through authentication", () => {
       derive: () => Promise.reject(new Error("nothing is computed in the middle")),
       secretFor: async () => ({ kind: "client", client: voice }),
     });
-    // Whoever runs our log-in says AuthenticationOk, or passes the refusal on.
+    // Whoever runs our login says AuthenticationOk, or passes the refusal on.
     const received = ours.then(
       () => toClient.send(encodeBackend(ok)),
       (error: BackendRefused) => toClient.send(error.response),

@@ -47,7 +47,7 @@ export const requests: readonly (readonly [hex: string, request: PcpRequest])[] 
   ["5800000004", { kind: "disconnect" }],
 ];
 
-/** The salt, the user and the answer of one log-in with the password `secret`. */
+/** The salt, the user and the answer of one login with the password `secret`. */
 export const login = {
   hash: "5ebe2294ecd0e0f08eab7690d2a6ee69",
   user: "pcpadm",

@@ -186,7 +186,7 @@ describe("malformed packets", () => {
 });
 
 test.each([
-  // From captured log-ins of psql through Pgpool-II.
+  // From captured logins of psql through Pgpool-II.
   [
     "0000003a00030000757365720062735f61657300646174616261736500645f6d6435006170706c69636174696f6e5f6e616d65007073716c0000",
     [

@@ -95,7 +95,7 @@ function expectSame(given: SetUp, later: readonly Step[]) {
   const setUp = { ...given, slowClientReads: true, mindsQueries: true };
   const steps = [...learned(setUp), ...later];
   const { received, stepsInTransactions: splitSteps } = runScenario(setUp, steps, "relayed");
-  // The relay's late BEGIN holds without a Sync, also when the primary is lost before the statement behind it is answered.
+  // The relay's late BEGIN holds without a Sync, also when the primary is lost before the statement after it is answered.
   expect(received).toEqual(runScenario({ ...setUp, splitSteps }, steps, "single").received);
 }
 

@@ -190,7 +190,7 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   if (variant === "single") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
   const states: string[] = [];
   let relayed = 0;
-  /** The steps that were relayed in an open transaction, or behind a late BEGIN. */
+  /** The steps that were relayed in an open transaction, or after a late BEGIN. */
   const stepsInTransactions: number[] = [];
   const sendSplit = (request: Uint8Array) => {
     const first = executionAt(request, 0)?.end;

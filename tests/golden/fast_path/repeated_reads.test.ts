@@ -25,7 +25,7 @@ function received(fixture: Fixture, from: number): string {
   return types;
 }
 
-/** The standby says why it closes the connection, behind what it has begun to say, and is down. */
+/** The standby says why it closes the connection, after what it has begun to say, and is down. */
 function shutDown(fixture: Fixture, begun: Uint8Array = new Uint8Array(0)): void {
   const standby = fixture.nodes[1] as FixtureNode;
   standby.put(concat([begun, shutdownError]));

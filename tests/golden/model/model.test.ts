@@ -256,7 +256,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
     for (const nodes of [1, 2]) {
       test(`a cache hit in ${title} leaves no state after it ends, on ${nodes} nodes`, () => {
         const read = [query("SELECT n FROM t")];
-        // In one segment it ends, and another begins behind a write that has yet to be committed.
+        // In one segment it ends, and another begins after a write that has yet to be committed.
         const round = [parse("", "ROLLBACK"), ...runs("").slice(0, -1)];
         const write = [parse("", "INSERT INTO t VALUES (1)"), ...runs("").slice(0, -1)];
         const again = [...round, ...write, query("BEGIN"), sync];

@@ -102,7 +102,7 @@ class Ledger {
   /** It has been told that it cannot know. */
   isUncertain = false;
   readonly contradictions: string[] = [];
-  /** The client sends a BEGIN. If that is lost, the requests behind it fail as its transaction. */
+  /** The client sends a BEGIN. If that is lost, the requests after it fail as its transaction. */
   sendsBegin = false;
   #mayLackBegin = false;
   #pending = 0;

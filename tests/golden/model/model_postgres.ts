@@ -64,7 +64,7 @@ export class ModelPostgres {
   #late: { after: number; readonly error: Uint8Array } | undefined;
   #count = 0;
   terminated = false;
-  /** PostgreSQL keeps the unnamed portal of a failed transaction behind a refused Query. The model drops it. */
+  /** PostgreSQL keeps the unnamed portal of a failed transaction after a refused Query. The model drops it. */
   #hasDroppedEarly = false;
   /** The client has used that portal, so the answer is not PostgreSQL's. */
   isInexact = false;
@@ -109,7 +109,7 @@ export class ModelPostgres {
   }
 
   /**
-   * This error comes behind the answer to a later Parse, Bind or Execute, as that of a cancel request does while the
+   * This error comes after the answer to a later Parse, Bind or Execute, as that of a cancel request does while the
    * server logs the duration. `after` such answers come before that one.
    */
   failAfterResponse(after: number, error: Uint8Array): void {

@@ -259,7 +259,7 @@ const pipelined = (sql: fc.Arbitrary<string>) =>
       ];
       return [...bound, execute(""), ...(synced ? [sync] : [])];
     });
-/** A BEGIN with statements behind it, and perhaps the end of its transaction. */
+/** A BEGIN with statements after it, and perhaps the end of its transaction. */
 const opened = fc
   .tuple(
     fc.oneof(fc.constant([query("BEGIN")]), pipelined(pick(["BEGIN"], boundaries.slice(0, 2)))),
@@ -438,7 +438,7 @@ export const transactions = fc
   )
   .map((parts) => [...parts.flat().flatMap((part) => part ?? []), sync])
   .map((script) => withSyncs(script));
-/** Statements for all nodes that go with the one behind them, in a transaction or in front of it. */
+/** Statements for all nodes that go with the one after them, in a transaction or in front of it. */
 const led = fc
   .tuple(
     fc.constantFrom([], ["BEGIN"], ["BEGIN", "SAVEPOINT a"], ["DISCARD ALL", "DISCARD ALL"]),

@@ -17,7 +17,7 @@ export class ModelError extends Error {
 /** What all servers of one cluster hold, replicated without delay. */
 export class ModelStore {
   /**
-   * Whether a change of the isolation level is refused behind a query, and DISCARD ALL behind any statement. The
+   * Whether a change of the isolation level is refused after a query, and DISCARD ALL after any statement. The
    * random conversations with standbys do without these rules: what only the primary refuses in a pipeline may cost
    * the session its standby.
    */
@@ -217,7 +217,7 @@ export class SqlSession {
   settings = new Map(defaults);
   #block: "none" | "open" | "failed" = "none";
   #started = false;
-  /** What has needed the transaction's snapshot, behind which its isolation level cannot change. */
+  /** What has needed the transaction's snapshot, after which its isolation level cannot change. */
   #lookedBy: "run" | "parse" | undefined;
   /** A level was refused outside of a block, where no statement had run. Native replication may accept it, as its manual says. */
   hasRefusedBehindParse = false;

@@ -146,7 +146,7 @@ class Play {
     }
   }
 
-  /** How many messages the servers have got since the log-ins that they answer at once. */
+  /** How many messages the servers have got since the logins that they answer at once. */
   get requestsToServers(): number {
     return this.#happened.filter((line) => /^ +to server .*\t(Query|Sync|Flush)/.test(line)).length;
   }
@@ -159,7 +159,7 @@ class Play {
     this.#engine.accept(wire);
     wire.write([startup]);
     await this.#play();
-    if (!received.splice(0).at(-1)?.includes("ReadyForQuery")) this.#report.fail("no log-in");
+    if (!received.splice(0).at(-1)?.includes("ReadyForQuery")) this.#report.fail("no login");
     this.#happened.length = 0;
   }
 

@@ -286,7 +286,7 @@ describe("in snapshot isolation", () => {
       ["write", insert(1), 1, "12Ee"],
       ["read", read, 0, "12DCEe"],
     ])("a cancel request on the node without the %s fails the transaction", (_, sql, id, end) => {
-      // It ends the BEGIN, or the query for the snapshot behind it.
+      // It ends the BEGIN, or the query for the snapshot after it.
       for (const at of [0, 7]) {
         const cluster = new Cluster("snapshot_isolation");
         cluster.fixture.nodes[id]?.server.failAfter(at, cancelled);

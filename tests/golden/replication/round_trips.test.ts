@@ -149,7 +149,7 @@ describe.each([
  * last: one more for COMMIT and ROLLBACK. A write that is its own transaction has both, and its COMMIT cannot go
  * with it, as the nodes' answers are compared first: four.
  *
- * A BEGIN goes with the statement behind it, and a snapshot with the statement that needs it. Reads for one node
+ * A BEGIN goes with the statement after it, and a snapshot with the statement that needs it. Reads for one node
  * go together. A COMMIT waits until all nodes have agreed on the writes before it. These waits in a pipeline are
  * needed too, as tests/cluster/replication/native_batches.test.ts shows on real servers:
  *
@@ -162,7 +162,7 @@ describe.each([
  * - In snapshot isolation between reads with a Sync each. Nobody could commit until the second has its snapshot,
  *   and the first may wait for the lock of a transaction that wants to.
  *
- * In native replication the main node gets the next statement right behind a COMMIT, so two writes with a Sync
+ * In native replication the main node gets the next statement right after a COMMIT, so two writes with a Sync
  * each take seven exchanges. In snapshot isolation they need eight: the second would take its snapshots in the turn of
  * the commit, in which other sessions commit too. batch_rules.ts lists the other waits.
  */
@@ -204,7 +204,7 @@ const boundBlock = `${bound("b")} | ${bound("w")} | ${bound("c")}`;
 const failing = `P "" INSERT INTO t VALUES ($1) | B "" "" bad | E ""`;
 const twice = (line: string) => `${line} | ${line}`;
 
-/** Only in native replication does the main node get a statement right behind the end of the transaction before it. */
+/** Only in native replication does the main node get a statement right after the end of the transaction before it. */
 describe.each([
   ["native_replication", 0],
   ["snapshot_isolation", 1],

@@ -204,7 +204,7 @@ describe("a client that sends its first statement together with its startup pack
     const first = new Client(engine);
     const output = enter(engine, Buffer.concat([startupOf("alice"), query]));
     await until(() => engine.slots.waitingCount === 1);
-    // The pause begins when the log-in has passed the gate.
+    // The pause begins when the login has passed the gate.
     const take = engine.pool.acquire.bind(engine.pool);
     engine.pool.acquire = (...wanted) => {
       engine.gate.pause("alice");
@@ -305,7 +305,7 @@ describe("a client is queued", () => {
     ["when its database is disabled", {}, (engine) => engine.gate.disable("alice")],
     ["while no client may begin", {}, (engine) => engine.slots.shut()],
     ["when all places are taken", { num_init_children: "1" }, (engine) => void new Client(engine)],
-    ["after too many log-ins that have failed", {}, (engine) => failing(engine, "alice")],
+    ["after too many logins that have failed", {}, (engine) => failing(engine, "alice")],
     ["when no rule is for it", {}, (engine) => useHba(engine, "local all bob trust")],
     ["when its rule refuses it", {}, (engine) => useHba(engine, "local all all reject")],
     ["when it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],

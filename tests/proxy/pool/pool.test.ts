@@ -19,7 +19,7 @@ function newSet(key: string, now: number): BackendSet {
   });
 }
 
-/** Opens a set for a client of that slot, as its log-in does. */
+/** Opens a set for a client of that slot, as its login does. */
 function open(pool: Pool, key: string, slot: number, now: number): BackendSet {
   pool.evictIfFull(slot);
   const set = newSet(key, now);

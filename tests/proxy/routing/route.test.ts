@@ -716,7 +716,7 @@ describe("a transaction with one snapshot", () => {
     for (const sql of ["TABLE pg_class", "EXPLAIN TABLE t", "DECLARE c CURSOR FOR TABLE t"]) {
       expect(nodes(sql)).toEqual([nodeId(1)]);
     }
-    // PostgreSQL refuses the first of these behind a query, of which the session tells the primary.
+    // PostgreSQL refuses the first of these after a query, of which the session tells the primary.
     expect(nodes("SET TRANSACTION READ WRITE")).toEqual([nodeId(0)]);
     expect(nodes("SET default_transaction_isolation = serializable")).toEqual([nodeId(0)]);
     // It tells nothing of data, and is not known to the standby.

@@ -396,7 +396,7 @@ type Examination = {
   readonly meanwhile?: (session: { primaryLink: NodeLink | undefined }, held: Lease[]) => void;
 };
 
-/** What becomes of a client whose connections are examined behind this statement. */
+/** What becomes of a client whose connections are examined after this statement. */
 async function examined(sql: string, examination: Examination) {
   const { ranOn = [primary], breaksOn, mayHaveOthers = false, pinReason, meanwhile } = examination;
   const conn = { send: () => true, pause() {}, resume() {} };

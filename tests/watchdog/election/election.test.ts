@@ -209,7 +209,7 @@ describe("a standby", () => {
     ["its leader leaves", (testNode) => testNode.packet(0, { kind: "going_down" })],
     ["its leader follows another", (testNode) => testNode.info(0, "STANDBY")],
     [
-      "its leader begins anew",
+      "its leader begins again",
       (testNode) => testNode.packet(0, { kind: "add_node", info: infoOf(0, "LOADING") }),
     ],
     [

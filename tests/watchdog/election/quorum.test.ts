@@ -110,7 +110,7 @@ describe("judge()", () => {
     ],
     ["on the edge of it they can", { quorum: 0 }, [0, 1], 1, ["BUILDING_CONSENSUS", "PROCEED"]],
     [
-      "what was agreed on is voted on anew",
+      "what was agreed on is voted on again",
       {},
       [0, 1, 2],
       1,
@@ -194,7 +194,7 @@ describe("syncBackends()", () => {
     ["nothing is new", own, received([2, 1]), true, ["waiting", "waiting"], 0, "none"],
     ["one went down", own, received([2, 3]), true, ["waiting", "down"], 0, "of_backends_gone_down"],
     [
-      "outside streaming all connect anew",
+      "outside streaming all connect again",
       own,
       received([2, 3]),
       false,

@@ -86,7 +86,7 @@ export class MockEtcd {
     return this.#records.get(key);
   }
 
-  /** It has been made anew from a copy, whose leases have ended meanwhile. */
+  /** It has been recreated from a copy, whose leases have ended meanwhile. */
   setBack({ revision, entries }: Contents): void {
     this.#revision = revision;
     this.#records.clear();

@@ -41,7 +41,7 @@ test("an IP removed late by a slow de-escalation is restored", async () => {
     address.deEscalate();
     address.escalate();
     const settled = address.settled();
-    // The second escalation, which waits behind it no longer than its turn, is at its own arping.
+    // The second escalation, which waits after it no longer than its turn, is at its own arping.
     const isThere = () => existsSync(taken) && readFileSync(arpings, "utf8") === "\n\n";
     await eventually(isThere, Boolean, { what: "all three to be at work" });
     rmSync(gate);

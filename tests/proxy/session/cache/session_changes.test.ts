@@ -70,10 +70,10 @@ describe("a read of a table that a session writes to is", () => {
     ["kept, changed", ["BEGIN", "T", write, "T", "ROLLBACK"]],
     ["kept, clean", ["BEGIN", "T", write, "T", "ROLLBACK", "I"]],
     ["kept, changed", ["BEGIN", "T", write, "T", "ROLLBACK TO s", "T"]],
-    // Behind a ROLLBACK it may be committed at once, as behind a COMMIT of nothing.
+    // After a ROLLBACK it may be committed at once, as after a COMMIT of nothing.
     ["in flux, changed", ["BEGIN", "T", write, "T", "ROLLBACK", write]],
     ["in flux, changed", ["BEGIN", "T", "COMMIT", write]],
-    // What the server has begun anew is still open.
+    // What the server has begun again is still open.
     ["forgotten, changed", ["BEGIN", "T", write, "T", "COMMIT AND CHAIN", "T"]],
     ["kept, changed", ["BEGIN", "T", write, "T", "ROLLBACK AND CHAIN", "T"]],
     // Of several statements none is known to be the last.

@@ -117,7 +117,7 @@ describe.skipIf(!hasCompiler)("constants and structs match the C headers", () =>
     expect(complaints(["AF_INET == 3"], [])).toContain("AF_INET == 3");
   });
 
-  // The kernel's own headers are found behind those of musl.
+  // The kernel's own headers are found after those of musl.
   test.skipIf(!existsSync(muslHeaders))("of musl", () => {
     const options = [`-isystem${muslHeaders}`];
     expect(complaints(assertionsOf(native), options)).toBe("");
