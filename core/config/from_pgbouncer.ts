@@ -100,7 +100,7 @@ const RENAMED: { readonly [name: string]: readonly [name: string, unit?: string]
 
 /** Parameters that pgpool does not need. */
 const IGNORED = new Set([
-  ...["ignore_startup_parameters", "track_extra_parameters", "max_prepared_statements"],
+  ...["ignore_startup_parameters", "track_extra_parameters"],
   ...["server_reset_query_always", "disable_pqexec"],
   ...["pkt_buf", "sbuf_loopcnt", "stats_period", "log_stats", "log_pooler_errors", "auth_file"],
   ...["tcp_defer_accept", "verbose", "conffile", "job_name", "service_name"],
@@ -220,6 +220,8 @@ function convertSetting(
   lines: Map<string, string>,
 ): void {
   if (IGNORED.has(name)) return;
+  // 0 disables prepared statement support in PgBouncer. pgpool always supports them.
+  if (name === "max_prepared_statements" && Number(value) === 0) return;
   const [pgpoolName = name, unit = ""] = RENAMED[name] ?? [];
   if (name === "auth_hba_file") {
     warnings.push(`${name} = ${value}: its rules were not copied to pool_hba.conf`);

@@ -3,14 +3,18 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Columns } from "../session/statements/columns.ts";
 import type {
+  CachedStatement,
   SharedStatement,
   SharedStatements,
+  StatementCache,
   StatementSharing,
 } from "../session/statements/shared_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { parseKeyOf, type SessionSettings } from "./session_settings.ts";
+import type { UserPools } from "./user_pools.ts";
 
 export interface StatementUser {
+  readonly pools: Pick<UserPools, "engine">;
   readonly settings: SessionSettings;
   serverOf(node: NodeId): ServerConnection | undefined;
   /** Whether settings that affect parsing may have changed since the last inspection. */
@@ -32,13 +36,20 @@ export class ClientStatements implements StatementSharing {
     return this.#shared.of(parse, parseKeyOf(this.#user.settings));
   }
 
-  find({ id }: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined {
+  find({ id }: NodeLink, statement: SharedStatement): CachedStatement | undefined {
     if (!this.#parsesSame(id, statement)) return undefined;
     return this.#user.serverOf(id)?.statements.find(statement);
   }
 
-  reprepare({ id }: NodeLink, statement: SharedStatement): SharedStatement | undefined {
-    return this.#user.serverOf(id)?.statements.reprepare(statement);
+  cacheOf({ id }: NodeLink): StatementCache | undefined {
+    const user = this.#user;
+    if (!user.canShareParse(id) || user.mayParseDifferently(id)) return undefined;
+    return user.serverOf(id)?.statements;
+  }
+
+  reprepare({ id }: NodeLink, statement: SharedStatement): readonly SharedStatement[] {
+    const limit = this.#user.pools.engine.config.max_prepared_statements;
+    return this.#user.serverOf(id)?.statements.reprepare(statement, limit) ?? [];
   }
 
   parsed({ id }: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean {

@@ -134,6 +134,10 @@ export class UserPools {
     this.implicitCode = options.implicitCode;
   }
 
+  get engine(): PoolingEngine {
+    return this.#deps.engine;
+  }
+
   pool(node: NodeId): ServerPool {
     let pool = this.#pools[node];
     if (pool === undefined) {

@@ -133,7 +133,8 @@ export function enablePooling(kept: readonly StatementCache[]): StatementSharing
   return {
     of: (parse) => known.of(parse, ""),
     find: (link, statement) => on(link)?.find(statement),
-    reprepare: (link, statement) => on(link)?.reprepare(statement),
+    cacheOf: on,
+    reprepare: (link, statement) => on(link)?.reprepare(statement, 200) ?? [],
     parsed(link, statement, hasFailed) {
       on(link)?.parsed(statement, !hasFailed);
       return !hasFailed;

@@ -15,7 +15,8 @@ function remembering(): StatementSharing {
   return {
     of: (parse) => known.of(parse, ""),
     find: () => undefined,
-    reprepare: () => undefined,
+    cacheOf: () => undefined,
+    reprepare: () => [],
     parsed: () => true,
     describe() {},
     invalidate() {},
@@ -156,19 +157,8 @@ test("an isolation level is accepted in a transaction that has only described a 
   expect(send("Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")).toContain("SET\0");
 });
 
-test("SQL that means the same for all clients is described once", () => {
-  const requested: string[] = [];
-  const onNode = (_: number, bytes: Uint8Array) =>
-    requested.push(Buffer.from(bytes).toString("latin1"));
-  // Each client has its server to itself, and has set nothing there.
-  const kept = { ...remembering(), find: () => ({ columns: undefined }) };
-  const options = { nodes: 1, statements: kept, onNode };
-  for (const name of ["one", "two"]) talk(new Fixture(options))(`P "${name}" SELECT $1`, "S");
-  expect(requested.join("").match(/D\0\0\0.Spgpool/g)).toHaveLength(1);
-});
-
 test("a transaction's uncommitted DDL is not visible to others", () => {
-  const kept = { ...remembering(), find: () => ({ columns: undefined }) };
+  const kept = { ...remembering(), find: () => ({ columns: undefined, description: undefined }) };
   const requested: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) =>
     requested.push(Buffer.from(bytes).toString("latin1"));
@@ -285,7 +275,7 @@ test("a statement that may mean something else for this client is not described 
   let isCommon = true;
   const shared = {
     ...remembering(),
-    find: () => (isCommon ? { columns: undefined } : undefined),
+    find: () => (isCommon ? { columns: undefined, description: undefined } : undefined),
     parsed: () => isCommon,
   } as StatementSharing;
   const [one, other] = [1, 2].map(

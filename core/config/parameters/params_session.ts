@@ -529,6 +529,14 @@ export const poolingParams = {
     since: "0.1",
     brief: "Age after which a pooled connection is closed on release; 0 means no limit",
   },
+  max_prepared_statements: {
+    type: "int",
+    initial: 200,
+    min: 1,
+    context: "reload",
+    since: "0.3",
+    brief: "Prepared statements cached per server connection in transaction pooling",
+  },
   server_check_delay: {
     type: "int",
     initial: 30,

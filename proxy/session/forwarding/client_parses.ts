@@ -62,9 +62,10 @@ export class ClientParses {
    * Whether a pending Parse from an earlier segment may leave the server without this statement.
    */
   isUnconfirmed(statement: Prepared): boolean {
-    const { placement, repreparer } = this.#extended;
+    const { descriptions, placement, repreparer } = this.#extended;
     if (this.#nodeReportsFailure(statement)) return false;
     return (
+      descriptions.isProbeReplaced(statement) ||
       placement.isUnconfirmed(statement) ||
       placement.isUnconfirmed(repreparer.lastParsedOf(statement))
     );
@@ -188,12 +189,12 @@ export class ClientParses {
     if (name === "" && isSameForAll) stateless.parsed(statement);
     if (!this.#mayDefineNames && !names.mayReopen) descriptions.onParse(statement);
     names.parse(statement);
-    const isAlone = session.responses.empty;
+    if (links.length === 1 && descriptions.tryProbe(statement, main, end)) return true;
     if (statement.shared !== undefined)
       for (const link of links) repreparer.makeRoom(link, statement.shared, statement);
     session.responses.expect("Parse", main, links, statement);
     if (isSameForAll && this.#needsDescribe(statement, bytes, at, end)) {
-      session.out.substitute(links, descriptions.messagesFor(statement, links, isAlone), end);
+      session.out.substitute(links, descriptions.messagesFor(statement, links), end);
       return true;
     }
     if (otherMessage !== undefined && links.length > 1) {

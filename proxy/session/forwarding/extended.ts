@@ -197,7 +197,7 @@ export class Extended {
       const renamedBind = renamed(
         bytes.subarray(at, end),
         portalEnd + 1 - at,
-        statement.serverName,
+        statement.serverNameOn(main),
       );
       session.out.substitute(links, renamedBind, end);
     }

@@ -4,11 +4,18 @@
  * clients.
  */
 
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { encodeText } from "../../../core/wire/text.ts";
-import { closeOf } from "../protocol/internal_messages.ts";
+import { closeOf, describeOf } from "../protocol/internal_messages.ts";
 import { latin1Text } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import type { Columns, Description } from "./columns.ts";
+
+/**
+ * If a connection already has a statement, a client's Parse is sent under this name instead. The
+ * server validates the SQL against the current schema, and the cached plan survives.
+ */
+export const PROBE_NAME = "pgpool_probe";
 
 export class SharedStatement {
   readonly name: string;
@@ -16,8 +23,6 @@ export class SharedStatement {
   readonly messages: Uint8Array;
   /** The settings that can change the meaning of the SQL. */
   readonly settings: string;
-  /** Undefined until described. */
-  description: Description | undefined;
   /**
    * The first ParameterDescription received. The statement is cached only on connections where it
    * has these types.
@@ -31,26 +36,49 @@ export class SharedStatement {
     this.messages = this.messagesOf(parse);
   }
 
+  /** Like `messages`, under `PROBE_NAME` and followed by a Describe. */
+  probeOf(parse: Uint8Array): Uint8Array {
+    this.#probe ??= Buffer.concat([
+      closeOf(PROBE_NAME),
+      renamed(parse, 5, PROBE_NAME),
+      describeOf(PROBE_NAME),
+    ]);
+    return this.#probe;
+  }
+  #probe: Uint8Array | undefined;
+
   /** Like `messages`, for another Parse of the same statement. */
   messagesOf(parse: Uint8Array): Uint8Array {
     return Buffer.concat([closeOf(this.name), renamed(parse, 5, this.name)]);
   }
 }
 
+/** A statement that a connection has. The fields are undefined until it is described there. */
+export type CachedStatement = { columns: Columns; description: Description | undefined };
+
+/** Whether the server caches a plan for the statement. */
+export const hasPlan = ({ statement: { kind } }: StatementAnalysis): boolean =>
+  kind === "select" || kind === "write";
+
+const relativeTime = /(?<![a-z_])(?:now|today|tomorrow|yesterday)(?![a-z_(])/i;
+const stringStart = /'|\$(?!\d)/;
+/** Escapes and continuation lines can spell any word. */
+const obscuredString = /\\[^']|u&'|'[ \t]*[\n\r]\s*'/i;
+
+/** Whether the SQL may have a literal such as 'now', which PostgreSQL evaluates at Parse time. */
+export const mayDependOnParseTime = (sql: string): boolean =>
+  stringStart.test(sql) && (relativeTime.test(sql) || obscuredString.test(sql));
+
 /** The shared statements as one session uses them. */
 export interface StatementSharing {
   /** Returns the shared statement for this Parse message, whatever name the client has given. */
   of(parse: Uint8Array): SharedStatement;
-  /**
-   * The cache entry if this node's connection has the statement. `columns` is undefined until
-   * described.
-   */
-  find(link: NodeLink, statement: SharedStatement): { readonly columns: Columns } | undefined;
-  /**
-   * Call before parsing the statement there again. Returns an evicted statement, which must be
-   * closed.
-   */
-  reprepare(link: NodeLink, statement: SharedStatement): SharedStatement | undefined;
+  /** The cache entry if this node's connection has the statement. */
+  find(link: NodeLink, statement: SharedStatement): CachedStatement | undefined;
+  /** The connection's cache, unless session state could change the meaning of SQL there. */
+  cacheOf(link: NodeLink): StatementCache | undefined;
+  /** Call before parsing the statement there again. Returns the evicted statements to close. */
+  reprepare(link: NodeLink, statement: SharedStatement): readonly SharedStatement[];
   /**
    * Call for each Parse response, in `reprepare` order. Returns whether the SQL means the same for
    * other clients.
@@ -83,35 +111,58 @@ export class SharedStatements {
   }
 }
 
-/** Limited because PostgreSQL keeps a plan for each statement. */
-const PER_CONNECTION_MAX = 200;
-
 type CacheEntry = {
   /** Undefined when the statement of this name may have changed or may not exist. */
-  found: { readonly columns: Columns } | undefined;
+  found: CachedStatement | undefined;
   pendingParses: number;
+  lastUse: number;
 };
 
+/** The shared statements of one server connection, with LRU eviction. */
 export class StatementCache {
-  /** In the order in which they were prepared. */
   readonly #all = new Map<SharedStatement, CacheEntry>();
+  /** Orders the uses. Reordering the map instead would allocate on each Bind. */
+  #useCount = 0;
+  #hasProbe = false;
 
+  /** The number of statements that the server should have. */
   get size(): number {
-    return this.#all.size;
+    return this.#all.size + (this.#hasProbe ? 1 : 0);
   }
 
-  find(statement: SharedStatement): { readonly columns: Columns } | undefined {
-    return this.#all.get(statement)?.found;
+  /** Counts as a use. */
+  find(statement: SharedStatement): CachedStatement | undefined {
+    const entry = this.#all.get(statement);
+    if (entry !== undefined) entry.lastUse = ++this.#useCount;
+    return entry?.found;
   }
 
-  reprepare(statement: SharedStatement): SharedStatement | undefined {
+  onProbe(): void {
+    this.#hasProbe = true;
+  }
+
+  reprepare(statement: SharedStatement, limit: number): readonly SharedStatement[] {
     const pendingParses = (this.#all.get(statement)?.pendingParses ?? 0) + 1;
-    this.#all.delete(statement);
-    this.#all.set(statement, { found: undefined, pendingParses });
-    if (this.#all.size <= PER_CONNECTION_MAX) return undefined;
-    const [oldest] = this.#all.keys();
-    if (oldest !== undefined) this.#all.delete(oldest);
-    return oldest;
+    this.#all.set(statement, { found: undefined, pendingParses, lastUse: ++this.#useCount });
+    const evicted: SharedStatement[] = [];
+    while (this.#all.size > limit) {
+      const victim = this.#leastRecentlyUsed();
+      if (victim === undefined) break;
+      this.#all.delete(victim);
+      evicted.push(victim);
+    }
+    return evicted;
+  }
+
+  #leastRecentlyUsed(): SharedStatement | undefined {
+    let victim: SharedStatement | undefined;
+    let oldest = Number.POSITIVE_INFINITY;
+    this.#all.forEach(({ lastUse }, statement) => {
+      if (lastUse >= oldest) return;
+      victim = statement;
+      oldest = lastUse;
+    });
+    return victim;
   }
 
   /** Only the last Parse shows whether the statement exists. It may have been closed since. */
@@ -119,12 +170,15 @@ export class StatementCache {
     const entry = this.#all.get(statement);
     if (entry === undefined) return;
     entry.pendingParses--;
-    entry.found = isCached && entry.pendingParses === 0 ? { columns: undefined } : undefined;
+    entry.found =
+      isCached && entry.pendingParses === 0
+        ? { columns: undefined, description: undefined }
+        : undefined;
   }
 
   describe(statement: SharedStatement, columns: Columns): void {
     const entry = this.#all.get(statement);
-    if (entry?.found !== undefined) entry.found = { columns };
+    if (entry?.found !== undefined) entry.found.columns = columns;
   }
 
   invalidate(statement: SharedStatement): void {
@@ -134,16 +188,18 @@ export class StatementCache {
 
   clear(): void {
     this.#all.clear();
+    this.#hasProbe = false;
   }
 }
 
 /** Returns the error with the client's name of the statement; undefined when the error does not name it. */
 export function withClientName(
   name: string,
-  { name: serverName }: SharedStatement,
+  shared: SharedStatement,
   error: Uint8Array,
 ): Uint8Array | undefined {
   const bytes = Buffer.from(error.buffer, error.byteOffset, error.length);
+  const serverName = bytes.includes(`"${PROBE_NAME}"`) ? PROBE_NAME : shared.name;
   const at = bytes.indexOf(`"${serverName}"`);
   if (at < 0) return undefined;
   const end = at + 1 + serverName.length;

@@ -10,7 +10,7 @@ import { latin1Text } from "../protocol/messages.ts";
 import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
 import type { Description } from "./columns.ts";
 import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
-import type { SharedStatement } from "./shared_statements.ts";
+import { PROBE_NAME, type SharedStatement } from "./shared_statements.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
 export const UNKNOWN = "unknown";
@@ -48,6 +48,8 @@ export class Prepared {
   namesOnServers: Set<string> | undefined;
   /** Set in transaction pooling; undefined if the server uses the client's name. */
   shared: SharedStatement | undefined;
+  /** The node with a pending probe for this statement. See `PROBE_NAME`. */
+  probedOn: NodeLink | undefined;
   /** Nodes that have a shared statement also under the client's name, for SQL's EXECUTE. */
   readonly #named: NodeLink[] = [];
   /** Increases with each Parse and Close. */
@@ -238,6 +240,11 @@ export class Prepared {
   addAlias(link: NodeLink): void {
     this.#named.push(link);
     this.namesOnServers?.add(this.name);
+  }
+
+  /** Until the probe has validated the cached statement, pipelined messages use the probe. */
+  serverNameOn(link: NodeLink): string {
+    return link === this.probedOn ? PROBE_NAME : this.serverName;
   }
 
   get serverName(): string {

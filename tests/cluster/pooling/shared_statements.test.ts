@@ -57,22 +57,77 @@ async function run(client: RawClient, name: string, values: readonly BoundValue[
 const names = async (client: RawClient) =>
   (await client.rows("SELECT name FROM pg_prepared_statements")).map(({ name }) => name);
 
-test("identical SQL is parsed once, regardless of statement names", async () => {
-  const sql = "SELECT $1::int + 1";
+/** How often each shared statement has run since it was parsed. */
+const planCounts = async (client: RawClient) =>
+  (
+    await client.rows(
+      "SELECT generic_plans + custom_plans AS n FROM pg_prepared_statements WHERE name ~ '[0-9]$'",
+    )
+  ).map(({ n }) => Number(n));
+
+test("a client's Parse keeps the shared statement and its plan, regardless of names", async () => {
   for (const [i, client] of clients.entries()) {
-    expect(await prepare(client, `mine_${i}`, sql)).toEqual({ rows: [], error: undefined });
+    expect(await prepare(client, `mine_${i}`, "SELECT $1::int + 1")).toEqual({
+      rows: [],
+      error: undefined,
+    });
+    expect((await run(client, `mine_${i}`, [i])).rows).toEqual([String(i + 1)]);
   }
-  const [parsedAt] = await (clients[0] as RawClient).rows(
-    "SELECT prepare_time FROM pg_prepared_statements",
-  );
-  for (let round = 0; round < 3; round++) {
-    for (const [i, client] of clients.entries()) {
-      expect((await run(client, `mine_${i}`, [i])).rows).toEqual([String(i + 1)]);
-    }
+  expect(await planCounts(clients[0] as RawClient)).toEqual([clients.length]);
+});
+
+test("pipelined Parses of cached statements each bind their own SQL", async () => {
+  for (const client of clients) {
+    client.send(
+      parse("a", "SELECT 'a'"),
+      parse("b", "SELECT 'b'"),
+      bind("b"),
+      execute(),
+      bind("a"),
+      execute(),
+      sync,
+    );
+    expect(await answered(client)).toEqual({ rows: ["b", "a"], error: undefined });
+    client.send(parse("c", "SELECT 'a'"), bind("c", [1]), execute(), sync);
+    expect((await answered(client)).error).toContain('prepared statement "c" requires 0');
   }
-  expect(
-    await (clients[0] as RawClient).rows("SELECT prepare_time FROM pg_prepared_statements"),
-  ).toEqual([parsedAt ?? {}]);
+});
+
+test("a Parse of a cached statement sees DDL that bypassed pgpool", async () => {
+  const [client] = clients as [RawClient];
+  const sql = "INSERT INTO bypassed VALUES ($1) RETURNING *";
+  await client.rows("CREATE TABLE bypassed (a int)");
+  await prepare(client, "before", sql);
+  await servers.primary.sql("ALTER TABLE bypassed ADD b int");
+  client.send(parse("added", sql), bind("added", ["007"]), execute(), sync);
+  expect((await answered(client)).rows).toEqual(["7"]);
+  expect((await run(client, "added", ["007"])).rows).toEqual(["7"]);
+  await prepare(client, "described", sql);
+  await servers.primary.sql("ALTER TABLE bypassed ALTER a TYPE text");
+  await prepare(client, "retyped", sql);
+  expect((await run(client, "retyped", ["007"])).rows).toEqual(["007"]);
+  await prepare(client, "cached", "TABLE bypassed");
+  await servers.primary.sql("DROP TABLE bypassed");
+  expect((await prepare(client, "dropped", "TABLE bypassed")).error).toContain("does not exist");
+});
+
+test("each Parse evaluates 'now' again", async () => {
+  const times = new Set<string | undefined>();
+  for (const client of clients) {
+    await prepare(client, "s", "SELECT 'now'::timestamptz");
+    times.add((await run(client, "s")).rows[0]);
+  }
+  expect(times.size).toBe(clients.length);
+});
+
+test("eviction spares a recently used statement", async () => {
+  const [client] = clients as [RawClient];
+  await prepare(client, "hot", "SELECT 'hot'");
+  for (let i = 0; i < 210; i++) {
+    await prepare(client, `s${i}`, `SELECT ${i}`);
+    await run(client, "hot");
+  }
+  expect(Math.max(...(await planCounts(client)))).toBe(210);
 });
 
 test("statement names are private to each client and exist only once prepared", async () => {

@@ -145,7 +145,7 @@ describe("PGPOOL SHOW ALL", () => {
       ],
       ...["http_token_file", "kept_connection_timeout", "log_format"],
       ...["login_delay_after", "login_delay_max", "max_client_conn"],
-      ...["max_db_connections", "max_user_connections", "min_pool_size"],
+      ...["max_db_connections", "max_prepared_statements", "max_user_connections", "min_pool_size"],
       ...["patroni_ca_cert", "patroni_cert", "patroni_endpoints", "patroni_key"],
       ...["patroni_password", "patroni_user", "pcp_node_info_layout"],
       ...[

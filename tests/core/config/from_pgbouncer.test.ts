@@ -160,6 +160,8 @@ test.each<[string, object]>([
   ["server_check_query = SELECT 2", { server_check_query: "SELECT 2" }],
   ["server_check_query = <empty>", { server_check_query: "", server_check_delay: 30 }],
   ["server_check_query =\nserver_check_delay = 5", { server_check_delay: 0 }],
+  ["max_prepared_statements = 500", { max_prepared_statements: 500 }],
+  ["max_prepared_statements = 0", { max_prepared_statements: 200 }],
   ["server_check_delay = 0", { server_check_delay: 1 }],
   ["server_check_delay = 10.0", { server_check_delay: 10 }],
   ["tcp_keepidle = 9\ntcp_keepintvl = 3", { tcp_keepalives_idle: 9, tcp_keepalives_interval: 3 }],

@@ -1,6 +1,7 @@
 /**
  * Caches Describe responses of shared statements, for connections that lack the statement.
  * Preparing it there could fail, or take a snapshot and so prevent an isolation level change.
+ * Descriptions also show whether a cached statement is still valid for a new Parse.
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
@@ -19,59 +20,94 @@ import {
   parametersIn,
 } from "../../statements/columns.ts";
 import { infersTypes, parametersOf, typedParse } from "../../statements/parameters.ts";
+import { hasPlan, mayDependOnParseTime } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { DescribedParse } from "../subjects.ts";
 
 export class Descriptions {
   readonly #session: SessionContext;
+  /** The statement of the last probe, while that is pending. */
+  #lastProbed: Prepared | undefined;
 
   constructor(session: SessionContext) {
     this.#session = session;
   }
 
   /**
-   * Returns the messages that prepare the statement. For a single node, adds a Describe unless
-   * another client's description is valid. Call after queuing the Parse response. `isAlone`:
-   * nothing was pending before the Parse.
+   * Sends the client's Parse, which ends at `end`, as a probe if the connection has a plan to keep.
+   * Skipping the Parse would miss DDL that bypassed pgpool.
    */
-  messagesFor(statement: Prepared, links: readonly NodeLink[], isAlone: boolean): Uint8Array {
+  tryProbe(statement: Prepared, link: NodeLink, end: number): boolean {
+    const { out, ports, responses, router } = this.#session;
+    const { shared, analysis, sql, message } = statement;
+    if (shared === undefined || !hasPlan(analysis)) return false;
+    const cache = ports.statements?.cacheOf(link);
+    const cached = cache?.find(shared)?.description;
+    if (cache === undefined || cached === undefined) return false;
+    if (router.catalog.mayHaveChanged(cached.generation) || mayDependOnParseTime(sql)) return false;
+    cache.onProbe();
+    statement.probedOn = link;
+    this.#lastProbed = statement;
+    responses.expectInternal("Close", link);
+    responses.expect("Parse", link, link.asList, statement);
+    this.#expectDescription(statement, link);
+    out.substitute(link.asList, shared.probeOf(message), end);
+    return true;
+  }
+
+  /** Whether a later probe has taken the name, so that the statement must await its validation. */
+  isProbeReplaced(statement: Prepared): boolean {
+    return (
+      statement.probedOn !== undefined &&
+      statement !== this.#lastProbed &&
+      !this.#session.responses.empty
+    );
+  }
+
+  /**
+   * Returns the messages that prepare the statement, with a Describe for a single node. Call after
+   * queuing the Parse response.
+   */
+  messagesFor(statement: Prepared, links: readonly NodeLink[]): Uint8Array {
     const { shared, message, serverName } = statement;
     const messages = shared?.messages ?? message;
     const [link] = links;
     if (link === undefined || links.length > 1 || !mayDescribe(statement)) return messages;
-    const { ports, router, transaction, segment } = this.#session;
-    const { generation } = router.catalog;
-    const cached = shared?.description;
-    // Transaction-local settings and temporary tables can change the query's meaning.
-    const isDefaultState =
-      isAlone && !transaction.isOpen && !segment.hasWork && ports.leases?.stateLevel !== "state";
-    const isValid = cached !== undefined && !router.catalog.mayHaveChanged(cached.generation);
-    if (isDefaultState && isValid && !hasUnstableTypes(statement)) {
-      statement.description = cached;
-      return messages;
-    }
+    this.#expectDescription(statement, link);
+    return Buffer.concat([messages, describeOf(serverName)]);
+  }
+
+  #expectDescription(statement: Prepared, link: NodeLink): void {
+    const { generation } = this.#session.router.catalog;
     const parse = new DescribedParse(statement);
     const pending = this.#session.responses.expectInternal("Describe", link, parse, "errors");
     pending.collect = descriptionReader((response) => {
       parse.description = { response, generation };
     });
-    return Buffer.concat([messages, describeOf(serverName)]);
   }
 
   /** Called when the Parse and Describe have completed. */
   onComplete({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
     const { ports, router } = this.#session;
-    const { shared } = statement;
+    const { shared, probedOn } = statement;
+    statement.probedOn = undefined;
+    if (this.#lastProbed === statement) this.#lastProbed = undefined;
     if (description !== undefined) {
       statement.description = description;
       statement.isDescriptionValid = true;
     }
     if (shared === undefined || link === undefined) return;
-    if (description === undefined) {
-      ports.statements?.invalidate(link, shared);
-      return;
+    const cached = ports.statements?.find(link, shared);
+    if (probedOn !== undefined) {
+      const before = cached?.description?.response;
+      if (before && description && areEqual(before, description.response)) return;
+      statement.markMissingOn(link);
     }
+    if (probedOn !== undefined || description === undefined)
+      ports.statements?.invalidate(link, shared);
+    else if (cached !== undefined && !router.catalog.ranDdl) cached.description = description;
+    if (description === undefined) return;
     const parameters = parametersIn(description.response);
     shared.parameters ??= parameters;
     if (!areEqual(shared.parameters, parameters)) {
@@ -80,10 +116,6 @@ export class Descriptions {
       router.statements.evictShared(link, shared);
       statement.shared = ports.statements?.of(typedParse(statement, router.replaysWal));
     }
-    // This client's settings, temporary tables or uncommitted DDL may have changed the query's
-    // meaning.
-    const isShareable = ports.statements?.find(link, shared) !== undefined;
-    if (isShareable && router.catalog.canUseStandby) shared.description = description;
   }
 
   /** The cached Describe response; undefined if a server is required. */
@@ -145,6 +177,7 @@ export class Descriptions {
  */
 function mayDescribe({ analysis, isBare }: Prepared): boolean {
   const { kind } = analysis.statement;
+  if (hasPlan(analysis)) return true;
   return !isBare && kind !== "execute" && kind !== "unparsable" && !isFetch(analysis);
 }
 

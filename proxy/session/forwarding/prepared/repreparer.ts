@@ -85,15 +85,14 @@ export class Repreparer {
     out.send(link, message);
   }
 
-  /** Call before sending the Close and Parse of a shared statement. May evict the oldest one. */
+  /** Call before sending the Close and Parse of a shared statement. May evict others. */
   makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
     const { ports, responses } = this.#session;
     this.#pendingParses ??= new Map();
     this.#pendingParses.set(shared, statement);
-    const oldest = ports.statements?.reprepare(link, shared);
-    if (oldest !== undefined) {
-      this.#names.statements.evictShared(link, oldest);
-      sendClose(this.#session, link, oldest.name);
+    for (const evicted of ports.statements?.reprepare(link, shared) ?? []) {
+      this.#names.statements.evictShared(link, evicted);
+      sendClose(this.#session, link, evicted.name);
     }
     responses.expectInternal("Close", link);
   }
@@ -110,7 +109,8 @@ export class Repreparer {
   onComplete(statement: Prepared, { links, failed, outcome }: PendingResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
-    if (shared === undefined || statements === undefined) return;
+    if (shared === undefined || statements === undefined || statement.probedOn !== undefined)
+      return;
     if (this.#pendingParses?.get(shared) === statement) this.#pendingParses.delete(shared);
     if (this.#pendingParses?.size === 0) this.#pendingParses = undefined;
     let isShareable = !this.#session.router.catalog.mayHaveChanged(statement.generation);

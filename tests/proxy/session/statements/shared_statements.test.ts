@@ -1,6 +1,10 @@
 /** Statements are keyed by their full SQL, so a client cannot forge a collision. */
 import { expect, test } from "bun:test";
-import { SharedStatements } from "../../../../proxy/session/statements/shared_statements.ts";
+import {
+  mayDependOnParseTime,
+  SharedStatements,
+  StatementCache,
+} from "../../../../proxy/session/statements/shared_statements.ts";
 import { parse } from "../../../cluster/harness/messages.ts";
 import { collisions } from "../../../collisions.ts";
 
@@ -19,4 +23,24 @@ test("a query string under other settings, or with other types of parameters, is
   const withType = Buffer.concat([typed.subarray(0, -2), Buffer.from([0, 1, 0, 0, 0, 23])]);
   withType.writeInt32BE(withType.length - 1, 1);
   expect(statements.of(withType, "").name).not.toBe(untyped);
+});
+
+test("a lower limit evicts the least recently used statements", () => {
+  const [statements, cache] = [new SharedStatements(), new StatementCache()];
+  const select = (n: number) => statements.of(parse("s", `SELECT ${n}`), "");
+  for (const n of [1, 2, 3]) expect(cache.reprepare(select(n), 3)).toEqual([]);
+  cache.find(select(1));
+  expect(cache.reprepare(select(4), 2)).toEqual([select(2), select(3)]);
+});
+
+test.each([
+  ["SELECT timestamp ' NOW '", true],
+  ["SELECT $x$today$x$::date", true],
+  ["SELECT '[yesterday,)'::daterange", true],
+  ["SELECT E'\\x6eow'::date", true],
+  ["SELECT 'no'\n'w'::date", true],
+  ["SELECT now(), 'unknown'", false],
+  ["SELECT today FROM t WHERE a = $1", false],
+])("%j may depend on the time of its Parse: %p", (sql, expected) => {
+  expect(mayDependOnParseTime(sql)).toBe(expected);
 });
