@@ -31,11 +31,13 @@ import { QueryCache } from "../cache/query_cache.ts";
 import { RecentWrites } from "../cache/recent_writes.ts";
 import { RelationCache } from "../cache/relcache.ts";
 import type { SharedResults } from "../cache/shared_results.ts";
+import { UntrackedWrites } from "../cache/untracked_writes.ts";
 import type { Client } from "../frontend/client.ts";
 import type { LoginEngine } from "../frontend/client_login.ts";
 import type { ConsoleHandler } from "../frontend/console.ts";
 import { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
+import { startWriteTracking } from "../frontend/session_start.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { AccessValidator } from "../pool/access_validator.ts";
 import { Gate } from "../pool/gate.ts";
@@ -126,6 +128,7 @@ export class Engine implements LoginEngine {
   readonly readConsistency: Config["read_consistency"];
   /** Records changes and reads for the query cache and read_consistency; undefined without both. */
   readonly changes: QueryCache | undefined;
+  readonly untrackedWrites: UntrackedWrites | undefined;
   readonly control: EngineControl;
   readonly log: Log;
   readonly clock: Clock;
@@ -209,6 +212,7 @@ export class Engine implements LoginEngine {
             ...(options.sharedResults && { shared: options.sharedResults }),
           })
         : undefined;
+    this.untrackedWrites = this.changes && new UntrackedWrites(this.changes);
     this.control = options.control;
     this.log = options.log;
     this.clock = clock;
@@ -437,6 +441,8 @@ export class Engine implements LoginEngine {
     const publishedBefore = this.draining.published;
     const state = this.draining.viewOf(published);
     this.#state = state;
+    if (this.untrackedWrites?.tryEnd(state))
+      this.clients.each((client) => startWriteTracking(client.session, client, this));
     this.writes.recordDelay(longestDelayMs(state));
     // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
     const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);

@@ -343,6 +343,11 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     return link.lost || this.session.currentLinks()[node] !== link;
   }
 
+  abandoned({ id }: NodeLink): void {
+    const pid = this.set.backends[id]?.lastProcessId;
+    if (pid) this.#engine.untrackedWrites?.addOrphan(pid);
+  }
+
   checkShutdown(link: NodeLink): void {
     this.session.guardAsync(this.#reconnect().checkServerAlive(link));
   }

@@ -7,6 +7,7 @@ import type { LoginDeps } from "../auth/startup.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { ServerProbes } from "../backend/server_probes.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
+import type { UntrackedWrites } from "../cache/untracked_writes.ts";
 import type { BackendSet, Pool } from "../pool/pool.ts";
 import type { Slots } from "../pool/slots.ts";
 import type { SlowStandbys } from "../pool/slow_standbys.ts";
@@ -31,6 +32,7 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
    * undefined without both.
    */
   readonly changes: QueryCache | undefined;
+  readonly untrackedWrites: UntrackedWrites | undefined;
   readonly readConsistency: Config["read_consistency"];
   readonly pool: Pool;
   readonly slowStandbys: SlowStandbys;

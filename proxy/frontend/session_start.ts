@@ -56,6 +56,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   router.standardStrings = main.standardStrings;
   router.encoding = encodingIn(main.parameters.get("client_encoding"));
   const transparent = request.replication;
+  const isUntracked = transparent || isReplicated || engine.untrackedWrites?.tryBegin(state);
   const session: Session = new Session({
     ports: owner,
     router,
@@ -63,7 +64,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
     primary: main.node,
     transparent,
-    cache: transparent || isReplicated ? undefined : cacheDepsOf(owner, engine),
+    cache: isUntracked ? undefined : cacheDepsOf(owner, engine),
     replication:
       isReplicated && !transparent ? replicationPorts(owner, engine, () => session) : undefined,
     parameters: main.parameters,
@@ -81,6 +82,16 @@ function inUse({ backends }: BackendSet, { nodes }: ClusterState): readonly Back
     else backend.close();
   }
   return used;
+}
+
+/** Called when the first standby is attached. */
+export function startWriteTracking(
+  session: Session,
+  owner: SessionOwner,
+  engine: EngineServices,
+): void {
+  const deps = cacheDepsOf(owner, engine);
+  if (deps !== undefined && !session.ended) session.requests.startWriteTracking?.(deps);
 }
 
 function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | undefined {

@@ -76,6 +76,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
   #closed = false;
   /** When the lost connection was opened, as a `performance.now()` timestamp. */
   lostOpenedAt = 0;
+  lostProcessId = 0;
   /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
   #usesCurrval = false;
   /** Applies to the last connection, since another client last used it. */
@@ -448,6 +449,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
     const server = this.#detachServer();
     if (server === undefined) return;
     this.lostOpenedAt = server.backend.openedAt;
+    this.lostProcessId = server.backend.processId;
     server.backend.markClosed();
     this.#pool.drop(server);
     this.close(error);

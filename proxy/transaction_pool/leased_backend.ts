@@ -30,6 +30,10 @@ export class LeasedBackend extends Backend {
     return this.lease.server?.backend.processId ?? 0;
   }
 
+  override get lastProcessId(): number {
+    return this.processId || this.lease.lostProcessId;
+  }
+
   /** Only for a lost connection. */
   override get openedAt(): number {
     return this.lease.lostOpenedAt;

@@ -70,6 +70,10 @@ export class PostCommitQueries {
     else if (transactionEndOf(statement) === "commit") this.#mayBeOpen = false;
   }
 
+  assumeOpenTransaction(): void {
+    this.#mayBeOpen = true;
+  }
+
   /** Whether the last thing sent to `links` was a commit, so that an internal query may follow. */
   mayFollow(links: readonly NodeLink[]): boolean {
     if (!this.#changes.areCommitting || this.#mayBeOpen) return false;

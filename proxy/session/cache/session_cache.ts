@@ -423,6 +423,17 @@ export class SessionCache {
     this.#writerPid = this.#deps.pidOf(this.#session.primaryLink);
   }
 
+  /** Tracking starts mid-session, so any open transaction or pending statement may have written. */
+  assumeUnknownWrites(): void {
+    const { primaryLink, responses, transaction } = this.#session;
+    this.freshness?.onPrimaryResponse();
+    const isRunning = !responses.empty || primaryLink.inSegment;
+    if (!isRunning && !transaction.isOpen) return;
+    this.#onSentToPrimary();
+    this.#postCommit.assumeOpenTransaction();
+    this.#changes.assumeUnknownWrites(isRunning);
+  }
+
   /** The client calls a function by its OID. */
   onFunctionCall(): void {
     this.#onSentToPrimary();

@@ -179,6 +179,13 @@ export class SessionChanges {
       this.#session.router.catalog.invalidate();
   }
 
+  /** `mayCommit`: a statement is pending, and may end the transaction. */
+  assumeUnknownWrites(mayCommit: boolean): void {
+    const changes: Changes = { kind: "all" };
+    this.#mayEnd = mayCommit;
+    this.#state = mayCommit ? this.#committing(changes) : { kind: "held", changes };
+  }
+
   /** A function will be called by its OID. */
   onFunctionCall(): void {
     this.#state = this.#nextState({ kind: "all" }, false);

@@ -69,7 +69,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   readonly copyIn = new CopyIn(this);
   readonly effects: ResponseEffects;
   readonly #extended: Extended;
-  /** Undefined when `cache` is. */
+  /** Undefined if the session started without `cache`. */
   readonly #cached: CachedResponses | undefined;
   readonly #queries: SimpleQueries;
   readonly #waiting: WaitingMessage;
@@ -78,8 +78,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   #retiring: RetiringNodes | undefined;
   readonly retryBuffer = new RetryBuffer();
   readonly retainsMessages = false;
-  /** Undefined while the query cache is off. */
-  readonly cache: SessionCache | undefined;
+  /** Undefined unless the query cache or `read_consistency` needs write tracking. */
+  cache: SessionCache | undefined;
   readonly #transparent: boolean;
   #streamed: StreamedSql | undefined;
 
@@ -107,7 +107,6 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.#waiting = new WaitingMessage(this, this.#extended, this.#queries);
     this.effects = new ResponseEffects(this, this.#extended, this.#losses);
     this.cache = options.cache && this.#newCache(options.cache);
-    this.responses.reportsReads = this.cache !== undefined;
     router.requests = this;
     router.statements.locator = this.#extended.locations;
   }
@@ -126,7 +125,19 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       background: internalQueries,
     });
     this.router.freshness = cache.freshness;
+    this.responses.reportsReads = true;
     return cache;
+  }
+
+  startWriteTracking(deps: CacheDeps): void {
+    if (this.cache !== undefined || this.#transparent) return;
+    this.catchUp();
+    // The cached routes would bypass tracking.
+    this.fastPath = undefined;
+    this.#extended.stateless.learner.clear();
+    this.router.stateless.invalidate();
+    this.cache = this.#newCache(deps);
+    this.cache.assumeUnknownWrites();
   }
 
   get observer(): Observer | undefined {
@@ -621,7 +632,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   finished(): void {
-    this.cache?.onClosed();
+    if (this.cache !== undefined) this.cache.onClosed();
+    else if (this.primaryLink.queue.size > 0) this.ports.abandoned?.(this.primaryLink);
     this.out.flush();
   }
 }

@@ -39,6 +39,8 @@ export interface SessionPorts {
    * arrives asynchronously through `Session.onShutdownChecked`.
    */
   checkShutdown(link: NodeLink): void;
+  /** A session without write tracking has left a statement running on the primary. */
+  abandoned?(link: NodeLink): void;
   /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
   primaryNeeded(): void;
   /**

@@ -146,6 +146,8 @@ interface HandlerLifecycle {
   recordLastStatements(): void;
   /** Frees the cached requests of a client that has long been idle. */
   clearRequestCache(): void;
+  /** Enables `read_consistency` in a session that started without a standby. */
+  startWriteTracking?(deps: CacheDeps): void;
   /**
    * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
    * finish first; `Session.onIdle` follows then.
