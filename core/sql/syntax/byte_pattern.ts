@@ -8,12 +8,18 @@ import { mayBeTimeWord } from "./time_expressions.ts";
 /** Non-ASCII placeholders for a number and for the contents of a string. */
 const NUMBER = 0xff;
 const STRING = 0xfe;
+/** A quoted value in a block comment, such as a trace ID. The lowest placeholder. */
+const TAG = 0xfd;
+const ASTERISK = 0x2a;
 const QUOTE = 0x27;
 const BACKSLASH = 0x5c;
 
-const tokens = new RegExp(`("[^"]*"|'[^']*'|${integers.source})`);
+/** Matches only comments without nesting. */
+const blockComment = /\/\*(?:(?!\/\*|\*\/)[\s\S])*\*\//;
+const tokens = new RegExp(`("[^"]*"|'[^']*'|${blockComment.source}|${integers.source})`);
+const commentTokens = new RegExp(`'[^']*'|${integers.source}`, "g");
 /**
- * After a comment or dollar sign a quote may not start a string; after a letter it starts one with
+ * After any other comment or a dollar sign a quote may not start a string; after a letter it starts one with
  * different rules.
  */
 const hidesStrings = /--|\/\*|\$|[\w&]$/;
@@ -30,32 +36,48 @@ export function bytePatternOf(
   const parts = text.split(tokens);
   const isPlain = (part: string, at: number) =>
     at % 2 === 1 || !hidesStrings.test(parts[at + 1]?.[0] === "'" ? part : `${part} `);
-  const substitute = (number: string | undefined, string: string | undefined) =>
+  const substitute = (number: string | undefined, string?: string, tag?: string) =>
     parts
       .map((part, at) => {
         if (at % 2 === 0 || part[0] === '"') return part;
+        if (part[0] === "/") return substituteInComment(part, number, tag);
         if (part[0] !== "'") return number ?? part;
         return string === undefined ? part : `'${string}'`;
       })
       .join("");
   const hasNumbers =
     isSame(substitute("8", undefined)) && isSame(substitute("902345671", undefined));
+  const isLexed = parts.every(isPlain);
+  const hasTags =
+    isLexed &&
+    isSame(substitute(undefined, undefined, "one")) &&
+    isSame(substitute(undefined, undefined, "other"));
   const hasStrings =
-    parts.every(isPlain) &&
-    isSame(substitute(undefined, "one")) &&
-    isSame(substitute(undefined, "other"));
+    isLexed && isSame(substitute(undefined, "one")) && isSame(substitute(undefined, "other"));
   const fixedText = substitute(hasNumbers ? "" : undefined, hasStrings ? "" : undefined);
   if (/\P{ASCII}/u.test(fixedText) || text.includes("\0")) return undefined;
-  const [number, string] = [NUMBER, STRING].map((byte) => String.fromCharCode(byte));
-  const pattern = substitute(hasNumbers ? number : undefined, hasStrings ? string : undefined);
+  const [number, string, tag] = [NUMBER, STRING, TAG].map((byte) => String.fromCharCode(byte));
+  const pattern = substitute(
+    hasNumbers ? number : undefined,
+    hasStrings ? string : undefined,
+    hasTags ? tag : undefined,
+  );
   return Uint8Array.from(pattern, (character) => character.charCodeAt(0));
 }
+
+const substituteInComment = (comment: string, number?: string, tag?: string): string =>
+  comment.replace(commentTokens, (token) => {
+    if (token[0] !== "'") return number ?? token;
+    return tag === undefined || token.includes("*") ? token : `'${tag}'`;
+  });
 
 /**
  * Length of the common prefix of the bytes at `from` and the pattern, up to its first placeholder.
  */
 export function fixedLength(pattern: Uint8Array, bytes: Uint8Array, from: number): number {
-  const end = pattern.findIndex((byte, index) => byte >= STRING || byte !== bytes[from + index]);
+  const end = pattern.findIndex(
+    (byte, index) => isPlaceholder(byte) || byte !== bytes[from + index],
+  );
   return end < 0 ? pattern.length : end;
 }
 
@@ -70,7 +92,7 @@ export function matchesBytes(
   let at = from;
   for (let index = patternFrom; index < pattern.length; index++) {
     const expected = pattern[index] as number;
-    if (expected < STRING) {
+    if (expected < TAG) {
       if (bytes[at++] !== expected) return false;
       continue;
     }
@@ -81,7 +103,7 @@ export function matchesBytes(
   return at === to;
 }
 
-export const isPlaceholder = (byte: number): boolean => byte >= STRING;
+export const isPlaceholder = (byte: number): boolean => byte >= TAG;
 
 /** Where the constant for this placeholder ends; negative when there is none. */
 export function endOfConstant(
@@ -90,7 +112,15 @@ export function endOfConstant(
   from: number,
   to: number,
 ): number {
-  return placeholder === STRING ? endOfString(bytes, from, to) : endOfNumber(bytes, from);
+  if (placeholder === NUMBER) return endOfNumber(bytes, from);
+  return placeholder === STRING ? endOfString(bytes, from, to) : endOfTag(bytes, from, to);
+}
+
+/** Without an asterisk, the value can neither end its comment nor start another. */
+function endOfTag(bytes: Uint8Array, from: number, to: number): number {
+  let at = from;
+  while (at < to && bytes[at] !== QUOTE && bytes[at] !== ASTERISK && bytes[at] !== 0) at++;
+  return at;
 }
 
 /** Negative when no integer begins here that fits int4. */

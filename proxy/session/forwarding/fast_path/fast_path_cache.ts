@@ -16,7 +16,7 @@ import { TransactionBoundary } from "./transaction_boundary.ts";
 /** Maximum size of a cached request, in bytes. */
 export const CACHED_REQUEST_SIZE_MAX = 4096;
 /**
- * Maximum patterns per key. In a query with a comment, for example, string literals change the
+ * Maximum patterns per key. In a query with a line comment, for example, string literals change the
  * pattern but not the key.
  */
 const SAME_KEY_MAX = 4;

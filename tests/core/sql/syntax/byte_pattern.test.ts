@@ -21,6 +21,13 @@ test.each([
   ["SELECT 'a'", "SELECT 'a", false],
   ["SELECT 1 /* 'a' */", "SELECT 1 /* '*/; DELETE FROM t /*' */", false],
   ["SELECT 1 /* 'a' */", "SELECT 2 /* 'a' */", true],
+  ["SELECT 'a' /*traceparent='00-4b-01'*/", "SELECT 'b' /*traceparent='00-f9e-01'*/", true],
+  ["/*route='%2Fa',id=1*/ SELECT 1", "/*route='/b/c',id=23*/ SELECT 2", true],
+  ["SELECT 1 /* 'a' */", "SELECT 1 /* '/*' */", false],
+  ["SELECT 1 /* 'a*b' */", "SELECT 2 /* 'a*b' */", true],
+  ["SELECT /* it's */ a /* it's */", "SELECT /* it's */ f() /* it's */", false],
+  ["SELECT 1 /* /* */ 'a' */", "SELECT 1 /* /* */ '*/, f() /*' */", false],
+  ["SELECT 1 -- /* 'a' */", "SELECT 1 -- /* '\n, f() --' */", false],
   ["SELECT 1 -- 'a'", "SELECT 1 -- '\n; DELETE FROM t --'", false],
   ["SELECT $x$ 'a' $x$", "SELECT $x$ '$x$; DELETE FROM t; SELECT $x$' $x$", false],
   ["SELECT E'a'", "SELECT E'b'", false],
@@ -48,7 +55,10 @@ test("queries that match a pattern normalize identically", () => {
     " ",
   );
   const text = fc.array(piece, { maxLength: 4 }).map((pieces) => pieces.join(""));
-  const frame = fc.tuple(text, text);
+  const frame = fc.oneof(
+    fc.tuple(text, text),
+    fc.tuple(text, text, text, text).map(([a, b, c, d]) => [`${a}/*${b}`, `${c}*/${d}`]),
+  );
   fc.assert(
     fc.property(frame, text, text, ([before, behind], one, other) => {
       const [first, second] = [one, other].map((each) => `SELECT ${before}'${each}'${behind}`);

@@ -158,8 +158,8 @@ describe("the shared cache", () => {
   const hundred = (textOf: (at: number) => string) =>
     Array.from({ length: 100 }, (_, at) => textOf(at));
 
-  test("admits only a few queries that differ in the strings of their comments", () => {
-    expect(knownOf(hundred((at) => `SELECT 1 /* id='a${at}' */`))).toHaveLength(4);
+  test("admits only a few queries that differ in the strings of line comments", () => {
+    expect(knownOf(hundred((at) => `SELECT 1 -- id='a${at}'`))).toHaveLength(4);
   });
 
   test("long numbers leave room for the same query with an integer", () => {
