@@ -134,3 +134,26 @@ test("the default isolation level is queried again after ten seconds, also after
   read(usual);
   expect(lookups).toBe(2);
 });
+
+test("a statement known from another client reuses the route of one with the same tables", () => {
+  const commonRequests = new SharedFastPathCache();
+  /** Returns whether the statement took the fast path. */
+  const transact = (fixture: Fixture, sql: string) => {
+    run(fixture, query("BEGIN"));
+    run(fixture, query(sql));
+    const isFast = fastPathOf(fixture.session)?.isIdle === true;
+    run(fixture, query("COMMIT"));
+    return isFast;
+  };
+  const learned = ["UPDATE t SET n = 1", "SELECT 1"];
+  const similar = ["UPDATE t SET n = 2;", "SELECT 2;"];
+  const different = ["SELECT n FROM t", "SELECT nextval('s')", "INSERT INTO t VALUES (1)"];
+  const warmedUp = (statements: readonly string[]) => {
+    const fixture = new Fixture({ nodes: 2, commonRequests });
+    for (let round = 0; round < 5; round++) for (const sql of statements) transact(fixture, sql);
+    return fixture;
+  };
+  warmedUp([...learned, ...similar, ...different]);
+  const fast = [...similar, ...different].filter((sql) => transact(warmedUp(learned), sql));
+  expect(fast).toEqual(similar);
+});

@@ -3,12 +3,14 @@
  * same for every client, so the engine shares one cache. Statement names in a Bind are per client,
  * and so is their cache.
  */
+import { hash } from "node:crypto";
 import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { requestKey } from "../../protocol/request_keys.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
+import { isBoundAsText } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import { BindRenamer, RequestPattern } from "./request_pattern.ts";
 import { TransactionBoundary } from "./transaction_boundary.ts";
@@ -31,6 +33,8 @@ export class FastPathRequest extends RequestPattern {
   readonly analysis: StatementAnalysis;
   /** Copied from the analysis to save a memory load on the fast path. */
   readonly isRead: boolean;
+  /** Requests with the same key share their routes. */
+  routeKey: FastPathRequest = this;
   /** Whether the Query's literals are function arguments, which may name prepared statements. */
   readonly mayNameStatements: boolean;
   /** The statement that the Bind names; undefined for a Query, and for a request with a Parse. */
@@ -127,13 +131,15 @@ export class FastPathCache {
     return this.#size + sizeOf(cached, bytes) <= this.#sizeMax;
   }
 
+  protected clear(): void {
+    this.#newest.clear();
+    this.#older = emptyMap;
+    this.#size = 0;
+  }
+
   /** Adds an entry built from `bytes`, replacing any other that matches them. */
   add(cached: FastPathRequest, bytes: Uint8Array): void {
-    if (!this.hasRoom(cached, bytes)) {
-      this.#newest.clear();
-      this.#older = emptyMap;
-      this.#size = 0;
-    }
+    if (!this.hasRoom(cached, bytes)) this.clear();
     this.#size += sizeOf(cached, bytes);
     const key = requestKey(bytes);
     const before = this.#newest.get(key);
@@ -159,6 +165,8 @@ const FIXED_NUMBER_MISSES_MIN = 64;
 export class SharedFastPathCache extends FastPathCache {
   /** Cache misses per key. */
   readonly #misses = new Map<number, number>();
+  /** The first request with each `routingSignature`. */
+  readonly #routeKeys = new Map<string, FastPathRequest>();
 
   constructor() {
     super(SHARED_SIZE_MAX);
@@ -181,5 +189,30 @@ export class SharedFastPathCache extends FastPathCache {
   override add(cached: FastPathRequest, bytes: Uint8Array): void {
     super.add(cached, bytes);
     this.#misses.delete(requestKey(bytes));
+    const signature = routingSignature(cached, bytes);
+    if (signature === undefined) return;
+    cached.routeKey = this.#routeKeys.get(signature) ?? cached;
+    this.#routeKeys.set(signature, cached.routeKey);
   }
+
+  protected override clear(): void {
+    super.clear();
+    this.#routeKeys.clear();
+  }
+}
+
+/**
+ * Equal for statements that differ only in columns, conditions and the like, which routing ignores.
+ * Undefined if each client must first send the request on the general path.
+ */
+function routingSignature(
+  { analysis, parse, sql }: FastPathRequest,
+  bytes: Uint8Array,
+): string | undefined {
+  if (!analysis.isStateless || analysis.statement.kind === "transaction") return undefined;
+  // The encoding and the parameter types are checked per client.
+  if (parse && !(isAscii(sql) && isBoundAsText(bytes, 0, parse.length))) return undefined;
+  // `cache` affects only freshness, which is checked for each read.
+  const inputs = { ...analysis, cache: undefined, lastParameter: undefined };
+  return hash("sha256", JSON.stringify([parse === undefined, inputs]), "base64");
 }

@@ -1,6 +1,6 @@
 /**
  * A client's fast-path routes, valid until their cache dependencies change. An application has
- * hundreds of statements but few routes, so each statement costs only a map entry.
+ * hundreds of statements but few routes, so each `routeKey` costs only a map entry.
  */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
@@ -161,7 +161,7 @@ export class FastPathRoutes {
   }
 
   of(cached: FastPathRequest, stage: Stage): FastPathRoute | undefined {
-    return this.#byStage[stage]?.get(cached);
+    return this.#byStage[stage]?.get(cached.routeKey);
   }
 
   /** Whether a request with a route begins a transaction. */
@@ -191,7 +191,7 @@ export class FastPathRoutes {
       route = new FastPathRoute(cached, decision, delivery);
       this.#routes.push(route);
     }
-    this.#byStage[decision.stage] = stageRoutes.set(cached, route);
+    this.#byStage[decision.stage] = stageRoutes.set(cached.routeKey, route);
     return route;
   }
 }
