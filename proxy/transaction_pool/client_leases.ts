@@ -375,7 +375,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   ): void {
     if (label === "Bind") return;
     if (isBegin(analysis.statement) || analysis.multiStatement) this.#leases[node]?.onBegin();
-    if (label !== "Parse" && mayCallNextval(analysis)) this.#leases[node]?.onNextval();
+    if (label !== "Parse") this.#recordSequenceUse(node, analysis);
     if (label !== "Parse" && mayDeallocateAll(analysis)) this.serverOf(node)?.statements.clear();
     const effect = sessionEffectOf(this.pools, node, label, analysis, this.isPinned(node));
     const sessionState =
@@ -383,6 +383,13 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
         ? this.ensureSessionState()
         : this.sessionState;
     sessionState?.record(node, label, sql, analysis, effect);
+  }
+
+  #recordSequenceUse(node: NodeId, analysis: StatementAnalysis): void {
+    const lease = this.#leases[node];
+    if (mayCallNextval(analysis)) lease?.onNextval();
+    if (analysis.readsCurrval) lease?.onCurrval();
+    else if (analysis.counter === "insert") lease?.onInsert(analysis.changedTables[0] ?? "");
   }
 
   /**

@@ -7,6 +7,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { cancelled } from "../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
+import { RESERVATION_MS } from "./currval_usage.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./pipelined_setup.ts";
 import type { ReportedParameters } from "./reported_parameters.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -46,6 +47,14 @@ type LeaseState =
   /** Inspecting and removing session state, usually before release. */
   | "cleaning";
 
+/** Keeps a client's connection between an INSERT and the expected currval() or lastval(). */
+type Reservation = {
+  /** Undefined while the client uses the connection. */
+  server: ServerConnection | undefined;
+  /** Later requests wait their turn, so that a series of INSERTs cannot starve other clients. */
+  deadline: number | undefined;
+};
+
 const noPeer = { kind: "unix" } as const;
 const FLUSH = 0x48;
 /** Generates acquire ids. */
@@ -81,6 +90,9 @@ export class Lease implements Conn, Borrower, ConnHandler {
   #usesCurrval = false;
   /** Applies to the last connection, since another client last used it. */
   #mayHaveCalledNextval = false;
+  /** The target of the last INSERT, until currval() or lastval() follows. */
+  #insertTable: string | undefined;
+  #reservation: Reservation | undefined;
   /** The `acquireId` of the client's last connection. */
   #acquireId = 0;
   readonly peer = noPeer;
@@ -133,7 +145,51 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Called for a statement that may advance a sequence. */
   onNextval(): void {
-    if (this.server !== undefined) this.#mayHaveCalledNextval = true;
+    if (this.server === undefined) return;
+    this.#mayHaveCalledNextval = this.server.mayHaveSequenceState = true;
+  }
+
+  onInsert(table: string): void {
+    this.#insertTable = table;
+    if (this.#pool.currvalUsage.isExpectedAfter(table))
+      this.#reservation ??= { server: undefined, deadline: undefined };
+  }
+
+  /** Called when currval() or lastval() is sent for execution. */
+  onCurrval(): void {
+    this.#insertTable = undefined;
+    this.#endReservation();
+  }
+
+  #endReservation(): void {
+    const server = this.#reservation?.server;
+    this.#reservation = undefined;
+    if (server !== undefined && this.#pool.unreserve(server)) this.#pool.release(server);
+  }
+
+  #expireReservation(): void {
+    const table = this.#insertTable;
+    if (table !== undefined) this.#pool.currvalUsage.onReservationExpired(table);
+    this.#endReservation();
+  }
+
+  #reserve(reservation: Reservation, server: ServerConnection): void {
+    reservation.server = server;
+    reservation.deadline ??= this.#pool.now + RESERVATION_MS;
+    this.#pool.reserve(server, () => this.#expireReservation());
+  }
+
+  #acquireReserved(): ServerConnection | undefined {
+    const reservation = this.#reservation;
+    if (reservation?.server === undefined) return undefined;
+    const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
+    const mayUse = this.#pool.now < deadline && server.canApply(this.settings);
+    if (mayUse && this.#pool.unreserve(server)) {
+      reservation.server = undefined;
+      return server;
+    }
+    this.#expireReservation();
+    return undefined;
   }
 
   /**
@@ -142,7 +198,10 @@ export class Lease implements Conn, Borrower, ConnHandler {
    * connection, the state there is another client's.
    */
   beforeCurrval(): void {
-    if (this.server !== undefined || this.#usesCurrval) return;
+    if (this.server !== undefined) return;
+    this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.now);
+    if (this.#reservation !== undefined) this.#reservation.deadline = undefined;
+    if (this.#usesCurrval) return;
     this.#usesCurrval = true;
     if (!this.#mayHaveCalledNextval) this.clearAffinity();
   }
@@ -162,7 +221,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** The connection that a statement would use now. */
   get next(): ServerConnection | undefined {
-    return this.server ?? this.#pool.peek(this);
+    return this.server ?? this.#reservation?.server ?? this.#pool.peek(this);
   }
 
   /** The pool for which the client waits, which may be that of another server. */
@@ -186,7 +245,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   #request(): void {
-    const server = this.#pool.tryAcquire(this);
+    const server = this.#acquireReserved() ?? this.#pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);
       return;
@@ -216,7 +275,11 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.server = server;
     const { settings, pendingInspection, needsOwnPlans } = this.#owner;
     const isShared = server.acquireId !== this.#acquireId;
-    const mustDiscard = (this.#usesCurrval || needsOwnPlans) && isShared;
+    // A client's first lastval() may follow an INSERT that advanced no sequence.
+    const discardsSequences =
+      this.#usesCurrval || (server.mayHaveSequenceState && this.#pool.currvalUsage.isActive);
+    const mustDiscard = (discardsSequences || needsOwnPlans) && isShared;
+    if (discardsSequences && isShared) server.mayHaveSequenceState = false;
     if (isShared) this.#mayHaveCalledNextval = false;
     this.#acquireId = server.acquireId = ++acquireCount;
     if (server.needsCheck) void this.#beginChecked(server, mustDiscard ? this.#discards : []);
@@ -248,7 +311,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
   /** Statements that clear other clients' state. */
   get #discards(): readonly string[] {
     return [
-      ...(this.#usesCurrval ? ["DISCARD SEQUENCES"] : []),
+      ...(this.#usesCurrval || this.#pool.currvalUsage.isActive ? ["DISCARD SEQUENCES"] : []),
       ...(this.#owner.needsOwnPlans ? ["DISCARD PLANS"] : []),
     ];
   }
@@ -284,6 +347,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
       (error: Error) => {
         this.#state = "idle";
         this.server = undefined;
+        this.#onSetupIncomplete(server);
         if (error instanceof BackendRefused && !server.isOutdated) this.#pool.release(server);
         else this.#pool.drop(server);
         if (!this.#closed) this.#owner.refused(this, error);
@@ -349,7 +413,10 @@ export class Lease implements Conn, Borrower, ConnHandler {
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
   release(): void {
     const server = this.#detachServer();
-    if (server !== undefined) this.#pool.release(server);
+    if (server !== undefined) {
+      if (this.#reservation === undefined || this.#closed) this.#pool.release(server);
+      else this.#reserve(this.#reservation, server);
+    }
     if (this.hasUnsent && !this.#closed) this.acquire();
   }
 
@@ -365,8 +432,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
     if (this.#setup === undefined) return server;
     server?.endSetup(this.#setup);
     this.#setup = undefined;
-    this.clearAffinity(); // the discards may not have run
+    this.#onSetupIncomplete(server);
     return server;
+  }
+
+  /** The discards may not have run. */
+  #onSetupIncomplete(server: ServerConnection | undefined): void {
+    this.clearAffinity();
+    if (server !== undefined) server.mayHaveSequenceState = true;
   }
 
   // ---------------------------------------------------------------- from the server
@@ -460,6 +533,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
     if (this.#closed) return;
     this.#closed = true;
     this.cancelWait();
+    this.#endReservation();
     this.handler.onClose(error);
   }
 
@@ -506,6 +580,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.#closed = true;
     this.handler = noopHandler;
     this.cancelWait();
+    this.#endReservation();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
     if (this.#setup?.isUnconfirmed === true && this.#owner.hasSentTerminate) {

@@ -89,6 +89,8 @@ export class ServerConnection implements FunctionReader {
   readonly statements = new StatementCache();
   /** Identifies the latest acquire; 0 before the first. */
   acquireId = 0;
+  /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
+  mayHaveSequenceState = false;
   /** Whether to close it on release. */
   isOutdated = false;
   /** Removes it from its pool. Cached, since the connection goes idle after nearly every query. */

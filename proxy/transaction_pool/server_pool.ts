@@ -5,6 +5,7 @@
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
+import { CurrvalUsage, RESERVATION_MS } from "./currval_usage.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
@@ -94,6 +95,9 @@ export class ServerPool {
   readonly #all = new Map<ServerConnection, Borrower | undefined>();
   /** Connections still running a disconnected client's statement, with the disconnect time. */
   readonly #abandoned = new Map<ServerConnection, number>();
+  /** Leased connections that await their borrower's next request, with their expiry timers. */
+  readonly #reserved = new Map<ServerConnection, ReturnType<typeof setTimeout>>();
+  readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
   #opening = 0;
   /**
@@ -119,6 +123,9 @@ export class ServerPool {
     this.#mayHaveExcess = deps.caps?.areSet === true;
   }
 
+  get now(): number {
+    return this.#deps.clock();
+  }
   get size(): number {
     return this.#all.size + this.#opening;
   }
@@ -317,15 +324,29 @@ export class ServerPool {
     for (const borrower of all) borrower.refused(error);
   }
 
+  /** Keeps a clean connection for its borrower. `onTimeout` must call `unreserve`. */
+  reserve(server: ServerConnection, onTimeout: () => void): void {
+    if (!isReusable(server) || !this.has(server)) {
+      this.drop(server);
+      return;
+    }
+    this.#reserved.set(server, setTimeout(onTimeout, RESERVATION_MS));
+    this.#deps.watch(server);
+  }
+
+  /** Returns false if the connection was dropped. Otherwise the borrower must use or release it. */
+  unreserve(server: ServerConnection): boolean {
+    clearTimeout(this.#reserved.get(server));
+    return this.#reserved.delete(server);
+  }
+
   /** Hands the connection to the oldest waiter, or returns it to the pool. */
   release(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
     const { lifeMs } = this.#deps.limits();
     const now = this.#deps.clock();
     const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
-    const isUnusable =
-      server.isOutdated || isExpired || server.backend.closed || server.backend.mayBeCancelled;
-    if (isUnusable || (this.#mayHaveExcess && this.#isExcess(server))) {
+    if (isExpired || !isReusable(server) || (this.#mayHaveExcess && this.#isExcess(server))) {
       this.drop(server);
       return;
     }
@@ -390,6 +411,7 @@ export class ServerPool {
   /** Stops counting a leased connection. It stays open until its borrower drops it. */
   detach(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
+    this.unreserve(server);
     this.#isRefused = false;
     this.#deps.caps?.admit();
     if (this.wantsMore) this.#openIfAllowed();
@@ -435,6 +457,7 @@ export class ServerPool {
     for (const [server, since] of this.#abandoned)
       if (now - since >= ABANDONED_MS) this.#deps.cancel(server);
     this.#ageIdle(limits, now);
+    this.currvalUsage.tick(now);
     const mayFill =
       this.#deps.isServing() && this.#deps.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
@@ -489,11 +512,13 @@ export class ServerPool {
 
   #expire(test: (server: ServerConnection) => boolean): void {
     for (const server of this.#all.keys()) server.isOutdated ||= test(server);
-    for (const server of [...this.#idle, ...this.#abandoned.keys()].filter(test)) this.drop(server);
+    const unused = [...this.#idle, ...this.#reserved.keys(), ...this.#abandoned.keys()];
+    for (const server of unused.filter(test)) this.drop(server);
   }
 
   /** Whether any borrower is not blocked. Usually true of the first. */
   get hasActiveBorrower(): boolean {
+    if (this.#reserved.size > 0) return true; // reservations expire
     for (const borrower of this.#all.values())
       if (
         borrower !== undefined &&
@@ -508,6 +533,9 @@ export class ServerPool {
     return [...this.#all.values()].filter((borrower) => borrower !== undefined);
   }
 }
+
+const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
+  !isOutdated && !backend.closed && !backend.mayBeCancelled;
 
 /** The index of the best idle connection for the borrower; -1 if none. */
 function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): number {

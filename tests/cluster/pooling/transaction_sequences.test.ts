@@ -132,3 +132,49 @@ test("a client returns to its last connection, though another one became idle la
   expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
   await Promise.all([client.terminate(), other.terminate()]);
 }, 120_000);
+
+/** A pool of one connection that has seen lastval() after an INSERT. */
+async function poolUsingLastval() {
+  const connect = await poolOf(1);
+  const first = await connect();
+  await first.rows(insert);
+  await first.rows("SELECT lastval()");
+  await first.terminate();
+  return connect;
+}
+
+test("lastInsertId() works for new clients while others wait for the connection", async () => {
+  const connect = await poolUsingLastval();
+  const request = async () => {
+    const client = await connect();
+    for (let n = 0; n < 5; n++) {
+      await exchange(client, parse("pdo", insert));
+      const own = outcome(await exchange(client, bind("pdo"), execute()));
+      await client.rows("DEALLOCATE pdo");
+      expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
+    }
+    await client.terminate();
+  };
+  await Promise.all([request(), request(), request()]);
+}, 120_000);
+
+test("a first call after an INSERT without a sequence finds no other client's value", async () => {
+  const connect = await poolUsingLastval();
+  const client = await connect();
+  await client.rows("INSERT INTO child VALUES (1)");
+  expect(outcome(await client.query("SELECT lastval()"))).toBe(NOT_DEFINED);
+  await client.terminate();
+}, 120_000);
+
+test("a series of INSERTs does not starve other clients", async () => {
+  const connect = await poolUsingLastval();
+  const [writer, reader] = [await connect(), await connect()];
+  await writer.rows(insert);
+  let isServed = false;
+  const read = reader.query("SELECT 1").finally(() => {
+    isServed = true;
+  });
+  while (!isServed) await writer.rows(insert);
+  expect(outcome(await read)).toBe("1");
+  await Promise.all([writer.terminate(), reader.terminate()]);
+}, 120_000);

@@ -8,6 +8,7 @@ import { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/transaction_pool/client_leases.ts";
 import { CodeSummaries } from "../../../proxy/transaction_pool/code/code_summaries.ts";
 import { ImplicitCode } from "../../../proxy/transaction_pool/code/implicit_code.ts";
+import { CurrvalUsage } from "../../../proxy/transaction_pool/currval_usage.ts";
 import type { Lease } from "../../../proxy/transaction_pool/lease.ts";
 import type { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
 import { ServerPool } from "../../../proxy/transaction_pool/server_pool.ts";
@@ -416,7 +417,7 @@ async function examined(sql: string, examination: Examination) {
       beginChanges: () => undefined,
       deallocateAll: async () => {},
     };
-    return { tryAcquire: () => server, release() {} };
+    return { tryAcquire: () => server, release() {}, currvalUsage: new CurrvalUsage() };
   };
   const links = [new NodeLink(primary, conn), new NodeLink(standby, conn)];
   const cleaning: Promise<void>[] = [];

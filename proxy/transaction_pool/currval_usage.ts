@@ -1,0 +1,42 @@
+/**
+ * Learns which INSERTs a pool's clients follow with currval() or lastval() in a later transaction,
+ * as PDO's lastInsertId() does. This is per pool because PHP clients often live for one request.
+ */
+
+/** How long a connection stays reserved for the call after an INSERT. */
+export const RESERVATION_MS = 200;
+/** A single manual call must not slow the pool permanently. */
+const ACTIVE_MS = 600_000;
+const TABLES_MAX = 10_000;
+
+export class CurrvalUsage {
+  /** Whether any client made such a call recently. */
+  isActive = false;
+  #calledAt = 0;
+  /** By table: whether a call has ever followed an INSERT. */
+  readonly #isFollowed = new Map<string, boolean>();
+
+  isExpectedAfter(table: string): boolean {
+    return this.isActive && this.#isFollowed.get(table) !== false;
+  }
+
+  /** `table` is the target of the client's last INSERT. */
+  onCall(table: string | undefined, now: number): void {
+    this.isActive = true;
+    this.#calledAt = now;
+    if (table !== undefined) this.#record(table, true);
+  }
+
+  onReservationExpired(table: string): void {
+    if (!this.#isFollowed.has(table)) this.#record(table, false);
+  }
+
+  #record(table: string, isFollowed: boolean): void {
+    if (this.#isFollowed.size >= TABLES_MAX) this.#isFollowed.clear();
+    this.#isFollowed.set(table, isFollowed);
+  }
+
+  tick(now: number): void {
+    if (now - this.#calledAt >= ACTIVE_MS) this.isActive = false;
+  }
+}
