@@ -140,7 +140,7 @@ export function permanentPinReason(analysis: StatementAnalysis, sql: string): st
     !analysis.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
   const called = isBlock ? undefined : findPinningFunction(analysis.userFunctions);
   if (called !== undefined) return `${called}()`;
-  if (names.includes(undefined)) return "set_config() of a computed name";
+  if (names.includes(undefined)) return COMPUTED_NAME;
   // pgpool would have to convert the name from the client's encoding.
   return names.every((name) => isAscii(name ?? "")) ? undefined : "name of a setting beyond ASCII";
 }
@@ -335,6 +335,7 @@ export function parseSessionState(
   };
 }
 
+export const COMPUTED_NAME = "set_config() of a computed name";
 const NON_TRANSFERABLE = "privileged setting";
 export const UNREADABLE = "settings that cannot be read";
 

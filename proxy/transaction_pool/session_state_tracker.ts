@@ -10,6 +10,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { NodeStatementLabel, Restoration } from "../session/handler/ports.ts";
 import { maySet } from "../session/protocol/effects.ts";
+import { hasBoundSettingName } from "../session/statements/bound_settings.ts";
 import { Assignments } from "./assignments.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isPermissionDenied, type ServerConnection } from "./server_connection.ts";
@@ -21,6 +22,7 @@ import {
   settingsLike,
 } from "./session_settings.ts";
 import {
+  COMPUTED_NAME,
   customSettingsIn,
   isPinnedBySettings,
   mayUnpin,
@@ -86,6 +88,8 @@ export class SessionStateTracker {
   #hasStatefulParse = false;
   /** Likewise for one prepared by SQL PREPARE and run by Bind. */
   #hasStatefulPrepare = false;
+  /** Whether a Parse had `set_config($1, …)`, whose name is unknown if SQL EXECUTE runs it. */
+  #hasUnboundName = false;
 
   constructor(deps: TrackerDeps) {
     this.#deps = deps;
@@ -161,7 +165,8 @@ export class SessionStateTracker {
     effect: SessionEffect,
   ): void {
     const changesState = effect === "text" || effect === "named";
-    if (changesState) this.#recordStateChange(node, sql, analysis);
+    if (label === "Parse" && hasBoundSettingName(analysis)) this.#hasUnboundName = true;
+    else if (changesState) this.#recordStateChange(node, sql, analysis);
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
     if (label === "Parse" || preparesBySql)
       this.#hasStatefulParse ||= changesState || affectsParsing(analysis);
@@ -176,6 +181,7 @@ export class SessionStateTracker {
     if (effect === "nothing" && !executes && !unpins) return;
     const state = this.#stateOf(node);
     this.isDirty = state.needsInspection = true;
+    if (this.#hasUnboundName && analysis.executed.length > 0) state.permanentPin = COMPUTED_NAME;
     state.setBySql ||= executes || maySet(analysis);
     state.ranAlone ||= analysis.destination !== "both" && !analysis.onlySettings;
     const isNamed =

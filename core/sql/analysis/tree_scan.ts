@@ -30,6 +30,8 @@ export type NodeSettingScope = "nothing" | "transaction" | "session";
 export type SettingChange = {
   /** In lower case. "" stands for all settings that RESET ALL resets; undefined for a name that is computed. */
   readonly name: string | undefined;
+  /** The `n` of `set_config($n, …)`. */
+  readonly nameParameter?: number | undefined;
   /** `maybe_reset`: set_config() with NULL, which may never be evaluated. */
   readonly to: "value" | "reset" | "maybe_reset";
   readonly isLocal: boolean;
@@ -255,10 +257,23 @@ function setConfigChange(call: unknown): SettingChange | undefined {
   const isLocal = childNode(bareConstant(last), "boolval");
   return {
     name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
+    nameParameter: textParameterOf(first),
     to: flagField(bareConstant(value), "isnull") ? "maybe_reset" : "value",
     isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
     isCall: true,
   };
+}
+
+/** The `n` of `$n`, `$n::text` or `$n::varchar`. Other casts may change the value. */
+function textParameterOf(value: unknown): number | undefined {
+  const cast = unwrap(value, "TypeCast");
+  if (cast !== undefined) {
+    const type = childNode(cast, "typeName") ?? emptyNode;
+    const isText = /^(?:pg_catalog\.)?(?:text|varchar)$/.test(typeNameOf(type).join("."));
+    if (!isText || childList(type, "typmods").length > 0) return undefined;
+  }
+  const parameter = unwrap(cast === undefined ? value : anyField(cast, "arg"), "ParamRef");
+  return parameter && parameterOf(parameter);
 }
 
 /** The constant, also below a cast. */

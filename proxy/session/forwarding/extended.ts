@@ -20,6 +20,7 @@ import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { isAllowedWhenAborted, mayCommitInternally } from "../protocol/transaction_ends.ts";
+import { hasBoundSettingName, withBoundSettingNames } from "../statements/bound_settings.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { alreadyOpen } from "../statements/internal_statements.ts";
 import { parameterCountError } from "../statements/parameters.ts";
@@ -190,6 +191,8 @@ export class Extended {
     session.nodes.whenSent(links, (link) =>
       session.ports.recorder.sent(link, "Bind", statement.sql, statement.analysis, reason),
     );
+    if (hasBoundSettingName(analysis))
+      bound.boundAnalysis = withBoundSettingNames(analysis, bytes.subarray(nameEnd + 1, end));
     this.stateless.bound();
     session.responses.expect("Bind", main, links, bound);
     if (statement.shared === undefined) session.out.forwardAll(links, at, end);
@@ -245,7 +248,13 @@ export class Extended {
     session.segment.onExecute(analysis, links);
     session.ports.recorder.statement(sql);
     session.nodes.whenSent(links, (link) =>
-      session.ports.recorder.sent(link, "Execute", sql, analysis, portal.why),
+      session.ports.recorder.sent(
+        link,
+        "Execute",
+        sql,
+        portal.boundAnalysis ?? analysis,
+        portal.why,
+      ),
     );
     // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
     if (!analysis.containsTransactionEnd) session.router.onSent(analysis);

@@ -299,6 +299,8 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   isOpen: "yes" | "maybe" | "no" = "yes";
   /** The name's prior portal, restored if this Bind is discarded. */
   previous: this | undefined;
+  /** The statement's analysis with the setting names from the Bind, if it has any. */
+  boundAnalysis: StatementAnalysis | undefined;
   #state: BindState = "sent";
 
   constructor(name: string, statement: S, links: readonly L[], why: RouteReason, segment: number) {

@@ -1,0 +1,41 @@
+/** Resolves the setting name in `set_config($1, …)` from a Bind, so that it need not pin the client. */
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
+import { latin1Text } from "../protocol/messages.ts";
+import { int32 } from "../protocol/server_frames.ts";
+import { int16 } from "./parameters.ts";
+
+/** A parameter of type `name` is truncated to this length. */
+const NAME_LENGTH_MAX = 63;
+/** These characters are the same in every client encoding, in text and binary format. */
+const plainName = /^[\w.]+$/;
+
+/** Only for SELECT: the parameters inside a PREPARE or a function body are not those of the Bind. */
+export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnalysis): boolean =>
+  statement.kind === "select" &&
+  settingChanges.some(({ nameParameter, isLocal }) => nameParameter !== undefined && !isLocal);
+
+/** `values` is the Bind from its format codes on, and may be incomplete. */
+export function withBoundSettingNames(
+  analysis: StatementAnalysis,
+  values: Uint8Array,
+): StatementAnalysis {
+  const settingChanges = analysis.settingChanges.map((change) =>
+    change.nameParameter === undefined
+      ? change
+      : { ...change, name: boundName(values, change.nameParameter) },
+  );
+  return { ...analysis, settingChanges };
+}
+
+function boundName(values: Uint8Array, parameter: number): string | undefined {
+  const countAt = 2 + 2 * int16(values, 0);
+  if (parameter > int16(values, countAt)) return undefined;
+  let at = countAt + 2;
+  for (let n = 1; n < parameter; n++) at += 4 + Math.max(0, int32(values, at));
+  const length = int32(values, at);
+  const end = at + 4 + length;
+  if (length <= 0 || length > NAME_LENGTH_MAX || end > values.length) return undefined;
+  const name = latin1Text(values, at + 4, end);
+  return plainName.test(name) ? settingName(name) : undefined;
+}
