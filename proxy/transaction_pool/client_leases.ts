@@ -439,7 +439,9 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
 
   /** The nodes to which the client has a connection now. */
   get nodesInUse(): readonly NodeId[] {
-    return this.#leases.flatMap((lease) => (lease?.server === undefined ? [] : [lease.node]));
+    const nodes: NodeId[] = [];
+    for (const lease of this.#leases) if (lease?.server !== undefined) nodes.push(lease.node);
+    return nodes;
   }
 
   /** Called once a second. */
@@ -514,15 +516,15 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
-    if (!session.busy || awaited !== undefined) this.#releaseIdleLeases(session, awaited);
+    if (!session.busy || awaited !== undefined) this.#releaseIdleLeases(session, awaited, session.busy);
   }
 
   inspectNow(): void {
     const { activeSession: session } = this.host;
-    if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited);
+    if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited, true);
   }
 
-  #releaseIdleLeases(session: Session, awaited: Lease | undefined): void {
+  #releaseIdleLeases(session: Session, awaited: Lease | undefined, isMessageWaiting: boolean): void {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;
@@ -532,7 +534,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
         if (session.primaryLink === link) this.#reported = lease.server.reported;
-        release(this, session, lease, link);
+        release(this, session, lease, link, isMessageWaiting);
       }
     }
   }

@@ -37,11 +37,13 @@ type ReleaseContext = {
   readonly server: ServerConnection;
 };
 
+/** If `isMessageWaiting`, an inspection completes asynchronously and then resumes the session. */
 export function release(
   client: ReleasingClient,
   session: Session,
   lease: Lease,
   link: NodeLink,
+  isMessageWaiting: boolean,
 ): void {
   const { node, server } = lease;
   if (server === undefined) return;
@@ -49,16 +51,24 @@ export function release(
   if (lease.awaitsFirstResponse) {
     session.released(link);
     lease.release();
-  } else if (
-    client.sessionState?.onIdle(node) === true ||
-    (server.hasParameterDrift && !client.isPinned(node))
-  ) {
+    return;
+  }
+  const { sessionState } = client;
+  const mayHaveChanged =
+    sessionState?.onIdle(node) === true || (server.hasParameterDrift && !client.isPinned(node));
+  const isInferred =
+    mayHaveChanged &&
+    !isMessageWaiting &&
+    sessionState?.tryInfer(node, server, session.primaryLink === link) === true;
+  if (mayHaveChanged && !isInferred) {
     session.guardAsync(clean({ client, session, lease, link, server }, true));
   } else if (!client.isPinned(node)) {
     if (session.released(link) !== false) server.needsDeallocate = true;
     if (server.needsDeallocate)
       session.guardAsync(clean({ client, session, lease, link, server }, false));
     else lease.release();
+    if (isInferred && client.nodesInUse.every((id) => id === node))
+      session.router.onSettingsReplayable();
   }
 }
 

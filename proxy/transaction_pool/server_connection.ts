@@ -206,6 +206,17 @@ export class ServerConnection implements FunctionReader {
     return this.changes;
   }
 
+  /** Updates `settings` from the named changes. Returns false if that needs a query. */
+  inferSettings(): boolean {
+    const inferred = this.changes?.infer(this.reported);
+    if (inferred === undefined || inferred.checksLocks || inferred.unresolved.length > 0)
+      return false;
+    this.changes = undefined;
+    this.settings = settingsOf(inferred.known);
+    this.#updateBaseline();
+    return true;
+  }
+
   /** Derives session state from named changes. Undefined if `inspect` is needed. */
   async inspectNamed(changes: NamedChanges): Promise<NamedState | undefined> {
     const inferred = changes.infer(this.reported);

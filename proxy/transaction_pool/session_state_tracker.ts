@@ -74,6 +74,11 @@ class NodeState {
   permanentPin: string | undefined;
 }
 
+function hasAllNames(settings: SessionSettings, required: SessionSettings): boolean {
+  for (const name of required.values.keys()) if (!settings.values.has(name)) return false;
+  return true;
+}
+
 export class SessionStateTracker {
   /**
    * Whether any node needs inspection, is pinned or cannot share parses. Cached because every query
@@ -253,6 +258,20 @@ export class SessionStateTracker {
 
   // ---------------------------------------------------------------- inspection
 
+  /** Like `inspect`, but synchronous. Returns false if a query is needed or a pin is involved. */
+  tryInfer(node: NodeId, server: ServerConnection, isPrimary: boolean): boolean {
+    const state = this.#stateOf(node);
+    if (state.hasUnnamed || state.needsResetAll || state.pinReason || state.permanentPin)
+      return false;
+    const { settings } = server;
+    if (this.#deps.client.pendingInspection !== undefined || !server.inferSettings()) return false;
+    if ((state.ranAlone || isPrimary) && server.settings !== settings)
+      this.#mergeSettings(server.settings, settings, isPrimary);
+    state.ranAlone = state.setBySql = false;
+    state.assignments = undefined;
+    return true;
+  }
+
   /**
    * Reads the session state; the client can use no other connection meanwhile. On failure, a client
    * that may have changed settings is terminated. If only its current role lacks the privilege, it
@@ -344,6 +363,10 @@ export class SessionStateTracker {
   #mergeSettings(found: SessionSettings, initial: SessionSettings, isPrimary: boolean): void {
     const now = found.values;
     const { client, startup } = this.#deps;
+    if (isPrimary && client.settings === initial && hasAllNames(found, startup)) {
+      client.settings = found;
+      return;
+    }
     const values = new Map(client.settings.values);
     // A statement may have changed a setting on one node only. The others must not undo that.
     for (const name of new Set([...initial.values.keys(), ...now.keys()])) {
