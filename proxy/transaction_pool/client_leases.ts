@@ -508,7 +508,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     const { server } = lease;
     const isUnchanged =
       server !== undefined && !server.needsDeallocate && !server.hasParameterDrift;
-    if (isUnchanged && this.sessionState?.isDirty !== true && !lease.isBusy) lease.release();
+    if (isUnchanged && !lease.isBusy && this.sessionState?.clearLocalState(lease.node) !== false)
+      lease.release();
     else this.#releaseIfIdle();
   }
 
@@ -516,7 +517,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     const awaited = session.busy ? this.#awaited : undefined;
-    if (!session.busy || awaited !== undefined) this.#releaseIdleLeases(session, awaited, session.busy);
+    if (!session.busy || awaited !== undefined)
+      this.#releaseIdleLeases(session, awaited, session.busy);
   }
 
   inspectNow(): void {
@@ -524,7 +526,11 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited, true);
   }
 
-  #releaseIdleLeases(session: Session, awaited: Lease | undefined, isMessageWaiting: boolean): void {
+  #releaseIdleLeases(
+    session: Session,
+    awaited: Lease | undefined,
+    isMessageWaiting: boolean,
+  ): void {
     const isSetting = this.#isSettingOn(session.primaryLink);
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy) continue;

@@ -246,6 +246,12 @@ export class SessionStateTracker {
     return true;
   }
 
+  /** Like `onIdle`, but does nothing if the node needs inspection. Returns whether all nodes are clean. */
+  clearLocalState(node: NodeId): boolean {
+    if (!this.needsInspection(node)) this.onIdle(node);
+    return !this.isDirty;
+  }
+
   /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
   onIdle(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
