@@ -18,6 +18,9 @@ const ABANDONED_MS = 1000;
 const PROBE_MS = 5000;
 /** A wait this long suggests a deadlock with the connection holders. */
 const STALLED_MS = 2000;
+/** A waiter is overtaken by at most this many clients, and only during its first `OVERTAKE_MS`. */
+const OVERTAKERS_MAX = 16;
+const OVERTAKE_MS = 100;
 
 /** A lease that needs a connection. */
 export interface Borrower extends Waiter {
@@ -340,7 +343,7 @@ export class ServerPool {
     return this.#reserved.delete(server);
   }
 
-  /** Hands the connection to the oldest waiter, or returns it to the pool. */
+  /** Hands the connection to a waiter, or returns it to the pool. */
   release(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
     const { lifeMs } = this.#deps.limits();
@@ -350,7 +353,7 @@ export class ServerPool {
       this.drop(server);
       return;
     }
-    const next = this.#waiting.first;
+    const next = this.#waiterFor(server, now);
     if (next === undefined || this.#idle.length > 0 || !server.canApply(next.settings)) {
       this.#addIdle(server);
       if (next !== undefined) this.serve();
@@ -362,9 +365,21 @@ export class ServerPool {
     next.onGranted(server);
   }
 
-  #endWait(first: Borrower, now: number): void {
-    this.waitedMs += now - (this.#waiting.since ?? now);
-    this.#waiting.remove(first);
+  /** Prefers a waiter with the connection's settings, which needs no setup. */
+  #waiterFor({ settings }: ServerConnection, now: number): Borrower | undefined {
+    const { first, since = now } = this.#waiting;
+    if (first === undefined || first.settings === settings || now - since >= OVERTAKE_MS)
+      return first;
+    for (let offset = 1; offset <= OVERTAKERS_MAX; offset++) {
+      const waiter = this.#waiting.afterFirst(offset);
+      if (waiter?.settings === settings) return waiter;
+    }
+    return first;
+  }
+
+  #endWait(waiter: Borrower, now: number): void {
+    this.waitedMs += now - (this.#waiting.sinceOf(waiter) ?? now);
+    this.#waiting.remove(waiter);
   }
 
   #isExcess(server: ServerConnection): boolean {

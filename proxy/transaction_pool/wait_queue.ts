@@ -30,6 +30,16 @@ export class WaitQueue<T extends Waiter> {
     return this.size === 0 ? undefined : this.#times[this.#head];
   }
 
+  /** The waiter that was enqueued `offset` places after the first, unless it has left. */
+  afterFirst(offset: number): T | undefined {
+    return this.#waiters[this.#head + offset];
+  }
+
+  /** Enqueue time of a queued waiter. */
+  sinceOf({ position = -1 }: T): number | undefined {
+    return this.#times[position - this.#dropped];
+  }
+
   all(): T[] {
     return this.#waiters.filter((waiter) => waiter !== undefined);
   }

@@ -98,6 +98,24 @@ test("the pool respects its size and serves clients in FIFO order", async () => 
   expect(new Client().ask(pool).server).toBeUndefined();
 });
 
+test.each([
+  [0, 16],
+  [100, 0],
+])("after %d ms, %d waiters with matching settings overtake the first", async (ms, count) => {
+  const fixture = new Fixture({ size: 1 });
+  const { pool } = fixture;
+  const holder = new Client().ask(pool);
+  await settle();
+  const first = new Client();
+  first.settings = settingsOf(new Map([["search_path", "tenant"]]));
+  first.ask(pool);
+  const others = Array.from({ length: 30 }, () => new Client().ask(pool));
+  fixture.now += ms;
+  for (let n = 0; n <= count; n++) pool.release(holder.server as ServerConnection);
+  expect(first.server).toBe(holder.server);
+  expect(others.filter(({ server }) => server !== undefined)).toHaveLength(count);
+});
+
 test("a client without a connection may get one to a server that was restarted", async () => {
   const { pool } = new Fixture();
   const lease = new Lease(nodeId(1), pool, {} as LeaseOwner);
