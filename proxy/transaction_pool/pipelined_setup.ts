@@ -32,6 +32,21 @@ const beginMessages = concatenated([parseOf("", "BEGIN"), run]);
 const commitMessages = concatenated([parseOf("", "COMMIT"), run, closeOf("")]);
 const noBytes = new Uint8Array();
 
+const CACHE_SIZE_MAX = 2000;
+const CACHED_SQL_LENGTH_MAX = 500;
+/** The same statements precede nearly every transaction when tenants share a pool. */
+const messagesBySql = new Map<string, Uint8Array>();
+
+function messagesOf(sql: string): Uint8Array {
+  let messages = messagesBySql.get(sql);
+  if (messages === undefined) {
+    messages = concatenated([parseOf("", sql), run]);
+    if (messagesBySql.size >= CACHE_SIZE_MAX) messagesBySql.clear();
+    if (sql.length <= CACHED_SQL_LENGTH_MAX) messagesBySql.set(sql, messages);
+  }
+  return messages;
+}
+
 type State =
   | "unsent"
   | "sent"
@@ -102,7 +117,7 @@ export class PipelinedSetup {
       if (bytes.length === HEADER_SIZE && bytes[0] === FRONTEND.Flush) return true;
       this.#state = "sent";
       pieces.push(beginMessages);
-      for (const sql of this.#statements) pieces.push(parseOf("", sql), run);
+      for (const sql of this.#statements) pieces.push(messagesOf(sql));
       pieces.push(commitMessages);
     }
     const skippable = this.#takeSkippable(bytes);

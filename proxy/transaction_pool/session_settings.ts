@@ -105,6 +105,27 @@ const resetRole = (from: SessionSettings): readonly string[] => [
   ...(hasRole(from) ? userResets : []),
 ];
 
+/** A SET statement or a set_config() call. */
+type Setter = Readonly<{ name: string; value: string; sql: string; isCall: boolean }>;
+
+const setterCache = new WeakMap<SessionSettings, readonly Setter[]>();
+
+function settersOf(settings: SessionSettings): readonly Setter[] {
+  let setters = setterCache.get(settings);
+  if (setters === undefined) {
+    setters = [...settings.values].filter(([name]) => !isRoleSetting(name)).map(setterOf);
+    setterCache.set(settings, setters);
+  }
+  return setters;
+}
+
+function setterOf([name, value]: readonly [string, string]): Setter {
+  const list = commonSettings.has(name) ? argumentsOfSet(name, value) : undefined;
+  const isCall = list === undefined;
+  const sql = isCall ? setConfigSql(name, valueSql(name, value)) : `SET ${name} TO ${list}`;
+  return { name, value, sql, isCall };
+}
+
 function changeValues(from: SessionSettings, to: SessionSettings): readonly string[] {
   const statements: string[] = [];
   const calls: string[] = [];
@@ -113,12 +134,8 @@ function changeValues(from: SessionSettings, to: SessionSettings): readonly stri
     if (commonSettings.has(name)) statements.push(`RESET ${name}`);
     else calls.push(setConfigSql(name, "NULL"));
   }
-  for (const [name, value] of to.values) {
-    if (from.values.get(name) === value || isRoleSetting(name)) continue;
-    const list = commonSettings.has(name) ? argumentsOfSet(name, value) : undefined;
-    if (list !== undefined) statements.push(`SET ${name} TO ${list}`);
-    else calls.push(setConfigSql(name, valueSql(name, value)));
-  }
+  for (const { name, value, sql, isCall } of settersOf(to))
+    if (from.values.get(name) !== value) (isCall ? calls : statements).push(sql);
   if (calls.length > 0) statements.push(`SELECT ${calls.join(", ")}`);
   return statements;
 }
