@@ -29,6 +29,16 @@ import {
 } from "./catalog_names.ts";
 import { underlyingRelationsSql } from "./catalog_sql.ts";
 import { ddlNamesSql } from "./ddl_functions.ts";
+import {
+  aggregateCalls,
+  checkedFunctions,
+  compiled,
+  isPure,
+  isTableFree,
+  isTrustedImmutable,
+  isUserDefined,
+  SPATIAL_REF_SYS,
+} from "./trusted_functions.ts";
 
 /**
  * The properties of the relations of this name. For a view or a parent table they include those of all
@@ -54,7 +64,7 @@ export type FunctionEffect =
    * The result depends only on the arguments, and the function runs no user's code that could read tables.
    */
   | "plain"
-  /** A read-only built-in function whose result may change. */
+  /** A read-only built-in function, or one that accesses no table. Its result may change. */
   | "reads"
   /** A user's function that is not volatile, but may change settings. */
   | "runs"
@@ -76,6 +86,8 @@ export type DatabaseInfo = {
   readonly rowFunctions: readonly string[];
   /** Functions that run DDL, and tables with such a trigger. */
   readonly ddlNames?: readonly string[];
+  /** Functions whose overloads all access no table and change no setting. */
+  readonly tableFreeFunctions?: readonly string[];
 };
 
 // ---------------------------------------------------------------- results
@@ -106,6 +118,7 @@ export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo
     triggers,
     rowFunctions,
     ddlNames,
+    tableFreeFunctions,
   } = value as {
     readonly [field: string]: unknown;
   };
@@ -117,10 +130,15 @@ export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo
     cascades: [...pairsOf(cascades)],
     rowFunctions: namesOf(rowFunctions),
     ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
+    ...(Array.isArray(tableFreeFunctions) && { tableFreeFunctions: namesOf(tableFreeFunctions) }),
+  };
+  const known = {
+    opaqueTables: new Set(result.opaqueTables),
+    tableFreeFunctions: new Set(result.tableFreeFunctions),
   };
   for (const [code, tables] of triggerSourcesOf(triggers)) {
     // The code may use a user-defined operator or cast.
-    const written = overridesBuiltins ? undefined : tablesWrittenBy(code);
+    const written = overridesBuiltins ? undefined : tablesWrittenBy(code, known);
     if (written === undefined) result.opaqueTables.push(...tables);
     else
       for (const name of written) for (const table of tables) result.cascades.push([table, name]);
@@ -271,7 +289,7 @@ const ignoredSettings = [
 
 /** The catalogs that `databaseSql` reads. */
 const databaseCatalogs =
-  "aggregate attrdef cast class constraint depend inherits language namespace operator proc rewrite trigger".split(
+  "aggregate attrdef cast class constraint depend extension inherits language namespace operator proc rewrite trigger".split(
     " ",
   );
 
@@ -293,31 +311,20 @@ const settingsSql =
   "AND s.source OPERATOR(pg_catalog.<>) 'default' " +
   `AND s.name OPERATOR(pg_catalog.<>) ALL ('{${ignoredSettings.join()}}'::pg_catalog.text[]))`;
 
-const FIRST_USER_OID = "16384";
 /** In characters. Longer trigger sources are not analyzed. */
 const CODE_MAX = "10000";
-const isUserDefined = (alias: string): string =>
-  `${alias}.oid OPERATOR(pg_catalog.>=) ${FIRST_USER_OID}::pg_catalog.oid`;
-/** Whether the function is compiled (languages `internal` and `c`), and so runs no users' SQL. */
-const compiled = (alias: string): string =>
-  `${alias}.prolang ${EQUALS} ANY ('{12,13}'::pg_catalog.oid[])`;
 
-/** Whether it is an aggregate with a support function that matches the condition. */
-const aggregateCalls = (alias: string, what = ""): string =>
-  "EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS f WHERE f.oid OPERATOR(pg_catalog.=) ANY ((SELECT " +
-  "ARRAY[a.aggtransfn, a.aggfinalfn, a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn]::pg_catalog.oid[] " +
-  `FROM pg_catalog.pg_aggregate AS a WHERE a.aggfnoid::pg_catalog.oid ${EQUALS} ${alias}.oid)::pg_catalog.oid[])${what} OFFSET 0)`;
+const runsUserCode = `(p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT (${compiled("p")} OR ${isTrustedImmutable("p")}))`;
 
 const overridesBuiltinsSql =
   "EXISTS (SELECT 1 FROM pg_catalog.pg_operator AS o JOIN pg_catalog.pg_proc AS p " +
   `ON p.oid ${EQUALS} o.oprcode::pg_catalog.oid WHERE ${isUserDefined("o")} ` +
-  `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
+  `AND ${runsUserCode}) ` +
   "OR EXISTS (SELECT 1 FROM pg_catalog.pg_cast AS k JOIN pg_catalog.pg_proc AS p " +
   `ON p.oid ${EQUALS} k.castfunc WHERE ${isUserDefined("k")} ` +
-  `AND (p.provolatile ${EQUALS} 'v' OR p.prosecdef OR NOT ${compiled("p")})) ` +
+  `AND ${runsUserCode}) ` +
   `OR EXISTS (SELECT 1 FROM pg_catalog.pg_proc AS p WHERE ${isUserDefined("p")} ` +
-  `AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef OR NOT ${compiled("p")} ` +
-  `OR ${aggregateCalls("p")}) ` +
+  `AND NOT ${isPure("p")} ` +
   `AND p.proname ${EQUALS} ANY ('{${[...pureFunctions].join()}}'::pg_catalog.name[]))`;
 
 const userRelations =
@@ -325,17 +332,26 @@ const userRelations =
   `n.oid ${EQUALS} c.relnamespace AND n.nspname OPERATOR(pg_catalog.<>) ALL ` +
   "('{pg_catalog,information_schema,pg_toast}'::pg_catalog.name[])";
 
+const tableFreeOids = "(SELECT oid FROM checked WHERE table_free)";
+
+const tableFreeFunctionsSql =
+  "SELECT pg_catalog.json_agg(proname) FROM (SELECT proname FROM checked " +
+  "GROUP BY proname HAVING pg_catalog.bool_and(table_free)) AS names";
+
 /** pg_depend omits built-in functions. */
-const callsFunction = (catalog: string, owner: string): string =>
+const callsFunction = (catalog: string, owner: string, filter = ""): string =>
   `EXISTS (SELECT 1 FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_depend AS d ` +
   `ON d.classid ${EQUALS} ${catalogOid(catalog)} AND d.objid ${EQUALS} x.oid ` +
-  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid)`;
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid${filter})`;
+const mayWrite = ` AND NOT d.refobjid ${EQUALS} ANY ${tableFreeOids}`;
 
-/** Analyzable triggers: PL/pgSQL, with no user function in the WHEN condition. */
-const readableTrigger =
-  `(EXISTS (SELECT 1 FROM pg_catalog.pg_language AS l WHERE l.oid ${EQUALS} p.prolang ` +
-  `AND l.lanname ${EQUALS} 'plpgsql') ` +
-  `AND pg_catalog.length(p.prosrc) OPERATOR(pg_catalog.<) ${CODE_MAX} AND NOT EXISTS ` +
+const hasReadableSource =
+  `EXISTS (SELECT 1 FROM pg_catalog.pg_language AS l WHERE l.oid ${EQUALS} p.prolang ` +
+  `AND l.lanname ${EQUALS} 'plpgsql') AND pg_catalog.length(p.prosrc) OPERATOR(pg_catalog.<) ${CODE_MAX}`;
+
+/** Its function cannot be analyzed, or its WHEN condition calls a user-defined function. */
+const isOpaqueTrigger =
+  `(NOT (${hasReadableSource} OR p.oid ${EQUALS} ANY ${tableFreeOids}) OR t.tgqual IS NOT NULL AND EXISTS ` +
   `(SELECT 1 FROM pg_catalog.pg_depend AS d WHERE d.classid ${EQUALS} ${catalogOid("pg_trigger")} ` +
   `AND d.objid ${EQUALS} t.oid AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} ` +
   "AND d.refobjid OPERATOR(pg_catalog.<>) t.tgfoid))";
@@ -346,17 +362,17 @@ const triggersSql =
   "p.prosrc AS code, pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) AS tables " +
   "FROM pg_catalog.pg_trigger AS t " +
   `JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} t.tgrelid JOIN pg_catalog.pg_proc AS p ` +
-  `ON p.oid ${EQUALS} t.tgfoid WHERE NOT t.tgisinternal AND ${readableTrigger} GROUP BY p.prosrc) AS known`;
+  `ON p.oid ${EQUALS} t.tgfoid WHERE NOT t.tgisinternal AND ${hasReadableSource} GROUP BY p.prosrc) AS known`;
 
 const opaqueTablesSql =
   `SELECT pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) FROM ${userRelations} ` +
-  `WHERE c.relkind ${EQUALS} ANY ('{v,f}'::pg_catalog."char"[]) ` +
+  `WHERE c.relkind ${EQUALS} ANY ('{v,f}'::pg_catalog."char"[]) OR c.relname ${EQUALS} '${SPATIAL_REF_SYS}' ` +
   "OR EXISTS (SELECT 1 FROM pg_catalog.pg_trigger AS t JOIN pg_catalog.pg_proc AS p " +
   `ON p.oid ${EQUALS} t.tgfoid WHERE t.tgrelid ${EQUALS} c.oid AND NOT t.tgisinternal ` +
-  `AND NOT ${readableTrigger}) ` +
+  `AND ${isOpaqueTrigger}) ` +
   `OR EXISTS (SELECT 1 FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid ` +
   "AND r.ev_type OPERATOR(pg_catalog.<>) '1') " +
-  `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
+  `OR ${callsFunction("pg_attrdef", "adrelid", mayWrite)} OR ${callsFunction("pg_constraint", "conrelid", mayWrite)}`;
 
 /**
  * The OIDs are record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. OR
@@ -376,11 +392,13 @@ const hasReferentialAction = (column: string): string =>
   `x.${column} ${EQUALS} ANY ('{c,n,d}'::pg_catalog."char"[])`;
 
 const databaseSql =
+  `(WITH ${checkedFunctions} SELECT ` +
   `pg_catalog.json_build_object('overridesBuiltins', ${overridesBuiltinsSql}, 'opaqueTables', (${opaqueTablesSql}), ` +
   `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
+  `'tableFreeFunctions', (${tableFreeFunctionsSql}), ` +
   `'inheritance', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
   `'cascades', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +
-  `WHERE x.contype ${EQUALS} 'f' AND (${hasReferentialAction("confdeltype")} OR ${hasReferentialAction("confupdtype")})))`;
+  `WHERE x.contype ${EQUALS} 'f' AND (${hasReferentialAction("confdeltype")} OR ${hasReferentialAction("confupdtype")}))))`;
 
 /**
  * Whether the view `c` calls current_setting(), whose two OIDs are the same in all versions, or a user's function with that in its
@@ -429,15 +447,14 @@ function functionSql(called: FunctionName): string {
     `(NOT ${isUserDefined("p")} AND p.proname OPERATOR(pg_catalog.<>) ` +
     `ALL ('{${writingFunctions.join()}}'::pg_catalog.name[]))`;
   const body =
-    `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql}) ` +
+    `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql} AND NOT ${isTrustedImmutable("p")}) ` +
     "THEN pg_catalog.max(pg_catalog.concat('i', CASE WHEN p.prosrc OPERATOR(pg_catalog.=) '' " +
     `THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END)) END ${functionFrom(called)})`;
   return (
     `COALESCE(${body}, CASE WHEN NOT ${found}) THEN 'w' ` +
     `WHEN ${found} AND (p.provolatile ${EQUALS} 'v' OR ${isUserDefined("p")} ` +
-    `AND ${aggregateCalls("p", ` AND f.provolatile ${EQUALS} 'v'`)}) AND NOT ${harmless}) THEN 'w' ` +
-    `WHEN ${found} AND ${isUserDefined("p")} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef ` +
-    `OR NOT ${compiled("p")} OR ${aggregateCalls("p", ` AND NOT ${compiled("f")}`)})) THEN 'u' ` +
+    `AND ${aggregateCalls("p", `f.provolatile ${EQUALS} 'v'`)}) AND NOT ${harmless}) THEN 'w' ` +
+    `WHEN ${found} AND ${isUserDefined("p")} AND NOT ${isTableFree("p")}) THEN 'u' ` +
     `WHEN ${found} AND (p.provolatile OPERATOR(pg_catalog.<>) 'i' OR p.prosecdef)) ` +
     "THEN 'r' ELSE 'p' END)"
   );

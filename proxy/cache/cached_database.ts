@@ -1,7 +1,8 @@
 /** Per-database query cache state: catalog metadata and table versions. */
 
-import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_analysis.ts";
+import { isTableFreeCall } from "../../core/sql/analysis/trigger_code.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import type { DatabaseInfo, FunctionEffect, RelationTraits } from "./cache_lookups.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
@@ -32,6 +33,7 @@ export class DatabaseCatalog {
   readonly ddlNames: ReadonlySet<string>;
   readonly #opaqueTables: ReadonlySet<string>;
   readonly #rowFunctions: ReadonlySet<string>;
+  readonly #tableFreeFunctions: ReadonlySet<string>;
   readonly #edges: ReadonlyMap<string, readonly string[]>;
   readonly relations: GenerationalCache<RelationTraits>;
   readonly functions: GenerationalCache<FunctionEffect>;
@@ -43,6 +45,7 @@ export class DatabaseCatalog {
     this.#fingerprint = fingerprintOf(info);
     this.overridesBuiltins = info.overridesBuiltins;
     this.#rowFunctions = new Set(info.rowFunctions);
+    this.#tableFreeFunctions = new Set(info.tableFreeFunctions);
     this.ddlNames = new Set(info.ddlNames);
     this.#opaqueTables = new Set(info.opaqueTables);
     this.#edges = edgesOf(info);
@@ -57,6 +60,11 @@ export class DatabaseCatalog {
   /** Whether a name such as `t.f` in the statement may be a call of a user's function. */
   mayCallByField({ fieldNames }: CacheAnalysis): boolean {
     return fieldNames.some((name) => this.#rowFunctions.has(name));
+  }
+
+  /** Whether the function is known to access no table and change no setting. */
+  isTableFree(called: FunctionName): boolean {
+    return isTableFreeCall(called, this.#tableFreeFunctions);
   }
 
   /** Decisions for statements whose metadata is fully cached. */
@@ -95,6 +103,7 @@ const fingerprintOf = ({
   cascades,
   rowFunctions,
   ddlNames,
+  tableFreeFunctions,
 }: DatabaseInfo): string =>
   JSON.stringify([
     overridesBuiltins,
@@ -103,6 +112,7 @@ const fingerprintOf = ({
     cascades.toSorted(),
     rowFunctions.toSorted(),
     ddlNames?.toSorted(),
+    tableFreeFunctions?.toSorted(),
   ]);
 
 function edgesOf({ inheritance, cascades }: DatabaseInfo): ReadonlyMap<string, readonly string[]> {

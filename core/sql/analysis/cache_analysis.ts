@@ -50,6 +50,8 @@ export type CacheAnalysis = {
   readonly fieldNames: readonly string[];
   /** What the statement changes, without the functions that a SELECT calls. */
   readonly changes: Changes;
+  /** For a single DML statement: its changes if the catalog shows that none of `calls` writes. */
+  readonly dml: { readonly changes: Changes; readonly calls: readonly FunctionName[] } | undefined;
   /** Whether the statement may change a setting, the role or the meaning of names in this session. */
   readonly mayChangeSession: boolean;
   /** For DECLARE: the changes by each FETCH from the cursor. */
@@ -72,6 +74,7 @@ export const emptyCacheAnalysis: CacheAnalysis = {
   functions: none,
   fieldNames: none,
   changes: noChanges,
+  dml: undefined,
   mayChangeSession: false,
   cursorChanges: noChanges,
   fetches: false,
@@ -92,6 +95,8 @@ export function analyzeForCache(statements: readonly TaggedNode[], scan: TreeSca
   const isReadOnly = isOneSelect && readsOnly(first.node) && scan.targets.length === 0;
   const isForceCacheable = isReadOnly && !scan.locksRows && !scan.selectsInto;
   const functions = isOneSelect ? scan.functions.filter(needsLookup) : none;
+  const isOneDml = statements.length === 1 && writingTags.has(first.tag);
+  const calls = isOneDml ? scan.functions.filter(mayWrite) : none;
   return {
     isCacheable:
       isForceCacheable &&
@@ -103,6 +108,7 @@ export function analyzeForCache(statements: readonly TaggedNode[], scan: TreeSca
     functions,
     fieldNames: isForceCacheable ? scan.fieldNames : none,
     changes: isOneSelect ? changesBySelect(first, scan) : changesOfAll(statements, scan),
+    dml: calls.length > 0 ? { changes: changesByRows(first, scan), calls } : undefined,
     mayChangeSession: !isOneSelect && statements.some(mayChangeSession),
     cursorChanges: statements.reduce<Changes>(
       (all, { tag, node }) =>
@@ -219,11 +225,11 @@ function changesByRows(statement: TaggedNode, scan: TreeScan): Changes {
   return { kind: "tables", names };
 }
 
-function changesByCalls({ functions }: TreeScan): Changes {
-  return functions.some((called) => needsLookup(called) && !isReadOnlyBuiltin(called))
-    ? wholeDatabase
-    : noChanges;
-}
+const mayWrite = (called: FunctionName): boolean =>
+  needsLookup(called) && !isReadOnlyBuiltin(called);
+
+const changesByCalls = ({ functions }: TreeScan): Changes =>
+  functions.some(mayWrite) ? wholeDatabase : noChanges;
 
 /**
  * Statements that change neither rows nor definitions nor privileges. Some run other statements, which are
@@ -287,7 +293,7 @@ function mayChangeSession({ tag, node }: TaggedNode): boolean {
 export const isPureBody = (body: string, { isCacheable, reads, functions }: CacheAnalysis) =>
   isCacheable && reads.length === 0 && functions.length === 0 && isTimeIndependentSql(body);
 
-const needsLookup = ({ schema, name }: FunctionName): boolean =>
+export const needsLookup = ({ schema, name }: FunctionName): boolean =>
   (schema !== undefined && schema !== "pg_catalog") || !pureFunctions.has(name);
 
 /**

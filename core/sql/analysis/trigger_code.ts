@@ -1,14 +1,32 @@
 /** Finds the tables that a PL/pgSQL trigger function writes. Anything ambiguous yields unknown. */
 import { truncateBytes } from "../../base/truncate.ts";
-import { qualifiedName } from "../syntax/parse_tree.ts";
+import { type FunctionName, qualifiedName } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
+import { writingFunctions } from "./builtin_functions.ts";
+import { needsLookup } from "./cache_analysis.ts";
 import { isReadOnlyBuiltin } from "./session_objects.ts";
 
-/** They may write anything, or read views that do. */
+/** Unqualified names from the catalogs. */
+export type KnownNames = {
+  /** Includes all views, which may call functions that write. */
+  readonly opaqueTables: ReadonlySet<string>;
+  readonly tableFreeFunctions: ReadonlySet<string>;
+};
+
+/** `names` does not account for temporary functions or built-in overloads. */
+export const isTableFreeCall = (
+  { schema, name }: FunctionName,
+  names: ReadonlySet<string>,
+): boolean => names.has(name) && !schema?.startsWith("pg_temp") && !writingFunctions.includes(name);
+
+/** Keywords that can precede a relation to read. */
+const readKeywords: ReadonlySet<string> = new Set(["from", "join", "table", "using"]);
+
+/** They may write anything. */
 const opaqueKeywords: ReadonlySet<string> = new Set([
   ...["execute", "call", "copy", "merge", "truncate", "create", "alter", "drop", "grant", "revoke"],
   ...["refresh", "comment", "security", "reassign", "import", "reindex", "cluster", "load"],
-  ...["from", "join", "table", "language"],
+  "language",
 ]);
 
 /** Tokens that precede a PL/pgSQL statement. */
@@ -19,26 +37,65 @@ const nonCallKeywords: ReadonlySet<string> = new Set([
   ...["if", "elsif", "elseif", "while", "when", "then", "else", "case", "return", "and", "or"],
   ...["not", "in", "any", "some", "all", "as", "is", "row", "values", "conflict", "returning"],
   ...["set", "by", "where", "on", "between", "like", "ilike", "coalesce", "nullif", "cast"],
-  ...["select", "perform", "numeric", "decimal", "varchar", "char", "varying"],
+  ...[
+    "select",
+    "perform",
+    "numeric",
+    "decimal",
+    "varchar",
+    "char",
+    "varying",
+    "exists",
+    "from",
+    "using",
+  ],
 ]);
 
-/** Unqualified table names; undefined if unknown or if the code may change a setting. */
-export function tablesWrittenBy(code: string): readonly string[] | undefined {
+/** Case-folded tokens, with "" for a string; undefined if they depend on a setting. */
+function wordsOf(code: string): readonly string[] | undefined {
   // With standard_conforming_strings off the string does not end there.
   if (code.includes("\\'")) return undefined;
-  const tokens = tokensOf(code);
-  /** The case-folded token; "" for a string or past the end. */
-  const at = (index: number): string => {
-    const token = tokens[index];
-    if (token === undefined || token.kind === "string") return "";
-    const text = code.slice(token.from, token.to);
-    return token.kind === "quoted" ? text : text.toLowerCase();
-  };
+  return tokensOf(code).map(({ kind, from, to }) => {
+    const text = kind === "string" ? "" : code.slice(from, to);
+    return kind === "quoted" ? text : text.toLowerCase();
+  });
+}
+
+const isIdentifier = (word: string): boolean => /^[a-z_"\u0080-\uffff]/i.test(word);
+
+/** Unqualified table names; undefined if unknown or if the code may change a setting. */
+export function tablesWrittenBy(code: string, known: KnownNames): readonly string[] | undefined {
+  const words = wordsOf(code);
+  if (words === undefined || mayReadView(words, known)) return undefined;
+  return writesOf(
+    words,
+    (called) =>
+      isReadOnlyBuiltin(called) ||
+      !needsLookup(called) ||
+      isTableFreeCall(called, known.tableFreeFunctions),
+  );
+}
+
+/** FROM lists are not parsed: any later identifier in the statement may be a relation. */
+function mayReadView(words: readonly string[], { opaqueTables }: KnownNames): boolean {
+  let isReading = false;
+  return words.some((word, i) => {
+    if (word === ";") isReading = false;
+    else if (readKeywords.has(word)) isReading ||= word !== "from" || words[i - 1] !== "distinct";
+    if (!isReading || !isIdentifier(word)) return false;
+    const name = nameOf(word);
+    return name === undefined || opaqueTables.has(name);
+  });
+}
+
+function writesOf(
+  words: readonly string[],
+  isAllowed: (called: FunctionName) => boolean,
+): readonly string[] | undefined {
+  const at = (index: number): string => words[index] ?? "";
   const written = new Set<string>();
-  let isRaise = false;
-  for (let i = 0; i < tokens.length; i++) {
+  for (let i = 0; i < words.length; i++) {
     const text = at(i);
-    if (text === ";") isRaise = false;
     if (changesSetting(text, at(i - 1))) return undefined;
     const isQualified = at(i - 1) === ".";
     const target = isQualified ? undefined : targetIndex(i, at);
@@ -48,14 +105,13 @@ export function tablesWrittenBy(code: string): readonly string[] | undefined {
       const name = nameOf(at(i));
       if (name === undefined) return undefined;
       written.add(name);
-    } else if (!isQualified && text === "raise") isRaise = true;
-    else if (!isQualified && text === "using" && !isRaise) return undefined;
-    else if (!isQualified && opaqueKeywords.has(text) && at(i - 1) !== "distinct") return undefined;
+    } else if (!isQualified && opaqueKeywords.has(text)) return undefined;
     // DO with a block of code, and not ON CONFLICT DO.
     else if (!isQualified && text === "do" && at(i + 1) === "") return undefined;
-    else if (at(i + 1) === "(" && /^[\w"\u0080-\uffff]/.test(text)) {
+    else if (at(i + 1) === "(" && isIdentifier(text)) {
       if (!isQualified && nonCallKeywords.has(text)) continue;
-      if (!isReadOnlyBuiltin(qualifiedName(isQualified ? at(i - 2) : undefined, text)))
+      const schema = isQualified ? nameOf(at(i - 2)) : undefined;
+      if ((isQualified && schema === undefined) || !isAllowed(qualifiedName(schema, text)))
         return undefined;
     }
   }
@@ -74,7 +130,7 @@ function targetIndex(i: number, at: (index: number) => string): number | undefin
     case "delete":
       return at(i + 1) === "from" ? skipOnly(i + 2) : undefined;
     case "update":
-      // ON CONFLICT DO UPDATE SET. After FOR it is the statement of a cursor, as FOR UPDATE needs a FROM.
+      // ON CONFLICT DO UPDATE SET. After FOR it may be the statement of a cursor.
       return at(i - 1) === "do" ? undefined : skipOnly(i + 1);
     default:
       return undefined;

@@ -229,7 +229,10 @@ export class SessionChanges {
 
   #allChangesOf(analysis: StatementAnalysis): Changes {
     const { cache, statement } = analysis;
-    let { changes } = cache;
+    const { catalog } = this.#database;
+    let { changes } = cache.dml?.calls.every((each) => catalog?.isTableFree(each))
+      ? cache.dml
+      : cache;
     if (this.functionEffect(analysis) === "writes") changes = mergedChanges(changes, unknownWrite);
     if (cache.fetches) changes = mergedChanges(changes, this.#cursorChanges);
     if (statement.kind === "execute" && !analysis.multiStatement) {
@@ -248,10 +251,12 @@ export class SessionChanges {
 
   /** The strongest effect of the functions that the statement calls. */
   functionEffect({ cache }: StatementAnalysis): "writes" | "runs" | "reads" {
-    const cached = this.#database.catalog?.functions;
+    const { catalog } = this.#database;
     let worst: "runs" | "reads" = "reads";
     for (const called of cache.functions) {
-      const effect = cached?.get(called.key) ?? (isReadOnlyBuiltin(called) ? "reads" : "writes");
+      if (catalog?.isTableFree(called)) continue;
+      const effect =
+        catalog?.functions.get(called.key) ?? (isReadOnlyBuiltin(called) ? "reads" : "writes");
       if (effect === "writes") return "writes";
       if (effect === "runs") worst = "runs";
     }

@@ -7,8 +7,8 @@ test("a trigger in C may write anything, with and without PL/pgSQL in the databa
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.sql(
-    `CREATE TABLE t (a int); CREATE TRIGGER c BEFORE UPDATE ON t
-     FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()`,
+    `CREATE EXTENSION lo; CREATE TABLE t (a int); CREATE TRIGGER c BEFORE UPDATE ON t
+     FOR EACH ROW EXECUTE FUNCTION lo_manage(a)`,
   );
   const response = async () =>
     parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));

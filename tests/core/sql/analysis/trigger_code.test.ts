@@ -1,7 +1,14 @@
 import { expect, test } from "bun:test";
 import { tablesWrittenBy } from "../../../../core/sql/analysis/trigger_code.ts";
 
+const known = {
+  opaqueTables: new Set(["v"]),
+  tableFreeFunctions: new Set(["unaccent", "ts_stat"]),
+};
+
 test.each([
+  ["NEW.a := to_tsvector(public.unaccent(NEW.b));", []],
+  ["UPDATE n SET v = (SELECT count(*) FROM t JOIN u USING (a)); NEW.v := 1;", ["n"]],
   ["NEW.updated_at = now(); RETURN NEW;", []],
   [`NEW."updatedAt" := clock_timestamp(); RETURN NEW;`, []],
   ["IF NEW.a IS DISTINCT FROM OLD.a THEN NEW.n := OLD.n + 1; END IF; RETURN NEW;", []],
@@ -14,7 +21,7 @@ test.each([
   ["/* ' */ INSERT INTO log VALUES (1); /* ' */", ["log"]],
   ["OPEN c FOR UPDATE log SET a = 1 RETURNING a;", ["log"]],
 ])("%s writes %p", (code, tables) => {
-  expect(tablesWrittenBy(`BEGIN ${code} END`)).toEqual(tables);
+  expect(tablesWrittenBy(`BEGIN ${code} END`, known)).toEqual(tables);
 });
 
 test.each([
@@ -26,6 +33,11 @@ test.each([
   "SELECT max(a) INTO NEW.a FROM v;",
   "DELETE FROM t USING v WHERE v.a = t.a;",
   "UPDATE t SET a = v.a FROM v;",
+  `PERFORM 1 FROM t, s."v";`,
+  `PERFORM 1 FROM U&"\\0076";`,
+  "PERFORM 1 FROM t, f();",
+  "PERFORM pg_temp.unaccent('a');",
+  "PERFORM ts_stat('SELECT f()');",
   "TRUNCATE t;",
   "SET search_path = s;",
   "IF NEW.a THEN RESET ROLE; END IF;",
@@ -39,5 +51,5 @@ test.each([
   `INSERT INTO ${"a".repeat(64)} VALUES (1);`,
   "NEW.a := 'a\\'b'; DELETE FROM t; NEW.b := 'c\\'d';",
 ])("%s may write anything", (code) => {
-  expect(tablesWrittenBy(`BEGIN ${code} END`)).toBeUndefined();
+  expect(tablesWrittenBy(`BEGIN ${code} END`, known)).toBeUndefined();
 });
