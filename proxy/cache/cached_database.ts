@@ -150,6 +150,8 @@ export class CachedDatabase extends VersionedDependency {
   readonly name: string;
   readonly tables = new Map<string, VersionedDependency>();
   readonly spaces = new Map<string, ResultSpace>();
+  /** The version of the last commit to any of its tables. */
+  lastCommit = 0;
   /** Cleared after DDL. */
   catalog: DatabaseCatalog | undefined;
   /** Incremented on DDL. Lookup results from earlier generations are ignored. */

@@ -5,7 +5,7 @@
  */
 
 import { scheduleImmediate } from "../transport/immediate.ts";
-import type { ReadSet } from "./cached_database.ts";
+import type { CachedDatabase, ReadSet } from "./cached_database.ts";
 import type { PendingCommit, TableVersions } from "./table_versions.ts";
 
 /** A writer still pending after this is probably waiting for a lock, not committing. */
@@ -13,12 +13,14 @@ const WAIT_MS = 200;
 
 export class EarlyCommits {
   readonly #versions: TableVersions;
+  readonly #database: CachedDatabase;
   /** The tables that standbys are reading for the session now. */
   #reading: (ReadSet | "anything")[] = [];
   /** Writers that were committing changes which the session may have read. */
   #writers: readonly PendingCommit[] = [];
 
-  constructor(versions: TableVersions) {
+  constructor(versions: TableVersions, database: CachedDatabase) {
+    this.#database = database;
     this.#versions = versions;
   }
 
@@ -32,7 +34,7 @@ export class EarlyCommits {
     if (this.#reading.length === 0) return;
     if (!this.#versions.isIdle) {
       const writers = [...new Set(this.#reading)].flatMap((reads) =>
-        this.#versions.writersOf(reads),
+        this.#versions.writersOf(this.#database, reads),
       );
       this.#writers = [...this.#writers.filter(({ isDone }) => !isDone), ...writers];
     }

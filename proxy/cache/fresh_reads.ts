@@ -47,7 +47,7 @@ export class FreshReads implements Freshness {
     this.#database = options.database;
     this.#scope = options.scope;
     this.#session = options.session;
-    this.#earlyCommits = new EarlyCommits(this.#cache.versions);
+    this.#earlyCommits = new EarlyCommits(this.#cache.versions, this.#database);
   }
 
   of(analysis: StatementAnalysis | undefined, node: NodeId): "fresh" | "stale" | FreshnessLookups {
@@ -184,9 +184,10 @@ export class FreshReads implements Freshness {
   #requiredVersion(reads: Dependencies, node: NodeId): number | undefined {
     const { versions } = this.#cache;
     // The standby may show the change before the primary does.
-    const isCommitting = reads === "anything" ? !versions.isIdle : versions.hasPendingCommit(reads);
-    if (isCommitting) return undefined;
-    const changedAt = reads === "anything" ? versions.now : versions.changedAt(reads);
+    if (reads !== "anything" && versions.hasPendingCommit(reads)) return undefined;
+    const changedAt =
+      reads === "anything" ? versions.lastChangeIn(this.#database) : versions.changedAt(reads);
+    if (changedAt === undefined) return undefined;
     return this.#scope === "session" ? Math.min(changedAt, this.#seenBefore(node)) : changedAt;
   }
 

@@ -8,7 +8,7 @@
  * before the writer gets its response.
  */
 
-import type { Changes } from "../../core/sql/analysis/cache_analysis.ts";
+import { type Changes, includesDdl } from "../../core/sql/analysis/cache_analysis.ts";
 import { ChangingSet, type Member } from "../util/changing_set.ts";
 import {
   CachedDatabase,
@@ -48,6 +48,8 @@ export class TableVersions {
   readonly #everything = new VersionedDependency("");
   readonly #commitListeners = new Set<() => void>();
   #now = 1;
+  /** The version of the last change that may affect other databases, as DDL can through shared catalogs. */
+  #lastGlobalChange = 1;
   /** The number of removed results, by cause. */
   readonly invalidated: { readonly [C in InvalidationCause]: number } & Record<
     InvalidationCause,
@@ -113,6 +115,12 @@ export class TableVersions {
     return dependencies.some(({ writers }) => writers > 0);
   }
 
+  /** The version that a read of unknown tables must see; undefined during a pending commit. */
+  lastChangeIn(database: CachedDatabase): number | undefined {
+    for (const commit of this.#pendingCommits) if (affects(commit, database)) return undefined;
+    return Math.max(database.lastCommit, this.#lastGlobalChange);
+  }
+
   /** Whether no commit is pending. */
   get isIdle(): boolean {
     return this.#pendingCommits.size === 0;
@@ -120,9 +128,9 @@ export class TableVersions {
   readonly #pendingCommits = new ChangingSet<PendingCommit>();
 
   /** The writers that are committing changes of these tables. */
-  writersOf(reads: ReadSet | "anything"): readonly PendingCommit[] {
+  writersOf(database: CachedDatabase, reads: ReadSet | "anything"): readonly PendingCommit[] {
     const all = [...this.#pendingCommits];
-    if (reads === "anything") return all;
+    if (reads === "anything") return all.filter((commit) => affects(commit, database));
     return all.filter(({ targets }) => targets.some((each) => reads.dependencies.includes(each)));
   }
 
@@ -176,10 +184,9 @@ export class TableVersions {
   endCommit(database: CachedDatabase, commit: PendingCommit): void {
     this.cancelCommit(commit);
     const { changes, targets, catalog } = commit;
-    const isDdl = changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
-    if (isDdl) this.invalidate(database, changes, "definition");
+    if (includesDdl(changes)) this.invalidate(database, changes, "definition");
     else if (catalog !== database.catalog) this.invalidate(database, changes, "write");
-    else this.#changeAll(targets, "write");
+    else this.#changeAll(database, targets, "write");
   }
 
   /** The changes were not committed. */
@@ -202,6 +209,7 @@ export class TableVersions {
     if (isEverything) for (const each of this.#databases.values()) invalidateCatalog(each);
     else if (dependency instanceof CachedDatabase) invalidateCatalog(dependency);
     this.#change(dependency, "write");
+    this.#lastGlobalChange = this.#now;
     this.#committed = this.#now;
   }
 
@@ -215,11 +223,17 @@ export class TableVersions {
     if (changes.kind === "all") {
       for (const each of this.#databases.values()) invalidateCatalog(each);
     } else if (changes.kind === "database" && changes.isDdl) invalidateCatalog(database);
-    this.#changeAll(this.targetsOf(database, changes), cause);
+    this.#changeAll(database, this.targetsOf(database, changes), cause);
+    if (includesDdl(changes)) this.#lastGlobalChange = this.#now;
   }
 
-  #changeAll(targets: readonly VersionedDependency[], cause: InvalidationCause): void {
+  #changeAll(
+    database: CachedDatabase,
+    targets: readonly VersionedDependency[],
+    cause: InvalidationCause,
+  ): void {
     for (const target of targets) this.#change(target, cause);
+    database.lastCommit = this.#now;
     this.#committed = this.#now;
   }
 
@@ -268,6 +282,9 @@ export class TableVersions {
       if (table.writers === 0) database.tables.delete(name);
   }
 }
+
+const affects = (commit: PendingCommit, database: CachedDatabase): boolean =>
+  commit.database === database || includesDdl(commit.changes);
 
 function invalidateCatalog(database: CachedDatabase): void {
   database.generation++;

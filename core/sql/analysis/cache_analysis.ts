@@ -144,6 +144,9 @@ export function mergedChanges(a: Changes, b: Changes): Changes {
   return names.length > MERGED_TABLES_MAX ? wholeDatabase : { kind: "tables", names };
 }
 
+export const includesDdl = (changes: Changes): boolean =>
+  changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
+
 /** Each merge copies the names, so changes of more tables count as a change of the whole database. */
 const MERGED_TABLES_MAX = 1000;
 
@@ -189,11 +192,11 @@ function changesOf(statement: TaggedNode, scan: TreeScan): Changes {
       return query === undefined ? changesByCalls(scan) : changesWhenRun(query);
     }
     case "GrantStmt":
-      if (!flagField(node, "is_grant")) return everything;
+      if (!flagField(node, "is_grant") || altersSharedObject(node)) return everything;
       // With a new privilege for a schema, names may refer to other objects in the search path.
       return textField(node, "objtype") === "OBJECT_SCHEMA" ? ddlChange : wholeDatabase;
     case "CommentStmt":
-      return wholeDatabase;
+      return altersSharedObject(node) ? everything : wholeDatabase;
     case "DeclareCursorStmt":
       // COMMIT runs the rest of the query of a cursor WITH HOLD.
       if ((numberField(node, "options") & CURSOR_HOLD) === 0) return noChanges;
@@ -253,14 +256,15 @@ const clusterWideTags: ReadonlySet<string> = new Set([
   ...["AlterDatabaseRefreshCollStmt", "DropTableSpaceStmt", "AlterTableSpaceOptionsStmt"],
 ]);
 
-/** ALTER … RENAME and OWNER TO of roles and databases. */
-function altersSharedObject(node: TreeNode): boolean {
-  for (const field of ["renameType", "objectType"]) {
-    const type = textField(node, field);
-    if (type === "OBJECT_DATABASE" || type === "OBJECT_ROLE") return true;
-  }
-  return false;
-}
+const sharedObjectTypes: ReadonlySet<string> = new Set([
+  ...["OBJECT_DATABASE", "OBJECT_ROLE", "OBJECT_TABLESPACE", "OBJECT_PARAMETER_ACL"],
+]);
+
+/** RENAME, OWNER TO, GRANT or COMMENT on a cluster-wide object. */
+const altersSharedObject = (node: TreeNode): boolean =>
+  ["renameType", "objectType", "objtype"].some((field) =>
+    sharedObjectTypes.has(textField(node, field)),
+  );
 
 function createsTemporary(tag: string, node: TreeNode): boolean {
   const parent = tag === "CreateStmt" ? node : (childNode(node, "into") ?? node);

@@ -6,6 +6,7 @@
 
 import type { Changes, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
+  includesDdl,
   mergedChanges,
   noChanges,
   unknownWrite,
@@ -303,9 +304,6 @@ export class SessionChanges {
     this.#unregisterWriter();
   }
 }
-
-const includesDdl = (changes: Changes): boolean =>
-  changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
 
 /** Whether the first changes include the second. */
 function covers(wide: Changes, narrow: Changes): boolean {

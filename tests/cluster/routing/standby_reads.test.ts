@@ -121,3 +121,18 @@ readsOn("primary", {
     ddl: `CREATE VIEW v AS SELECT writes_r(); ${plpgsqlTrigger("PERFORM * FROM v")}`,
   },
 });
+
+test.each([
+  ["INSERT INTO w VALUES (1)", "standby"],
+  ["GRANT CREATE ON DATABASE test TO app", "primary"],
+  ["DO 'BEGIN ALTER ROLE app CREATEDB; END'", "primary"],
+] as const)(
+  "%s in another database: reads unknown tables on the %s",
+  async (write, server) => {
+    const other = await pgpool.loginAllNodes({ user: "postgres", database: "postgres" }, 30_000);
+    await other.rows("CREATE TABLE IF NOT EXISTS w (n int)");
+    expect(await serverAfter({ write, from: "reads_w()" }, other)).toBe(server);
+    await other.terminate();
+  },
+  60_000,
+);

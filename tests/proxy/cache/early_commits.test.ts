@@ -10,7 +10,7 @@ function readDuringCommits() {
   const database = versions.database("db");
   const begin = () => versions.beginCommit(database, { kind: "tables", names: ["t"] });
   const commits = [begin(), begin()] as const;
-  const early = new EarlyCommits(versions);
+  const early = new EarlyCommits(versions, database);
   early.read("anything");
   early.onResponsesComplete();
   return { versions, database, commits, early };
