@@ -12,9 +12,9 @@ import type {
 } from "../../core/sql/analysis/analyze.ts";
 import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { isPureBody, pureFunctions } from "../../core/sql/analysis/cache_analysis.ts";
-import { tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
+import { accessesNoTable, tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
 import { convertNames, fromHex, inHexIf } from "../../core/sql/syntax/any_encoding.ts";
-import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
+import { isComparableName, qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CacheLookup } from "../routing/catalog_lookups.ts";
@@ -41,8 +41,8 @@ import {
 } from "./trusted_functions.ts";
 
 /**
- * The properties of the relations of this name. For a view or a parent table they include those of all
- * relations that it reads.
+ * The properties of the relations of this name. They include those of all relations read through
+ * views, inheritance and policies.
  */
 export type RelationTraits = {
   /** Whether it is a system catalog or view, reads one, or is a sequence. */
@@ -51,8 +51,8 @@ export type RelationTraits = {
   readonly isForeign: boolean;
   /** Whether it has row-level security, so that the result depends on the user. */
   readonly hasRowSecurity: boolean;
-  /** Whether it is a view that calls users' functions, which may read any table. */
-  readonly callsFunctions: boolean;
+  /** The functions that its views and policies call; undefined if they cannot be looked up. */
+  readonly functions: readonly FunctionName[] | undefined;
   /** Whether results are cached only if cache_safe_memqcache_table_list has the table. */
   readonly needsSafeList: boolean;
   /** The names of all tables that are read, without their schema. */
@@ -175,19 +175,28 @@ function triggerSourcesOf(value: unknown): readonly (readonly [string, readonly 
   });
 }
 
+/** Each function needs a lookup, and there may be one per tenant schema. */
+const RELATION_FUNCTIONS_MAX = 32;
+
 /**
- * Parses flags, a space, and a JSON array of names. A missing result or incomparable names make the
- * relation uncacheable.
+ * Parses flags, a space, a JSON array of tables, a tab, and one of functions. A missing result or
+ * incomparable names make the relation uncacheable.
  */
 export function parseRelationTraits(result: string | null | undefined): RelationTraits {
   const [flags = "", ...rest] = (result ?? "").split(" ");
-  const names = namesOf(parsed(rest.join(" ")));
+  const [tables, calls] = rest.join(" ").split("\t").map(parsed);
+  const names = namesOf(tables);
+  const functions = pairsOf(calls).map(([schema, name]) => qualifiedName(schema, name));
+  // Sessions with any client encoding must be able to look them up.
+  const canLookUp =
+    functions.length <= RELATION_FUNCTIONS_MAX &&
+    functions.every(({ key }) => /^\p{ASCII}*$/u.test(key));
   const isUnknown = result === null || result === undefined || !names.every(isComparableName);
   return {
     isSystem: isUnknown || /[sq]/.test(flags),
     isForeign: flags.includes("f"),
     hasRowSecurity: flags.includes("r"),
-    callsFunctions: flags.includes("c"),
+    functions: canLookUp ? functions : undefined,
     needsSafeList: /[vmu]/.test(flags),
     names,
   };
@@ -199,9 +208,10 @@ export function parseFunctionEffect(
   analyze: (sql: string) => StatementAnalysis,
 ): FunctionEffect {
   if (result === "p") return "plain";
-  if (result?.startsWith("i")) {
+  if (result?.startsWith("i") || result?.startsWith("s")) {
     const body = bodyOf(result.slice(1));
-    return isPureBody(body, analyze(body).cache) ? "plain" : "runs";
+    if (result.startsWith("i") && isPureBody(body, analyze(body).cache)) return "plain";
+    return accessesNoTable(body) ? "reads" : "runs";
   }
   if (result === "u") return "runs";
   return result === "r" ? "reads" : "writes";
@@ -339,11 +349,11 @@ const tableFreeFunctionsSql =
   "GROUP BY proname HAVING pg_catalog.bool_and(table_free)) AS names";
 
 /** pg_depend omits built-in functions. */
-const callsFunction = (catalog: string, owner: string, filter = ""): string =>
+const callsFunction = (catalog: string, owner: string): string =>
   `EXISTS (SELECT 1 FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_depend AS d ` +
   `ON d.classid ${EQUALS} ${catalogOid(catalog)} AND d.objid ${EQUALS} x.oid ` +
-  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid${filter})`;
-const mayWrite = ` AND NOT d.refobjid ${EQUALS} ANY ${tableFreeOids}`;
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")} WHERE x.${owner} ${EQUALS} c.oid ` +
+  `AND NOT d.refobjid ${EQUALS} ANY ${tableFreeOids})`;
 
 const hasReadableSource =
   `EXISTS (SELECT 1 FROM pg_catalog.pg_language AS l WHERE l.oid ${EQUALS} p.prolang ` +
@@ -372,7 +382,7 @@ const opaqueTablesSql =
   `AND ${isOpaqueTrigger}) ` +
   `OR EXISTS (SELECT 1 FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid ` +
   "AND r.ev_type OPERATOR(pg_catalog.<>) '1') " +
-  `OR ${callsFunction("pg_attrdef", "adrelid", mayWrite)} OR ${callsFunction("pg_constraint", "conrelid", mayWrite)}`;
+  `OR ${callsFunction("pg_attrdef", "adrelid")} OR ${callsFunction("pg_constraint", "conrelid")}`;
 
 /**
  * The OIDs are record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. OR
@@ -410,6 +420,26 @@ const readsSetting =
   `FROM pg_catalog.pg_depend AS d WHERE d.classid ${EQUALS} ${catalogOid("pg_rewrite")} AND d.objid ${EQUALS} r.oid ` +
   `AND d.refclassid ${EQUALS} ${catalogOid("pg_proc")})) FROM pg_catalog.pg_rewrite AS r WHERE r.ev_class ${EQUALS} c.oid)`;
 
+/** A FROM item and WHERE clause for the OIDs in `target` on which the row `x` of `catalog` depends. */
+const dependenciesOf = (catalog: string, target: string): string =>
+  `LATERAL (SELECT refclassid, refobjid FROM pg_catalog.pg_depend WHERE classid ${EQUALS} ${catalogOid(catalog)} ` +
+  `AND objid ${EQUALS} x.oid OFFSET 0) AS d WHERE d.refclassid ${EQUALS} ${catalogOid(target)}`;
+
+const policies = `${indexLookup("pg_policy", "polrelid", "b.oid")} AS x`;
+const appliesToSelect = `x.polcmd ${EQUALS} ANY ('{r,*}')`;
+const policyTablesSql = `SELECT d.refobjid FROM ${policies}, ${dependenciesOf("pg_policy", "pg_class")} AND ${appliesToSelect}`;
+
+/**
+ * Needs no privilege on pg_proc. Policies are searched by parse tree, because pg_depend omits built-in
+ * functions such as query_to_xml().
+ */
+const calledFunctionsSql =
+  `SELECT pg_catalog.json_agg((pg_catalog.pg_identify_object_as_address(${catalogOid("pg_proc")}, oid, 0)).object_names) ` +
+  `FROM (SELECT d.refobjid FROM below AS b, ${indexLookup("pg_rewrite", "ev_class", "b.oid")} AS x, ` +
+  `${dependenciesOf("pg_rewrite", "pg_proc")} AND b.relkind ${EQUALS} 'v' UNION ` +
+  "SELECT (pg_catalog.regexp_matches(tree, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g'))[1]::pg_catalog.oid " +
+  `FROM (SELECT DISTINCT x.polqual::pg_catalog.text FROM below AS b, ${policies} WHERE ${appliesToSelect}) AS quals (tree)) AS called (oid)`;
+
 function relationSql({ schema, name }: RelationName): string {
   const isSystem =
     `${relationExists(name)} AND n.nspname ${EQUALS} ANY ` +
@@ -419,25 +449,30 @@ function relationSql({ schema, name }: RelationName): string {
   const kind = (flags: string): string =>
     `relkind ${EQUALS} ANY ('{${flags}}'::pg_catalog."char"[])`;
   return (
-    `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema)}, ` +
+    `CASE WHEN ${isSystem} THEN 's []' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema, policyTablesSql)}, ` +
     "whole AS (SELECT b.relkind, b.relpersistence, c.relname, n.nspname, " +
     // pg_settings omits custom settings, such as a web application's user id.
-    `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity, ` +
-    `(c.relkind ${EQUALS} 'v' AND ${callsFunction("pg_rewrite", "ev_class")}) AS calls ` +
+    `(c.relrowsecurity OR (c.relkind ${EQUALS} 'v' AND ${readsSetting})) AS relrowsecurity ` +
     `FROM below AS b, ${indexLookup("pg_class", "oid", "b.oid")} AS c, ` +
     `${indexLookup("pg_namespace", "oid", "c.relnamespace")} AS n) ` +
     "SELECT pg_catalog.concat(" +
     `${found(`nspname ${EQUALS} ANY ('{pg_catalog,information_schema}'::pg_catalog.name[])`, "s")}, ` +
     `${found(kind("S"), "q")}, ${found(kind("f"), "f")}, ${found(kind("v,m"), "v")}, ` +
-    `${found(`relpersistence ${EQUALS} 'u'`, "u")}, ${found("relrowsecurity", "r")}, ${found("calls", "c")}, ' ', ` +
-    "(SELECT pg_catalog.json_agg(DISTINCT relname::pg_catalog.text) FROM whole))) END"
+    `${found(`relpersistence ${EQUALS} 'u'`, "u")}, ${found("relrowsecurity", "r")}, ' ', ` +
+    "(SELECT pg_catalog.json_agg(DISTINCT relname::pg_catalog.text) FROM whole), " +
+    `pg_catalog.chr(9), (${calledFunctionsSql}))) END`
   );
 }
 
-/** An immutable SQL function (language 14) with the caller's privileges and settings, whose defaults are constants. */
+/** An immutable SQL function (language 14) with the caller's privileges and settings. */
 const immutableSql =
-  `${isUserDefined("p")} AND p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
-  "AND NOT p.prosecdef AND p.proconfig IS NULL " +
+  `p.provolatile ${EQUALS} 'i' AND p.prolang ${EQUALS} 14::pg_catalog.oid ` +
+  "AND NOT p.prosecdef AND p.proconfig IS NULL";
+
+/** A non-volatile SQL or PL/pgSQL function whose defaults are constants. */
+const isAnalyzable =
+  `${isUserDefined("p")} AND p.provolatile OPERATOR(pg_catalog.<>) 'v' ` +
+  `AND (p.prolang ${EQUALS} 14::pg_catalog.oid OR ${hasReadableSource}) ` +
   "AND (p.proargdefaults::pg_catalog.text OPERATOR(pg_catalog.~) '[{](?!CONST )') IS NOT TRUE";
 
 function functionSql(called: FunctionName): string {
@@ -447,8 +482,9 @@ function functionSql(called: FunctionName): string {
     `(NOT ${isUserDefined("p")} AND p.proname OPERATOR(pg_catalog.<>) ` +
     `ALL ('{${writingFunctions.join()}}'::pg_catalog.name[]))`;
   const body =
-    `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${immutableSql} AND NOT ${isTrustedImmutable("p")}) ` +
-    "THEN pg_catalog.max(pg_catalog.concat('i', CASE WHEN p.prosrc OPERATOR(pg_catalog.=) '' " +
+    `(SELECT CASE WHEN pg_catalog.count(*) ${EQUALS} 1 AND pg_catalog.bool_and(${isAnalyzable} AND NOT ${isTrustedImmutable("p")}) ` +
+    `THEN pg_catalog.max(pg_catalog.concat(CASE WHEN ${immutableSql} THEN 'i' ELSE 's' END, ` +
+    "CASE WHEN p.prosrc OPERATOR(pg_catalog.=) '' " +
     `THEN pg_catalog.pg_get_functiondef(p.oid) ELSE p.prosrc END)) END ${functionFrom(called)})`;
   return (
     `COALESCE(${body}, CASE WHEN NOT ${found}) THEN 'w' ` +

@@ -14,9 +14,10 @@ export const catalogOid = (name: string): string =>
 const lookupColumns = {
   pg_class: "oid, relname, relnamespace, relkind, relpersistence, relrowsecurity",
   pg_namespace: "nspname",
+  pg_policy: "oid, polcmd, polqual",
   pg_proc:
     "oid, proname, provolatile, prolang, prosrc, probin, prorettype, proargtypes, proallargtypes",
-  pg_rewrite: "ev_action",
+  pg_rewrite: "oid, ev_action",
 };
 
 /**

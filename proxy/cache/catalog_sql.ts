@@ -142,8 +142,12 @@ function relationSql({ schema, name }: RelationName, fromVolatile: string): stri
   );
 }
 
-/** The relations of this name, and all that they read. */
-export function underlyingRelationsSql(name: string, schema: string | undefined): string {
+/** The relations of this name, and all that they read. `more` is a query for further OIDs that `b.oid` reads. */
+export function underlyingRelationsSql(
+  name: string,
+  schema: string | undefined,
+  more?: string,
+): string {
   const schemaFilter =
     schema === undefined ? "" : ` AND n.nspname ${EQUALS} ${nameLiteral(schema)}`;
   return (
@@ -153,7 +157,7 @@ export function underlyingRelationsSql(name: string, schema: string | undefined)
     `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
     `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
     `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
-    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid)) ` +
+    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid${more ? ` UNION ALL ${more}` : ""})) ` +
     `FROM below AS b) AS next (oid), ${indexLookup("pg_class", "oid", "next.oid")} AS c)`
   );
 }

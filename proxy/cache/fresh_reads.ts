@@ -223,11 +223,20 @@ function lookupsFor(
     if (catalog?.relations.get(relation.key) === undefined)
       lookups.push({ kind: "relation", relation });
   }
-  for (const called of analysis?.cache.functions ?? []) {
+  for (const called of analysis ? functionsCalled(analysis, catalog) : []) {
     if (catalog?.functions.get(called.key) === undefined)
       lookups.push({ kind: "function", function: called });
   }
   return lookups;
+}
+
+/** Includes calls by the views and policies that have been looked up. */
+function functionsCalled(
+  { cache }: StatementAnalysis,
+  catalog: DatabaseCatalog | undefined,
+): Iterable<FunctionName> {
+  const indirect = cache.reads.flatMap(({ key }) => catalog?.relations.get(key)?.functions ?? []);
+  return new Map([...cache.functions, ...indirect].map((each) => [each.key, each])).values();
 }
 
 const isLookupList = (
@@ -257,11 +266,11 @@ function namesRead(
   for (const relation of cache.reads) {
     const traits = catalog.relations.get(relation.key);
     if (traits === undefined || !isComparableName(relation.name)) return undefined;
-    if (traits.isSystem || traits.hasRowSecurity || traits.callsFunctions) return undefined;
+    if (traits.isSystem || traits.functions === undefined) return undefined;
     names.add(relation.name);
     for (const name of traits.names) names.add(name);
   }
-  for (const called of cache.functions) {
+  for (const called of functionsCalled(analysis, catalog)) {
     const traits = catalog.functions.get(called.key);
     if (traits !== "plain" && (traits !== "reads" || mayReadTables(called))) return undefined;
   }

@@ -1,4 +1,4 @@
-/** Finds the tables that a PL/pgSQL trigger function writes. Anything ambiguous yields unknown. */
+/** Finds the tables that the source of a trigger or policy function accesses. Anything ambiguous yields unknown. */
 import { truncateBytes } from "../../base/truncate.ts";
 import { type FunctionName, qualifiedName } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
@@ -74,6 +74,21 @@ export function tablesWrittenBy(code: string, known: KnownNames): readonly strin
       !needsLookup(called) ||
       isTableFreeCall(called, known.tableFreeFunctions),
   );
+}
+
+/** Whether SQL or PL/pgSQL code uses only its arguments, settings and the clock. */
+export function accessesNoTable(code: string): boolean {
+  const words = wordsOf(code);
+  // `a.f` may be a function call, and a cursor may read any table.
+  const mayRead = (word: string, i: number) =>
+    readKeywords.has(word) ||
+    word === "fetch" ||
+    word === "move" ||
+    (word === "." && words?.[i - 1] !== "pg_catalog");
+  if (words === undefined || words.some(mayRead)) return false;
+  const isAllowed = (called: FunctionName) =>
+    !needsLookup(called) || called.name === "current_setting" || called.name === "now";
+  return writesOf([";", ...words], isAllowed)?.length === 0;
 }
 
 /** FROM lists are not parsed: any later identifier in the statement may be a relation. */

@@ -136,3 +136,33 @@ test.each([
   },
   60_000,
 );
+
+const policy = (condition: string, table = "r") =>
+  `ALTER TABLE ${table} ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON ${table} USING (${condition})`;
+const tenant = "nullif(current_setting('app.tenant', true), '')::int";
+
+readsOn("standby", {
+  "a policy on a setting": { ddl: policy(`n = ${tenant}`) },
+  "a policy on an unwritten table": { ddl: `CREATE TABLE m (n int); ${policy("n IN (TABLE m)")}` },
+  "a policy with helper functions": {
+    ddl: `CREATE FUNCTION b.f() RETURNS int LANGUAGE sql STABLE AS $$SELECT ${tenant}$$;
+      CREATE FUNCTION g() RETURNS int LANGUAGE plpgsql STABLE AS $$BEGIN RETURN ${tenant}; END$$;
+      ${policy("n IN (b.f(), g())")}`,
+  },
+  "a view that calls an extension": {
+    ddl: "CREATE VIEW v AS SELECT unaccent(s) FROM r",
+    from: "v",
+  },
+});
+
+readsOn("primary", {
+  "a policy on the written table": { ddl: policy("EXISTS (SELECT FROM w)") },
+  "a policy function that reads": { ddl: policy("n = reads_w()") },
+  "a policy that runs a query string": {
+    ddl: policy("query_to_xml('TABLE w', true, true, '') IS NULL"),
+  },
+  "nested policies and views": {
+    ddl: `CREATE TABLE m (n int); CREATE VIEW v AS SELECT reads_w();
+      ${policy("n IN (TABLE v)", "m")}; ${policy("n IN (TABLE m)")}`,
+  },
+});

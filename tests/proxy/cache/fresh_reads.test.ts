@@ -13,7 +13,7 @@ const nature = (names: readonly string[], more = {}) => ({
   isSystem: false,
   isForeign: false,
   hasRowSecurity: false,
-  callsFunctions: false,
+  functions: [],
   needsSafeList: false,
   names,
   ...more,
@@ -71,7 +71,7 @@ function scene(scope: "session" | "global") {
   const info = (sql: string) => {
     const found = parser.analysis(sql);
     for (const { key, name } of found.cache.reads) {
-      const known = name === "w" ? nature(["w"], { callsFunctions: true }) : relations[name];
+      const known = name === "w" ? nature(["w"], { functions: undefined }) : relations[name];
       if (known !== undefined) database.catalog?.relations.set(key, known);
     }
     return found;

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import { tablesWrittenBy } from "../../../../core/sql/analysis/trigger_code.ts";
+import { accessesNoTable, tablesWrittenBy } from "../../../../core/sql/analysis/trigger_code.ts";
 
 const known = {
   opaqueTables: new Set(["v"]),
@@ -52,4 +52,19 @@ test.each([
   "NEW.a := 'a\\'b'; DELETE FROM t; NEW.b := 'c\\'d';",
 ])("%s may write anything", (code) => {
   expect(tablesWrittenBy(`BEGIN ${code} END`, known)).toBeUndefined();
+});
+
+test.each([
+  ["SELECT nullif(pg_catalog.current_setting('app.id', true), '')::uuid", true],
+  ["BEGIN RETURN lower($1); END", true],
+  ["SELECT a FROM t", false],
+  ["TABLE t", false],
+  ["SELECT f()", false],
+  ["SELECT ($1).f", false],
+  ["SELECT currval('s')", false],
+  ["SET ROLE a; SELECT 1", false],
+  ["BEGIN EXECUTE $1 INTO a; RETURN a; END", false],
+  ["BEGIN FETCH c INTO a; RETURN a; END", false],
+])("%s accesses no table: %p", (code, expected) => {
+  expect(accessesNoTable(code)).toBe(expected);
 });
