@@ -14,7 +14,7 @@ import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { isPureBody, pureFunctions } from "../../core/sql/analysis/cache_analysis.ts";
 import { accessesNoTable, tablesWrittenBy } from "../../core/sql/analysis/trigger_code.ts";
 import { convertNames, fromHex, inHexIf } from "../../core/sql/syntax/any_encoding.ts";
-import { isComparableName, qualifiedName } from "../../core/sql/syntax/parse_tree.ts";
+import { isComparableName, qualifiedName, unqualified } from "../../core/sql/syntax/parse_tree.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
 import type { CacheLookup } from "../routing/catalog_lookups.ts";
@@ -55,7 +55,7 @@ export type RelationTraits = {
   readonly functions: readonly FunctionName[] | undefined;
   /** Whether results are cached only if cache_safe_memqcache_table_list has the table. */
   readonly needsSafeList: boolean;
-  /** The names of all tables that are read, without their schema. */
+  /** The `tableKey` of each table that is read. Qualified only if the relation's name is. */
   readonly names: readonly string[];
 };
 
@@ -71,6 +71,7 @@ export type FunctionEffect =
   /** The function may change anything. */
   | "writes";
 
+/** Tables are identified by `tableKey`. */
 export type DatabaseInfo = {
   readonly overridesBuiltins: boolean;
   /**
@@ -133,7 +134,7 @@ export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo
     ...(Array.isArray(tableFreeFunctions) && { tableFreeFunctions: namesOf(tableFreeFunctions) }),
   };
   const known = {
-    opaqueTables: new Set(result.opaqueTables),
+    opaqueTables: new Set(result.opaqueTables.map(unqualified)),
     tableFreeFunctions: new Set(result.tableFreeFunctions),
   };
   for (const [code, tables] of triggerSourcesOf(triggers)) {
@@ -155,8 +156,13 @@ function parsed(json: string | null | undefined): unknown {
   }
 }
 
-const namesOf = (value: unknown): readonly string[] =>
-  Array.isArray(value) ? value.filter((item) => typeof item === "string") : [];
+/** Each item is a name, or a schema and a name, which yield a key. */
+function namesOf(value: unknown): readonly string[] {
+  if (!Array.isArray(value)) return [];
+  return value
+    .map((item) => (Array.isArray(item) ? qualifiedName(item[0], item[1]).key : item))
+    .filter((item) => typeof item === "string");
+}
 
 function pairsOf(value: unknown): readonly (readonly [string, string])[] {
   if (!Array.isArray(value)) return [];
@@ -337,6 +343,9 @@ const overridesBuiltinsSql =
   `AND NOT ${isPure("p")} ` +
   `AND p.proname ${EQUALS} ANY ('{${[...pureFunctions].join()}}'::pg_catalog.name[]))`;
 
+const joinSchema = (alias: string): string =>
+  `JOIN pg_catalog.pg_namespace AS ${alias}n ON ${alias}n.oid ${EQUALS} ${alias}.relnamespace`;
+
 const userRelations =
   "pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON " +
   `n.oid ${EQUALS} c.relnamespace AND n.nspname OPERATOR(pg_catalog.<>) ALL ` +
@@ -369,13 +378,13 @@ const isOpaqueTrigger =
 /** Grouped by source, since one function may serve all tables. */
 const triggersSql =
   "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(known.code, known.tables)) FROM (SELECT " +
-  "p.prosrc AS code, pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) AS tables " +
+  "p.prosrc AS code, pg_catalog.json_agg(ARRAY[cn.nspname, c.relname]) AS tables " +
   "FROM pg_catalog.pg_trigger AS t " +
-  `JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} t.tgrelid JOIN pg_catalog.pg_proc AS p ` +
+  `JOIN pg_catalog.pg_class AS c ON c.oid ${EQUALS} t.tgrelid ${joinSchema("c")} JOIN pg_catalog.pg_proc AS p ` +
   `ON p.oid ${EQUALS} t.tgfoid WHERE NOT t.tgisinternal AND ${hasReadableSource} GROUP BY p.prosrc) AS known`;
 
 const opaqueTablesSql =
-  `SELECT pg_catalog.json_agg(DISTINCT c.relname::pg_catalog.text) FROM ${userRelations} ` +
+  `SELECT pg_catalog.json_agg(ARRAY[n.nspname, c.relname]) FROM ${userRelations} ` +
   `WHERE c.relkind ${EQUALS} ANY ('{v,f}'::pg_catalog."char"[]) OR c.relname ${EQUALS} '${SPATIAL_REF_SYS}' ` +
   "OR EXISTS (SELECT 1 FROM pg_catalog.pg_trigger AS t JOIN pg_catalog.pg_proc AS p " +
   `ON p.oid ${EQUALS} t.tgfoid WHERE t.tgrelid ${EQUALS} c.oid AND NOT t.tgisinternal ` +
@@ -394,10 +403,10 @@ const rowFunctionsSql =
   "UNION ALL SELECT pg_catalog.unnest('{2249,2276,2283,2776,5077,5079}'::pg_catalog.oid[]))";
 
 const pairSql =
-  "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(a.relname::pg_catalog.text, b.relname::pg_catalog.text))";
+  "SELECT pg_catalog.json_agg(pg_catalog.json_build_array(ARRAY[an.nspname, a.relname], ARRAY[bn.nspname, b.relname]))";
 const pairFrom = (catalog: string, from: string, to: string): string =>
   `FROM pg_catalog.${catalog} AS x JOIN pg_catalog.pg_class AS a ON a.oid ${EQUALS} x.${from} ` +
-  `JOIN pg_catalog.pg_class AS b ON b.oid ${EQUALS} x.${to}`;
+  `JOIN pg_catalog.pg_class AS b ON b.oid ${EQUALS} x.${to} ${joinSchema("a")} ${joinSchema("b")}`;
 const hasReferentialAction = (column: string): string =>
   `x.${column} ${EQUALS} ANY ('{c,n,d}'::pg_catalog."char"[])`;
 
@@ -446,6 +455,8 @@ function relationSql({ schema, name }: RelationName): string {
     "('{pg_catalog,information_schema}'::pg_catalog.name[]))";
   const found = (condition: string, flag: string): string =>
     `(SELECT '${flag}' FROM whole WHERE ${condition} LIMIT 1)`;
+  const tableName =
+    schema === undefined ? "DISTINCT relname::pg_catalog.text" : "ARRAY[nspname, relname]";
   const kind = (flags: string): string =>
     `relkind ${EQUALS} ANY ('{${flags}}'::pg_catalog."char"[])`;
   return (
@@ -459,7 +470,7 @@ function relationSql({ schema, name }: RelationName): string {
     `${found(`nspname ${EQUALS} ANY ('{pg_catalog,information_schema}'::pg_catalog.name[])`, "s")}, ` +
     `${found(kind("S"), "q")}, ${found(kind("f"), "f")}, ${found(kind("v,m"), "v")}, ` +
     `${found(`relpersistence ${EQUALS} 'u'`, "u")}, ${found("relrowsecurity", "r")}, ' ', ` +
-    "(SELECT pg_catalog.json_agg(DISTINCT relname::pg_catalog.text) FROM whole), " +
+    `(SELECT pg_catalog.json_agg(${tableName}) FROM whole), ` +
     `pg_catalog.chr(9), (${calledFunctionsSql}))) END`
   );
 }

@@ -3,6 +3,7 @@
 import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_analysis.ts";
 import { isTableFreeCall } from "../../core/sql/analysis/trigger_code.ts";
+import { unqualified } from "../../core/sql/syntax/parse_tree.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import type { DatabaseInfo, FunctionEffect, RelationTraits } from "./cache_lookups.ts";
 import { Dependency, type ResultSpace } from "./result_store.ts";
@@ -34,7 +35,7 @@ export class DatabaseCatalog {
   readonly #opaqueTables: ReadonlySet<string>;
   readonly #rowFunctions: ReadonlySet<string>;
   readonly #tableFreeFunctions: ReadonlySet<string>;
-  readonly #edges: ReadonlyMap<string, readonly string[]>;
+  readonly #edges: ReadonlyMap<string, ReadonlySet<string>>;
   readonly relations: GenerationalCache<RelationTraits>;
   readonly functions: GenerationalCache<FunctionEffect>;
   #cacheability = newCacheability();
@@ -47,7 +48,7 @@ export class DatabaseCatalog {
     this.#rowFunctions = new Set(info.rowFunctions);
     this.#tableFreeFunctions = new Set(info.tableFreeFunctions);
     this.ddlNames = new Set(info.ddlNames);
-    this.#opaqueTables = new Set(info.opaqueTables);
+    this.#opaqueTables = new Set([...info.opaqueTables, ...info.opaqueTables.map(unqualified)]);
     this.#edges = edgesOf(info);
     this.relations = new GenerationalCache({ countMax: sizeMax });
     this.functions = new GenerationalCache({ countMax: sizeMax });
@@ -115,12 +116,20 @@ const fingerprintOf = ({
     tableFreeFunctions?.toSorted(),
   ]);
 
-function edgesOf({ inheritance, cascades }: DatabaseInfo): ReadonlyMap<string, readonly string[]> {
-  const edges = new Map<string, string[]>();
-  const add = (from: string, to: string) => {
+function edgesOf({
+  inheritance,
+  cascades,
+}: DatabaseInfo): ReadonlyMap<string, ReadonlySet<string>> {
+  const edges = new Map<string, Set<string>>();
+  const addEdge = (from: string, to: string) => {
     const targets = edges.get(from);
-    if (targets === undefined) edges.set(from, [to]);
-    else targets.push(to);
+    if (targets === undefined) edges.set(from, new Set([to]));
+    else targets.add(to);
+  };
+  const add = (from: string, to: string) => {
+    addEdge(from, to);
+    // Unqualified targets, so that a write does not expand to every tenant schema.
+    addEdge(unqualified(from), unqualified(to));
   };
   for (const [parent, child] of inheritance) {
     add(parent, child);

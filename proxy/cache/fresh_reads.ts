@@ -6,7 +6,7 @@
 
 import type { NodeId } from "../../core/base/state.ts";
 import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
+import { isComparableName, tableKey } from "../../core/sql/syntax/parse_tree.ts";
 import type { CacheLookup } from "../routing/catalog_lookups.ts";
 import type { Freshness, FreshnessLookups } from "../routing/freshness.ts";
 import type { CachedDatabase, DatabaseCatalog, ReadSet } from "./cached_database.ts";
@@ -253,7 +253,7 @@ const ROUNDS_MAX = 10;
 const LOOKUPS_MAX = 500;
 
 /**
- * The names of all tables that the statement reads, without their schema; undefined when they are unknown.
+ * The `tableKey` of each table that the statement reads; undefined when they are unknown.
  */
 function namesRead(
   analysis: StatementAnalysis,
@@ -265,9 +265,9 @@ function namesRead(
   const names = new Set<string>();
   for (const relation of cache.reads) {
     const traits = catalog.relations.get(relation.key);
-    if (traits === undefined || !isComparableName(relation.name)) return undefined;
+    if (traits === undefined || !isComparableName(relation.key)) return undefined;
     if (traits.isSystem || traits.functions === undefined) return undefined;
-    names.add(relation.name);
+    names.add(tableKey(relation));
     for (const name of traits.names) names.add(name);
   }
   for (const called of functionsCalled(analysis, catalog)) {

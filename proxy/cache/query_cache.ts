@@ -115,7 +115,8 @@ export class QueryCache {
     this.cachesResults = params.memory_cache_enabled && !this.#isStrict;
     this.#traitsMax = Math.max(TRAITS_MIN, params.relcache_size);
     this.store = new ResultStore({ bytesMax: this.#bytesMax, countMax: this.#countMax });
-    this.versions = new TableVersions(this.store);
+    // Other pgpools that share memcached publish their changes by unqualified name.
+    this.versions = new TableVersions(this.store, { tracksSchemas: options.shared === undefined });
     this.standbys = new StandbyProgress(clock);
     this.shared = options.shared?.((dependency) => this.versions.onRemoteChange(dependency));
     this.configure(params);

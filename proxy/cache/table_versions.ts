@@ -1,5 +1,5 @@
 /**
- * Tracks the validity of cached results. Each dependency (an unqualified table name, a database, or
+ * Tracks the validity of cached results. Each dependency (a table name, a database, or
  * all databases) has the version of its last change. A read records the current version when sent,
  * and is cached only if no dependency has changed since.
  *
@@ -8,7 +8,8 @@
  * before the writer gets its response.
  */
 
-import { type Changes, includesDdl } from "../../core/sql/analysis/cache_analysis.ts";
+import { type Changes, inAnySchema, includesDdl } from "../../core/sql/analysis/cache_analysis.ts";
+import { unqualified } from "../../core/sql/syntax/parse_tree.ts";
 import { ChangingSet, type Member } from "../util/changing_set.ts";
 import {
   CachedDatabase,
@@ -44,6 +45,7 @@ export type PendingCommit = Member & {
 
 export class TableVersions {
   readonly #store: ResultStore;
+  readonly #tracksSchemas: boolean;
   readonly #databases = new Map<string, CachedDatabase>();
   readonly #everything = new VersionedDependency("");
   readonly #commitListeners = new Set<() => void>();
@@ -56,7 +58,8 @@ export class TableVersions {
     number
   > = { write: 0, definition: 0, command: 0, failover: 0 };
 
-  constructor(store: ResultStore) {
+  constructor(store: ResultStore, { tracksSchemas = true } = {}) {
+    this.#tracksSchemas = tracksSchemas;
     this.#store = store;
   }
 
@@ -87,10 +90,15 @@ export class TableVersions {
   #committed = 1;
 
   /** The result is valid as long as `database.catalog` stays the same. */
-  reads(database: CachedDatabase, names: Iterable<string>): ReadSet {
+  reads(database: CachedDatabase, keys: Iterable<string>): ReadSet {
     this.#resetIfFull(database);
-    const tables: VersionedDependency[] = [];
-    for (const name of names) tables.push(database.table(name));
+    const names = new Set<string>();
+    for (const key of keys) {
+      const name = unqualified(key);
+      if (this.#tracksSchemas && key !== name) names.add(key).add(unknownSchema(name));
+      else names.add(name);
+    }
+    const tables = [...names].map((name) => database.table(name));
     return { database, tables, dependencies: [...this.commonOf(database), ...tables] };
   }
 
@@ -174,7 +182,9 @@ export class TableVersions {
     for (const commit of this.#pendingCommits) {
       if (commit.database !== database) continue;
       const existing = new Set(commit.targets);
-      const more = this.targetsOf(database, commit.changes).filter((each) => !existing.has(each));
+      const more = this.targetsOf(database, inAnySchema(commit.changes)).filter(
+        (each) => !existing.has(each),
+      );
       this.#addWriter(more);
       commit.targets = [...commit.targets, ...more];
     }
@@ -185,7 +195,7 @@ export class TableVersions {
     this.cancelCommit(commit);
     const { changes, targets, catalog } = commit;
     if (includesDdl(changes)) this.invalidate(database, changes, "definition");
-    else if (catalog !== database.catalog) this.invalidate(database, changes, "write");
+    else if (catalog !== database.catalog) this.invalidate(database, inAnySchema(changes), "write");
     else this.#changeAll(database, targets, "write");
   }
 
@@ -267,8 +277,16 @@ export class TableVersions {
         if (database.catalog === undefined) return [database];
         // Writes that never commit must not grow the map either.
         if (database.tables.size > TABLES_MAX) return [database];
-        const names = database.catalog.affectedTables(changes.names);
-        return names === "unknown" ? [database] : names.map((name) => database.table(name));
+        const keys = database.catalog.affectedTables(changes.names);
+        if (keys === "unknown") return [database];
+        const targets: VersionedDependency[] = [];
+        for (const key of keys) {
+          const name = unqualified(key);
+          targets.push(database.table(name));
+          if (this.#tracksSchemas)
+            targets.push(database.table(key === name ? unknownSchema(name) : key));
+        }
+        return keys.length === 1 ? targets : [...new Set(targets)];
       }
     }
   }
@@ -282,6 +300,12 @@ export class TableVersions {
       if (table.writers === 0) database.tables.delete(name);
   }
 }
+
+/**
+ * The dependency for writes that name no schema. A qualified read depends on this and its own key.
+ * An unqualified read depends on the bare name, which every write changes.
+ */
+const unknownSchema = (name: string): string => `\0${name}`;
 
 const affects = (commit: PendingCommit, database: CachedDatabase): boolean =>
   commit.database === database || includesDdl(commit.changes);

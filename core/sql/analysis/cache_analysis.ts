@@ -17,9 +17,10 @@ import {
   type TreeNode,
   tagged,
   textField,
+  unqualified,
 } from "../syntax/parse_tree.ts";
 import { analyzedBy, readsOnly } from "../syntax/statement.ts";
-import { changedTables } from "./changed_tables.ts";
+import { changedBy } from "./changed_tables.ts";
 import { isTempFunctionDdl } from "./ddl_scope.ts";
 import { isReadOnlyBuiltin } from "./session_objects.ts";
 import { scanTree, type TreeScan, writingTags } from "./tree_scan.ts";
@@ -27,7 +28,7 @@ import { scanTree, type TreeScan, writingTags } from "./tree_scan.ts";
 /** The cached results that a statement invalidates. Each kind includes the previous ones. */
 export type Changes =
   | { readonly kind: "nothing" }
-  /** Results that read tables of these names, in any schema. */
+  /** Results that read these tables, by `tableKey`. An unqualified name matches any schema. */
   | { readonly kind: "tables"; readonly names: readonly string[] }
   /** All results of this database. `isDdl` also invalidates its catalog metadata. */
   | { readonly kind: "database"; readonly isDdl: boolean }
@@ -144,6 +145,10 @@ export function mergedChanges(a: Changes, b: Changes): Changes {
   return names.length > MERGED_TABLES_MAX ? wholeDatabase : { kind: "tables", names };
 }
 
+/** For changes that overlap DDL: ALTER SCHEMA RENAME does not wait for writers. */
+export const inAnySchema = (changes: Changes): Changes =>
+  changes.kind === "tables" ? { kind: "tables", names: changes.names.map(unqualified) } : changes;
+
 export const includesDdl = (changes: Changes): boolean =>
   changes.kind === "all" || (changes.kind === "database" && changes.isDdl);
 
@@ -221,10 +226,10 @@ export function changesWhenRun(query: unknown): Changes {
 }
 
 function changesByRows(statement: TaggedNode, scan: TreeScan): Changes {
-  const names = changedTables([statement], scan.targets);
+  const names = [...new Set(changedBy(statement.tag, statement.node, scan.targets))];
   if (names.length === 0 || !names.every(isComparableName)) return wholeDatabase;
   // A direct write to a catalog may change anything.
-  if (names.some((name) => name.startsWith("pg_"))) return everything;
+  if (names.some((name) => unqualified(name).startsWith("pg_"))) return everything;
   return { kind: "tables", names };
 }
 

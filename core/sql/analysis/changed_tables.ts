@@ -13,7 +13,9 @@ import {
   relationOf,
   type TaggedNode,
   type TreeNode,
+  tableKey,
   textField,
+  unqualified,
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { analyzedBy } from "../syntax/statement.ts";
@@ -29,15 +31,16 @@ export function changedTables(
   let names: Set<string> | undefined;
   for (const [index, { tag, node }] of statements.entries()) {
     const targets = index === 0 && scannedTargets !== undefined ? scannedTargets : undefined;
-    for (const name of changedBy(tag, node, targets)) {
+    for (const key of changedBy(tag, node, targets)) {
       names ??= new Set();
-      names.add(name);
+      names.add(unqualified(key));
     }
   }
   return names === undefined ? noTables : [...names];
 }
 
-function changedBy(
+/** The `tableKey` of each changed table, possibly with duplicates. */
+export function changedBy(
   tag: string,
   node: TreeNode,
   scannedTargets: readonly RelationName[] | undefined,
@@ -83,17 +86,17 @@ function nestedTargets(
   scannedTargets: readonly RelationName[] | undefined,
 ): readonly string[] {
   const targets = scannedTargets ?? scanTree(node).targets;
-  return targets.length === 0 ? noTables : targets.map(({ name }) => name);
+  return targets.length === 0 ? noTables : targets.map(tableKey);
 }
 
 function nameOf(node: TreeNode, field: string): readonly string[] {
   const relation = relationOf(anyField(node, field));
-  return relation === undefined ? noTables : [relation.name];
+  return relation === undefined ? noTables : [tableKey(relation)];
 }
 
 function namesOfRangeVar(item: unknown): readonly string[] {
   const relation = relationOf(unwrap(item, "RangeVar"));
-  return relation === undefined ? noTables : [relation.name];
+  return relation === undefined ? noTables : [tableKey(relation)];
 }
 
 const relationKinds: ReadonlySet<string> = new Set([

@@ -1,6 +1,6 @@
 /** Finds the tables that the source of a trigger or policy function accesses. Anything ambiguous yields unknown. */
 import { truncateBytes } from "../../base/truncate.ts";
-import { type FunctionName, qualifiedName } from "../syntax/parse_tree.ts";
+import { type FunctionName, qualifiedName, tableKey } from "../syntax/parse_tree.ts";
 import { tokensOf } from "../syntax/tokens.ts";
 import { writingFunctions } from "./builtin_functions.ts";
 import { needsLookup } from "./cache_analysis.ts";
@@ -63,7 +63,7 @@ function wordsOf(code: string): readonly string[] | undefined {
 
 const isIdentifier = (word: string): boolean => /^[a-z_"\u0080-\uffff]/i.test(word);
 
-/** Unqualified table names; undefined if unknown or if the code may change a setting. */
+/** The `tableKey` of each table; undefined if unknown or if the code may change a setting. */
 export function tablesWrittenBy(code: string, known: KnownNames): readonly string[] | undefined {
   const words = wordsOf(code);
   if (words === undefined || mayReadView(words, known)) return undefined;
@@ -119,7 +119,7 @@ function writesOf(
       while (at(i + 1) === ".") i += 2;
       const name = nameOf(at(i));
       if (name === undefined) return undefined;
-      written.add(name);
+      written.add(tableKey(qualifiedName(i > target ? nameOf(at(i - 2)) : undefined, name)));
     } else if (!isQualified && opaqueKeywords.has(text)) return undefined;
     // DO with a block of code, and not ON CONFLICT DO.
     else if (!isQualified && text === "do" && at(i + 1) === "") return undefined;

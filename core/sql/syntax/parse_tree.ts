@@ -102,6 +102,13 @@ export function qualifiedName(schema: string | undefined, name: string): Relatio
   return { schema, name, key: schema === undefined ? name : `${schema}\0${name}` };
 }
 
+/** The name in a `RelationName.key`, without its schema. */
+export const unqualified = (key: string): string => key.slice(key.indexOf("\0") + 1);
+
+/** The key for change tracking. Omits a schema that may have another name in the catalogs. */
+export const tableKey = ({ schema, name, key }: RelationName): string =>
+  schema === "pg_temp" || !isComparableName(key) ? name : key;
+
 /**
  * Calls `visit` for each node and list with its field or tag; the result decides whether to
  * descend. Iterative, so that deep expressions cannot overflow the stack.

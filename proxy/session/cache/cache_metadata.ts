@@ -6,6 +6,7 @@
 import { parseWalPosition } from "../../../core/cluster/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
+import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
 import {
   cacheSql,
   decodeColumn,
@@ -206,7 +207,7 @@ export class CacheMetadata {
         !this.#cache.isUnsafe(relation) && this.#cache.isCacheable(relation, traits);
       if (!isForced && !isCacheable) return "never";
       names.add(relation.name);
-      for (const name of traits.names) names.add(name);
+      for (const name of traits.names) names.add(unqualified(name));
     }
     if (!isForced) {
       if (catalog.overridesBuiltins || catalog.mayCallByField(cache)) return "never";

@@ -6,12 +6,14 @@
 
 import type { Changes, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
+  inAnySchema,
   includesDdl,
   mergedChanges,
   noChanges,
   unknownWrite,
 } from "../../../core/sql/analysis/cache_analysis.ts";
 import { isReadOnlyBuiltin } from "../../../core/sql/analysis/session_objects.ts";
+import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, VersionedDependency } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
@@ -67,6 +69,8 @@ export class SessionChanges {
   readonly #database: CachedDatabase;
   readonly #session: CachedSession;
   #state: ChangeState = clean;
+  /** The DDL generation at the first uncommitted change. */
+  #generation = 0;
   /** A message was sent that may end the transaction. */
   #mayEnd = false;
   /** The changes that a FETCH from a cursor of this session may make. */
@@ -90,7 +94,9 @@ export class SessionChanges {
 
   /** The uncommitted changes. */
   get uncommitted(): Changes {
-    return this.#state.kind === "clean" ? noChanges : this.#state.changes;
+    if (this.#state.kind === "clean") return noChanges;
+    const { changes } = this.#state;
+    return this.#generation === this.#database.generation ? changes : inAnySchema(changes);
   }
 
   /** The number of sent statements that may commit a change. */
@@ -171,7 +177,8 @@ export class SessionChanges {
     for (const each of executed) {
       const { setting, changes } = this.#session.router.statements.infoOf(each) ?? {};
       for (const { name } of setting?.userFunctions ?? []) this.#names.add(name);
-      if (changes?.kind === "tables") for (const name of changes.names) this.#names.add(name);
+      if (changes?.kind === "tables")
+        for (const name of changes.names) this.#names.add(unqualified(name));
     }
   }
 
@@ -194,6 +201,7 @@ export class SessionChanges {
 
   #nextState(changes: Changes, rollsBack: boolean): ChangeState {
     const state = this.#state;
+    if (state.kind === "clean") this.#generation = this.#database.generation;
     if (!rollsBack && !this.#commitsLater) return this.#committing(changes);
     if (state.kind === "committing") return { ...state, changes };
     return { kind: rollsBack ? "undoing" : "held", changes };
@@ -273,7 +281,7 @@ export class SessionChanges {
     if (state.kind === "committing") {
       this.#cache.versions.endCommit(this.#database, state.pendingWrite);
     } else if (state.kind === "held" && isIdle) {
-      this.#cache.versions.invalidate(this.#database, state.changes, "write");
+      this.#cache.versions.invalidate(this.#database, this.uncommitted, "write");
     }
     if (state.kind === "committing" || isIdle) this.#invalidateIfDdl();
     if (isIdle) this.#names = undefined;

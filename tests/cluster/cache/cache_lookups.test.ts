@@ -12,7 +12,7 @@ test("a trigger in C may write anything, with and without PL/pgSQL in the databa
   );
   const response = async () =>
     parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));
-  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["t"] });
+  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["public\0t"] });
   await server.sql("DROP EXTENSION plpgsql");
-  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["t"] });
+  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["public\0t"] });
 }, 60_000);

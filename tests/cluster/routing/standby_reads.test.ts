@@ -166,3 +166,32 @@ readsOn("primary", {
       ${policy("n IN (TABLE v)", "m")}; ${policy("n IN (TABLE m)")}`,
   },
 });
+
+const twin = { ddl: "CREATE TABLE b.w (n int)", write: "INSERT INTO a.w VALUES (1)", from: "b.w" };
+
+readsOn("standby", {
+  "the same name in another schema": twin,
+  "a view named like the written table": { ...twin, ddl: "CREATE VIEW b.w AS TABLE r" },
+});
+
+readsOn("primary", {
+  "a qualified read and write": { ...twin, from: "a.w" },
+  "an unqualified read": { ...twin, from: "w" },
+  "an unqualified write": { from: "a.w" },
+  "a view of another schema": { ...twin, ddl: "CREATE VIEW b.w AS TABLE a.w" },
+  "a parent in another schema": { ...twin, ddl: `${twin.ddl}; ALTER TABLE a.w INHERIT b.w` },
+  "a trigger that writes another schema": {
+    ...twin,
+    ddl: `${twin.ddl}; ${plpgsqlTrigger("INSERT INTO b.w VALUES (1)")}`,
+  },
+});
+
+test("a write is tracked when its schema is renamed before the commit", async () => {
+  const other = await pgpool.loginAllNodes({ user: "postgres", database: "test" }, 30_000);
+  await other.rows("CREATE SCHEMA c CREATE TABLE moved (n int)");
+  await other.rows("BEGIN");
+  await other.rows("INSERT INTO c.moved VALUES (1)");
+  const ddl = "DROP SCHEMA b; ALTER SCHEMA c RENAME TO b";
+  expect(await serverAfter({ ddl, write: "COMMIT", from: "b.moved" }, other)).toBe("primary");
+  await other.terminate();
+}, 60_000);

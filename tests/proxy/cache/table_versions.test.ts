@@ -194,6 +194,6 @@ test.each(["commit", "invalidate", "targetsOf"])(
       else if (path === "invalidate") versions.invalidate(database, changes, "write");
       else versions.targetsOf(database, changes);
     }
-    expect(database.tables.size).toBe(path === "targetsOf" ? TABLES_MAX + 1 : 0);
+    expect(database.tables.size).toBe(path === "targetsOf" ? TABLES_MAX + 2 : 0);
   },
 );

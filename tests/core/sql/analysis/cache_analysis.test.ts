@@ -70,7 +70,9 @@ describe("invalidation on success", () => {
     ["SELECT a FROM t", "nothing"],
     ["SELECT f(a) FROM t", "nothing"], // the catalog is asked what f does
     ["SELECT a FROM t; SELECT f(a) FROM t", "database"],
-    ["INSERT INTO s.t VALUES (1)", ["t"]],
+    ["INSERT INTO s.t VALUES (1)", ["s\0t"]],
+    ["INSERT INTO pg_temp.t VALUES (1)", ["t"]],
+    ["DELETE FROM pg_catalog.pg_class", "all"],
     ["INSERT INTO t SELECT a FROM u", ["t"]],
     ["INSERT INTO t VALUES (lower('A'))", ["t"]],
     ["INSERT INTO t VALUES (f())", "database"],

@@ -16,7 +16,7 @@ test.each([
   ["PERFORM pg_notify('changes', row_to_json(NEW)::text); RETURN NULL;", []],
   ["RAISE EXCEPTION 'no (%)', NEW.a USING HINT = 'update t';", []],
   ["INSERT INTO Log (a, b) VALUES (NEW.a, now()); RETURN NEW;", ["log"]],
-  [`UPDATE ONLY s."Log" SET a = (NEW.a); DELETE FROM x WHERE a = 1;`, ["Log", "x"]],
+  [`UPDATE ONLY s."Log" SET a = (NEW.a); DELETE FROM x WHERE a = 1;`, ["s\0Log", "x"]],
   ["INSERT INTO n VALUES (1) ON CONFLICT (a) DO UPDATE SET a = n.a + 1;", ["n"]],
   ["/* ' */ INSERT INTO log VALUES (1); /* ' */", ["log"]],
   ["OPEN c FOR UPDATE log SET a = 1 RETURNING a;", ["log"]],
