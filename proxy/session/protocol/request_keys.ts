@@ -33,28 +33,29 @@ export function keyOfBytes(bytes: Uint8Array, from: number, to: number): number 
 /** Strings and integers are left out, but not the digits of a name such as `t1`, of a fraction or of a long number. */
 function keyOfText(bytes: Uint8Array, from: number, to: number): number {
   let key = 0;
-  let previous = 0;
-  for (let at = from; at < to; at++) {
-    const byte = bytes[at] as number;
-    const after = isDigit(byte) && !joinsDigits(previous) ? skipInteger(bytes, at) : at;
-    if (after > at) {
-      at = after - 1;
+  let at = from;
+  while (at < to) {
+    const byte = bytes[at++] as number;
+    if (!isDigit(byte)) {
+      key = mix(key, byte);
+      if (byte === QUOTE) while (at < to && bytes[at++] !== QUOTE);
       continue;
     }
-    if (byte === QUOTE) for (at++; at < to && bytes[at] !== QUOTE; ) at++;
-    previous = byte;
-    key = mix(key, byte);
+    const start = at - 1;
+    while (at < to && isDigit(bytes[at] as number)) at++;
+    const isFixed =
+      at - start > DIGITS_MAX ||
+      (start > from && joinsDigits[bytes[start - 1] as number] === 1) ||
+      (at < to && joinsDigits[bytes[at] as number] === 1);
+    if (isFixed)
+      for (let digit = start; digit < at; digit++) key = mix(key, bytes[digit] as number);
   }
   return key;
 }
 
-/** Returns `at` if the digits would not get a placeholder in a pattern. */
-function skipInteger(bytes: Uint8Array, at: number): number {
-  let end = at;
-  while (isDigit(bytes[end] as number)) end++;
-  return end - at > DIGITS_MAX || joinsDigits(bytes[end] as number) ? at : end;
-}
-
-const joinsDigits = (byte: number): boolean => byte === POINT || isWord(byte);
+/** Digits next to these bytes get no placeholder in a pattern. */
+const joinsDigits = Uint8Array.from({ length: 256 }, (_, byte) =>
+  byte === POINT || isWord(byte) ? 1 : 0,
+);
 
 const mix = (key: number, value: number): number => (Math.imul(key, 0x0100_0193) + value) | 0;

@@ -73,8 +73,7 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
   epoch = -1;
   node: ByteSink = nullSink;
   counter: StatementCounter | undefined;
-  /** Predicts the next route: its last request is compared first. */
-  successor: FastPathRoute | undefined;
+  #successor: FastPathRoute | undefined;
 
   constructor(cached: FastPathRequest, decision: Decision, { mode, link, role, other }: Delivery) {
     super();
@@ -90,6 +89,17 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
     this.next = next;
     this.dependencies = dependencies;
     this.#first = cached;
+  }
+
+  /**
+   * Predicts the next route, whose last request is compared first. Undefined if its requests vary,
+   * since a failed comparison can cost as much as the lookup.
+   */
+  get successor(): FastPathRoute | undefined {
+    return this.#successor?.isRepeated === false ? undefined : this.#successor;
+  }
+  set successor(route: FastPathRoute | undefined) {
+    this.#successor = route;
   }
 
   isFor(cached: FastPathRequest, { links, reason, stage, next }: Decision): boolean {

@@ -10,6 +10,8 @@ export type RequestForm = Uint8Array | StatementRequest;
 
 /** The bytes of a message's type and length. */
 const HEADER_SIZE = 5;
+/** Up to this many bytes, a loop is faster than a native call. */
+const LOOP_COPY_MAX = 64;
 
 export class RequestPattern {
   readonly #isQuery: boolean;
@@ -55,8 +57,12 @@ export class RequestPattern {
     );
   }
 
-  /** Copies only the bytes that can differ. For so few, a loop is faster than a native call. */
+  /** Copies at least the bytes that can differ. */
   copyValues(from: Uint8Array, to: Uint8Array): void {
+    if (from.length - this.#headSize > LOOP_COPY_MAX) {
+      to.set(from);
+      return;
+    }
     const messageAt = this.#messageAt;
     for (let at = messageAt + 1; at < messageAt + HEADER_SIZE; at++) to[at] = from[at] as number;
     for (let at = this.#headSize; at < from.length; at++) to[at] = from[at] as number;
@@ -71,11 +77,14 @@ export class LastRequest {
   /** Begins with the request, which has `#size` bytes. */
   #copy: Uint8Array = empty;
   #size = 0;
+  /** False if the last two requests had different patterns. */
+  isRepeated = true;
 
   /** The request must match the pattern. */
   store(request: Uint8Array, pattern: RequestPattern): void {
+    this.isRepeated = pattern === this.#pattern;
     if (request.length > this.#copy.length) this.#copy = new Uint8Array(request);
-    else if (pattern === this.#pattern) pattern.copyValues(request, this.#copy);
+    else if (this.isRepeated) pattern.copyValues(request, this.#copy);
     else this.#copy.set(request);
     this.#pattern = pattern;
     this.#size = request.length;
