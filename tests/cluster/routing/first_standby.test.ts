@@ -40,7 +40,7 @@ test.each(["session", "transaction"])(
       await pgpool.pcp([`${command}-node`, "-n", "1"]);
       await eventually(
         () => pgpool.show("pool_nodes"),
-        (nodes) => (nodes[1]?.status === "down") === (command === "detach"),
+        ([, { status } = {}]) => (status === "down") === (command === "detach"),
       );
     };
 
