@@ -97,8 +97,7 @@ function singleWorkerReason(config: Config): string | undefined {
   if (replicates({ mode })) return `backend_clustering_mode = ${mode}`;
   if (config.memory_cache_enabled) return "memory_cache_enabled = on";
   if (mode === "raw") return undefined; // one server handles all reads and writes
-  const consistency = consistencyOf(config);
-  if (consistency !== "eventual") return `read_consistency = ${consistency}`;
+  if (consistencyOf(config) === "global") return "read_consistency = global";
   const { disable_load_balance_on_write: onWrite } = config;
   if (onWrite === "dml_adaptive_global") return `disable_load_balance_on_write = ${onWrite}`;
   return undefined;

@@ -34,15 +34,15 @@ export type ReadingSession = {
 const ROUNDS_MAX = 4;
 
 export class StrictReads implements Freshness {
-  readonly #cache: QueryCache;
-  readonly #session: ReadingSession;
+  protected readonly cache: QueryCache;
+  protected readonly session: ReadingSession;
   /** The version that the current read must see. */
   #requiredVersion: number | undefined;
   #rounds = 0;
 
   constructor(cache: QueryCache, session: ReadingSession) {
-    this.#cache = cache;
-    this.#session = session;
+    this.cache = cache;
+    this.session = session;
   }
 
   of(analysis: StatementAnalysis | undefined, node: NodeId): "fresh" | "stale" | FreshnessLookups {
@@ -58,11 +58,11 @@ export class StrictReads implements Freshness {
     node: NodeId,
   ): "fresh" | "stale" | FreshnessLookups {
     if (analysis !== undefined && readsNothing(analysis)) return "fresh";
-    const { standbys, versions } = this.#cache;
-    const { serverOf, openSince, reportsWalPosition, uncommitted, keepsSnapshot } = this.#session;
+    const { standbys } = this.cache;
+    const { serverOf, openSince, reportsWalPosition, uncommitted, keepsSnapshot } = this.session;
     // The query would take the transaction's snapshot before the replay position is known.
     if (uncommitted().kind !== "nothing" || keepsSnapshot()) return "stale";
-    this.#requiredVersion ??= versions.mark();
+    this.#requiredVersion ??= this.versionForRead();
     if (standbys.hasReplayed(serverOf(node), this.#requiredVersion, openSince(node)))
       return "fresh";
     this.#missing = this.#requiredVersion;
@@ -70,16 +70,20 @@ export class StrictReads implements Freshness {
     if (!standbys.hasPosition(this.#requiredVersion)) {
       // Other pgpools sharing memcached cannot cache an orphaned writer's tables until its backend
       // exits.
-      const pids = this.#cache.orphans();
+      const pids = this.cache.orphans();
       const orphanLookups = pids === undefined ? [] : [{ kind: "processes", pids } as const];
       return { lookups: [{ kind: "position" }, ...orphanLookups], node: undefined };
     }
     if (this.#queriedVersion === this.#requiredVersion) return "stale";
-    if (this.#session.canQuery()) this.#queriedVersion = this.#requiredVersion;
+    if (this.session.canQuery()) this.#queriedVersion = this.#requiredVersion;
     return { lookups: [{ kind: "replayed" }], node };
   }
   /** The version for which the standby was last queried. */
   #queriedVersion: number | undefined;
+
+  protected versionForRead(): number {
+    return this.cache.versions.mark();
+  }
 
   /** The next read must also see later commits. */
   readFailed(): void {
@@ -88,23 +92,23 @@ export class StrictReads implements Freshness {
   }
 
   /** Every read needs a new query. */
-  isFresh(): boolean {
+  isFresh(_analysis: StatementAnalysis, _node: NodeId): boolean {
     return false;
   }
 
   /** A concurrent session may have queried another standby. */
   isFreshFallback(node: NodeId): boolean {
-    const { serverOf, openSince } = this.#session;
+    const { serverOf, openSince } = this.session;
     const required = this.#missing;
     return (
       required !== undefined &&
-      this.#cache.standbys.hasReplayed(serverOf(node), required, openSince(node))
+      this.cache.standbys.hasReplayed(serverOf(node), required, openSince(node))
     );
   }
   /** The change that was missing on the last node. */
   #missing: number | undefined;
 
-  readonly alwaysQueries = true;
+  readonly alwaysQueries: boolean = true;
   readonly isAhead = false;
   whenVisible(): void {}
   onResponsesComplete(): void {}

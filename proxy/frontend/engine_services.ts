@@ -34,6 +34,8 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly changes: QueryCache | undefined;
   readonly untrackedWrites: UntrackedWrites | undefined;
   readonly readConsistency: Config["read_consistency"];
+  /** Undefined unless there are several workers. */
+  readonly others: OtherEngines | undefined;
   readonly pool: Pool;
   readonly slowStandbys: SlowStandbys;
   /** The nodes and SQLSTATEs for which a failed internal query has been logged. */
@@ -70,8 +72,6 @@ export interface LoginServices extends EngineServices {
   readonly loginDelays: LoginDelays;
   /** Undefined if there is no console. */
   readonly console: ConsoleHandler | undefined;
-  /** Undefined where one engine serves all clients. */
-  readonly others: OtherEngines | undefined;
   /** Forwards a cancel request to the nodes that are running this client's statement. */
   cancel(key: CancelKey, log: Log): Promise<boolean>;
 }

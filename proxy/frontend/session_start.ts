@@ -102,6 +102,7 @@ function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | u
     cache,
     database: owner.request.database,
     readConsistency,
+    hasOtherWorkers: engine.others !== undefined,
     connectionOf: (link) => backends[link.id]?.newest ?? link,
     serverIdOf: ({ id }) => backends[id]?.serverId,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,

@@ -28,7 +28,7 @@ export interface Freshness {
   /**
    * Whether every decision queries the servers. Routing a statement twice would then loop forever.
    */
-  readonly alwaysQueries?: true;
+  readonly alwaysQueries?: boolean;
   /** Whether the session may have seen a change on a standby that is not visible on the primary yet. */
   readonly isAhead: boolean;
 }

@@ -367,7 +367,7 @@ export class Workers implements ClientService {
     this.#broadcast((calls) => calls.notify("startCold"));
   }
 
-  /** Workers have neither a query cache nor read_consistency. */
+  /** Workers have no query cache, and their read_consistency relies only on WAL positions. */
   beginExternalWrites(): () => void {
     return () => {};
   }

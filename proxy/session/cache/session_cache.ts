@@ -25,6 +25,7 @@ import { FreshReads } from "../../cache/fresh_reads.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { CachedRequest, RequestCache } from "../../cache/request_cache.ts";
 import type { CachedResult, ResultSpace } from "../../cache/result_store.ts";
+import { SessionReads } from "../../cache/session_reads.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
 import { type ReadingSession, StrictReads } from "../../cache/strict_reads.ts";
@@ -54,6 +55,8 @@ export interface CacheDeps {
   /** The major version of this node's server; 0 when it is not known. */
   majorOf(link: NodeLink): number;
   readonly readConsistency: Config["read_consistency"];
+  /** Whether other workers serve clients, whose writes `cache` does not see. */
+  readonly hasOtherWorkers?: boolean;
   recordHit(sql: string): void;
 }
 
@@ -138,6 +141,7 @@ export class SessionCache {
     };
     const cache = this.#cache;
     if (scope === "strict") return new StrictReads(cache, session);
+    if (this.#deps.hasOtherWorkers) return new SessionReads(cache, session);
     return new FreshReads({ cache, database: this.#database, scope, session });
   }
 

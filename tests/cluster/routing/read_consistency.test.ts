@@ -18,6 +18,7 @@ import {
   Scope,
   sync,
 } from "../harness/harness.ts";
+import { clientsAt, workersOf } from "../harness/worker_processes.ts";
 
 const related = [
   "CREATE TABLE t (v int); INSERT INTO t VALUES (0)",
@@ -153,6 +154,60 @@ for (const mode of ["session", "transaction"]) {
     }, 300_000);
   });
 }
+
+describe.each(["session", "transaction"])("two workers in %s mode", (pool_mode) => {
+  test.each(["session", "strict"])(
+    "%s: reads see the other worker's writes",
+    async (read_consistency) => {
+      await using here = new Scope();
+      const pgpool = await start(here, {
+        workers: 2,
+        pool_mode,
+        read_consistency,
+        backend_weight1: 0,
+      });
+      const [reader, writer] = await eventually(async () => {
+        const clients = [await readerOf(pgpool, 2), await login(pgpool)] as const;
+        if (
+          workersOf(pgpool)
+            .map((pid) => clientsAt(pid, pgpool))
+            .join() === "1,1"
+        )
+          return clients;
+        for (const client of clients) await client.terminate();
+        throw new Error("the clients share a worker");
+      });
+      const read = async () => (await reader.query("SELECT v, inet_server_port() FROM t")).rows[0];
+      for (const client of [writer, reader, writer]) {
+        // Repeats can take the fast path.
+        for (let i = 0; i < 5; i++) {
+          await reader.rows("/*NO LOAD BALANCE*/ TABLE t");
+          for (let j = 0; j < 4; j++)
+            await eventually(read, (row) => row?.[1] === `${standbys[1]?.port}`);
+        }
+        for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_pause()");
+        try {
+          const { rows } = await client.query(
+            "UPDATE t SET v = v + 1 RETURNING v, inet_server_port()",
+          );
+          if (client === writer && read_consistency === "session")
+            await reader.rows("/*NO LOAD BALANCE*/ TABLE t");
+          for (let i = 0; i < 3; i++) expect(await read()).toEqual(rows[0]);
+        } finally {
+          for (const standby of standbys) await standby.sql("SELECT pg_wal_replay_resume()");
+        }
+      }
+    },
+    120_000,
+  );
+
+  test("session: reads are monotonic across standbys", async () => {
+    await using here = new Scope();
+    const config = { read_consistency: "session", statement_level_load_balance: true };
+    const pgpool = await start(here, { workers: 2, pool_mode, ...config });
+    expect([seed, (await playInTrouble(pgpool)).undone()]).toEqual([seed, []]);
+  }, 300_000);
+});
 
 describe("read dependencies", () => {
   let pgpool: Pgpool;

@@ -18,7 +18,9 @@ const rows: readonly [string, number, string | undefined][] = [
   ["workers = 4 default_pool_size = 2", 4, undefined],
   ["workers = 4 default_pool_size = 2 pool_mode = transaction", 2, "default_pool_size = 2"],
   ["workers = 2 memory_cache_enabled = on", 1, "memory_cache_enabled = on"],
-  ["workers = 2 read_consistency = session", 1, "read_consistency = session"],
+  ["workers = 2 read_consistency = global", 1, "read_consistency = global"],
+  ["workers = 2 read_consistency = session", 2, undefined],
+  ["workers = 2 read_consistency = strict", 2, undefined],
   ["workers = 2 read_consistency = global backend_clustering_mode = raw", 2, undefined],
   ["workers = 2 read_consistency = global backend_clustering_mode = slony", 2, undefined],
   [
