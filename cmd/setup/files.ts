@@ -84,6 +84,7 @@ export function pgpoolSettings(plan: SetupPlan): string {
     ...(streaming
       ? [
           "read_consistency = global",
+          "allow_sql_comments = on",
           `failover_command = '${dir}/etc/failover.sh %d %h %p %D %m %H %M %P %r %R %N %S'`,
           `follow_primary_command = '${dir}/etc/follow_primary.sh %d %h %p %D %m %H %M %P %r %R'`,
         ]

@@ -165,6 +165,7 @@ export function fromPgbouncer(sections: Sections): Imported {
   if (modes.length > 0) lines.set("user_pool_mode_list", modes.join(","));
   const hba = rulesOf(general);
   lines.set("enable_pool_hba", "on");
+  lines.set("allow_sql_comments", "on");
   // The default database for auth_query is "postgres" in pgpool, and the client's database in PgBouncer.
   const usesAuthQuery = lines.has("auth_user") || lines.has("database_auth_user_list");
   if (usesAuthQuery && !lines.has("auth_dbname")) lines.set("auth_dbname", "");

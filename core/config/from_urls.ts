@@ -223,6 +223,10 @@ const REPLICATION: readonly Section[] = [
     },
   },
   {
+    comment: "Reads with a leading comment are load balanced, except with /*NO LOAD BALANCE*/.",
+    values: { allow_sql_comments: "on" },
+  },
+  {
     comment: "pgpool never promotes. It detects the primary and reattaches recovered servers.",
     values: {
       failover_method: "external",

@@ -32,12 +32,17 @@ const HEADER = `# pgpool.conf
 # Validate changes with "pgpool check" and apply them with "pgpool reload". Parameters marked
 # "restart" require a restart. Clients can change those marked "session" with PGPOOL SET.
 
-# The only non-default setting: standby reads see every commit made through this pgpool.
+# Only the next two settings differ from the defaults.
+
+# Standby reads see every commit made through this pgpool.
 # Without it, reads can be stale, as in Pgpool-II.
 read_consistency = global
+
+# Reads with a leading comment are load balanced, except with /*NO LOAD BALANCE*/.
+allow_sql_comments = on
 `;
 
-/** Leaves every parameter at its default except `read_consistency`. */
+/** Leaves every parameter at its default except those in the header. */
 export function sampleText(): string {
   const parts = chapters.map(({ title, rows }) => {
     const body = Object.entries(rows).map(([name, row]) => entry(name, row));

@@ -13,7 +13,7 @@ import type {
   RelationName,
   StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
-import { READ_TRIMMED } from "../../core/sql/analysis/read_bits.ts";
+import { READ_TRIMMED, READ_WITH_HINT } from "../../core/sql/analysis/read_bits.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { redirectOf } from "./balance.ts";
 import type {
@@ -248,6 +248,7 @@ function loadBalanceRule({ session, view }: ExplainContext): string {
 
 function notReadRule(analysis: StatementAnalysis, params: RoutingParams): string {
   if (analysis.readBits === 0) return "kind of statement";
+  if (analysis.readBits === READ_WITH_HINT) return "routing hint in a comment";
   const comments = setting(params, "allow_sql_comments");
   const trimmed = (analysis.readBits & READ_TRIMMED) !== 0;
   return trimmed ? `${comments}, ${setting(params, "ignore_leading_white_space")}` : comments;

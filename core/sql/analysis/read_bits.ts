@@ -1,5 +1,7 @@
 /** Classifies reads by the first bytes of the query, as Pgpool-II does. */
+
 import type { TaggedNode } from "../syntax/parse_tree.ts";
+import { hasRoutingHint } from "../syntax/routing_hint.ts";
 import { readsOnly, type Statement } from "../syntax/statement.ts";
 
 /**
@@ -10,6 +12,8 @@ export const READ_WITH_COMMENTS = 1;
 export const READ_TRIMMED = 2;
 export const READ_AS_WRITTEN = 4;
 export const READ_ALWAYS = READ_WITH_COMMENTS | READ_TRIMMED | READ_AS_WRITTEN;
+/** The query only reads, but a routing hint overrides all of these settings. */
+export const READ_WITH_HINT = 8;
 
 /** A statement that only reads may still not count as a read, because of the first byte of its text. */
 export function readBitsOf(sql: string, first: TaggedNode, statement: Statement): number {
@@ -48,6 +52,7 @@ const readingFirstBytes = "sS(wWtT;";
 export function readBitsByText(sql: string): number {
   const trimmed = startsAsRead(sql, leadingSpace(sql)) ? READ_TRIMMED : 0;
   const asWritten = startsAsRead(sql, 0) ? READ_AS_WRITTEN : 0;
+  if (trimmed === 0 && hasRoutingHint(sql)) return READ_WITH_HINT;
   return READ_WITH_COMMENTS | trimmed | asWritten;
 }
 

@@ -3,8 +3,9 @@
  * PostgreSQL's "Lexical Structure" with standard_conforming_strings on. Ambiguous input is left
  * unchanged, which only costs another parse.
  *
- * The result is valid SQL with the same structure: comments are emptied, and each constant is
- * replaced by one of the same kind. Lists of constants or of identical rows are cut to three items.
+ * The result is valid SQL with the same structure: comments other than routing hints are emptied,
+ * and each constant is replaced by one of the same kind. Lists of constants or of identical rows
+ * are cut to three items.
  */
 
 import {
@@ -19,6 +20,7 @@ import {
   skimActions,
   wordChars,
 } from "./characters.ts";
+import { hasRoutingHint } from "./routing_hint.ts";
 import { isTimeWord } from "./time_expressions.ts";
 
 export type NormalizedQuery = {
@@ -311,6 +313,7 @@ class QueryNormalizer {
       end += two === 0x2a2f || two === 0x2f2a ? 2 : 1;
     }
     if (depth > 0) this.#unterminated();
+    else if (hasRoutingHint(sql.slice(this.#at, end))) this.#replace(end, "/*NO LOAD BALANCE*/");
     else this.#replace(end, "/**/");
   }
 

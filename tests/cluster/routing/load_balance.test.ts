@@ -459,6 +459,12 @@ const rules: readonly [what: string, settings: Settings, reads: readonly Read[]]
       [`/* c */ ${readT}`, 1],
       [`-- c\n${readT}`, 1],
       ["/* c */ SHOW port", 1],
+      // A repeated read takes the fast path, whose pattern must not match a hint.
+      ...[..."abcdef"].map((tag): [string, number] => [`/* ${tag} */ ${readT}`, 1]),
+      [`/*NO LOAD BALANCE*/ ${readT}`, 0],
+      [`/* c */ /* no load balance */ ${readT}`, 0],
+      [`/*REPLICATION*/ ${readT}`, 0],
+      [`/* g */ ${readT}`, 1],
     ],
   ],
   [

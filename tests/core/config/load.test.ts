@@ -35,10 +35,11 @@ describe("parameters", () => {
 });
 
 describe("the sample file", () => {
-  test("gives the defaults as it is, but for read_consistency", () => {
+  test("gives the defaults as it is, except for two routing parameters", () => {
     expect(load(sampleText()).config).toEqual({
       ...load("").config,
       read_consistency: "global",
+      allow_sql_comments: true,
     });
   });
 
