@@ -2,11 +2,13 @@
  * Runs the queries and function calls of the simple protocol: chooses their nodes, and ends the segment and
  * the transaction on other nodes as far as the query ends them.
  */
+
 import { mayContainAdmin, type QueryStringPart } from "../../../core/admin/multi_statement.ts";
 import type { ProxyReason } from "../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { withEquivalentSet } from "../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import { commandComplete } from "../../../core/wire/backend.ts";
 import { needsLookup } from "../handler/internal_responses.ts";
 import {
   beginsTransaction,
@@ -26,6 +28,8 @@ import { restoreParameters } from "./parameter_restore.ts";
 import { onCompleteStatement, pipelineAfter } from "./pipeline_starts.ts";
 import { isReset, ResetCache } from "./reset_cache.ts";
 import { type SplitQuery, splitForStandby } from "./split_query.ts";
+
+const deallocateComplete = commandComplete("DEALLOCATE");
 
 export class SimpleQueries {
   readonly #session: SessionContext;
@@ -58,6 +62,7 @@ export class SimpleQueries {
       }
       if (session.nodes.isPooled && isReset(analysis, sql) && this.#isIdleForReset())
         return this.#reset(sql, analysis, bytes, at, end);
+      if (this.#tryDeallocateShared(sql, analysis)) return true;
       const parts = mayContainAdmin(analysis)
         ? this.#extended.internal.partsOf(sql, analysis)
         : undefined;
@@ -111,6 +116,26 @@ export class SimpleQueries {
     responses.toClient(response);
     if (end === bytes.length) this.#extended.stateless.markSteady();
     return true;
+  }
+
+  /**
+   * PDO sends DEALLOCATE after each statement. No server knows a shared statement by the client's
+   * name, so this needs no connection.
+   */
+  #tryDeallocateShared(sql: string, analysis: StatementAnalysis): boolean {
+    const { statement, multiStatement } = analysis;
+    if (statement.kind !== "deallocate" || multiStatement) return false;
+    const { ports, responses, segment, transaction } = this.#session;
+    if (!responses.empty || responses.clientFull || segment.isOpen) return false;
+    if (transaction.failed || transaction.reportedStatus === "E") return false;
+    const { names, reserved } = this.#extended;
+    const prepared = names.statements.parsedNamed(statement.name ?? "");
+    if (prepared?.shared === undefined || prepared.named.length > 0) return false;
+    if (reserved.linksOf(prepared.name).length > 0) return false;
+    this.#extended.querySent(analysis);
+    names.statements.delete(prepared.name);
+    ports.recorder.statement(sql);
+    return this.#respond(deallocateComplete);
   }
 
   /** Treats Django's set_config() call for the time zone as a SET. */
