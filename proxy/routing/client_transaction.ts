@@ -44,6 +44,8 @@ export class ClientTransaction {
   written: "nothing" | "savepoint" | "data" | "saved" = "nothing";
   /** Whether a statement may have taken a lock that standbys replay. */
   hasLocked = false;
+  /** Whether local settings were broadcast. Nodes outside the transaction lack them. */
+  hasLocalSettings = false;
   isolation: Isolation = "unknown";
   /**
    * Unlike `isolation`, this also covers multi-statement queries and a default that has not been
@@ -175,7 +177,7 @@ export class ClientTransaction {
   #resetState(): void {
     this.failure = "none";
     this.written = "nothing";
-    this.hasLocked = this.#hasSavepoint = false;
+    this.hasLocked = this.hasLocalSettings = this.#hasSavepoint = false;
     this.snapshotNode = undefined;
     this.areReadsPropagated = this.hasSingleNodeRead = this.isSnapshotShared = false;
   }

@@ -135,7 +135,7 @@ function mustMove(
   if (!rules.loadBalance) return false;
   if (nodes.some((id) => isLagging(cluster, rules, id))) return true;
   if (session.status !== "I" && readsOnPrimary(session, view)) return true;
-  if (session.setOnPrimary !== "nothing") return true;
+  if (session.setOnPrimary !== "nothing" || session.hasLocalSettings) return true;
   if (functionEffects(session, catalog) === "settings" || mayHoldLock(session, catalog))
     return true;
   if (session.writing && rules.onWrite === "always") return true;

@@ -15,10 +15,11 @@ import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
 import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
 import { fallbackStandby } from "./fallback_standby.ts";
 import { callsWriter, isWriter } from "./functions.ts";
+import { mayBroadcastLocalSettings } from "./local_settings.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
-import { readingNode, reselectReadNode } from "./session_nodes.ts";
+import { readingNode, reselectReadNode, routeToSessionNodes } from "./session_nodes.ts";
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
 import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import type { RoutingView } from "./view.ts";
@@ -37,7 +38,9 @@ export function decideRead(
     if (hasPreparedStatements(session, node)) return rules.routes.one(node, "prepared_statement");
   }
   if (early !== undefined) return rules.routes.one(primary, early);
-  const forcedRoute = routeByCatalog(analysis, sql, session, view);
+  const forcedRoute =
+    routeLocalSettings(analysis, sql, session, view) ??
+    routeByCatalog(analysis, sql, session, view);
   if (forcedRoute !== undefined) return forcedRoute;
   // Select the node only after all lookups, so that retries do not skew the distribution.
   let node = rules.statementLevel ? reselectReadNode(session, view) : readingNode(session, view);
@@ -53,6 +56,24 @@ export function decideRead(
     return rules.routes.one(primary, "not_replayed");
   }
   return { kind: "lookup", lookups: [], freshness: visibility };
+}
+
+/** Routes set_config(…, true) like SET LOCAL if a standby may serve the following reads. */
+function routeLocalSettings(
+  analysis: StatementAnalysis,
+  sql: string,
+  session: RoutingSession,
+  view: RoutingView,
+): Route | undefined {
+  const { catalog, cluster, rules } = view;
+  if (!mayBroadcastLocalSettings(analysis, session, rules) || matchesPattern(sql, rules))
+    return undefined;
+  const route = routeToSessionNodes(session, view, "session_setting");
+  // `mayLackBegin`: the read node may have been replaced just now.
+  if (route.nodes.length === 1 || session.mayLackBegin) return undefined;
+  if (isLagging(cluster, rules, readingNode(session, view))) return undefined;
+  const lookups = snapshotLookups(session, catalog);
+  return lookups.length > 0 ? { kind: "lookup", lookups } : route;
 }
 
 /**

@@ -21,6 +21,7 @@ import {
   setExecutionPhase,
 } from "./executed_functions.ts";
 import { callsWriter } from "./functions.ts";
+import { mayBroadcastLocalSettings } from "./local_settings.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
@@ -112,10 +113,12 @@ export const isRead = (analysis: StatementAnalysis, rules: RoutingRules): boolea
  */
 export function recordWriteSent(
   session: RoutingSession,
-  { statement }: StatementAnalysis,
+  analysis: StatementAnalysis,
   rules: RoutingRules,
 ): void {
   if (session.status !== "T" || rules.onWrite !== "transaction") return;
+  if (mayBroadcastLocalSettings(analysis, session, rules)) return;
+  const { statement } = analysis;
   const { kind } = statement;
   const isSet = kind === "set" && statement.effect !== "read_only";
   const isSavepoint = kind === "transaction" && statement.control.kind === "savepoint";
@@ -133,6 +136,10 @@ export function recordSuccess(
   catalog: CatalogLookups,
   nodes: readonly NodeId[],
 ): void {
+  if (nodes.length > 1 && mayBroadcastLocalSettings(analysis, session, rules)) {
+    session.hasLocalSettings = true;
+    return;
+  }
   const { statement } = analysis;
   const control = statement.kind === "transaction" ? statement.control : undefined;
   if (control !== undefined && !analysis.multiStatement) session.onBoundary(statement);

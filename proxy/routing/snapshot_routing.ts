@@ -100,7 +100,7 @@ export function readsOnPrimary(
 ): boolean {
   const { isolation, snapshotNode } = session;
   if (isolation !== "repeatable_read") return isolation === "serializable";
-  if (!allowsStandbySnapshot(session)) return true;
+  if (!allowsStandbySnapshot(session) || session.hasLocalSettings) return true;
   // A transaction may read the session's temporary objects later, which are on the primary.
   if (snapshotNode === undefined) return catalog.anyTemporary() === true;
   return snapshotNode === primaryOf(cluster);

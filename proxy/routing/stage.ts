@@ -25,6 +25,8 @@ const READER_DEFERRED = 16;
 /** Only the primary has a setting of the transaction. */
 const HAS_SET = 32;
 const LEVEL_SHIFT = 6;
+/** Local settings are routed differently in a read-only transaction with a standby. */
+const READ_ONLY = 512;
 
 /** The last two are for a transaction that only reads: without a snapshot, and with one on a standby. */
 const levels = [
@@ -48,6 +50,7 @@ export function stageOf(
 ): Stage {
   if (session.status === "I") return NO_TRANSACTION;
   let stage = OPEN | (levelOf(session, primary) << LEVEL_SHIFT);
+  if (session.readOnlyTransaction && onReader !== "none") stage |= READ_ONLY;
   if (session.writing) stage |= HAS_WRITTEN;
   if (session.setOnPrimary === "transaction") stage |= HAS_SET;
   if (onPrimary === "deferred") stage |= PRIMARY_DEFERRED;
@@ -81,7 +84,7 @@ function levelOf(session: Transaction, primary: NodeId): number {
 }
 
 export const isolationIn = (stage: Stage): RoutingSession["isolation"] =>
-  levels[stage >> LEVEL_SHIFT] ?? "unknown";
+  levels[(stage & ~READ_ONLY) >> LEVEL_SHIFT] ?? "unknown";
 
 export function beginStateIn(stage: Stage, role: Role): BeginState {
   if ((stage & (role === "primary" ? OPEN : WITH_READER)) === 0) return "none";

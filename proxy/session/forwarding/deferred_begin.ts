@@ -98,6 +98,7 @@ export class DeferredBegin extends EmulatedServer {
     // If `main` is a real server, this node only mirrors it, even while the BEGIN is pending.
     const isOpen = this.status !== IDLE || main.sink.isDeferred !== true;
     if (analysis.multiStatement || setsSessionScope(analysis)) return false;
+    if (analysis.statement.kind === "select") return false; // its columns cannot be emulated
     if (isOpen && endsWithoutChain(analysis)) return true;
     if (this.#size > BUFFER_SIZE_MAX) return false;
     return beginsTransaction(analysis) ? !isOpen || !isMain : isOpen && !isMain;

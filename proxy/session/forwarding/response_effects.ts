@@ -287,7 +287,10 @@ export class ResponseEffects implements EffectEvents {
       transaction.recordSnapshot(primaryLink.id);
     this.#extended.locations.onSuccess(analysis, links);
     this.#extended.names.onSqlDone(analysis);
-    const needsNodeIds = analysis.prepares.length > 0 || setsSessionScope(analysis);
+    const needsNodeIds =
+      analysis.prepares.length > 0 ||
+      analysis.settingChanges.length > 0 ||
+      setsSessionScope(analysis);
     router.onDone(analysis, needsNodeIds ? links.map(({ id }) => id) : noNodes);
     if (analysis.counter === "select") cache?.recordSelect();
     this.#recordState(analysis);

@@ -18,6 +18,7 @@ import { chooseLoadBalanceNode, primaryOf, seededRandom } from "../../routing/ba
 import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
 import type { Freshness } from "../../routing/freshness.ts";
+import { onlySetsLocally } from "../../routing/local_settings.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
 import { decideRoute, type Protocol } from "../../routing/route.ts";
@@ -370,7 +371,7 @@ export class SessionRouter extends SqlDecoder {
   }
 
   onSent(analysis: StatementAnalysis): void {
-    const mayCreate = mayCreateTemporary(analysis);
+    const mayCreate = mayCreateTemporary(analysis) && !onlySetsLocally(analysis);
     if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(analysis))
       this.stateless.invalidate();
     if (mayCreate) this.catalog.recordTempChange("created");

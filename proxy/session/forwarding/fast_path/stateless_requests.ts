@@ -4,7 +4,9 @@
  * `Responses` forwards a success response whole. Any other response falls back to per-message
  * handling.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { mayBroadcastLocalSettings } from "../../../routing/local_settings.ts";
 import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import { type BeginState, NO_TRANSACTION, type Stage, stageOf } from "../../../routing/stage.ts";
@@ -451,6 +453,9 @@ export class StatelessRequests implements RequestSender {
       return "lookup";
     }
     if (route.kind !== "nodes" || route.nodes.length > 2) return "fallback";
+    // The fast path does not track settings that a standby must apply.
+    if (route.nodes.length > 1 && mayBroadcastLocalSettings(analysis, router.session, router.rules))
+      return "fallback";
     this.#reason = route.why;
     const chosen = nodes.linksOf(route.nodes);
     const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
