@@ -241,7 +241,8 @@ export class Session implements HandledSession {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     try {
-      this.requests.fromNode(link, chunk);
+      const bytes = link.rewriter === undefined ? chunk : link.rewriter.receive(link, chunk);
+      if (bytes !== undefined) this.requests.fromNode(link, bytes);
     } catch (error) {
       this.fail(error);
     }

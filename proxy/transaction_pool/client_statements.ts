@@ -1,6 +1,7 @@
 /** A client's prepared statements in transaction pooling. */
 import type { NodeId } from "../../core/base/state.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
+import { AutoPreparedRequest } from "../session/statements/auto_prepared_request.ts";
 import type { Columns } from "../session/statements/columns.ts";
 import type {
   CachedStatement,
@@ -8,13 +9,16 @@ import type {
   SharedStatements,
   StatementCache,
   StatementSharing,
+  UnnamedParse,
 } from "../session/statements/shared_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { parseKeyOf, type SessionSettings } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 export interface StatementUser {
-  readonly pools: Pick<UserPools, "engine">;
+  readonly pools: Pick<UserPools, "engine" | "autoStatements">;
+  /** Whether plans may embed the values of settings. */
+  readonly needsOwnPlans: boolean;
   readonly settings: SessionSettings;
   serverOf(node: NodeId): ServerConnection | undefined;
   /** Whether settings that affect parsing may have changed since the last inspection. */
@@ -64,6 +68,29 @@ export class ClientStatements implements StatementSharing {
 
   invalidate({ id }: NodeLink, statement: SharedStatement): void {
     this.#user.serverOf(id)?.statements.invalidate(statement);
+  }
+
+  get autoPrepares(): boolean {
+    return this.#user.pools.engine.config.auto_prepare;
+  }
+
+  autoPrepare(
+    link: NodeLink,
+    parse: UnnamedParse,
+    request: Uint8Array,
+    generation: number,
+  ): Uint8Array | undefined {
+    const { pools, settings, needsOwnPlans } = this.#user;
+    const cache = needsOwnPlans ? undefined : this.cacheOf(link);
+    const statement = cache && pools.autoStatements.use(parse, parseKeyOf(settings), link.id);
+    if (cache === undefined || statement === undefined) return undefined;
+    const { config, clock } = pools.engine;
+    const rewriter = new AutoPreparedRequest(statement, cache, generation, clock());
+    const messages = rewriter.rewrite(request, config.max_prepared_statements);
+    if (messages === undefined) return undefined;
+    link.rewriter = rewriter;
+    link.hasAutoPrepared = true;
+    return messages;
   }
 
   /** Whether the client's current settings match those of the shared statement. */

@@ -15,6 +15,7 @@ import { checkIdle } from "../backend/idle_check.ts";
 import { isDenied, isTooManyConnections, roleReplaced } from "../backend/login_refused.ts";
 import type { LoginInfo } from "../pool/access_validator.ts";
 import type { Gate } from "../pool/gate.ts";
+import { AutoStatements } from "../session/statements/auto_statements.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
@@ -90,6 +91,7 @@ type Attempt = {
 
 export class UserPools {
   readonly statements = new SharedStatements();
+  readonly autoStatements = new AutoStatements();
   readonly implicitCode: ImplicitCode;
   readonly user: string;
   readonly database: string;

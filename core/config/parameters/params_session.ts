@@ -529,6 +529,13 @@ export const poolingParams = {
     since: "0.1",
     brief: "Age after which a pooled connection is closed on release; 0 means no limit",
   },
+  auto_prepare: {
+    type: "bool",
+    initial: false,
+    context: "reload",
+    since: "0.3",
+    brief: "Run repeated unnamed statements as prepared statements in transaction pooling",
+  },
   max_prepared_statements: {
     type: "int",
     initial: 200,

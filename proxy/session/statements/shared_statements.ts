@@ -19,6 +19,8 @@ export const PROBE_NAME = "pgpool_probe";
 
 export class SharedStatement {
   readonly name: string;
+  /** Whether `auto_prepare` created it, so that no client refers to it. */
+  readonly isAutomatic: boolean = false;
   /** Close followed by Parse, which works whether or not the statement exists. */
   readonly messages: Uint8Array;
   /** The settings that can change the meaning of the SQL. */
@@ -69,6 +71,13 @@ const obscuredString = /\\[^']|u&'|'[ \t]*[\n\r]\s*'/i;
 export const mayDependOnParseTime = (sql: string): boolean =>
   stringStart.test(sql) && (relativeTime.test(sql) || obscuredString.test(sql));
 
+/** A client's unnamed Parse. */
+export type UnnamedParse = {
+  readonly sql: string;
+  readonly analysis: StatementAnalysis;
+  readonly message: Uint8Array;
+};
+
 /** The shared statements as one session uses them. */
 export interface StatementSharing {
   /** Returns the shared statement for this Parse message, whatever name the client has given. */
@@ -86,6 +95,15 @@ export interface StatementSharing {
   parsed(link: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean;
   /** The server has sent the columns of the statement. */
   describe(link: NodeLink, statement: SharedStatement, columns: Columns): void;
+  /** Whether `auto_prepare` is on. */
+  readonly autoPrepares?: boolean;
+  /** Rewrites a repeated request to use a prepared statement, and sets `link.rewriter`. */
+  autoPrepare?(
+    link: NodeLink,
+    parse: UnnamedParse,
+    request: Uint8Array,
+    generation: number,
+  ): Uint8Array | undefined;
   /** The statement may not exist there any more. */
   invalidate(link: NodeLink, statement: SharedStatement): void;
 }
@@ -146,7 +164,7 @@ export class StatementCache {
     this.#all.set(statement, { found: undefined, pendingParses, lastUse: ++this.#useCount });
     const evicted: SharedStatement[] = [];
     while (this.#all.size > limit) {
-      const victim = this.#leastRecentlyUsed();
+      const victim = this.#victimFor(statement);
       if (victim === undefined) break;
       this.#all.delete(victim);
       evicted.push(victim);
@@ -154,11 +172,19 @@ export class StatementCache {
     return evicted;
   }
 
-  #leastRecentlyUsed(): SharedStatement | undefined {
+  hasRoomFor(statement: SharedStatement, limit: number): boolean {
+    return (
+      this.#all.size < limit || this.#all.has(statement) || this.#victimFor(statement) !== undefined
+    );
+  }
+
+  /** An automatic statement never evicts a named one, which the session may rely on. */
+  #victimFor(added: SharedStatement): SharedStatement | undefined {
     let victim: SharedStatement | undefined;
     let oldest = Number.POSITIVE_INFINITY;
     this.#all.forEach(({ lastUse }, statement) => {
-      if (lastUse >= oldest) return;
+      if (lastUse >= oldest || statement === added) return;
+      if (added.isAutomatic && !statement.isAutomatic) return;
       victim = statement;
       oldest = lastUse;
     });

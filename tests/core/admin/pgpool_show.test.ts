@@ -131,7 +131,14 @@ describe("PGPOOL SHOW ALL", () => {
     const ours = [
       ...[
         "admin_users",
-        ...["auth_dbname", "auth_password", "auth_query", "auth_query_lifetime", "auth_user"],
+        ...[
+          "auth_dbname",
+          "auth_password",
+          "auth_query",
+          "auth_query_lifetime",
+          "auth_user",
+          "auto_prepare",
+        ],
         ...["backend_sslcert", "backend_sslcrl", "backend_sslkey", "backend_sslmode"],
         ...["backend_sslnegotiation", "backend_sslrootcert", "backend_sslsni", "cluster_source"],
         ...["database_auth_dbname_list", "database_auth_query_list", "database_auth_user_list"],

@@ -58,6 +58,41 @@ test.each([
   timeoutMs,
 );
 
+/** Enough repeats to be prepared, then anything. */
+const repeating = fc
+  .tuple(reading, turn)
+  .map(([read, other]) => [...Array<Script>(6).fill(read), other]);
+const repeatingTalk = fc.record({
+  turns: fc
+    .tuple(naming, fc.array(repeating, { minLength: 1, maxLength: 4 }))
+    .map(([names, rest]) => [...names, ...rest.flat()]),
+  waits: fc.boolean(),
+});
+
+test.each([1, 2])(
+  "auto_prepare and a small statement cache change no response, with %d nodes",
+  async (nodes) => {
+    let prepared = 0;
+    await fc.assert(
+      fc.asyncProperty(
+        fc.array(repeatingTalk, { minLength: 2, maxLength: 3 }),
+        fc.noShrink(fc.nat()),
+        async (talks, luck) => {
+          const play = new Play(nodes, 1, luck, true, {
+            auto_prepare: "on",
+            max_prepared_statements: "2",
+          });
+          await play.check(talks);
+          prepared += play.autoPreparedBinds;
+        },
+      ),
+      { seed, numRuns: Math.ceil(numRuns / 5), includeErrorInReport: true },
+    );
+    expect(prepared).toBeGreaterThan(0);
+  },
+  timeoutMs,
+);
+
 test("switching a connection to other settings adds no round trip", async () => {
   const requestsFor = async (reads: number) => {
     const talks = ["mine", "yours"].map((name) => {
@@ -113,10 +148,13 @@ class Play {
   #luck: number;
 
   /** `mayRefuse`: now and then a server refuses a setting that goes with a request. */
-  constructor(nodes: number, size: number, luck: number, mayRefuse = true) {
+  constructor(nodes: number, size: number, luck: number, mayRefuse = true, settings = {}) {
     this.#mayRefuse = mayRefuse;
     this.#luck = luck;
-    const { config } = configOf({ pool_mode: "transaction", default_pool_size: `${size}` }, nodes);
+    const { config } = configOf(
+      { pool_mode: "transaction", default_pool_size: `${size}`, ...settings },
+      nodes,
+    );
     const write = (lines: string) => void this.#happened.push(lines.trim());
     this.#engine = memoryEngine({
       ...{ config, parser, nodes, clock: () => 0, steadyClock: () => 0 },
@@ -149,6 +187,10 @@ class Play {
   /** How many messages the servers have got since the logins that they answer at once. */
   get requestsToServers(): number {
     return this.#happened.filter((line) => /^ +to server .*\t(Query|Sync|Flush)/.test(line)).length;
+  }
+
+  get autoPreparedBinds(): number {
+    return this.#happened.filter((line) => /Bind.*pgpool_auto/.test(line)).length;
   }
 
   async #enter(): Promise<void> {

@@ -283,7 +283,15 @@ export class FastPath {
       pendingBegin.responses.isDeferred ||
       this.#sendBegin(pendingBegin, route);
     this.#onSent(route, request);
-    const bytes = route.cached.renaming?.of(request) ?? request;
+    const { cached } = route;
+    const mayAutoPrepare =
+      this.#hiddenCode !== undefined &&
+      cached.parse !== undefined &&
+      route.mode === "alone" &&
+      pendingBegin === undefined;
+    const bytes =
+      (mayAutoPrepare ? this.#host.autoPrepare(route, request) : cached.renaming?.of(request)) ??
+      request;
     const isWritable =
       route.mode === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
     if (isWritable && isBeginWritable) return;

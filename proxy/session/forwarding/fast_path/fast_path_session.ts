@@ -7,6 +7,7 @@ import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { SessionContext } from "../context.ts";
 import { deferredBeginsOf } from "../deferred_begins.ts";
+import { autoPrepare } from "../prepared/auto_prepare.ts";
 import { compareCachedColumns } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
@@ -97,6 +98,13 @@ export class FastPathSession implements FastPathHost {
 
   hasShared({ named }: FastPathRequest, link: NodeLink): boolean {
     return named !== undefined && compareCachedColumns(this.#session, named, link) === "same";
+  }
+
+  autoPrepare({ cached, link }: FastPathRoute, request: Uint8Array): Uint8Array | undefined {
+    const { sql, analysis, parse: message } = cached;
+    if (message === undefined || this.#session.ports.statements?.autoPrepares !== true)
+      return undefined;
+    return autoPrepare(this.#session, link, { sql, analysis, message }, request);
   }
 
   mayDeferBegin({ links }: FastPathRoute): boolean {

@@ -3,6 +3,7 @@
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
+import { hasPlan } from "../../statements/shared_statements.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
@@ -12,11 +13,12 @@ export type RequestContext = { readonly session: SessionContext; readonly names:
 /** A Query destroys the unnamed statement, and a Parse replaces it. */
 export function replaceUnnamed(
   { names }: RequestContext,
-  { links, reason, batch }: StatelessRequest,
+  { analysis, link, links, reason, batch }: StatelessRequest,
 ): void {
   if (batch === undefined) names.statements.delete("");
   else if (batch.request.parse !== undefined) {
     batch.statement.onReparsed(links, reason);
+    if (link.hasAutoPrepared && hasPlan(analysis)) batch.statement.evictFrom(link);
     names.statements.set("", batch.statement);
   }
 }
