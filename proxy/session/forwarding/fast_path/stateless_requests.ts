@@ -400,9 +400,9 @@ export class StatelessRequests implements RequestSender {
     end: number,
     cached: FastPathRequest | undefined,
   ): Prepared | undefined {
-    const { cache, ports, router } = this.session;
+    const { ports, router } = this.session;
     const sqlEnd = cstringEnd(bytes, at + 6, end);
-    if (sqlEnd < 0 || end - at > CACHED_REQUEST_SIZE_MAX || cache !== undefined) return undefined;
+    if (sqlEnd < 0 || end - at > CACHED_REQUEST_SIZE_MAX) return undefined;
     // `ClientParses` may need to look up the parameter types.
     if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
     const sql = cached?.sql ?? router.decodeSql(bytes, at + 6, sqlEnd);
