@@ -198,6 +198,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 
   onDrain(): void {
     this.session.clientDrained();
+    this.leases?.listener?.scheduleFlush();
   }
 
   /** A disconnecting client's queued statement must not run or delay other waiters. */

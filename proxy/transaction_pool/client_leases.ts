@@ -27,6 +27,7 @@ import { ClientStatements, type StatementUser } from "./client_statements.ts";
 import { Lease, type LeaseOwner } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
 import { LeasedBackend } from "./leased_backend.ts";
+import { Listener } from "./listen/listener.ts";
 import type { NamedChanges } from "./named_changes.ts";
 import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import type { ReportedParameters } from "./reported_parameters.ts";
@@ -42,6 +43,7 @@ import type { LoginResult, PoolingEngine, UserPools } from "./user_pools.ts";
 /** The client that owns the leases. */
 export interface LeaseHost {
   readonly log: Log;
+  readonly conn: { readonly buffered: number };
   /** Also contains exceptions from server and pool events, so they fail only this client. */
   readonly session: Session;
   /** Undefined after the session has ended. */
@@ -78,6 +80,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   /** Created lazily, since most clients have no session state. */
   sessionState: SessionStateTracker | undefined;
   #rebalancing: Rebalancing | undefined;
+  /** Created after the first LISTEN. */
+  listener: Listener | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
@@ -110,6 +114,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   /** Must be called on disconnect, before the connections are closed. */
   end(): void {
     this.pools.clientCount--;
+    this.listener?.end();
     const { hasSentTerminate, stream } = this.host.session;
     const links = this.host.session.currentLinks();
     if (hasSentTerminate) return; // PostgreSQL completes statements sent before Terminate
@@ -251,6 +256,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   }
 
   get isInLoginState(): boolean {
+    if (this.listener?.isShared === true) return false;
     if (this.needsOwnPlans) return false; // cached plans may embed earlier setting values
     if (this.settings.key !== this.#login.settings.key || this.pendingInspection !== undefined)
       return false;
@@ -271,6 +277,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   canDeferBegin(node: NodeId): boolean {
     const lease = this.#leases[node];
     if (this.mode !== "transaction" || lease?.isFree !== true) return false;
+    if (lease.hasSharedChannels) return false; // notifications must not follow the BEGIN
     return lease.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
 
@@ -423,6 +430,15 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     return this.sessionState?.isPinned(node) === true;
   }
 
+  listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined {
+    if (this.sessionState?.isPinnedOnlyByChannels(lease.node) !== true) return undefined;
+    if (this.listener?.lease !== lease) {
+      if (this.listener?.isShared === true) return undefined; // its next tick ends the session
+      this.listener = new Listener(this, lease);
+    }
+    return this.listener.onIdle(server) ? this.listener : undefined;
+  }
+
   /** For SHOW and the log. */
   get pinReason(): string | undefined {
     return this.sessionState?.pinReason;
@@ -446,6 +462,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
 
   /** Called once a second. */
   tick(live: readonly NodeId[]): void {
+    this.listener?.tick(this.host.session);
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     if (isUnbalanced(session, live)) this.rebalance("client");
@@ -491,6 +508,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   // ---------------------------------------------------------------- release
 
   onResponse(from?: Lease): void {
+    this.listener?.scheduleFlush();
     try {
       const { releasable } = this.host.session;
       if (from === undefined || releasable === "unknown") this.#releaseIfIdle();

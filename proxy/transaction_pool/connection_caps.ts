@@ -78,6 +78,14 @@ export class ConnectionCaps implements PoolCaps {
     });
   }
 
+  mayAddListenConnection(pool: ServerPool): boolean {
+    return this.#capsOf(pool).every(({ name, pools }) => {
+      const limit = this.#engine.limits[name];
+      if (limit === 0) return true;
+      return [...pools].reduce((sum, each) => sum + each.listenConnections.size, 1) < limit;
+    });
+  }
+
   isServed(pool: ServerPool): boolean {
     return this.#capsOf(pool).some(
       ({ name, pools }) =>

@@ -14,6 +14,13 @@ import type { ServerConnection } from "./server_connection.ts";
 import type { Borrower, ServerPool } from "./server_pool.ts";
 import type { SessionSettings } from "./session_settings.ts";
 
+/** See `Listener`. */
+interface LeaseListener {
+  readonly lease: Lease;
+  readonly isShared: boolean;
+  restore(server: ServerConnection): Promise<void>;
+}
+
 export interface LeaseOwner {
   readonly settings: SessionSettings;
   /** The running query for the client's session settings, if any. */
@@ -23,6 +30,7 @@ export interface LeaseOwner {
   readonly hasSentTerminate: boolean;
   /** Whether the client must not reuse plans cached for another client. */
   readonly needsOwnPlans: boolean;
+  readonly listener?: LeaseListener | undefined;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
   /**
@@ -283,10 +291,18 @@ export class Lease implements Conn, Borrower, ConnHandler {
     if (isShared) this.#mayHaveCalledNextval = false;
     this.#acquireId = server.acquireId = ++acquireCount;
     if (server.needsCheck) void this.#beginChecked(server, mustDiscard ? this.#discards : []);
+    else if (this.hasSharedChannels)
+      this.#beginAfter(server, this.#applySettings(server, mustDiscard ? this.#discards : []));
     else if (pendingInspection !== undefined || server.settings.key !== settings.key || mustDiscard)
       this.#beginChanged(server, mustDiscard ? this.#discards : []);
     else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#applySettings(server, []));
     else this.#begin(server);
+  }
+
+  /** Whether the next connection must take over channels from the shared LISTEN connection. */
+  get hasSharedChannels(): boolean {
+    const { listener } = this.#owner;
+    return listener?.lease === this && listener.isShared;
   }
 
   /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
@@ -336,11 +352,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
     work.then(
       (result) => {
         this.#state = "idle";
+        const { unsolicited } = server.backend;
+        server.backend.unsolicited = undefined;
         if (this.#closed) {
+          server.isOutdated ||= unsolicited !== undefined; // it has the client's channels
           this.#finishAfterClose(server);
           return;
         }
-        this.#begin(server);
+        this.#begin(server, unsolicited);
         onBegun?.(result);
         this.#owner.onAcquired(this);
       },
@@ -363,13 +382,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
     } else this.release();
   }
 
-  /** Runs `first`, and applies the client's settings when they are known. */
+  /** Runs `first`, and applies the client's settings when they are known, then its channels. */
   async #applySettings(server: ServerConnection, first: readonly string[]): Promise<void> {
     if (first.length > 0) await server.run(first);
     while (this.#owner.pendingInspection !== undefined) await this.#owner.pendingInspection;
     const { settings } = this.#owner;
     if (server.settings.key !== settings.key) await server.clearShortTimeout();
     await server.applySettings(settings);
+    if (this.hasSharedChannels && !this.#closed) await this.#owner.listener?.restore(server);
   }
 
   #begin(server: ServerConnection, unsolicited?: readonly Uint8Array[]): void {
@@ -418,6 +438,12 @@ export class Lease implements Conn, Borrower, ConnHandler {
       else this.#reserve(this.#reservation, server);
     }
     if (this.hasUnsent && !this.#closed) this.acquire();
+  }
+
+  /** Like `release`, for a connection that already has another borrower. */
+  disown(): void {
+    this.#detachServer();
+    this.release();
   }
 
   /** Whether a pipelined setup is still pending. */

@@ -10,6 +10,7 @@ import { reasonOf } from "../backend/connection.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
 import type { Lease } from "./lease.ts";
+import type { Listener } from "./listen/listener.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { SessionStateLost, UNREADABLE } from "./session_state.ts";
@@ -26,6 +27,8 @@ export interface ReleasingClient {
   readonly nodesInUse: readonly NodeId[];
   ensureSessionState(): SessionStateTracker;
   isPinned(node: NodeId): boolean;
+  /** Called for an idle connection. Defined if its channels should be shared now. */
+  listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
   sendChangedParameters(session: Session, server: ServerConnection): void;
 }
 
@@ -35,6 +38,7 @@ type ReleaseContext = {
   readonly lease: Lease;
   readonly link: NodeLink;
   readonly server: ServerConnection;
+  readonly listener?: Listener;
 };
 
 /** If `isMessageWaiting`, an inspection completes asynchronously and then resumes the session. */
@@ -69,6 +73,11 @@ export function release(
     else lease.release();
     if (isInferred && client.nodesInUse.every((id) => id === node))
       session.router.onSettingsReplayable();
+  } else if (!link.fatal) {
+    const listener = client.listenerToShare(lease, server);
+    if (listener === undefined) return;
+    const context = { client, session, lease, link, server, listener };
+    session.guardAsync(clean(context, server.hasParameterDrift));
   }
 }
 
@@ -78,7 +87,8 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
   lease.beginCleaning();
   const unsolicited: Uint8Array[] = [];
   server.backend.unsolicited = unsolicited;
-  if (mustInspect) session.onInternalQuery(link);
+  let { listener } = context;
+  if (mustInspect || listener) session.onInternalQuery(link);
   let isPinned = false;
   try {
     if (mustInspect) {
@@ -91,11 +101,23 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
       if (lease.hasUnsent) sessionState.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
       if (isPrimary && client.isPinned(node)) await server.applySettings(client.settings);
+      listener ??= client.listenerToShare(lease, server);
     }
+    const channels = listener && (await listener.readChannels(server));
+    if (channels && listener?.canShare(server) && client.sessionState?.isPinnedOnlyByChannels(node))
+      client.sessionState.unpinChannels(node);
     isPinned = client.isPinned(node) || client.sessionState?.needsInspection(node) === true;
     if (!isPinned) {
       if (session.released(link) !== false) server.needsDeallocate = true;
-      if (client.sessionState?.takeResetAll(node) === true) await server.resetSettings();
+      const needsResetAll = client.sessionState?.takeResetAll(node) === true;
+      // Must precede the reset, which may change the encoding of notifications.
+      if (channels?.length && (await listener?.share(server, channels)) === "adopted") {
+        lease.endCleaning();
+        lease.disown();
+        resumeAfterRelease(context, listener, true);
+        return;
+      }
+      if (needsResetAll) await server.resetSettings();
       await server.deallocateAll();
     }
   } catch (error) {
@@ -123,9 +145,19 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
   if (isPinned) {
     if (session.primaryLink === link) client.sendChangedParameters(session, server);
     lease.resumeServer(unsolicited);
+    client.host.activeSession?.nodesChanged();
   } else {
     lease.release();
-    if (mustInspect && client.nodesInUse.length === 0) session.router.onSettingsReplayable();
+    resumeAfterRelease(context, listener, mustInspect || listener !== undefined);
   }
+}
+
+function resumeAfterRelease(
+  { client, session }: ReleaseContext,
+  listener: Listener | undefined,
+  wasInspected: boolean,
+): void {
+  if (wasInspected && client.nodesInUse.length === 0) session.router.onSettingsReplayable();
+  listener?.scheduleFlush();
   client.host.activeSession?.nodesChanged();
 }

@@ -6,6 +6,7 @@
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import { CurrvalUsage, RESERVATION_MS } from "./currval_usage.ts";
+import { ListenConnections } from "./listen/listen_connections.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
@@ -60,6 +61,8 @@ export interface PoolCaps {
   mayOpen(pool: ServerPool): boolean;
   /** Whether the pool may have a spare connection. */
   hasRoom(pool: ServerPool): boolean;
+  /** See `ServerPool.mayAddListenConnection`. */
+  mayAddListenConnection(pool: ServerPool): boolean;
   /** Whether a released connection must be closed in favor of another pool. */
   mustClose(pool: ServerPool, server: ServerConnection): boolean;
   /** Whether a pool under one of its caps has an open connection. */
@@ -100,6 +103,7 @@ export class ServerPool {
   readonly #abandoned = new Map<ServerConnection, number>();
   /** Leased connections that await their borrower's next request, with their expiry timers. */
   readonly #reserved = new Map<ServerConnection, ReturnType<typeof setTimeout>>();
+  readonly listenConnections: ListenConnections = new ListenConnections(this);
   readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
   #opening = 0;
@@ -319,8 +323,9 @@ export class ServerPool {
     const shouldFailFast =
       now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#deps.isStandby();
     const isReachable = error instanceof AuthenticationFailed;
+    const expectsRelease = this.leasedCount > this.listenConnections.size;
     this.#isRefused =
-      isReachable && (this.leasedCount > 0 || (isTooManyConnections(error) && !shouldFailFast));
+      isReachable && (expectsRelease || (isTooManyConnections(error) && !shouldFailFast));
     if (this.#isRefused) return;
     const all = this.#waiting.all();
     for (const borrower of all) this.#waiting.remove(borrower);
@@ -408,6 +413,17 @@ export class ServerPool {
     this.#all.delete(ended);
     this.newest = server;
     ended.backend.close();
+  }
+
+  /** Gives a leased connection to another borrower. */
+  reassign(server: ServerConnection, borrower: Borrower): void {
+    this.#all.set(server, borrower);
+  }
+
+  /** Whether another shared LISTEN connection would leave at least one for statements. */
+  get mayAddListenConnection(): boolean {
+    if (this.listenConnections.size + 1 >= this.#deps.limits().size) return false;
+    return this.#deps.caps?.mayAddListenConnection(this) !== false;
   }
 
   has(server: ServerConnection): boolean {

@@ -343,12 +343,14 @@ export const UNREADABLE = "settings that cannot be read";
 export const isPinnedBySettings = (pinReason: string | undefined): boolean =>
   pinReason === NON_TRANSFERABLE || pinReason === UNREADABLE;
 
-/** `pinReasonOf` returns this only if there is no other reason. */
+/** `pinReasonOf` returns these only if there is no other reason. */
 export const ONLY_LOCKS = "advisory lock";
+export const ONLY_CHANNELS = "LISTEN";
+export const CHANNELS_AND_LOCKS = "LISTEN and advisory lock";
 
 function pinReasonOf({ temporary, channels, locks, cursors }: StateJson): string | undefined {
   if (temporary) return "temporary table";
-  if (channels) return "LISTEN";
   if (cursors) return "cursor WITH HOLD";
+  if (channels) return locks ? CHANNELS_AND_LOCKS : ONLY_CHANNELS;
   return locks ? ONLY_LOCKS : undefined;
 }

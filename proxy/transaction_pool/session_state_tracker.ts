@@ -22,10 +22,12 @@ import {
   settingsLike,
 } from "./session_settings.ts";
 import {
+  CHANNELS_AND_LOCKS,
   COMPUTED_NAME,
   customSettingsIn,
   isPinnedBySettings,
   mayUnpin,
+  ONLY_CHANNELS,
   ONLY_LOCKS,
   permanentPinReason,
   type SessionState,
@@ -145,6 +147,11 @@ export class SessionStateTracker {
 
   isPinned(node: NodeId): boolean {
     return this.#stateIfDirty(node)?.pinReason !== undefined;
+  }
+
+  isPinnedOnlyByChannels(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    return state?.pinReason === ONLY_CHANNELS && !state.needsInspection && !state.permanentPin;
   }
 
   /** Whether a statement parsed now is valid for other clients. */
@@ -325,6 +332,7 @@ export class SessionStateTracker {
     if (after === undefined) return undefined;
     let pinReason = this.#nodes.get(node)?.pinReason;
     if (changes.checksLocks && pinReason === ONLY_LOCKS) pinReason = undefined;
+    if (after.hasLocks && pinReason === ONLY_CHANNELS) pinReason = CHANNELS_AND_LOCKS;
     return {
       settings: after.settings,
       pinReason: pinReason ?? (after.hasLocks ? ONLY_LOCKS : undefined),
@@ -389,16 +397,27 @@ export class SessionStateTracker {
     client.settings = settingsLike(found, values);
   }
 
+  pinChannels(node: NodeId): void {
+    this.#setPinReason(node, ONLY_CHANNELS);
+  }
+
+  /** Requires `isPinnedOnlyByChannels`. */
+  unpinChannels(node: NodeId): void {
+    this.#setPinReason(node, undefined);
+  }
+
   #setPinReason(node: NodeId, found: string | undefined): void {
     const state = this.#stateOf(node);
     const pinReason = state.permanentPin ?? found;
     if (pinReason === state.pinReason) return;
+    // A listener is pinned briefly for each transaction.
+    const level = (pinReason ?? state.pinReason) === ONLY_CHANNELS ? "DEBUG1" : "LOG";
     if (state.pinReason === undefined) this.#nodes.delete(node); // move it to the end
     this.#nodes.set(node, state);
     state.pinReason = pinReason;
     this.#updateDirty();
     const { log } = this.#deps.host;
-    if (pinReason === undefined) log.write("LOG", `session is unpinned from DB node ${node}`);
-    else log.write("LOG", `session is pinned to DB node ${node}: ${pinReason}`);
+    if (pinReason === undefined) log.write(level, `session is unpinned from DB node ${node}`);
+    else log.write(level, `session is pinned to DB node ${node}: ${pinReason}`);
   }
 }

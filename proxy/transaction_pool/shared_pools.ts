@@ -144,9 +144,11 @@ export class SharedPools {
   }
 
   tick(): void {
+    const { state, config } = this.#engine;
     for (const { pools, pool } of this.all()) {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
+      pool.listenConnections.tick(state, config);
       if (pool.waitedMs > 0)
         add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);
       pool.waitedMs = 0;
@@ -162,6 +164,7 @@ export class SharedPools {
   /** Closes connections to nodes that are not in use. */
   publish(state: ClusterState): void {
     for (const { node, pool } of this.all()) {
+      pool.listenConnections.publish(state);
       const now = state.nodes[node];
       if (now === undefined || !isLive(now)) pool.recycle();
     }

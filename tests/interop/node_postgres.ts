@@ -110,9 +110,10 @@ const prepared: Part = async (client, transcript) => {
 const listen: Part = async (client, transcript) => {
   const observed = new Promise<pg.Notification>((resolve) => client.once("notification", resolve));
   await client.query("LISTEN news");
-  await client.query("SELECT pg_notify('news', 'extra, extra')");
+  const { rows } = await client.query(
+    "SELECT pg_notify('news', 'extra, extra'), pg_backend_pid() AS pid",
+  );
   const { channel, payload, processId } = await observed;
-  const { rows } = await client.query("/*REPLICATION*/ SELECT pg_backend_pid() AS pid");
   transcript.record("notification", [channel, payload, processId === rows[0].pid]);
   await client.query("UNLISTEN *");
 };

@@ -14,6 +14,7 @@ import {
 } from "../cluster/harness/harness.ts";
 import { compileJava } from "./java.ts";
 import { type Route, routeEnv, startRoute, startServers, type Topology } from "./topology.ts";
+import { nodePostgresListeners, postgresJsListeners } from "./transaction_pooling/listeners.ts";
 import { nodePostgres } from "./transaction_pooling/node_postgres.ts";
 import { postgresJs } from "./transaction_pooling/postgres_js.ts";
 
@@ -38,13 +39,14 @@ const inPython =
     return await lines([python ?? "python3", path(script), String(clients)], port);
   };
 
-let javaClients: ReturnType<typeof compileJava> | undefined;
-
-const inJava: Driver = async (port) => {
-  const url = `jdbc:postgresql://127.0.0.1:${port}/test?user=postgres&sslmode=disable`;
-  javaClients ??= compileJava(scope, path("JdbcClients.java"));
-  return await lines([...(await javaClients), url, `${clients}`], port);
-};
+function inJava(source: string): Driver {
+  let command: ReturnType<typeof compileJava> | undefined;
+  return async (port) => {
+    const url = `jdbc:postgresql://127.0.0.1:${port}/test?user=postgres&sslmode=disable`;
+    command ??= compileJava(scope, path(source));
+    return await lines([...(await command), url, `${clients}`], port);
+  };
+}
 
 const path = (name: string) => join(import.meta.dirname, "transaction_pooling", name);
 
@@ -70,7 +72,7 @@ const drivers = [
     inPython("asyncpg, sqlalchemy", "sqlalchemy_clients.py"),
     await testNeeding("asyncpg", "sqlalchemy"),
   ],
-  ["pgjdbc", inJava, await testNeeding("pgjdbc")],
+  ["pgjdbc", inJava("JdbcClients.java"), await testNeeding("pgjdbc")],
 ] as const satisfies readonly (readonly [string, Driver, typeof always])[];
 
 for (const [name, driver, driverTest] of drivers) {
@@ -102,5 +104,27 @@ for (const [name, driver, driverTest] of drivers) {
       expect(shared.pgpool.log()).not.toContain("session is pinned");
     },
     300_000,
+  );
+}
+
+const listeners = [
+  ["node-postgres", (port) => nodePostgresListeners(port, clients), always],
+  ["postgres.js", (port) => postgresJsListeners(port, clients), always],
+  ["psycopg 3", inPython("psycopg", "psycopg3_listeners.py"), await testNeeding("psycopg")],
+  ["pgjdbc", inJava("JdbcListeners.java"), await testNeeding("pgjdbc")],
+] as const satisfies readonly (readonly [string, Driver, typeof always])[];
+
+for (const [name, driver, driverTest] of listeners) {
+  driverTest(
+    `${clients} listeners of ${name} share ${connections} connections`,
+    async () => {
+      await using own = new Scope();
+      const { port } = await startRoute(own, "shared", [servers.primary, servers.standby], [0, 1], {
+        pool_mode: "transaction",
+        default_pool_size: connections,
+      });
+      expect(await driver(port)).toEqual(Array(clients).fill("job"));
+    },
+    120_000,
   );
 }

@@ -121,7 +121,7 @@ test(
   "a client that leaves during a pause frees its place, and its statement does not run",
   withFixture({}, async ({ primary, user, connect, operator, untilPool }) => {
     const client = await connect();
-    await client.rows("LISTEN x");
+    await client.rows("CREATE TEMP TABLE pin ()");
     await operator.rows("PAUSE test");
     client.send(frame("Q", cString(`INSERT INTO ${user} VALUES (1)`)));
     client.destroy();

@@ -105,7 +105,7 @@ test("fifty clients on two connections keep their own settings and statements", 
 
 test.each([
   ["CREATE TEMP TABLE mine AS SELECT 1 AS n", "temporary table", "DROP TABLE mine"],
-  ["LISTEN news", "LISTEN", "UNLISTEN news"],
+  ["LISTEN news; SELECT pg_advisory_lock(7)", "LISTEN and advisory lock", "DISCARD ALL"],
   ["SELECT pg_advisory_lock(7)", "advisory lock", "SELECT pg_advisory_unlock(7)"],
   ["DECLARE c CURSOR WITH HOLD FOR SELECT 1", "cursor WITH HOLD", "CLOSE c"],
   ["DO 'BEGIN CREATE TEMP TABLE mine (); END'", "temporary table", "DISCARD ALL"],
@@ -440,9 +440,9 @@ test("a client that holds a connection too long is terminated, and excess client
   const keeper = await RawClient.login(pgpool.tcp, login);
   const other = await RawClient.login(pgpool.tcp, login);
   await expect(RawClient.login(pgpool.tcp, login)).rejects.toThrow("53300");
-  await keeper.rows("LISTEN news");
+  await keeper.rows("CREATE TEMP TABLE mine ()");
   const responses = await keeper.closed();
-  expect(responses.some(({ type, body }) => type === "E" && body.includes("LISTEN"))).toBe(true);
+  expect(responses.some(({ type, body }) => type === "E" && body.includes("temporary"))).toBe(true);
   expect(await other.rows("SELECT 1 AS one")).toEqual([{ one: "1" }]);
 });
 

@@ -88,7 +88,7 @@ test("startup parameters apply again right after a RESET, in a pipeline, a trans
     expect(await responsesTo(pgpool.tcp, messages)).toEqual(await responsesTo(primary, messages));
 
   const keeper = await RawClient.login(pgpool.tcp, { ...login, parameters });
-  await keeper.rows("LISTEN news");
+  await keeper.rows("DECLARE pin CURSOR WITH HOLD FOR SELECT 1");
   await keeper.rows("SELECT set_config('TimeZone', NULL, false)");
   expect(String((await keeper.until("S")).at(-1)?.body)).toBe("TimeZone\0Asia/Tokyo\0");
   const zone = await keeper.rows("/*NO LOAD BALANCE*/ SELECT current_setting('TimeZone') AS zone");

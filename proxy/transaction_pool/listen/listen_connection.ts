@@ -1,0 +1,253 @@
+/**
+ * The server connection that a pool's idle listeners share. It is taken over from the first
+ * listener, so it needs no login and counts toward all connection limits.
+ */
+import { decodeBackend } from "../../../core/wire/backend.ts";
+import { backendBodySizeMax, type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
+import { refused } from "../../backend/backend_login.ts";
+import { reasonOf } from "../../backend/connection.ts";
+import type { ConnHandler } from "../../transport/conn.ts";
+import { withTimeoutOr } from "../../util/timeout.ts";
+import type { ServerConnection } from "../server_connection.ts";
+import type { Borrower, ServerPool } from "../server_pool.ts";
+import { type SessionSettings, settingsOf } from "../session_settings.ts";
+import {
+  listenSql,
+  MARKER_CHANNEL,
+  markerStatements,
+  NotificationsLost,
+  type SplitMessages,
+  splitAtMarker,
+  unlistenSql,
+} from "./notifications.ts";
+
+export interface Subscriber {
+  onNotification(frame: Uint8Array): void;
+  onLost(error: NotificationsLost): void;
+}
+
+type Subscription = {
+  readonly subscriber: Subscriber;
+  readonly channels: readonly string[];
+  /** False while the client's own connection delivers its notifications. */
+  isActive: boolean;
+};
+
+const MARKER_TIMEOUT_MS = 10_000;
+const IDLE_SESSION_TIMEOUT_SINCE = 14;
+
+export class ListenConnection implements Borrower, ConnHandler {
+  readonly holdsOther = false;
+  readonly settings: SessionSettings;
+  readonly pool: ServerPool;
+  readonly server: ServerConnection;
+  readonly encoding: string;
+  readonly #onClosed: () => void;
+  readonly #subscriptions = new Map<Subscriber, Subscription>();
+  readonly #byChannel = new Map<string, Set<Subscription>>();
+  /** Callbacks of the handovers in progress, by marker. */
+  readonly #markers = new Map<string, () => void>();
+  readonly #decoder = new FrameDecoder({ bodySizeMax: backendBodySizeMax });
+  /** Serializes internal queries. Never rejects. */
+  #lastQuery: Promise<void> = Promise.resolve();
+  #checkedAt: number | undefined;
+  #isClosed = false;
+
+  /** `server` must be buffering its asynchronous messages: see `Backend.unsolicited`. */
+  constructor(pool: ServerPool, server: ServerConnection, encoding: string, onClosed: () => void) {
+    this.pool = pool;
+    this.server = server;
+    this.encoding = encoding;
+    this.#onClosed = onClosed;
+    const values = new Map([
+      ["application_name", "pgpool listener"],
+      ["client_encoding", encoding],
+    ]);
+    if (server.backend.major >= IDLE_SESSION_TIMEOUT_SINCE) values.set("idle_session_timeout", "0");
+    this.settings = settingsOf(values);
+    pool.reassign(server, this);
+    this.#enqueue(() => server.applySettings(this.settings));
+    this.#run([listenSql(MARKER_CHANNEL)]);
+  }
+
+  /** Deadlock detection must not expect this connection to be released. */
+  get awaitedPool(): ServerPool {
+    return this.pool;
+  }
+
+  onGranted(): void {}
+
+  refused(): void {}
+
+  // ---------------------------------------------------------------- subscriptions
+
+  subscribe(subscriber: Subscriber, channels: readonly string[], isActive: boolean): Subscription {
+    const subscription = { subscriber, channels, isActive };
+    this.#subscriptions.set(subscriber, subscription);
+    this.#run(channels.filter((channel) => !this.#byChannel.has(channel)).map(listenSql));
+    for (const channel of channels)
+      this.#byChannel.set(channel, (this.#byChannel.get(channel) ?? new Set()).add(subscription));
+    return subscription;
+  }
+
+  unsubscribe(subscriber: Subscriber): void {
+    const subscription = this.#subscriptions.get(subscriber);
+    if (subscription === undefined) return;
+    this.#subscriptions.delete(subscriber);
+    const { channels } = subscription;
+    for (const channel of channels) this.#byChannel.get(channel)?.delete(subscription);
+    const unused = channels.filter((channel) => this.#byChannel.get(channel)?.size === 0);
+    for (const channel of unused) this.#byChannel.delete(channel);
+    if (this.#subscriptions.size > 0) this.#run(unused.map(unlistenSql));
+    else void this.#release();
+  }
+
+  /** Moves channels here. Returns the notifications that precede those from this connection. */
+  async moveFrom(
+    source: ServerConnection,
+    subscriber: Subscriber,
+    channels: readonly string[],
+  ): Promise<readonly Uint8Array[]> {
+    const subscription = this.subscribe(subscriber, channels, false);
+    await this.#lastQuery;
+    return (await this.#handover(source, subscription, "in")).before;
+  }
+
+  /** Moves channels back. Returns the messages that follow those from this connection. */
+  async moveTo(target: ServerConnection, subscriber: Subscriber): Promise<readonly Uint8Array[]> {
+    await this.#lastQuery;
+    const subscription = this.#subscriptions.get(subscriber);
+    if (subscription === undefined) throw new Error("the subscription has ended");
+    const { after } = await this.#handover(target, subscription, "out");
+    this.unsubscribe(subscriber);
+    return after;
+  }
+
+  async #handover(
+    other: ServerConnection,
+    subscription: Subscription,
+    direction: "in" | "out",
+  ): Promise<SplitMessages> {
+    const isIncoming = direction === "in";
+    const marker = crypto.randomUUID();
+    const arrival = Promise.withResolvers<boolean>();
+    this.#markers.set(marker, () => {
+      subscription.isActive = isIncoming;
+      arrival.resolve(true);
+    });
+    other.backend.unsolicited ??= [];
+    const { unsolicited } = other.backend;
+    try {
+      await other.run(markerStatements(marker, isIncoming ? [] : subscription.channels));
+      await other.run([isIncoming ? "UNLISTEN *" : unlistenSql(MARKER_CHANNEL)]);
+      if (!this.#isClosed && !(await withTimeoutOr(arrival.promise, MARKER_TIMEOUT_MS, false)))
+        this.fail(`no response within ${MARKER_TIMEOUT_MS} ms`);
+      if (this.#isClosed) throw new Error("the shared LISTEN connection is closed");
+      return splitAtMarker(unsolicited.splice(0), marker);
+    } finally {
+      this.#markers.delete(marker);
+    }
+  }
+
+  // ---------------------------------------------------------------- the server
+
+  /** Detects a silently dropped connection, which would look like a quiet channel. */
+  checkIfDue(now: number, intervalMs: number, query: string): void {
+    this.#checkedAt ??= now;
+    if (intervalMs === 0 || now - this.#checkedAt < intervalMs) return;
+    this.#checkedAt = now;
+    this.#run([query]);
+  }
+
+  #run(statements: readonly string[]): void {
+    if (statements.length > 0) this.#enqueue(() => this.server.run(statements));
+  }
+
+  #enqueue(query: () => Promise<void>): void {
+    const { backend } = this.server;
+    const run = async () => {
+      if (this.#isClosed) return;
+      const unsolicited = this.#startBuffering();
+      await query();
+      if (backend.closed) throw new Error("connection closed");
+      backend.unsolicited = undefined;
+      backend.conn.handler = this;
+      for (const chunk of unsolicited) this.onData(chunk);
+    };
+    this.#lastQuery = this.#lastQuery.then(run).catch((error) => this.fail(reasonOf(error)));
+  }
+
+  /** The response to a query may follow a partly received notification. */
+  #startBuffering(): Uint8Array[] {
+    const { backend } = this.server;
+    backend.unsolicited ??= this.#decoder.buffered > 0 ? [this.#decoder.rest()] : [];
+    return backend.unsolicited;
+  }
+
+  onData(chunk: Uint8Array): void {
+    try {
+      for (const frame of this.#decoder.push(new Uint8Array(chunk))) this.#onMessage(frame);
+    } catch (error) {
+      this.#onConnectionLost(reasonOf(error));
+    }
+  }
+
+  #onMessage(frame: Frame): void {
+    const message = decodeBackend(frame);
+    if (message.kind === "ErrorResponse") throw refused(frame, "server error");
+    if (message.kind === "ParameterStatus") this.server.backend.recordParameter(frame.raw);
+    if (message.kind !== "NotificationResponse") return;
+    if (message.channel === MARKER_CHANNEL) this.#markers.get(message.payload)?.();
+    const copy = frame.raw.slice(); // a queued view would retain the whole chunk
+    for (const { subscriber, isActive } of this.#byChannel.get(message.channel) ?? [])
+      if (isActive) subscriber.onNotification(copy);
+  }
+
+  onDrain(): void {}
+
+  onClose(error: Error | undefined): void {
+    this.server.backend.markClosed();
+    this.#onConnectionLost(error?.message ?? "connection closed");
+  }
+
+  #onConnectionLost(reason: string): void {
+    this.fail(reason);
+    this.server.onIdleLost?.(); // the control plane checks whether the server is down
+  }
+
+  // ---------------------------------------------------------------- closing
+
+  /** Closes the connection and disconnects its listeners. */
+  fail(reason: string): void {
+    const subscribers = [...this.#subscriptions.keys()];
+    this.#close();
+    this.pool.drop(this.server);
+    const detail = `The shared LISTEN connection to DB node ${this.server.backend.node} was lost: ${reason}.`;
+    for (const subscriber of subscribers) subscriber.onLost(new NotificationsLost(detail));
+  }
+
+  #close(): void {
+    this.#isClosed = true;
+    this.#subscriptions.clear();
+    this.#byChannel.clear();
+    for (const wake of this.#markers.values()) wake();
+    this.#onClosed();
+  }
+
+  /** Also removes the first listener's custom settings and prepared statements. */
+  async #release(): Promise<void> {
+    const { pool, server } = this;
+    this.#close();
+    await this.#lastQuery;
+    try {
+      this.#startBuffering();
+      await server.run(["UNLISTEN *"]);
+      await server.resetSettings();
+      await server.deallocateAll();
+    } catch {
+      server.isOutdated = true;
+    }
+    server.backend.unsolicited = undefined;
+    pool.release(server);
+  }
+}

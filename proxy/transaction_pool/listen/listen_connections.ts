@@ -1,0 +1,64 @@
+/**
+ * The shared LISTEN connections of one pool. There is one per client encoding, since
+ * the server converts notifications.
+ */
+import { type ClusterState, isLive } from "../../../core/base/state.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { encodingIn } from "../../session/routing/sql_decoder.ts";
+import type { ServerConnection } from "../server_connection.ts";
+import type { ServerPool } from "../server_pool.ts";
+import { ListenConnection } from "./listen_connection.ts";
+
+export const clientEncodingOf = ({ backend }: ServerConnection): string =>
+  encodingIn(backend.parameters.get("client_encoding"));
+
+export class ListenConnections {
+  readonly #all = new Set<ListenConnection>();
+  readonly #pool: ServerPool;
+
+  constructor(pool: ServerPool) {
+    this.#pool = pool;
+  }
+
+  get size(): number {
+    return this.#all.size;
+  }
+
+  /** The connection that can take over the channels of `server`. */
+  find(server: ServerConnection): ListenConnection | undefined {
+    const encoding = clientEncodingOf(server);
+    return [...this.#all].find((each) => each.encoding === encoding);
+  }
+
+  /** Turns a listener's own connection into a shared one. */
+  adopt(server: ServerConnection): ListenConnection {
+    const connection = new ListenConnection(this.#pool, server, clientEncodingOf(server), () => {
+      this.#all.delete(connection);
+    });
+    this.#all.add(connection);
+    return connection;
+  }
+
+  /** Closes connections to servers that no longer receive the writes. */
+  publish({ nodes, primary }: ClusterState): void {
+    for (const connection of this.#all) {
+      const { node: id, isRetired } = connection.server.backend;
+      const node = nodes[id];
+      if (isRetired) connection.fail("the server was replaced");
+      else if (node === undefined || !isLive(node)) connection.fail("the node was detached");
+      else if ((primary ?? id) !== id) connection.fail(`DB node ${primary} is now the primary`);
+    }
+  }
+
+  /** Called once a second. */
+  tick(state: ClusterState, config: Config): void {
+    if (this.#all.size === 0) return;
+    this.publish(state);
+    for (const connection of this.#all)
+      connection.checkIfDue(
+        this.#pool.now,
+        config.server_check_delay * 1000,
+        config.server_check_query,
+      );
+  }
+}

@@ -1,0 +1,239 @@
+/** Idle listeners of a transaction pool share one server connection. */
+
+import { expect, test } from "bun:test";
+import {
+  bind,
+  cString,
+  eventually,
+  execute,
+  frame,
+  type Pgpool,
+  type Postgres,
+  parse,
+  type RawClient,
+  sync,
+} from "../harness/harness.ts";
+import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
+import type { RawFrame } from "../harness/raw_peer.ts";
+
+const withFixture = maintenanceFixture();
+const query = (sql: string) => [frame("Q", cString(sql))];
+const extended = (sql: string) => [parse("", sql), bind(""), execute(), sync];
+const sharedBackends = "pg_stat_activity WHERE application_name = 'pgpool listener'";
+
+const payloadsIn = (frames: readonly RawFrame[]) =>
+  frames
+    .filter(({ type }) => type === "A")
+    .map(({ body }) => body.toString("latin1", 4).split("\0")[1]);
+const nextPayload = async (client: RawClient) => payloadsIn(await client.until("A"))[0];
+const channelsOf = async (client: RawClient) =>
+  (await client.query("SELECT pg_listening_channels() ORDER BY 1")).rows.join();
+
+/** Waits until only shared LISTEN connections are in use. */
+const untilShared = ({ pgpool, primary }: { pgpool: Pgpool; primary: Postgres }, count = 1) =>
+  eventually(
+    async () => [
+      (await pgpool.show("pool_server_pools")).reduce((sum, { in_use }) => sum + Number(in_use), 0),
+      Number(await primary.value(`SELECT count(*) FROM ${sharedBackends}`)),
+    ],
+    (counts) => counts.every((each) => each === count),
+  );
+
+async function expectDisconnect(client: RawClient, detail: string): Promise<void> {
+  const error = String((await client.closed()).at(-1)?.body);
+  for (const part of ["FATAL", "57P01", "notifications may have been lost", detail])
+    expect(error).toContain(part);
+}
+
+for (const config of [
+  { default_pool_size: 2 },
+  { max_db_connections: 2, backend_weight0: 0, read_consistency: "session" },
+  { default_pool_size: 4, workers: 2 },
+]) {
+  test(
+    `busy listeners get each notification once, in order and between transactions: ${JSON.stringify(config)}`,
+    withFixture(config, async ({ primary, user, connect }) => {
+      const count = 1000;
+      const clients = await Promise.all(Array.from({ length: 6 }, () => connect()));
+      for (const client of clients) {
+        client.send(parse("job", `INSERT INTO ${user} VALUES (1)`), ...extended("LISTEN jobs"));
+        await client.until("Z");
+      }
+      const requests = [
+        ...["SELECT 1", "BEGIN", `TABLE ${user} LIMIT 1`, "COMMIT", "LISTEN other"].map(query),
+        [bind("job"), execute(), sync],
+        ...["SELECT 1", "UNLISTEN other", "SET work_mem = 999"].map(extended),
+      ];
+      const receive = async (client: RawClient, index: number) => {
+        const payloads = [];
+        let status = "I";
+        while (payloads.length < count && !client.ended) {
+          if (index === 0) payloads.push(await nextPayload(client));
+          for (const request of index === 0 ? [] : requests) {
+            client.send(...request);
+            const frames = await client.until("Z");
+            expect(frames.filter(({ type }) => type === "E").map(({ body }) => `${body}`)).toEqual(
+              [],
+            );
+            const before = status;
+            status = String(frames.at(-1)?.body);
+            if (before === "T" && status === "T") expect(payloadsIn(frames)).toEqual([]);
+            payloads.push(...payloadsIn(frames));
+          }
+        }
+        expect(payloads.map(Number)).toEqual(Array.from({ length: count }, (_, n) => n + 1));
+      };
+      // Long notifications arrive in several chunks.
+      const sending = primary.sql(`DO $$BEGIN FOR n IN 1..${count} LOOP
+        PERFORM pg_notify('jobs', n || repeat(' ', n % 2 * 7900));
+        IF n % 50 > 15 THEN COMMIT; PERFORM pg_sleep(0.002); END IF;
+      END LOOP; END$$`);
+      await Promise.all([sending, ...clients.map(receive)]);
+    }),
+  );
+}
+
+test(
+  "UNLISTEN, DISCARD ALL and rollbacks affect only their own client",
+  withFixture({ default_pool_size: 2, backend_weight0: 0 }, async (fixture) => {
+    const { primary, connect } = fixture;
+    const [first, client, other] = [await connect(), await connect(), await connect()];
+    await first.rows(`SET app.tenant = 1; LISTEN a; LISTEN "B""b"`);
+    for (const [statements, channels] of [
+      [["UNLISTEN a"], "c"],
+      [["BEGIN", "UNLISTEN *", "LISTEN d", "ROLLBACK"], "a,c"],
+      [["DO 'BEGIN UNLISTEN c; END'"], "a"],
+      [["DISCARD ALL"], ""],
+      [["DISCARD ALL"], ""], // its response is cached by now
+      [["SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL"], ""],
+    ] as const) {
+      await client.rows("LISTEN a; LISTEN c");
+      await untilShared(fixture);
+      for (const sql of statements) await client.rows(sql);
+      expect(await channelsOf(other)).toBe("");
+      expect(await channelsOf(client)).toBe(channels);
+    }
+    await client.rows("LISTEN c");
+    await untilShared(fixture);
+    await primary.sql(`NOTIFY "B""b", '1'; NOTIFY c, '2'; NOTIFY a, '3'`);
+    for (const [listener, payload] of [
+      [first, "1"],
+      [client, "2"],
+      [first, "3"],
+    ] as const)
+      expect(await nextPayload(listener)).toBe(payload);
+    client.send(...query("NOTIFY c, 'own'"));
+    expect(payloadsIn(await client.until("Z"))).toEqual(["own"]);
+
+    await client.rows("UNLISTEN *");
+    first.destroy();
+    await untilShared(fixture, 0);
+    for (const each of [client, other]) {
+      await each.rows("BEGIN");
+      expect(await channelsOf(each)).toBe("");
+      const tenant = "/*NO LOAD BALANCE*/ SELECT current_setting('app.tenant', true)";
+      expect((await each.query(tenant)).rows.join()).toBe("");
+    }
+  }),
+);
+
+test(
+  "each listener gets notifications in its client encoding",
+  withFixture({ backend_weight0: 0 }, async (fixture) => {
+    const { primary, connect } = fixture;
+    const login = { parameters: { client_encoding: "LATIN1" } };
+    const clients = [await connect(), await connect(login), await connect(login)] as const;
+    for (const client of clients) await client.rows(String.raw`LISTEN U&"caf\00e9"`);
+    const receive = async () => {
+      await untilShared(fixture, 2);
+      await primary.sql("NOTIFY café, 'é'");
+      return await Promise.all(clients.map(nextPayload));
+    };
+    expect(await receive()).toEqual(["\xc3\xa9", "\xe9", "\xe9"]);
+    await clients[1].rows("SET client_encoding = UTF8");
+    expect(await receive()).toEqual(["\xc3\xa9", "\xc3\xa9", "\xe9"]);
+  }),
+);
+
+test(
+  "a listener stays pinned while it holds an advisory lock",
+  withFixture({ default_pool_size: 2 }, async (fixture) => {
+    const { connect, pgpool } = fixture;
+    const client = await connect();
+    await client.rows("LISTEN jobs");
+    await untilShared(fixture);
+    await client.rows("SELECT pg_advisory_lock(1)");
+    await pgpool.logged(/pinned to DB node 0: LISTEN and advisory lock/);
+    expect(await client.rows("SELECT pg_advisory_unlock(1) AS held")).toEqual([{ held: "t" }]);
+    await untilShared(fixture);
+  }),
+);
+
+for (const limit of ["default_pool_size", "max_user_connections"]) {
+  test(
+    `a listener stays pinned with ${limit} = 1`,
+    withFixture({ [limit]: 1 }, async ({ pgpool, connect }) => {
+      const client = await connect();
+      await client.rows("LISTEN jobs");
+      await pgpool.logged(/would leave no connection for statements/);
+      expect(await channelsOf(client)).toBe("jobs");
+    }),
+  );
+}
+
+test(
+  "a slow listener is disconnected without delaying the others",
+  withFixture({}, async (fixture) => {
+    const { primary, connect } = fixture;
+    const [slow, fast] = [await connect(), await connect()];
+    for (const client of [slow, fast]) await client.rows("LISTEN jobs");
+    await untilShared(fixture);
+    slow.pause();
+    for (let batch = 0; batch < 8; batch++) {
+      await primary.sql(
+        "SELECT pg_notify('jobs', rpad(n::text, 7900)) FROM generate_series(1, 500) n",
+      );
+      for (let n = 1; n <= 500; n++) expect(Number(await nextPayload(fast))).toBe(n);
+    }
+    slow.resume();
+    await expectDisconnect(slow, "queue exceeded 16 MB");
+  }),
+);
+
+test(
+  "listeners survive PAUSE, and are disconnected if the shared connection is lost",
+  withFixture({}, async (fixture) => {
+    const { primary, connect, operator } = fixture;
+    const clients = [await connect(), await connect()];
+    for (const client of clients) await client.rows("LISTEN jobs");
+    await untilShared(fixture);
+    await operator.rows("PAUSE test");
+    await primary.sql("NOTIFY jobs, 'paused'");
+    expect(await Promise.all(clients.map(nextPayload))).toEqual(["paused", "paused"]);
+    await operator.rows("RESUME test");
+    for (const client of clients) expect(await channelsOf(client)).toBe("jobs");
+    await untilShared(fixture);
+    await primary.sql(`SELECT pg_terminate_backend(pid) FROM ${sharedBackends}`);
+    for (const client of clients) await expectDisconnect(client, "administrator command");
+
+    const next = await connect();
+    await next.rows("LISTEN jobs");
+    await untilShared(fixture);
+    await fixture.pgpool.stop();
+    expect(String((await next.closed()).at(-1)?.body)).toContain("57P01");
+  }),
+);
+
+test(
+  "draining the primary disconnects its listeners",
+  withFixture(
+    { backend_weight0: 1, backend_flag0: "ALLOW_TO_FAILOVER", search_primary_node_timeout: 1 },
+    async (fixture) => {
+      const client = await fixture.connect();
+      await client.rows("LISTEN jobs");
+      await untilShared(fixture);
+      await fixture.pgpool.pcp(["detach-node", "-g", "-n", "0"]);
+      await expectDisconnect(client, "the node was detached");
+    },
+  ),
+);
