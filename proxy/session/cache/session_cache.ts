@@ -14,6 +14,7 @@ import {
   affectsLiterals,
   type CacheHint,
   cacheHintOf,
+  includesDdl,
   isTimeIndependentSql,
   isTimeIndependentValue,
   mayHaveStrings,
@@ -412,7 +413,10 @@ export class SessionCache {
   queryWalPosition(links: readonly NodeLink[], end: number): void {
     const lookups = this.#postCommit;
     if (!lookups.mayFollow(links) || lookups.checkOrphans(end)) return;
-    const isUseful = this.freshness instanceof FreshReads && this.#cache.standbys.isOutdated;
+    // Catalog reads after DDL write WAL (hint bits, pruning) that an idle primary is slow to flush,
+    // so no standby would reach a position sampled later.
+    const isDue = this.#cache.standbys.isOutdated || includesDdl(this.#changes.uncommitted);
+    const isUseful = this.freshness instanceof FreshReads && isDue;
     if (isUseful && this.#hasStandby()) lookups.queryWalPosition(end);
   }
 

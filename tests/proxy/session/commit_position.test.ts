@@ -163,3 +163,9 @@ test.each(commits)(
     }
   },
 );
+
+test("the LSN query after DDL is not rate-limited", () => {
+  const { cache, send } = sceneOf();
+  for (const name of ["a", "b"]) send(`Q CREATE TABLE ${name} ()`);
+  expect(cache.standbys.hasPosition(cache.versions.now)).toBe(true);
+});
