@@ -308,6 +308,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   clusterChanged(remove: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
     if (this.#done) return;
+    session.router.onClusterChanged();
     if (joined.some(({ id }) => session.currentLinks()[id] === undefined)) {
       this.terminate(nodeAttachedError());
       return;

@@ -354,6 +354,10 @@ export class SessionRouter extends SqlDecoder {
     this.#cluster.acceptAnyNode();
   }
 
+  onClusterChanged(): void {
+    this.#cluster.onClusterChanged();
+  }
+
   /** Whether statements outside of a transaction may go elsewhere because of this statement. */
   #mayChangeRoutes(analysis: StatementAnalysis): boolean {
     const { isStatelessRead, calledFunctions } = analysis;

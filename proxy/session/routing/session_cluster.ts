@@ -33,9 +33,7 @@ export class SessionCluster {
    */
   get primary(): NodeId | undefined {
     const { state } = this.#engine;
-    const settled = settledPrimaryOrMain(state);
-    if (settled !== undefined) this.#acceptsAnyNode = false;
-    return settled ?? (this.#acceptsAnyNode ? primaryOrMain(state) : undefined);
+    return settledPrimaryOrMain(state) ?? (this.#acceptsAnyNode ? primaryOrMain(state) : undefined);
   }
 
   /**
@@ -57,6 +55,11 @@ export class SessionCluster {
    * reject writes.
    */
   acceptAnyNode(): void {
-    this.#acceptsAnyNode = true;
+    this.#acceptsAnyNode = settledPrimaryOrMain(this.#engine.state) === undefined;
+  }
+
+  /** Once there is a primary again, the session waits for it in the next failover. */
+  onClusterChanged(): void {
+    if (settledPrimaryOrMain(this.#engine.state) !== undefined) this.#acceptsAnyNode = false;
   }
 }

@@ -106,7 +106,7 @@ const writes = ({ statement: { kind }, changedTables }: StatementAnalysis): bool
 
 /**
  * The analysis lists only the first statement's tables, and none for a cursor. The fast path
- * reports only one of several table reads, so all must be treated alike (see `areAlike`).
+ * reports only one of several table reads, so all must be treated alike (see `areEquivalent`).
  */
 function mayUseTables(analysis: StatementAnalysis): boolean {
   const { statement, multiStatement, onlySettings, readTables } = analysis;
