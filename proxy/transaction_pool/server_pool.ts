@@ -415,9 +415,15 @@ export class ServerPool {
     ended.backend.close();
   }
 
-  /** Gives a leased connection to another borrower. */
-  reassign(server: ServerConnection, borrower: Borrower): void {
-    this.#all.set(server, borrower);
+  /** Gives a leased connection to the pool's listeners. */
+  assignToListeners(server: ServerConnection, settings: SessionSettings): void {
+    this.#all.set(server, {
+      settings,
+      awaitedPool: this, // deadlock detection must not expect a release
+      holdsOther: false,
+      onGranted() {},
+      refused() {},
+    });
   }
 
   /** Whether another shared LISTEN connection would leave at least one for statements. */

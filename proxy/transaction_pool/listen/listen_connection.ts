@@ -9,7 +9,6 @@ import { reasonOf } from "../../backend/connection.ts";
 import type { ConnHandler } from "../../transport/conn.ts";
 import { withTimeoutOr } from "../../util/timeout.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import type { Borrower, ServerPool } from "../server_pool.ts";
 import { type SessionSettings, settingsOf } from "../session_settings.ts";
 import {
   listenSql,
@@ -20,6 +19,14 @@ import {
   splitAtMarker,
   unlistenSql,
 } from "./notifications.ts";
+
+/** The part of `ServerPool` that shared LISTEN connections use. */
+export interface ListenPool {
+  readonly now: number;
+  assignToListeners(server: ServerConnection, settings: SessionSettings): void;
+  release(server: ServerConnection): void;
+  drop(server: ServerConnection): void;
+}
 
 export interface Subscriber {
   onNotification(frame: Uint8Array): void;
@@ -36,10 +43,8 @@ type Subscription = {
 const MARKER_TIMEOUT_MS = 10_000;
 const IDLE_SESSION_TIMEOUT_SINCE = 14;
 
-export class ListenConnection implements Borrower, ConnHandler {
-  readonly holdsOther = false;
-  readonly settings: SessionSettings;
-  readonly pool: ServerPool;
+export class ListenConnection implements ConnHandler {
+  readonly pool: ListenPool;
   readonly server: ServerConnection;
   readonly encoding: string;
   readonly #onClosed: () => void;
@@ -54,7 +59,7 @@ export class ListenConnection implements Borrower, ConnHandler {
   #isClosed = false;
 
   /** `server` must be buffering its asynchronous messages: see `Backend.unsolicited`. */
-  constructor(pool: ServerPool, server: ServerConnection, encoding: string, onClosed: () => void) {
+  constructor(pool: ListenPool, server: ServerConnection, encoding: string, onClosed: () => void) {
     this.pool = pool;
     this.server = server;
     this.encoding = encoding;
@@ -64,20 +69,11 @@ export class ListenConnection implements Borrower, ConnHandler {
       ["client_encoding", encoding],
     ]);
     if (server.backend.major >= IDLE_SESSION_TIMEOUT_SINCE) values.set("idle_session_timeout", "0");
-    this.settings = settingsOf(values);
-    pool.reassign(server, this);
-    this.#enqueue(() => server.applySettings(this.settings));
+    const settings = settingsOf(values);
+    pool.assignToListeners(server, settings);
+    this.#enqueue(() => server.applySettings(settings));
     this.#run([listenSql(MARKER_CHANNEL)]);
   }
-
-  /** Deadlock detection must not expect this connection to be released. */
-  get awaitedPool(): ServerPool {
-    return this.pool;
-  }
-
-  onGranted(): void {}
-
-  refused(): void {}
 
   // ---------------------------------------------------------------- subscriptions
 

@@ -6,17 +6,16 @@ import { type ClusterState, isLive } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { encodingIn } from "../../session/routing/sql_decoder.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import type { ServerPool } from "../server_pool.ts";
-import { ListenConnection } from "./listen_connection.ts";
+import { ListenConnection, type ListenPool } from "./listen_connection.ts";
 
 export const clientEncodingOf = ({ backend }: ServerConnection): string =>
   encodingIn(backend.parameters.get("client_encoding"));
 
 export class ListenConnections {
   readonly #all = new Set<ListenConnection>();
-  readonly #pool: ServerPool;
+  readonly #pool: ListenPool;
 
-  constructor(pool: ServerPool) {
+  constructor(pool: ListenPool) {
     this.#pool = pool;
   }
 
