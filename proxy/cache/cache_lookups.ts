@@ -140,7 +140,7 @@ export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo
   for (const [code, tables] of triggerSourcesOf(triggers)) {
     // The code may use a user-defined operator or cast.
     const written = overridesBuiltins ? undefined : tablesWrittenBy(code, known);
-    if (written === undefined) result.opaqueTables.push(...tables);
+    if (written === undefined) for (const table of tables) result.opaqueTables.push(table);
     else
       for (const name of written) for (const table of tables) result.cascades.push([table, name]);
   }
