@@ -3,16 +3,17 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { AutoPreparedRequest } from "../session/statements/auto_prepared_request.ts";
 import type { Columns } from "../session/statements/columns.ts";
-import type {
-  CachedStatement,
-  SharedStatement,
-  SharedStatements,
-  StatementCache,
-  StatementSharing,
-  UnnamedParse,
+import {
+  type CachedStatement,
+  PLAN_LIFETIME_MS,
+  type SharedStatement,
+  type SharedStatements,
+  type StatementCache,
+  type StatementSharing,
+  type UnnamedParse,
 } from "../session/statements/shared_statements.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { parseKeyOf, type SessionSettings } from "./session_settings.ts";
+import { hasCustomSettings, parseKeyOf, type SessionSettings } from "./session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 export interface StatementUser {
@@ -42,13 +43,16 @@ export class ClientStatements implements StatementSharing {
 
   find({ id }: NodeLink, statement: SharedStatement): CachedStatement | undefined {
     if (!this.#parsesSame(id, statement)) return undefined;
-    return this.#user.serverOf(id)?.statements.find(statement);
+    const cached = this.#user.serverOf(id)?.statements.find(statement);
+    // A Bind may plan the statement with this client's settings.
+    if (cached !== undefined && !this.#canSharePlans(id)) cached.reusableUntil = undefined;
+    return cached;
   }
 
-  cacheOf({ id }: NodeLink): StatementCache | undefined {
-    const user = this.#user;
-    if (!user.canShareParse(id) || user.mayParseDifferently(id)) return undefined;
-    return user.serverOf(id)?.statements;
+  cacheOf({ id }: NodeLink, statement: SharedStatement): StatementCache | undefined {
+    const cache = this.#shareableCache(id);
+    const until = cache?.find(statement)?.reusableUntil;
+    return until !== undefined && this.#user.pools.engine.clock() < until ? cache : undefined;
   }
 
   reprepare({ id }: NodeLink, statement: SharedStatement): readonly SharedStatement[] {
@@ -58,7 +62,9 @@ export class ClientStatements implements StatementSharing {
 
   parsed({ id }: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean {
     const isCached = !hasFailed && this.#user.canShareParse(id) && this.#parsesSame(id, statement);
-    this.#user.serverOf(id)?.statements.parsed(statement, isCached);
+    const now = this.#user.pools.engine.clock();
+    const reusableUntil = this.#canSharePlans(id) ? now + PLAN_LIFETIME_MS : undefined;
+    this.#user.serverOf(id)?.statements.parsed(statement, isCached, reusableUntil);
     return isCached;
   }
 
@@ -80,8 +86,8 @@ export class ClientStatements implements StatementSharing {
     request: Uint8Array,
     generation: number,
   ): Uint8Array | undefined {
-    const { pools, settings, needsOwnPlans } = this.#user;
-    const cache = needsOwnPlans ? undefined : this.cacheOf(link);
+    const { pools, settings } = this.#user;
+    const cache = this.#shareableCache(link.id);
     const statement = cache && pools.autoStatements.use(parse, parseKeyOf(settings), link.id);
     if (cache === undefined || statement === undefined) return undefined;
     const { config, clock } = pools.engine;
@@ -91,6 +97,17 @@ export class ClientStatements implements StatementSharing {
     link.rewriter = rewriter;
     link.hasAutoPrepared = true;
     return messages;
+  }
+
+  #shareableCache(node: NodeId): StatementCache | undefined {
+    return this.#canSharePlans(node) ? this.#user.serverOf(node)?.statements : undefined;
+  }
+
+  /** An IMMUTABLE function can embed a custom setting in a plan, and is not always detected. */
+  #canSharePlans(node: NodeId): boolean {
+    const user = this.#user;
+    if (user.needsOwnPlans || hasCustomSettings(user.settings)) return false;
+    return user.canShareParse(node) && !user.mayParseDifferently(node);
   }
 
   /** Whether the client's current settings match those of the shared statement. */

@@ -101,6 +101,8 @@ export class Lease implements Conn, Borrower, ConnHandler {
   /** The target of the last INSERT, until currval() or lastval() follows. */
   #insertTable: string | undefined;
   #reservation: Reservation | undefined;
+  /** Tables for which other clients need a reservation, but this client let one expire. */
+  #expiredTables: Set<string> | undefined;
   /** The `acquireId` of the client's last connection. */
   #acquireId = 0;
   readonly peer = noPeer;
@@ -159,6 +161,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   onInsert(table: string): void {
     this.#insertTable = table;
+    if (!this.#usesCurrval && this.#expiredTables?.has(table)) return;
     if (this.#pool.currvalUsage.isExpectedAfter(table))
       this.#reservation ??= { server: undefined, deadline: undefined };
   }
@@ -177,7 +180,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   #expireReservation(): void {
     const table = this.#insertTable;
-    if (table !== undefined) this.#pool.currvalUsage.onReservationExpired(table);
+    if (table !== undefined) {
+      const { currvalUsage } = this.#pool;
+      currvalUsage.onReservationExpired(table);
+      if (currvalUsage.isExpectedAfter(table)) {
+        this.#expiredTables ??= new Set();
+        this.#expiredTables.add(table);
+      }
+    }
     this.#endReservation();
   }
 
@@ -281,6 +291,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   #prepare(server: ServerConnection): void {
     this.server = server;
+    server.statements.onAcquire();
     const { settings, pendingInspection, needsOwnPlans } = this.#owner;
     const isShared = server.acquireId !== this.#acquireId;
     // A client's first lastval() may follow an INSERT that advanced no sequence.

@@ -11,6 +11,7 @@ export type SessionSettings = {
   readonly key: string;
   readonly values: ReadonlyMap<string, string>;
   parseKey?: string;
+  hasCustom?: boolean;
 };
 
 export const noSettings: SessionSettings = { key: "", values: new Map() };
@@ -61,6 +62,11 @@ export const ROLE = "role";
 /** Custom settings, which pg_settings omits. */
 export const customNamesOf = (values: ReadonlyMap<string, string>): readonly string[] =>
   [...values.keys()].filter((name) => name.includes("."));
+
+export function hasCustomSettings(settings: SessionSettings): boolean {
+  settings.hasCustom ??= customNamesOf(settings.values).length > 0;
+  return settings.hasCustom;
+}
 
 export const isRoleSetting = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
 

@@ -8,6 +8,7 @@ import { infersTypes } from "./parameters.ts";
 import {
   hasPlan,
   mayDependOnParseTime,
+  PLAN_LIFETIME_MS,
   SharedStatement,
   type UnnamedParse,
 } from "./shared_statements.ts";
@@ -23,8 +24,6 @@ const ENTRY_OVERHEAD = 1024;
 const VARIANTS_MAX = 32;
 /** Bounds the time until DDL that bypassed pgpool is detected. */
 const VALIDATION_INTERVAL_MS = 1000;
-/** Bounds changes that no description shows, such as a new function overload. */
-const LIFETIME_MS = 60_000;
 
 /** A repeated statement on one node, since nodes can differ in OIDs and in replayed DDL. */
 export class AutoStatement extends SharedStatement {
@@ -58,7 +57,7 @@ export class AutoStatement extends SharedStatement {
     this.#validUntil = now + VALIDATION_INTERVAL_MS;
     const isSame =
       known?.generation === found.generation && areEqual(known.response, found.response);
-    if (isSame && now - this.#describedAt < LIFETIME_MS) return known;
+    if (isSame && now - this.#describedAt < PLAN_LIFETIME_MS) return known;
     this.#description = found;
     this.#describedAt = now;
     return found;

@@ -17,6 +17,9 @@ import type { Columns, Description } from "./columns.ts";
  */
 export const PROBE_NAME = "pgpool_probe";
 
+/** Bounds changes that no description shows, such as a new function overload. */
+export const PLAN_LIFETIME_MS = 60_000;
+
 export class SharedStatement {
   readonly name: string;
   /** Whether `auto_prepare` created it, so that no client refers to it. */
@@ -55,8 +58,14 @@ export class SharedStatement {
   }
 }
 
-/** A statement that a connection has. The fields are undefined until it is described there. */
-export type CachedStatement = { columns: Columns; description: Description | undefined };
+/** A statement that a connection has. */
+export type CachedStatement = {
+  /** Undefined, like `description`, until the statement is described there. */
+  columns: Columns;
+  description: Description | undefined;
+  /** A new Parse may keep the plan until this time. Undefined if it may embed a setting. */
+  reusableUntil?: number | undefined;
+};
 
 /** Whether the server caches a plan for the statement. */
 export const hasPlan = ({ statement: { kind } }: StatementAnalysis): boolean =>
@@ -84,8 +93,8 @@ export interface StatementSharing {
   of(parse: Uint8Array): SharedStatement;
   /** The cache entry if this node's connection has the statement. */
   find(link: NodeLink, statement: SharedStatement): CachedStatement | undefined;
-  /** The connection's cache, unless session state could change the meaning of SQL there. */
-  cacheOf(link: NodeLink): StatementCache | undefined;
+  /** The connection's cache, if a new Parse may keep the statement's plan there. */
+  cacheOf(link: NodeLink, statement: SharedStatement): StatementCache | undefined;
   /** Call before parsing the statement there again. Returns the evicted statements to close. */
   reprepare(link: NodeLink, statement: SharedStatement): readonly SharedStatement[];
   /**
@@ -141,6 +150,8 @@ export class StatementCache {
   readonly #all = new Map<SharedStatement, CacheEntry>();
   /** Orders the uses. Reordering the map instead would allocate on each Bind. */
   #useCount = 0;
+  /** `#useCount` at the last acquire or setting change. */
+  #checkedUseCount = 0;
   #hasProbe = false;
 
   /** The number of statements that the server should have. */
@@ -153,6 +164,18 @@ export class StatementCache {
     const entry = this.#all.get(statement);
     if (entry !== undefined) entry.lastUse = ++this.#useCount;
     return entry?.found;
+  }
+
+  onAcquire(): void {
+    this.#checkedUseCount = this.#useCount;
+  }
+
+  /** The client binds statements it has already used without a `find`, now with other settings. */
+  onSettingChange(): void {
+    if (this.#checkedUseCount === this.#useCount) return;
+    for (const { found, lastUse } of this.#all.values())
+      if (found !== undefined && lastUse > this.#checkedUseCount) found.reusableUntil = undefined;
+    this.#checkedUseCount = this.#useCount;
   }
 
   onProbe(): void {
@@ -192,13 +215,13 @@ export class StatementCache {
   }
 
   /** Only the last Parse shows whether the statement exists. It may have been closed since. */
-  parsed(statement: SharedStatement, isCached: boolean): void {
+  parsed(statement: SharedStatement, isCached: boolean, reusableUntil?: number): void {
     const entry = this.#all.get(statement);
     if (entry === undefined) return;
     entry.pendingParses--;
     entry.found =
       isCached && entry.pendingParses === 0
-        ? { columns: undefined, description: undefined }
+        ? { columns: undefined, description: undefined, reusableUntil }
         : undefined;
   }
 

@@ -111,6 +111,38 @@ test("a Parse of a cached statement sees DDL that bypassed pgpool", async () => 
   expect((await prepare(client, "dropped", "TABLE bypassed")).error).toContain("does not exist");
 });
 
+test("a new Parse does not reuse a plan that embeds a custom setting", async () => {
+  const [one, other, unset] = clients as [RawClient, RawClient, RawClient];
+  // The indirect call hides the setting from pgpool.
+  await one.rows(`
+    CREATE FUNCTION setting() RETURNS text STABLE LANGUAGE plpgsql
+      AS $$BEGIN RETURN coalesce(current_setting('app.tenant', true), ''); END$$;
+    CREATE FUNCTION tenant() RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT setting()';
+    CREATE VIEW mislabelled AS SELECT tenant()`);
+  let count = 0;
+  const tenantOf = async (client: RawClient, beforeBind?: string) => {
+    const name = `s${++count}`;
+    await prepare(client, name, "TABLE mislabelled");
+    if (beforeBind !== undefined) await client.rows(beforeBind);
+    return (await run(client, name)).rows[0];
+  };
+  for (const [i, client] of [one, one, other].entries()) {
+    await client.rows(`SET app.tenant = 't${i}'`);
+    expect(await tenantOf(client)).toBe(`t${i}`);
+  }
+  for (const tenant of ["a", "b"]) {
+    expect(await tenantOf(unset, `BEGIN; SET LOCAL app.tenant = '${tenant}'`)).toBe(tenant);
+    await unset.rows("COMMIT");
+  }
+  for (const tenant of ["c", "d"]) {
+    await unset.rows("BEGIN");
+    expect(await tenantOf(unset, `SET LOCAL app.tenant = '${tenant}'`)).toBe(tenant);
+    await unset.rows("COMMIT");
+  }
+  expect(await tenantOf(unset)).toBe("");
+  await one.rows("DROP FUNCTION tenant, setting CASCADE");
+});
+
 test("each Parse evaluates 'now' again", async () => {
   const times = new Set<string | undefined>();
   for (const client of clients) {

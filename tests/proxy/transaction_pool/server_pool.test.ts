@@ -4,6 +4,7 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
+import { RESERVATION_MS } from "../../../proxy/transaction_pool/currval_usage.ts";
 import { Lease, type LeaseOwner } from "../../../proxy/transaction_pool/lease.ts";
 import { ServerConnection } from "../../../proxy/transaction_pool/server_connection.ts";
 import {
@@ -51,6 +52,7 @@ class Fixture {
           closed: false,
           mayBeCancelled: false,
           parameters: new Map(),
+          conn: { resume() {} },
           close,
         };
         return new ServerConnection(backend as unknown as Backend, undefined, this.now);
@@ -114,6 +116,34 @@ test.each([
   for (let n = 0; n <= count; n++) pool.release(holder.server as ServerConnection);
   expect(first.server).toBe(holder.server);
   expect(others.filter(({ server }) => server !== undefined)).toHaveLength(count);
+});
+
+test("an expired reservation is not repeated until the client calls lastval()", async () => {
+  const fixture = new Fixture({ size: 1 });
+  const { pool } = fixture;
+  const first = new Client().ask(pool);
+  await settle();
+  pool.release(first.server as ServerConnection);
+  pool.currvalUsage.onCall("events", fixture.now);
+  const owner: Partial<LeaseOwner> = {
+    settings: noSettings,
+    holdsOther: () => false,
+    hasUnreportedParameters: () => false,
+  };
+  const lease = new Lease(nodeId(1), pool, owner as LeaseOwner);
+  const isReservedAfterInsert = (table: string) => {
+    fixture.now += RESERVATION_MS;
+    expect(lease.acquire()).toBe(true);
+    lease.onNextval();
+    lease.onInsert(table);
+    lease.release();
+    return pool.idleCount === 0;
+  };
+  expect(["events", "events", "orders"].map(isReservedAfterInsert)).toEqual([true, false, true]);
+  lease.beforeCurrval();
+  lease.onCurrval();
+  expect(isReservedAfterInsert("events")).toBe(true);
+  lease.end();
 });
 
 test("a client without a connection may get one to a server that was restarted", async () => {

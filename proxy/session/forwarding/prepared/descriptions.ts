@@ -42,7 +42,7 @@ export class Descriptions {
     const { out, ports, responses, router } = this.#session;
     const { shared, analysis, sql, message } = statement;
     if (shared === undefined || !hasPlan(analysis)) return false;
-    const cache = ports.statements?.cacheOf(link);
+    const cache = ports.statements?.cacheOf(link, shared);
     const cached = cache?.find(shared)?.description;
     if (cache === undefined || cached === undefined) return false;
     if (router.catalog.mayHaveChanged(cached.generation) || mayDependOnParseTime(sql)) return false;
