@@ -25,14 +25,14 @@ const usage = `usage: npm run bench:failover -- [options]
   --rounds N    clusters made for each measurement (default 5)
   --only WORDS  of these (comma-separated): primary, logins, sessions
   --clients N   writing clients when the primary is killed (default 8)
-  --logins N    log-ins in each state of the standby and round (default 100)
+  --logins N    logins in each state of the standby and round (default 100)
   --help        this
 
 primary   kill -9 of the primary under a writing load, to the first write that another server
           accepts: failover_method = promote, and Pgpool-II with a failover_command that only
           promotes; health_check_period = 1, failover_on_backend_error = on for both
-logins    how long a log-in takes, with a standby up, refusing (killed), and hung (SIGSTOP); nobody
-          detaches it meanwhile; no log-in finds a pooled connection
+logins    how long a login takes, with a standby up, refusing (killed), and hung (SIGSTOP); nobody
+          detaches it meanwhile; no login finds a pooled connection
 sessions  kill -9 of a standby: of 100 idle and 20 reading sessions, who loses what
 
 dist/pgpool must be built. Without pgpool2 installed there is no comparison.`;
@@ -210,7 +210,7 @@ async function takingOver(
   };
 }
 
-// ---------------------------------------------------------------- log-ins
+// ---------------------------------------------------------------- logins
 
 const states = ["up", "refusing", "hung", "up again"] as const;
 
@@ -251,12 +251,12 @@ async function benchLogins(): Promise<string> {
       cell(spread(all.map((times) => Math.max(...times))), 1),
     ];
   });
-  const title = `### A log-in while one of two standbys is …: milliseconds, median (min–max) of ${rounds} rounds of ${args.logins}`;
+  const title = `### A login while one of two standbys is …: milliseconds, median (min–max) of ${rounds} rounds of ${args.logins}`;
   const header = ["", "median", "of that with it up", "99th percentile", "slowest"];
   return `${title}\n\n${markdown(header, rows)}`;
 }
 
-/** The milliseconds of each log-in. They run one after the other, each with its own database name. */
+/** The milliseconds of each login. They run one after the other, each with its own database name. */
 async function logIns(pgpool: Pgpool, state: string): Promise<number[]> {
   const times: number[] = [];
   for (let i = 0; i < Number(args.logins); i++) {

@@ -84,7 +84,7 @@ const warm = batches.slice(batches.length / 2);
 console.log(`first ${BATCH} clients: ${batches[0]?.toFixed(0)} µs each`);
 console.log(`after ${(total / 2) * BATCH}: ${undisturbed(warm).toFixed(1)} µs each`);
 
-// Emptying the caches takes so long that each log-in would ask the server whether its role has changed.
+// Emptying the caches takes so long that each login would ask the server whether its role has changed.
 engine.accessValidator.isCachedAsCurrent = () => true;
 const names = ["accepted", "let in", "query sent", "answer sent", "reset sent", "reset done"];
 /** The microseconds of each step. */

@@ -35,7 +35,7 @@ function responseOf([request, status]: Exchange): Uint8Array {
   return Buffer.concat([responseTo(request).subarray(0, -1), Buffer.from(status)]);
 }
 
-/** Returns the microseconds of processor time for a query. Each client sends `first`, and then the others in turn. */
+/** Returns the microseconds of CPU time for a query. Each client sends `first`, and then the others in turn. */
 export async function longRun(
   first: readonly Uint8Array[],
   others: readonly Exchange[],

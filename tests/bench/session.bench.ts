@@ -247,7 +247,7 @@ printExtraOfMisses();
 await printLongRuns();
 process.exit(0);
 
-/** Also measures processor time, which other programs on the machine do not change. */
+/** Also measures CPU time, which other programs on the machine do not change. */
 function printCosts(): void {
   const size = 4000;
   const parse = (statement: string) =>
@@ -332,7 +332,7 @@ async function printLongRuns(): Promise<void> {
     const binds = texts.map((_, at): Exchange => [bindToSync(`p${at}`), statusAt(at)]);
     const prepared = await medianOfLongRuns([...first, ...parses], binds);
     const costs = `${simple.toFixed(2)} µs simple, ${prepared.toFixed(2)} µs prepared`;
-    console.log(`With log-ins and garbage collection ${kind} costs the engine ${costs}.`);
+    console.log(`With logins and garbage collection ${kind} costs the engine ${costs}.`);
   }
 }
 
