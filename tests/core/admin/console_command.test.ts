@@ -31,5 +31,7 @@ test("an unknown command or a missing database is rejected", () => {
   for (const text of ["KILL", "DISABLE;", "enable"]) {
     expect(() => parseConsoleCommand(text)).toThrow("a database is required");
   }
-  expect(() => parseConsoleCommand("SET max_client_conn=5")).toThrow("pgpool.conf");
+  expect(() => parseConsoleCommand("SET max_client_conn=5")).toThrow(
+    expect.objectContaining({ hint: "Edit pgpool.conf and run RELOAD." }),
+  );
 });

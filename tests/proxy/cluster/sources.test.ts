@@ -82,7 +82,7 @@ test("errors are reported per endpoint", async () => {
     patroni_endpoints: `http://127.0.0.1:${broken.port}`,
   });
   const source = patroniSource(() => config, noTls);
-  await expect(source(never)).rejects.toThrow(/^http:\/\/127.0.0.1:\d+: it answers 503/);
+  await expect(source(never)).rejects.toThrow(/^http:\/\/127.0.0.1:\d+: HTTP status 503/);
 });
 
 test("each address from the configured DNS server is a server", async () => {
