@@ -4,6 +4,7 @@
  */
 import { analyzeSql, type StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { hasDoBlock } from "../../../core/sql/analysis/unparsed_sql.ts";
+import { countGarbage } from "../../transport/garbage.ts";
 import { latin1Text } from "../protocol/messages.ts";
 
 const WINDOW_SIZE = 64 * 1024;
@@ -26,7 +27,8 @@ export class StreamedSql {
     if (this.#window.length < WINDOW_SIZE && !isLast) return undefined;
     this.#hasDoBlock ||= hasDoBlock(this.#window);
     // The prefix keeps the start of the window from counting as the start of a statement.
-    const sql = `${this.#hasDoBlock ? "DO $$" : ""}…${this.#window}`;
+    const sql = `${this.#hasDoBlock ? "DO $$" : ""}?${this.#window}`;
+    countGarbage(3 * sql.length); // the chunks, the window and `sql` are separate strings
     this.#window = this.#window.slice(-OVERLAP);
     const found = analyzeSql(sql, { kind: "not_analysed", multiStatement: true });
     const { stateLevel, stateFlags, nodeSettingScope, mayChangeRole, savepointsWithin } = found;
