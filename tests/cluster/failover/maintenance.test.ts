@@ -94,7 +94,7 @@ test(
     );
     expect(shown).toMatchObject([{ state: "waiting", application_name: "" }]);
     expect((await pgpool.pcp(["status"])).stdout).toMatch(
-      / 1 of \d in use.*shared +2 clients, 1 waiting/s,
+      / 1 of \d in use.*transaction mode: .*; 2 clients, 1 waiting/s,
     );
     await holder.rows("COMMIT");
     await response;

@@ -84,7 +84,7 @@ test("of two sessions that wait for each other's connection one fails, and the o
     finish(reader, "INSERT INTO t VALUES (2)"),
     finish(writer, "SET work_mem = '8MB'"), // it goes to both servers
   ]);
-  expect(ends.sort()).toEqual(["done", "deadlock detected while waiting for a server connection"]);
+  expect(ends.sort()).toEqual(["deadlock detected while waiting for a server connection", "done"]);
   await Promise.all([reader.terminate(), writer.terminate()]);
 });
 

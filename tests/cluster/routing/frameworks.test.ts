@@ -161,7 +161,8 @@ describe.each([
     },
   );
 
-  test.if(read_consistency === "global")("a lagging standby serves no stale read", async () => {
+  if (read_consistency !== "global") return;
+  test("a lagging standby serves no stale read", async () => {
     await standby.sql("SELECT pg_wal_replay_pause()");
     try {
       await other.rows("UPDATE todo SET v = 1");
