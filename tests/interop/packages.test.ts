@@ -121,14 +121,11 @@ debianTest(
   "the Debian package and the release tarball hold a whole installation",
   async () => {
     await using scope = new Scope();
-    const created = await mustRun(
-      [process.execPath, join(repositoryRoot, "cmd/setup/package.ts")],
-      {
-        // The fastest level of compression takes a fraction of the time, and makes the same format.
-        env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
-        deadlineMs: 60_000,
-      },
-    );
+    const created = await mustRun([process.execPath, join(repositoryRoot, "cmd/package.ts")], {
+      // The fastest level of compression takes a fraction of the time, and makes the same format.
+      env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
+      deadlineMs: 60_000,
+    });
     const [tarball = "", deb = ""] = created.trim().split("\n");
     const machine = scope.makeDir("machine");
     const database = join(machine, "var/lib/dpkg");

@@ -15,9 +15,9 @@ import {
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { classicNames } from "../cli/classic_names.ts";
+import { classicNames } from "./cli/classic_names.ts";
 
-const root = join(fileURLToPath(import.meta.url), "../../..");
+const root = join(fileURLToPath(import.meta.url), "../..");
 const dist = join(root, "dist");
 const binary = join(dist, "pgpool");
 const { version, description } = JSON.parse(readFileSync(join(root, "package.json"), "utf8")) as {
