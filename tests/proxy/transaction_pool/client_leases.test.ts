@@ -5,6 +5,7 @@ import type { PgpoolError } from "../../../core/base/errors.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
 import { ClientLeases, type LeaseHost } from "../../../proxy/transaction_pool/client_leases.ts";
 import { CodeSummaries } from "../../../proxy/transaction_pool/code/code_summaries.ts";
 import { ImplicitCode } from "../../../proxy/transaction_pool/code/implicit_code.ts";
@@ -86,6 +87,7 @@ async function sentDuring(step: "examine" | "resetSettings"): Promise<readonly s
     canApply: () => true,
     resetSettings: async () => during("resetSettings"),
     deallocateAll: async () => {},
+    statements: new StatementCache(),
   };
   const limits = {
     size: 1,
@@ -163,6 +165,7 @@ test.each([false, true])(
       resetSettings: async () => {},
       beginChanges: () => undefined,
       deallocateAll: async () => {},
+      statements: new StatementCache(),
     };
     const link = new NodeLink(primary, conn);
     const cleaning: Promise<void>[] = [];
@@ -237,6 +240,7 @@ async function learned(
         resetSettings: async () => {},
         beginChanges: () => undefined,
         deallocateAll: async () => {},
+        statements: new StatementCache(),
       };
       return { tryAcquire: () => server, release() {} };
     };
@@ -330,6 +334,7 @@ test("a setting that the primary has rolled back does not come back from a stand
 
 test("no other client gets a connection that its server is ending", () => {
   const server = {
+    statements: new StatementCache(),
     backend: { conn: { send: () => true, pause() {}, resume() {} }, closed: false },
     settings: noSettings,
     reported: { text: "", frames: new Map() },
@@ -408,7 +413,6 @@ async function examined(sql: string, examination: Examination) {
       settings: noSettings,
       reported,
       hasParameterDrift: mayHaveOthers,
-      statements: new Set(),
       inspect: async () => {
         if (node === breaksOn) throw new Error("connection reset");
         return { settings: changed, pinReason, statements: 0, hidden: undefined };
@@ -416,6 +420,7 @@ async function examined(sql: string, examination: Examination) {
       resetSettings: async () => {},
       beginChanges: () => undefined,
       deallocateAll: async () => {},
+      statements: new StatementCache(),
     };
     return { tryAcquire: () => server, release() {}, currvalUsage: new CurrvalUsage() };
   };
