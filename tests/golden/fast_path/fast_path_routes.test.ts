@@ -126,7 +126,7 @@ test("the default isolation level is queried again after ten seconds, also after
   };
   read(usual, naming, usual, naming, usual, naming);
   now = 9000;
-  fixture.setStatus(0, "up"); // the routes are learned anew, for the next ten seconds
+  fixture.setStatus(0, "up"); // the routes are learned again, for the next ten seconds
   read(naming, usual, naming, naming);
   expect(fastPathOf(fixture.session)?.isIdle).toBe(true);
   expect(lookups).toBe(1);
