@@ -1,6 +1,7 @@
 /** Password lookup settings: `auth_user`, `auth_query` and related parameters. */
 
 import { ConfigError } from "../base/errors.ts";
+import { resolvePool } from "./pools/resolve.ts";
 import type { Config } from "./schema.ts";
 
 /** The role, SQL and database used to look up passwords for one client database. */
@@ -21,19 +22,16 @@ export const ROLES_QUERY = `
   SELECT coalesce(json_agg(rolname), '[]') FROM pg_roles JOIN own USING (oid)`;
 
 /** Whether `auth_user` is set, at least for some databases. */
-export const hasAuthUser = ({ auth_user, databaseAuth }: Config): boolean =>
-  auth_user !== "" || databaseAuth.user.size > 0;
+export const hasAuthUser = ({ auth_user, databaseAuth, pools }: Config): boolean =>
+  auth_user !== "" ||
+  databaseAuth.user.size > 0 ||
+  [...(pools?.databases.values() ?? [])].some((entry) => entry.auth_user !== undefined);
 
-/** Undefined when `auth_user` is not set for this database. */
+/** `database` is the name that the client used. Undefined when it has no `auth_user`. */
 export function authQuerySpecOf(config: Config, database: string): AuthQuerySpec | undefined {
-  const { databaseAuth: perDatabase } = config;
-  const user = perDatabase.user.get(database) ?? config.auth_user;
-  if (user === "") return undefined;
-  return {
-    user,
-    sql: perDatabase.query.get(database) ?? config.auth_query,
-    database: (perDatabase.dbname.get(database) ?? config.auth_dbname) || database,
-  };
+  const pool = resolvePool(config, { database, user: "" });
+  if (pool === undefined || pool.authUser === "") return undefined;
+  return { user: pool.authUser, sql: pool.authQuery, database: pool.authDbname };
 }
 
 export type DatabaseAuthList =

@@ -23,6 +23,7 @@ type BuildContext = {
   readonly socketDirectory: string;
   /** From the file pgpool_node_id, or computed from the configuration of Pgpool-II 4.1. */
   readonly pgpoolNodeId: number | undefined;
+  readonly pools: Config["pools"];
 };
 
 /** Never throws, since each setting was validated when it was read. */
@@ -50,6 +51,7 @@ export function buildConfig(settings: Settings, context: BuildContext): Config {
       database: redirects("database_redirect_preference_list"),
       appName: redirects("app_name_redirect_preference_list"),
     },
+    pools: context.pools,
     poolModes: {
       user: poolModes("user_pool_mode_list"),
       database: poolModes("database_pool_mode_list"),

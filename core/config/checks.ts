@@ -254,16 +254,17 @@ function promoterRule(config: Config): Violation | undefined {
 function poolModeRule(config: Config): Violation | undefined {
   const { pool_mode, poolModes, backend_clustering_mode: mode } = config;
   if (mode !== "native_replication" && mode !== "snapshot_isolation") return undefined;
-  const isShared = (each: string) => each !== "session";
-  const parameter = isShared(pool_mode)
-    ? "pool_mode"
-    : [...poolModes.database.values()].some(isShared)
-      ? "database_pool_mode_list"
-      : "user_pool_mode_list";
-  const modes = [pool_mode, ...poolModes.database.values(), ...poolModes.user.values()];
-  if (!modes.some(isShared)) return undefined;
+  const sources = [
+    ["pool_mode", [pool_mode]],
+    ["database_pool_mode_list", [...poolModes.database.values()]],
+    ["user_pool_mode_list", [...poolModes.user.values()]],
+    ["pools_file", [...(config.pools?.modes ?? [])]],
+  ] as const;
+  const [parameter] = sources.find(([, modes]) => modes.some((each) => each !== "session")) ?? [];
+  if (parameter === undefined) return undefined;
+  const subject = parameter === "pools_file" ? "pool_mode in pools_file" : parameter;
   return violation(
     parameter,
-    `invalid configuration, ${parameter} must be session with backend_clustering_mode = ${mode}`,
+    `invalid configuration, ${subject} must be session with backend_clustering_mode = ${mode}`,
   );
 }

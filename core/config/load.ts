@@ -19,6 +19,7 @@ import { translateNames } from "./legacy.ts";
 import { translateWatchdog } from "./legacy_watchdog.ts";
 import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
+import { type Pools, readPoolsFile } from "./pools/pools_file.ts";
 import type { Config } from "./schema.ts";
 import {
   keyOf,
@@ -85,6 +86,7 @@ export function examineConfig(source: ConfigSource): CheckedConfig {
   const usesWatchdog = settings.get("use_watchdog")?.value === true;
   const config = buildConfig(settings, {
     socketDirectory: socketDirectoryOf(source),
+    pools: readPools(source, settings, configErrors),
     pgpoolNodeId: usesWatchdog
       ? attempt(configErrors, () => localNodeId(source, derivedNodeId))
       : undefined,
@@ -95,6 +97,20 @@ export function examineConfig(source: ConfigSource): CheckedConfig {
   if (noServer !== undefined) messages.push(toMessage("WARNING", noServer));
   messages.push(...unimplementedWarnings([...settings.keys()], settings));
   return { config, messages, settings, configErrors: byLine(configErrors) };
+}
+
+/** Reads pools_file if it is set, and appends its errors to `configErrors`. */
+export function readPools(
+  source: ConfigSource,
+  settings: Settings,
+  configErrors: ConfigError[],
+): Pools | undefined {
+  const setting = settings.get("pools_file");
+  if (setting === undefined || setting.text === "") return undefined;
+  const file = resolvePath(directoryOf(source.file), setting.text);
+  const checked = readPoolsFile(file, source.readFile, setting.location);
+  configErrors.push(...checked.configErrors);
+  return checked.pools;
 }
 
 /** Sorts by file and line, with unlocated errors last. */

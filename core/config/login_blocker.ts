@@ -50,5 +50,6 @@ export function findLoginBlocker(config: Config, setup: LoginSetup): ConfigMessa
 function canPassThrough(config: Config): boolean {
   const { pool_mode, poolModes, backends, backend_clustering_mode: mode } = config;
   const modes = [pool_mode, ...poolModes.user.values(), ...poolModes.database.values()];
+  modes.push(...(config.pools?.modes ?? []));
   return modes.includes("session") && (mode === "raw" || backends.filter(isUsed).length === 1);
 }

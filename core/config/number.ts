@@ -66,8 +66,16 @@ export function parseInteger(text: string, row: NumberParam): ParsedNumber {
 }
 
 /** Reads a `real`. Pgpool-II reads a word as 0 and `1,5` as 1; here both are errors. */
-export function parseReal(text: string, row: NumberParam): ParsedNumber {
+export function parseReal(
+  text: string,
+  row: Pick<NumberParam, "min" | "max" | "unit">,
+): ParsedNumber {
   const number = withoutUnderscores(text.trim());
+  const [, amount, unit] = /^([0-9]*\.?[0-9]+)\s*([a-zA-Z]+)$/.exec(number) ?? [];
+  if (row.unit !== undefined && unit !== undefined) {
+    const converted = toBase(Number(amount), unit, row.unit);
+    return converted === undefined ? { ok: false, reason: "unit" } : inRange(converted.exact, row);
+  }
   if (!C_REAL.test(number)) return { ok: false, reason: "malformed" };
   const [, sign, magnitude] = /^([-+]?)(.*)$/.exec(number) ?? [];
   return inRange(0 + (sign === "-" ? -Number(magnitude) : Number(magnitude)), row);
@@ -95,7 +103,7 @@ export function ambiguousNumberWarning(
   return differs ? "A number that begins with 0 is octal." : undefined;
 }
 
-function inRange(value: number, row: NumberParam): ParsedNumber {
+function inRange(value: number, row: Pick<NumberParam, "min" | "max">): ParsedNumber {
   const ok = value >= row.min && value <= (row.max ?? Number.MAX_SAFE_INTEGER);
   return ok ? { ok, value } : { ok, reason: "range", value };
 }

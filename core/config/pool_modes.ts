@@ -38,7 +38,9 @@ export function parsePoolModes(name: PoolModeList, text: string): ReadonlyMap<st
 export const usesTransactionPooling = ({
   pool_mode,
   poolModes,
+  pools,
 }: {
+  readonly pools: { readonly modes: ReadonlySet<PoolMode> } | undefined;
   readonly pool_mode: PoolMode;
   readonly poolModes: {
     readonly user: ReadonlyMap<string, PoolMode>;
@@ -47,9 +49,10 @@ export const usesTransactionPooling = ({
 }): boolean =>
   pool_mode !== "session" ||
   hasNonSessionMode(poolModes.user) ||
-  hasNonSessionMode(poolModes.database);
+  hasNonSessionMode(poolModes.database) ||
+  (pools !== undefined && hasNonSessionMode(pools.modes));
 
-function hasNonSessionMode(modes: ReadonlyMap<string, PoolMode>): boolean {
+function hasNonSessionMode(modes: ReadonlyMap<string, PoolMode> | ReadonlySet<PoolMode>): boolean {
   if (modes.size > 0) for (const mode of modes.values()) if (mode !== "session") return true;
   return false;
 }

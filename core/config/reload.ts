@@ -9,6 +9,7 @@ import {
   type ConfigSource,
   type Loaded,
   readLines,
+  readPools,
   socketDirectoryOf,
   toMessage,
   unimplementedWarnings,
@@ -77,10 +78,12 @@ export function reloadConfig(
       errors.push(error);
     }
   }
-  if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   messages.push(...resetToDefaults(removedKeys(lines, old.settings), settings, old.config, isDown));
   messages.push(...pendingRestartMessages(lines, settings));
+  const pools = readPools(source, settings, errors);
+  if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   const config = buildConfig(settings, {
+    pools,
     socketDirectory: socketDirectoryOf(source),
     pgpoolNodeId: old.config.pgpoolNodeId,
   });

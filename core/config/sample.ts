@@ -92,6 +92,6 @@ export function defaultText(row: ParamDef): string {
 
 function numberText(row: NumberParam): string {
   if (row.written === "octal") return `0${row.initial.toString(8)}`;
-  if (row.type === "real") return row.initial.toFixed(1);
+  if (row.type === "real" && row.unit === undefined) return row.initial.toFixed(1);
   return row.unit === undefined ? String(row.initial) : formatWithUnit(row.initial, row.unit);
 }

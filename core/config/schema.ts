@@ -3,6 +3,7 @@
 import type { NodeId } from "../base/state.ts";
 import type { ParamValue, ScalarName } from "./parameters/params.ts";
 import type { PoolMode } from "./pool_modes.ts";
+import type { Pools } from "./pools/pools_file.ts";
 
 /** `backend_flagN`. */
 export type BackendFlag = {
@@ -89,6 +90,8 @@ export type Config = Scalars & {
     readonly database: readonly Redirect[];
     readonly appName: readonly Redirect[];
   };
+  /** The entries of `pools_file`, if it is set. They contain passwords. */
+  readonly pools: Pools | undefined;
   /** Per-user and per-database overrides of `pool_mode`. */
   readonly poolModes: {
     readonly user: ReadonlyMap<string, PoolMode>;

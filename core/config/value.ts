@@ -145,7 +145,7 @@ export function formatValue(row: ParamDef, value: Value): string {
 }
 
 function formatNumber(row: ParamDef, value: number): string {
-  if (row.type === "real") return formatG(value);
+  if (row.type === "real") return `${formatG(value)}${value === 0 ? "" : (row.unit ?? "")}`;
   if (row.type !== "int" && row.type !== "long") return String(value);
   if (row.auto && value === 0) return "auto";
   if (row.shown === "octal") return value.toString(8).padStart(4, "0");

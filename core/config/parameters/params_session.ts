@@ -1,7 +1,8 @@
 /** Connection, authentication, TLS and pooling parameters. */
 
 import { POOL_MODES } from "../pool_modes.ts";
-import type { ParamDefs } from "./param.ts";
+import { PEER_ID_MAX } from "../pools/pools_file.ts";
+import { INT_MAX, type ParamDefs } from "./param.ts";
 
 /** PgBouncer's default. Returns no password for NOLOGIN roles or expired passwords. */
 export const DEFAULT_AUTH_QUERY =
@@ -117,6 +118,23 @@ export const connectionParams = {
     context: "restart",
     since: "0.3",
     brief: "Time that sent data may remain unacknowledged; 0 is the system default",
+  },
+  proxy_protocol_addresses: {
+    type: "list",
+    initial: "",
+    separator: ",",
+    context: "reload",
+    since: "0.3",
+    brief: "Addresses or CIDR ranges of load balancers that send a PROXY protocol header",
+  },
+  peer_id: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    max: PEER_ID_MAX,
+    context: "restart",
+    since: "0.3",
+    brief: "ID of this pgpool in [peers], for forwarding cancel requests; 0 disables forwarding",
   },
 } as const satisfies ParamDefs;
 
@@ -431,6 +449,13 @@ export const poolingParams = {
     since: "0.1",
     brief: "When a server connection is released: after the session, transaction or statement",
   },
+  pools_file: {
+    type: "string",
+    initial: "",
+    context: "reload",
+    since: "0.3",
+    brief: "File of named pools, relative to pgpool.conf; if set, unlisted databases are refused",
+  },
   database_pool_mode_list: {
     type: "string",
     initial: "",
@@ -501,6 +526,60 @@ export const poolingParams = {
     context: "reload",
     since: "0.1",
     brief: "Maximum pooled connections per user and node; 0 means no limit",
+  },
+  max_server_connections: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    context: "reload",
+    since: "0.3",
+    brief: "Maximum connections of all pools to one server; 0 means no limit",
+  },
+  max_db_client_connections: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    context: "reload",
+    since: "0.3",
+    brief: "Maximum clients per database; 0 means no limit",
+  },
+  max_user_client_connections: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    context: "reload",
+    since: "0.3",
+    brief: "Maximum clients per user; 0 means no limit",
+  },
+  query_timeout: {
+    type: "real",
+    initial: 0,
+    min: 0,
+    max: INT_MAX,
+    unit: "s",
+    context: "reload",
+    since: "0.3",
+    brief: "Time after which a running query is canceled; 0 disables it",
+  },
+  idle_transaction_timeout: {
+    type: "real",
+    initial: 0,
+    min: 0,
+    max: INT_MAX,
+    unit: "s",
+    context: "reload",
+    since: "0.3",
+    brief: "Time that a client may be idle in a transaction; 0 disables it",
+  },
+  transaction_timeout: {
+    type: "real",
+    initial: 0,
+    min: 0,
+    max: INT_MAX,
+    unit: "s",
+    context: "reload",
+    since: "0.3",
+    brief: "Time that a transaction may remain open; 0 disables it",
   },
   query_wait_timeout: {
     type: "int",
