@@ -37,12 +37,14 @@ import {
   type ClientProof,
 } from "../../core/auth/server.ts";
 import { AuthenticationFailed, ProtocolViolation } from "../../core/base/errors.ts";
+import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import { areEqual } from "../../core/wire/compare.ts";
 import type { StartupPacket } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Channel } from "../transport/channel.ts";
 import type { Conn, ServerTls } from "../transport/conn.ts";
 import type { AuthQueryResult, ServerPasswords } from "./auth_query.ts";
+import { forcedSecret } from "./forced_user.ts";
 import { authenticateByRule, type LoginChecks } from "./rule.ts";
 import { cachedRule, hbaClientOf } from "./rule_cache.ts";
 
@@ -74,7 +76,8 @@ export type LoginDeps = {
   readonly lastVerifier: { iterations?: number };
 };
 
-export type StartupRequest = {
+/** A parsed startup packet. */
+export type ClientStartup = {
   readonly user: string;
   readonly database: string;
   /** Empty when the client has sent none. */
@@ -92,8 +95,18 @@ export type StartupRequest = {
   readonly physicalReplication: boolean;
 };
 
+/** The startup packet for a pool's servers: `user` and `database` are the server's names. */
+export type StartupRequest = ClientStartup & {
+  /** The packet as the client sent it. */
+  readonly client: ClientStartup;
+  /** As resolved at login. */
+  readonly pool: PoolSettings;
+  /** Separates pools with the same server packet. It is part of `key`. */
+  readonly poolKey: string;
+};
+
 export type FirstRequest =
-  | { readonly kind: "session"; readonly request: StartupRequest }
+  | { readonly kind: "session"; readonly request: ClientStartup }
   | { readonly kind: "cancel"; readonly processId: number; readonly secretKey: Uint8Array }
   /** Unknown protocol. The connection is closed without a response, as in Pgpool-II. */
   | { readonly kind: "foreign" };
@@ -157,16 +170,16 @@ async function negotiateTls(channel: Channel, tls: ServerTls | undefined): Promi
 type StartupMessage = Extract<StartupPacket, { kind: "StartupMessage" }>;
 
 /** Caches parsed packets, since an application sends the same one on every connection. */
-const recentRequests = new Map<string, StartupRequest>();
+const recentRequests = new Map<string, ClientStartup>();
 const RECENT_REQUESTS_MAX = 256;
 /** Longer packets skip the cache lookup before decoding. */
 const RECENT_SIZE_MAX = 1024;
 
 /** The last hit of `cachedRequest`; the next client usually sends the same packet. */
-let latest: { readonly packet: Uint8Array; readonly request: StartupRequest } | undefined;
+let latest: { readonly packet: Uint8Array; readonly request: ClientStartup } | undefined;
 
 /** Looks up a previously parsed startup packet by its exact bytes. */
-export function cachedRequest(packet: Uint8Array): StartupRequest | undefined {
+export function cachedRequest(packet: Uint8Array): ClientStartup | undefined {
   if (latest !== undefined && areEqual(latest.packet, packet)) return latest.request;
   const request = packet.length > RECENT_SIZE_MAX ? undefined : recentRequests.get(keyOf(packet));
   if (request !== undefined) latest = { packet: packet.slice(), request };
@@ -176,17 +189,21 @@ export function cachedRequest(packet: Uint8Array): StartupRequest | undefined {
 const keyOf = ({ buffer, byteOffset, length }: Uint8Array): string =>
   Buffer.from(buffer, byteOffset, length).toString("latin1");
 
-function requestOf(packet: StartupMessage): StartupRequest {
+function requestOf(packet: StartupMessage): ClientStartup {
   const cacheKey = keyOf(packet.raw);
   const cached = recentRequests.get(cacheKey);
   if (cached !== undefined) return cached;
-  const request = newRequest(packet);
+  const request = parseStartup(packet);
   if (recentRequests.size >= RECENT_REQUESTS_MAX) recentRequests.clear();
   recentRequests.set(cacheKey, request);
   return request;
 }
 
-function newRequest({ parameters, major, minor }: StartupMessage): StartupRequest {
+export function parseStartup({
+  parameters,
+  major,
+  minor,
+}: Pick<ClientStartup, "parameters" | "major" | "minor">): ClientStartup {
   const user = parameters.get("user") ?? "";
   if (user === "") {
     throw new AuthenticationFailed("no PostgreSQL user name specified in startup packet", {
@@ -218,8 +235,10 @@ function newRequest({ parameters, major, minor }: StartupMessage): StartupReques
 export class Authenticator {
   readonly #deps: LoginDeps;
   readonly #channel: Channel;
-  readonly #request: StartupRequest;
+  readonly #request: ClientStartup;
   #access: ClientAccess;
+  /** Set only after pgpool has verified the client. */
+  #forcedPool: PoolSettings | undefined;
   #isLookedUp = false;
   #outage: AuthQueryResult["outage"];
   #proof: ClientProof | undefined;
@@ -231,7 +250,7 @@ export class Authenticator {
   private constructor(
     deps: LoginDeps,
     channel: Channel,
-    request: StartupRequest,
+    request: ClientStartup,
     hbaMethod: HbaMethod | undefined,
   ) {
     this.#deps = deps;
@@ -246,7 +265,7 @@ export class Authenticator {
   static async begin(
     deps: LoginDeps,
     channel: Channel,
-    request: StartupRequest,
+    request: ClientStartup,
   ): Promise<Authenticator> {
     const { hba } = deps;
     if (hba === undefined) return new Authenticator(deps, channel, request, undefined);
@@ -281,11 +300,18 @@ export class Authenticator {
 
   /** Authenticates by pool_hba.conf or pool_passwd when no server will verify the client. */
   async authenticateLocally(): Promise<void> {
-    await this.#lookUp();
+    if (this.#proof === undefined) await this.#lookUp();
     if (this.#outage !== undefined && this.#proof === undefined) throw this.#outage;
     const { login } = this.#access;
     const prompt = login.credential?.kind === "md5" ? authenticateMd5 : authenticateScram;
     this.#proof = finishLogin([], this.#proof ?? (await this.#runAuth(prompt(login))), login);
+  }
+
+  /** Authenticates the client as itself. Server logins then use the forced user's password. */
+  async useForcedLogin(pool: PoolSettings): Promise<void> {
+    await this.authenticateLocally();
+    this.#recordVerifier();
+    this.#forcedPool = pool;
   }
 
   /**
@@ -328,6 +354,7 @@ export class Authenticator {
   }
 
   async #secretFor(authMethod: RequestedAuth): Promise<BackendSecret> {
+    if (this.#forcedPool !== undefined) return forcedSecret(this.#forcedPool, this.#deps);
     this.#pendingPrompts++;
     try {
       await this.#lookUp();
@@ -375,6 +402,7 @@ export class Authenticator {
     readonly authMethod: RequestedAuth | "trust";
     readonly secret: BackendSecret | undefined;
   }): Promise<void> {
+    if (this.#forcedPool !== undefined) return;
     this.#proof = await this.#runAuth(reauthenticate(pooled, this.#access, this.#proof));
     this.#recordVerifier();
   }
@@ -405,7 +433,7 @@ async function ruleFor(
   hba: HbaRules | "broken",
   deps: LoginDeps,
   channel: Channel,
-  request: StartupRequest,
+  request: ClientStartup,
 ): Promise<{ readonly rule: HbaRule; readonly rules: HbaRules }> {
   if (hba === "broken") {
     throw new AuthenticationFailed("client authentication failed", {
@@ -431,7 +459,7 @@ async function ruleFor(
 }
 
 /** All roles of which the client's user is a member. */
-const rolesOf = async (deps: LoginDeps, request: StartupRequest): Promise<HbaLookupResult> =>
+const rolesOf = async (deps: LoginDeps, request: ClientStartup): Promise<HbaLookupResult> =>
   (await deps.serverPasswords?.rolesOf(request)) ?? { problem: "auth_user is not set" };
 
 const isPasswordMethod = (method: HbaMethod): boolean =>
@@ -441,7 +469,7 @@ const isPasswordMethod = (method: HbaMethod): boolean =>
 function loginOf(
   deps: LoginDeps,
   { tls }: Conn,
-  request: StartupRequest,
+  request: ClientStartup,
   stored?: AuthQueryResult,
 ): ClientLogin {
   const { user } = request;

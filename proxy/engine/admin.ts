@@ -36,8 +36,8 @@ export function adminResponse(
   analysis: StatementAnalysis,
   readsAllStats: (user: string) => boolean,
 ): AdminResponse {
-  const { user } = client.request;
-  const mayReadAll = () => isSuperuser(client) || readsAllStats(user);
+  const { user } = client.request.client;
+  const mayReadAll = () => isSuperuser(client) || readsAllStats(client.request.user);
   const processes = () => {
     const all = view.processes();
     return mayReadAll() ? all : all.map((process) => redactProcess(user, process));
@@ -114,7 +114,13 @@ export function adminView(engine: Engine, client?: Client): AdminView {
 function pausedClients({ gate, clients }: Engine): readonly WaitingView[] {
   if (!gate.isAnyPaused) return [];
   return [...clients.inSession].flatMap(
-    ({ pausedMessages, session, request: { database, user } }) =>
+    ({
+      pausedMessages,
+      session,
+      request: {
+        client: { database, user },
+      },
+    }) =>
       pausedMessages?.isEmpty === false && !session.busy
         ? [{ database, user, since: pausedMessages.since, isLoggedIn: true }]
         : [],
@@ -145,8 +151,8 @@ function poolOf(
   const clientIdleSeconds = client?.session.busy === false ? idleSecondsOf(engine, client) : 0;
   const limit = client?.config.client_idle_limit ?? 0;
   return {
-    database: identity.database,
-    user: identity.user,
+    database: identity.pool.name,
+    user: holder?.request?.pool.clientUser ?? identity.user,
     openedAt: wallTime(engine, set.openedAt),
     clientConnectedAt: wallTime(engine, set.acquiredAt),
     clientDisconnectedAt: releasedAt === 0 ? undefined : wallTime(engine, releasedAt),
@@ -208,8 +214,8 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
   const isBusy = client.session.busy;
   return {
     pid: source.pid,
-    database: request.database,
-    user: request.user,
+    database: request.pool.name,
+    user: request.pool.clientUser,
     applicationName: request.applicationName,
     host: hostOf(conn.peer),
     port: portOf(conn.peer),

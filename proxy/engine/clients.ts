@@ -72,7 +72,7 @@ export class Clients {
     const found: WaitingView[] = [];
     for (const { slotAwaitedSince: since, request } of this.#logins) {
       if (since === Number.POSITIVE_INFINITY || request === undefined) continue;
-      found.push({ database: request.database, user: request.user, since });
+      found.push({ database: request.pool.name, user: request.pool.clientUser, since });
     }
     return found;
   }

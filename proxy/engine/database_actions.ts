@@ -25,7 +25,7 @@ export async function executeDatabaseAction(
   const name = database ?? "";
   const clients = () =>
     [...engine.clients.inSession].filter(
-      ({ request }) => database === undefined || request.database === database,
+      ({ request }) => database === undefined || request.pool.name === database,
     );
   const waitUntil = async (condition: () => boolean) => {
     while (!condition()) {

@@ -341,11 +341,22 @@ export class Engine implements LoginEngine {
 
   /** Applies such an invalidation locally. It may come from another engine. */
   invalidatePools({ vacates, altersRoles }: PoolEffects): void {
-    for (const database of vacates) this.expireConnections(database);
+    for (const database of vacates)
+      for (const name of this.#poolNamesOf(database)) this.expireConnections(name);
     if (!altersRoles) return;
     this.accessValidator.invalidate();
     this.sharedPools.invalidateAccess();
     this.login.serverPasswords?.invalidate();
+  }
+
+  /** The names under which clients use a server's database. */
+  #poolNamesOf(database: string): ReadonlySet<string> {
+    const names = new Set<string>();
+    for (const { identity } of this.#sets())
+      if (identity.database === database) names.add(identity.pool.name);
+    for (const { pools } of this.sharedPools.all())
+      if (pools.database === database) names.add(pools.name);
+    return names;
   }
 
   /** Another engine ran DDL in a database (undefined: all). */
@@ -593,4 +604,4 @@ const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
   primaryOrMain(before) !== primaryOrMain(after);
 
 const isForDatabase = ({ identity }: BackendSet, database: string | undefined): boolean =>
-  database === undefined || identity.database === database;
+  database === undefined || identity.pool.name === database;

@@ -124,7 +124,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       this.set = this.leases.openAll(request, engine);
     }
     this.session = newSession(this, engine);
-    this.meter = new Meter(this.session, engine.meters, request.database);
+    this.meter = new Meter(this.session, engine.meters, request.pool.name);
   }
 
   /** Starts the session. `channel` may hold data pipelined after the login. */
@@ -471,7 +471,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     if (this.#cancelKey !== undefined) this.#revoke(this.#cancelKey, end);
     this.recorder.end();
     if (config.log_disconnections)
-      logDisconnection(this.log, request, conn.peer, clock() - startedAt);
+      logDisconnection(this.log, request.client, conn.peer, clock() - startedAt);
   }
 
   /** A driver that times out may disconnect before its cancel request arrives. */

@@ -2,15 +2,16 @@
  * A client from accept until its session starts or it is rejected: queueing, authentication, and
  * acquiring server connections.
  */
+
 import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
 import { NotAccepting, TooManyClients } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { mainNode, primaryOrMain } from "../../core/base/state.ts";
 import { usesTransactionPooling } from "../../core/config/pool_modes.ts";
-import { poolModeOf } from "../../core/config/schema.ts";
 import { loginBodySizeMax } from "../../core/wire/frame.ts";
 import {
   type Authenticator,
+  type ClientStartup,
   cachedRequest,
   encryptionRefused,
   firstRequest,
@@ -35,8 +36,10 @@ import type { LoginServices } from "./engine_services.ts";
 import { type FastLogin, sharedAccessFor, tryFastLogin } from "./fast_login.ts";
 import { originOf } from "./login_delays.ts";
 import { rejectClient, sqlstateOf } from "./login_refusal.ts";
+import { resolveRequest } from "./pool_request.ts";
 import { beginLogin, openSet } from "./server_logins.ts";
 import { allNodesDown } from "./session_start.ts";
+import { rejectUnlisted } from "./unlisted_database.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
@@ -90,6 +93,8 @@ export class ClientLogin implements ConnHandler {
   slotAwaitedSince = Number.POSITIVE_INFINITY;
   /** Time spent waiting for a slot. */
   #waitedMs = 0;
+  startup: ClientStartup | undefined;
+  /** Undefined for the console and for an unlisted database. */
   request: StartupRequest | undefined;
   slot: Slot | undefined;
   set: BackendSet | undefined;
@@ -150,7 +155,8 @@ export class ClientLogin implements ConnHandler {
     }
     try {
       const cached = this.isDuringShutdown ? undefined : cachedRequest(packet);
-      if (cached === undefined || !this.#tryFastLogin(cached))
+      const request = cached && resolveRequest(engine.config, cached);
+      if (request === undefined || !this.#tryFastLogin(request))
         this.#startHandshake().onData(packet);
     } catch (error) {
       this.#refuse(error);
@@ -161,7 +167,7 @@ export class ClientLogin implements ConnHandler {
   #tryFastLogin(request: StartupRequest): boolean {
     const ready = tryFastLogin(this, request, this.#engine);
     if (ready === undefined) return this.#tryFastSharedLogin(request);
-    this.#identify(request);
+    this.#identify(request.client, request);
     this.#assign(ready);
     if (ready.isCurrent) this.#admit(request, ready.set);
     else this.#startHandshake(ready);
@@ -172,7 +178,7 @@ export class ClientLogin implements ConnHandler {
     const { clients } = this.#engine;
     const access = sharedAccessFor(this.conn, request, this.#engine);
     if (access === undefined || !clients.hasSharedSlot) return false;
-    this.#identify(request);
+    this.#identify(request.client, request);
     clients.acquireSharedSlot(this);
     access.pools.clientCount++;
     this.#sharedPools = access.pools;
@@ -222,31 +228,37 @@ export class ClientLogin implements ConnHandler {
       await engine.cancel(first, this.#log);
     }
     if (first.kind !== "session") return false;
-    const { request } = first;
-    this.#identify(request);
+    const { request: startup } = first;
+    const isConsole = isForConsole(startup, engine);
+    const request = isConsole ? undefined : resolveRequest(engine.config, startup);
+    this.#identify(startup, request);
     // An operator may have to resume the clients for whom the shutdown waits.
-    if (this.isDuringShutdown && !isForConsole(request, engine))
+    if (this.isDuringShutdown && !isConsole)
       throw new NotAccepting("the database system is shutting down");
     // Without TLS, `onData` has already tried this.
-    const ready = this.conn.tls && tryFastLogin(this, request, engine);
+    const ready = this.conn.tls && request && tryFastLogin(this, request, engine);
     if (ready !== undefined) {
       this.#assign(ready);
       await this.#validateAndAdmit(channel, ready);
       return true;
     }
-    if (isForConsole(request, engine)) {
-      await this.#awaitLoginDelay(request);
+    if (isConsole) {
+      await this.#awaitLoginDelay(startup);
       this.isOperator = true;
       const admit = () => this.#endAttempt(undefined);
       const { signal } = this.#abort;
-      await serveConsole(channel, request, engine, { admit, signal, pid: this.source.pid });
+      await serveConsole(channel, startup, engine, { admit, signal, pid: this.source.pid });
       return false;
+    }
+    if (request === undefined) {
+      await this.#awaitLoginDelay(startup);
+      return await rejectUnlisted(engine.login, channel, startup);
     }
     await this.#awaitResume(request);
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
-    await this.#awaitLoginDelay(request);
-    const mode = request.replication ? "session" : poolModeOf(engine.config, request);
+    await this.#awaitLoginDelay(request.client);
+    const mode = request.replication ? "session" : request.pool.mode;
     if (mode !== "session") {
       this.#admit(request, await this.#loginShared(channel, request, mode));
       return true;
@@ -257,11 +269,13 @@ export class ClientLogin implements ConnHandler {
     return true;
   }
 
-  #identify(request: StartupRequest): void {
+  #identify(startup: ClientStartup, request: StartupRequest | undefined): void {
+    this.startup = startup;
     this.request = request;
-    this.source.user = request.user;
-    this.source.database = request.database;
-    if (request.applicationName !== "") this.source.applicationName = request.applicationName;
+    this.source.user = startup.user;
+    this.source.database = startup.database;
+    const { applicationName } = request ?? startup;
+    if (applicationName !== "") this.source.applicationName = applicationName;
   }
 
   /** Authenticates the client and acquires its server connections. */
@@ -292,7 +306,7 @@ export class ClientLogin implements ConnHandler {
     }
     engine.discard(set);
     this.set = undefined;
-    await this.#awaitLoginDelay(request);
+    await this.#awaitLoginDelay(request.client);
     await this.#connect(channel, request, slot);
   }
 
@@ -345,7 +359,7 @@ export class ClientLogin implements ConnHandler {
     await this.#awaitResume(request);
     const authenticator = await beginLogin(engine, channel, request);
     const mayWaitAgain = await this.#awaitPrimary();
-    while (engine.gate.isPaused(request.database)) {
+    while (engine.gate.isPaused(request.pool.name)) {
       await this.#awaitResume(request);
       await this.#awaitPrimary();
     }
@@ -409,7 +423,7 @@ export class ClientLogin implements ConnHandler {
     const { conn, source, startedAt, slot } = this;
     this.#aborting?.signal.throwIfAborted();
     this.#endAttempt(undefined);
-    add(engine.meters.of(request.database), TRAFFIC.waitMs, this.#waitedMs);
+    add(engine.meters.of(request.pool.name), TRAFFIC.waitMs, this.#waitedMs);
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
     if (this.#channel !== undefined) this.#channel.onClosed = undefined;
@@ -430,7 +444,7 @@ export class ClientLogin implements ConnHandler {
   }
 
   /** Waits after failed logins of this user from the same address. */
-  async #awaitLoginDelay({ user }: StartupRequest): Promise<void> {
+  async #awaitLoginDelay({ user }: ClientStartup): Promise<void> {
     const origin = originOf(user, this.peer);
     this.#attempt = await this.#engine.loginDelays.begin(origin, this.#abort.signal);
   }
@@ -445,7 +459,7 @@ export class ClientLogin implements ConnHandler {
   }
 
   /** Waits while the database is paused. Rejects if it is disabled. */
-  async #awaitResume({ database }: StartupRequest): Promise<void> {
+  async #awaitResume({ client: { database } }: StartupRequest): Promise<void> {
     const { gate } = this.#engine;
     if (gate.isDisabled(database)) {
       throw new NotAccepting(`database does not allow connections: ${database}`);
@@ -501,7 +515,7 @@ export class ClientLogin implements ConnHandler {
   /** Handles authentication_timeout. Like Pgpool-II, closes without a message. */
   timedOut(): void {
     this.since = Number.POSITIVE_INFINITY; // fire only once: a server or external service may still be pending
-    this.#log.write("LOG", `authentication timeout${clientSuffix(this.peer, this.request)}`);
+    this.#log.write("LOG", `authentication timeout${clientSuffix(this.peer, this.startup)}`);
     this.terminate(new ChannelClosed("authentication timeout"));
     this.conn.destroy();
   }

@@ -14,7 +14,7 @@ import {
 } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { decodeText } from "../../core/wire/text.ts";
-import { Authenticator, type LoginDeps, type StartupRequest } from "../auth/startup.ts";
+import { Authenticator, type ClientStartup, type LoginDeps } from "../auth/startup.ts";
 import type { CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Channel } from "../transport/channel.ts";
 
@@ -41,7 +41,7 @@ const names: readonly string[] = ["pgbouncer", "pgpool"];
  * Whether the client asks for the console and is one of its users. For all other users the name is
  * an ordinary database.
  */
-export function isForConsole(request: StartupRequest, { config, console }: ConsoleDeps): boolean {
+export function isForConsole(request: ClientStartup, { config, console }: ConsoleDeps): boolean {
   if (console === undefined || !names.includes(request.database)) return false;
   // A `replication` rule in pool_hba.conf must not grant access to the console.
   if (request.physicalReplication) return false;
@@ -82,7 +82,7 @@ function loginDepsOf({ login }: ConsoleDeps): LoginDeps {
  */
 export async function serveConsole(
   channel: Channel,
-  request: StartupRequest,
+  request: ClientStartup,
   deps: ConsoleDeps & { readonly cancelKeys: CancelKeys<Cancellable> },
   {
     admit,

@@ -4,7 +4,7 @@
  * result.
  */
 import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
-import { poolModeOf } from "../../core/config/schema.ts";
+import { hasForcedLogin } from "../auth/forced_user.ts";
 import { cachedRule, hbaClientOf } from "../auth/rule_cache.ts";
 import type { LoginDeps, StartupRequest } from "../auth/startup.ts";
 import type { BackendSet } from "../pool/pool.ts";
@@ -32,8 +32,7 @@ export function tryFastLogin(
   engine: LoginServices,
 ): FastLogin | undefined {
   const { config, pool, slots, accessValidator } = engine;
-  if (config.reserved_connections > 0 || poolModeOf(config, request) !== "session")
-    return undefined;
+  if (config.reserved_connections > 0 || request.pool.mode !== "session") return undefined;
   if (!mayAdmit(request, client.conn, engine)) return undefined;
   const next = pool.peek(request.key);
   if (next === undefined || next.authMethod !== "trust") return undefined;
@@ -53,7 +52,7 @@ export function sharedAccessFor(
   request: StartupRequest,
   engine: LoginServices,
 ): SharedAccess | undefined {
-  const mode = poolModeOf(engine.config, request);
+  const { mode } = request.pool;
   if (mode === "session" || request.replication || engine.slots.isBlocked) return undefined;
   const node = settledPrimaryOrMain(engine.state);
   if (node === undefined || !mayAdmit(request, conn, engine)) return undefined;
@@ -66,16 +65,17 @@ export function sharedAccessFor(
 /** Whether the client can be admitted without waiting or authentication. */
 function mayAdmit(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
   const { gate, login, loginDelays, state } = engine;
+  const { client } = request;
   if (!isTrusted(request, conn, login)) return false;
-  if (loginDelays.isDelayed(originOf(request.user, conn.peer))) return false;
-  if (gate.isAnyPaused || gate.isDisabled(request.database) || isForConsole(request, engine))
+  if (loginDelays.isDelayed(originOf(client.user, conn.peer))) return false;
+  if (gate.isAnyPaused || gate.isDisabled(client.database) || isForConsole(client, engine))
     return false;
   return settledPrimaryOrMain(state) !== undefined && mainNode(state) !== undefined;
 }
 
 /** Whether pool_hba.conf resolves to trust without a lookup. */
 function isTrusted(request: StartupRequest, conn: Conn, login: LoginDeps): boolean {
-  if (login.hba === undefined) return true;
-  const rule = cachedRule(login, hbaClientOf(login, request, conn));
+  if (login.hba === undefined) return !hasForcedLogin(request.pool);
+  const rule = cachedRule(login, hbaClientOf(login, request.client, conn));
   return rule?.method === "trust" && rule.options.size === 0; // an option may demand a certificate
 }

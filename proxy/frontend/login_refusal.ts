@@ -4,24 +4,24 @@ import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { asFatal, toErrorResponse } from "../../core/wire/backend.ts";
 import { ForeignPacket } from "../../core/wire/frame.ts";
-import type { StartupRequest } from "../auth/startup.ts";
+import type { ClientStartup } from "../auth/startup.ts";
 import { internalError } from "../session/handler/guarded.ts";
 import { ChannelClosed, HandshakeFailed } from "../transport/channel.ts";
 import { type Conn, noopHandler } from "../transport/conn.ts";
 import { clientSuffix, logError } from "./client_log.ts";
 import type { LoginServices } from "./engine_services.ts";
 
-/** `request` is undefined before the startup packet. */
-type RefusedClient = { readonly conn: Conn; readonly request: StartupRequest | undefined };
+/** `startup` is undefined before the startup packet. */
+type RefusedClient = { readonly conn: Conn; readonly startup: ClientStartup | undefined };
 
 /** Sends the error unless the client has disconnected or uses another protocol. */
 export function rejectClient(
   engine: LoginServices,
-  { conn, request }: RefusedClient,
+  { conn, startup }: RefusedClient,
   error: unknown,
   log: Log,
 ): void {
-  const from = clientSuffix(conn.peer, request);
+  const from = clientSuffix(conn.peer, startup);
   if (error instanceof ChannelClosed) {
     if (error instanceof HandshakeFailed) {
       log.write("LOG", `could not accept SSL connection${from}`, { detail: error.message });
@@ -30,7 +30,7 @@ export function rejectClient(
     return;
   }
   logError(log, error, from);
-  engine.login.serverPasswords?.invalidate(request?.user);
+  engine.login.serverPasswords?.invalidate(startup?.user);
   engine.counters.refused(sqlstateOf(error));
   conn.handler = noopHandler;
   if (!(error instanceof ForeignPacket)) conn.send(errorResponseFor(error));

@@ -13,7 +13,7 @@ const TERMINATE_SIZE = 5;
 
 interface PausedClient {
   readonly conn: Pick<Conn, "pause" | "resume">;
-  readonly request: { readonly database: string; readonly replication: boolean };
+  readonly request: { readonly pool: { readonly name: string }; readonly replication: boolean };
   readonly session: Session;
   readonly leases: { readonly isAwaited: boolean } | undefined;
   /** Passes bytes on to the session. */
@@ -57,7 +57,7 @@ export class PausedMessages {
 
   get #mayResume(): boolean {
     const { session, request, leases } = this.#client;
-    if (request.replication || !this.#gate.isPaused(request.database)) return true;
+    if (request.replication || !this.#gate.isPaused(request.pool.name)) return true;
     return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
   }
 

@@ -4,6 +4,7 @@ import { NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain, replicates } from "../../core/base/state.ts";
 import { AuthQueryUnavailable } from "../auth/auth_query.ts";
+import { hasForcedLogin, passwordValidator } from "../auth/forced_user.ts";
 import { Authenticator, type StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRow } from "../backend/backend_query.ts";
@@ -27,7 +28,9 @@ export async function beginLogin(
   request: StartupRequest,
 ): Promise<Authenticator> {
   try {
-    return await Authenticator.begin(login, channel, request);
+    const authenticator = await Authenticator.begin(login, channel, request.client);
+    if (hasForcedLogin(request.pool)) await authenticator.useForcedLogin(request.pool);
+    return authenticator;
   } catch (error) {
     if (error instanceof AuthQueryUnavailable && error.unreachable !== undefined)
       control.lost(error.unreachable, "error", "auth_user could not connect");
@@ -81,7 +84,7 @@ export async function openSet(
       !neverPooled.has(request.database) &&
       // Otherwise only the server could check the next client's password.
       (demand === "trust" || secret !== undefined);
-    const hasSamePassword = engine.login.serverPasswords?.validatorFor(request, secret);
+    const hasSamePassword = passwordValidator(engine.login, request.pool, secret);
     const withStandbyTimeout = <T>(responses: Promise<T>) =>
       replicates(state) ? responses : slowStandbys.awaitResponses(responses, backends, needed);
     const loginInfo = mayPool

@@ -6,16 +6,19 @@
  * each of `num_init_children` processes. Here sets are shared, and SHOW lists each under the slot
  * that used it last.
  */
+
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import type { LoginInfo } from "./access_validator.ts";
 
 type SetIdentity = {
-  /** The startup packet as text, with parameters sorted by name. */
+  /** Identifies the pool and the startup packet. */
   readonly key: string;
   readonly user: string;
   readonly database: string;
+  readonly pool: PoolSettings;
   readonly major: number;
   readonly minor: number;
 };

@@ -1,9 +1,12 @@
 /** Opens transaction pool connections for one user and database. */
+
 import { isDeepStrictEqual } from "node:util";
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type ClusterState, type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
+import { configuredSecret, passwordValidator } from "../auth/forced_user.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { Backend, BackendLogin } from "../backend/backend.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
@@ -26,10 +29,10 @@ export interface OpeningEngine extends NodeOpener {
 
 type OpenerDeps = { readonly engine: OpeningEngine; readonly log: Log };
 
-type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly database: string };
+type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly pool: PoolSettings };
 
 interface AccessChanges {
-  /** The primary accepted only the pool_passwd entry. */
+  /** The primary accepted only the configured password. */
   invalidateAccess(): void;
   roleReplaced(): void;
 }
@@ -75,7 +78,7 @@ export class ConnectionOpener {
       { ...this.#login, secretFor: captureSecret },
       signal,
     );
-    const hasSamePassword = engine.login.serverPasswords?.validatorFor(this.#login, secret);
+    const hasSamePassword = passwordValidator(engine.login, this.#login.pool, secret);
     const opened = { node, since, demand: backend.demand, hasSamePassword };
     const abort = () => backend.close();
     if (node !== primaryOrMain(engine.state)) signal.addEventListener("abort", abort);
@@ -91,19 +94,25 @@ export class ConnectionOpener {
     throw new BackendUnavailable("the server has closed the new connection");
   }
 
-  /** Uses an earlier login's secret. If that is rejected, pool_passwd may have the new password. */
+  /** Uses an earlier login's secret. If that is rejected, a reload may have set the new password. */
   async withSecret(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
     const { engine } = this.#deps;
     try {
       return await this.#openWithTimeout(node, secret);
     } catch (error) {
-      const entry = isDenied(error) ? engine.login.credentialOf(this.#login.user) : undefined;
-      const isUsable = entry?.kind === "clear" || entry?.kind === "md5";
-      if (!isUsable || isDeepStrictEqual(entry, secret)) throw error;
+      const entry = isDenied(error) ? this.#configuredSecret() : undefined;
+      if (entry === undefined || isDeepStrictEqual(entry, secret)) throw error;
       const server = await this.#openWithTimeout(node, entry);
       if (node === primaryOrMain(engine.state)) this.#changes.invalidateAccess();
       return server;
     }
+  }
+
+  #configuredSecret(): BackendSecret | undefined {
+    const { config, login } = this.#deps.engine;
+    const { name, clientUser, user } = this.#login.pool;
+    const current = resolvePool(config, { database: name, user: clientUser });
+    return current?.user === user ? configuredSecret(current, login) : undefined;
   }
 
   /** A standby that exceeds connect_timeout is skipped until it responds again. */

@@ -3,6 +3,7 @@
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
+import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
@@ -51,7 +52,10 @@ export class SharedPools {
     return this.#all.get(key);
   }
 
-  of(startup: SharedStartup, client: { user: string; database: string }): UserPools {
+  of(
+    startup: SharedStartup,
+    client: { user: string; database: string; pool: PoolSettings },
+  ): UserPools {
     let pools = this.#all.get(startup.key);
     if (pools === undefined) {
       const isTemplate = client.database === "template1";
@@ -65,7 +69,7 @@ export class SharedPools {
           limits: () =>
             isTemplate ? templateLimits(this.#limits, pools?.clientCount ?? 0) : this.#limits,
           caps: this.#caps,
-          isServing: (node) => this.#isServing(node, client.database),
+          isServing: (node) => this.#isServing(node, client.pool.name),
           cancel: (backend) => this.#cancel(backend),
         },
       });
@@ -120,7 +124,7 @@ export class SharedPools {
     const startedAt = this.#engine.timeOfDay() - now;
     return [...this.all()].map(({ node, pools, pool }) => ({
       node,
-      database: pools.database,
+      database: pools.name,
       user: pools.user,
       clients: pools.clientCount,
       inUse: pool.leasedCount,
@@ -149,8 +153,7 @@ export class SharedPools {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
       pool.listenConnections.tick(state, config);
-      if (pool.waitedMs > 0)
-        add(this.#engine.meters.of(pools.database), TRAFFIC.waitMs, pool.waitedMs);
+      if (pool.waitedMs > 0) add(this.#engine.meters.of(pools.name), TRAFFIC.waitMs, pool.waitedMs);
       pool.waitedMs = 0;
     }
     for (const [key, pools] of this.#all) {
@@ -178,7 +181,7 @@ export class SharedPools {
   /** Closes idle connections to a database (undefined: all) now, and active ones on release. */
   recycle(database: string | undefined): void {
     for (const { pools, pool } of this.all()) {
-      if (database === undefined || pools.database === database) pool.recycle();
+      if (database === undefined || pools.name === database) pool.recycle();
     }
   }
 
@@ -190,7 +193,7 @@ export class SharedPools {
   /** Whether connections marked by `recycle` are still in use. */
   hasOutdated(database: string | undefined): boolean {
     for (const { pools, pool } of this.all()) {
-      if (database !== undefined && pools.database !== database) continue;
+      if (database !== undefined && pools.name !== database) continue;
       for (const { isOutdated } of pool.connections()) if (isOutdated) return true;
     }
     return false;

@@ -7,6 +7,7 @@ import { encodeFrontend } from "../../core/wire/frontend.ts";
 import { type SessionSettings, settingsOf } from "./session_settings.ts";
 
 type Startup = {
+  readonly poolKey: string;
   readonly user: string;
   readonly database: string;
   readonly major: number;
@@ -30,7 +31,7 @@ export function sharedStartup(startup: Startup): SharedStartup {
   return last.shared;
 }
 
-function split({ user, database, major, minor, parameters }: Startup): SharedStartup {
+function split({ poolKey, user, database, major, minor, parameters }: Startup): SharedStartup {
   const common = new Map([
     ["user", user],
     ["database", database],
@@ -51,7 +52,22 @@ function split({ user, database, major, minor, parameters }: Startup): SharedSta
     else add(settingName(name), value);
   }
   const packet = encodeFrontend({ kind: "StartupMessage", major, minor, parameters: common });
-  return { key: Buffer.from(packet).toString("latin1"), packet, settings: settingsOf(settings) };
+  return {
+    key: poolKey + Buffer.from(packet).toString("latin1"),
+    packet,
+    settings: settingsOf(settings),
+  };
+}
+
+/** Adds the settings that the client has set neither as a parameter nor in `options`. */
+export function withDefaultSettings(
+  parameters: ReadonlyMap<string, string>,
+  defaults: ReadonlyMap<string, string>,
+): Map<string, string> {
+  const inOptions = parseOptions(parameters.get("options") ?? "") ?? [];
+  const names = new Set([...parameters, ...inOptions].map(([name]) => settingName(name)));
+  const missing = [...defaults].filter(([name]) => !names.has(settingName(name)));
+  return new Map([...missing, ...parameters]);
 }
 
 /** PostgreSQL refuses these settings later, or they have no effect then. */

@@ -8,6 +8,7 @@ import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
@@ -93,6 +94,10 @@ export class UserPools {
   readonly statements = new SharedStatements();
   readonly autoStatements = new AutoStatements();
   readonly implicitCode: ImplicitCode;
+  /** The database name that clients use. `user` and `database` are the server's names. */
+  readonly name: string;
+  /** As resolved for the first client. */
+  readonly settings: PoolSettings;
   readonly user: string;
   readonly database: string;
   readonly #opener: ConnectionOpener;
@@ -123,15 +128,18 @@ export class UserPools {
   constructor(options: {
     readonly user: string;
     readonly database: string;
+    readonly pool: PoolSettings;
     readonly startup: SharedStartup;
     /** The same object for all users of the database. */
     readonly implicitCode: ImplicitCode;
     readonly deps: UserPoolsDeps;
   }) {
+    this.name = options.pool.name;
+    this.settings = options.pool;
     this.user = options.user;
     this.database = options.database;
-    const { user, database, startup, deps } = options;
-    this.#opener = new ConnectionOpener(deps, { user, database, startup: startup.packet }, this);
+    const { user, pool, startup, deps } = options;
+    this.#opener = new ConnectionOpener(deps, { user, pool, startup: startup.packet }, this);
     this.#deps = options.deps;
     this.implicitCode = options.implicitCode;
   }
@@ -157,7 +165,7 @@ export class UserPools {
         cancel: ({ backend }) => deps.cancel(backend),
       });
       this.#pools[node] = pool;
-      deps.caps.add(pool, { node, user: this.user, database: this.database });
+      deps.caps.add(pool, { node, user: this.user, database: this.name });
     }
     return pool;
   }

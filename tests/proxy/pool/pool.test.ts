@@ -1,14 +1,17 @@
 /** Pool accounting stays correct for any sequence of acquire, release and remove. */
+
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import type { NodeStatus } from "../../../core/base/state.ts";
 import { BackendSet, isComplete, Pool } from "../../../proxy/pool/pool.ts";
-import { clusterOf } from "../routing/rules.ts";
+import { requestOf } from "../frontend/requests.ts";
+import { clusterOf, configOf } from "../routing/rules.ts";
 
+const request = requestOf(configOf({}, 1).config, { user: "alice", database: "db" });
 const keys = ["alice", "bob", "carol"];
 
 function newSet(key: string, now: number): BackendSet {
-  const identity = { key, user: key, database: "db", major: 3, minor: 0 };
+  const identity = { ...request, key, user: key };
   return new BackendSet({
     identity,
     backends: [],

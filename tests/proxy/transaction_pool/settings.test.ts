@@ -88,6 +88,7 @@ test("a value is quoted so that no encoding and no setting changes it", () => {
 
 const startup = (parameters: Readonly<Record<string, string>>) =>
   sharedStartup({
+    poolKey: "",
     user: "u",
     database: "d",
     major: 3,

@@ -18,6 +18,7 @@ import { noSettings } from "../../../proxy/transaction_pool/session_settings.ts"
 import { SharedPools } from "../../../proxy/transaction_pool/shared_pools.ts";
 import { sharedStartup } from "../../../proxy/transaction_pool/startup_settings.ts";
 import type { PoolingEngine } from "../../../proxy/transaction_pool/user_pools.ts";
+import { requestOf } from "../frontend/requests.ts";
 import { clusterOf, configOf, type Settings } from "../routing/rules.ts";
 import { acceptLogin, depsOf, receive, ServerConn } from "../server_conn.ts";
 
@@ -90,8 +91,9 @@ class Fixture {
   /** Logs in as `user@database`, and returns the pools for both servers. */
   async enter(name: string): Promise<readonly [ServerPool, ServerPool]> {
     const [user = "", database = ""] = name.split("@");
-    const startup = sharedStartup({ user, database, major: 3, minor: 0, parameters: new Map() });
-    const pools = this.shared.of(startup, { user, database });
+    const request = requestOf(this.#engine.config, { user, database });
+    const startup = sharedStartup(request);
+    const pools = this.shared.of(startup, request);
     pools.clientCount++;
     const logIn = { secretFor() {}, finish() {}, usedSecret() {}, clientErrorFor: (e: Error) => e };
     await pools.admit(logIn as never, startup.settings, nodeId(0), new AbortController().signal);

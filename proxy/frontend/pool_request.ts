@@ -1,0 +1,28 @@
+/** Maps a client's startup packet to its pool and to the startup packet for the servers. */
+import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { type ClientStartup, parseStartup, type StartupRequest } from "../auth/startup.ts";
+import { withDefaultSettings } from "../transaction_pool/startup_settings.ts";
+
+/** Clients with the same packet share one request. */
+const cache = new WeakMap<Config, WeakMap<ClientStartup, StartupRequest>>();
+
+/** Undefined if pools_file does not list the database. */
+export function resolveRequest(config: Config, client: ClientStartup): StartupRequest | undefined {
+  const requests = cache.get(config) ?? new WeakMap<ClientStartup, StartupRequest>();
+  const cached = requests.get(client);
+  if (cached !== undefined) return cached;
+  const pool = resolvePool(config, client);
+  if (pool === undefined) return undefined;
+  const server = pool.isListed ? serverStartup(client, pool) : client;
+  const poolKey = JSON.stringify([pool.name, pool.target, pool.connectQuery]);
+  const request = { ...server, key: poolKey + server.key, poolKey, client, pool };
+  cache.set(config, requests.set(client, request));
+  return request;
+}
+
+function serverStartup(client: ClientStartup, pool: PoolSettings): ClientStartup {
+  const parameters = withDefaultSettings(client.parameters, pool.startupSettings);
+  parameters.set("user", pool.user).set("database", pool.dbname);
+  return parseStartup({ ...client, parameters });
+}
