@@ -309,7 +309,7 @@ class Server {
     const deps: ProbeDeps = {
       config: () => this.#config,
       backendDeps: () => engine.backendDeps,
-      addressOf: (node) => engine.addressOf(node),
+      addressOf: (node) => engine.cluster.addressOf(node),
       credentialOf: (user) => this.#auth.passwords.credentialOf(user),
       poolKey: () => this.#auth.passwords.key,
       log,
@@ -345,6 +345,8 @@ class Server {
       parser,
       login: this.#auth.login(transport, tls, hba),
       backendDeps,
+      createAuthQuery: (server) =>
+        new AuthQuery({ ...deps, ...server, steadyClock: () => performance.now() }),
       control: cluster,
       answer: (client, facts) =>
         adminResponse(adminView(engine, client), client, facts, (user) =>

@@ -169,16 +169,17 @@ class Worker {
     this.#auth = auth;
     auth.openPasswords(silent, log);
     if (setup.poolKey !== undefined) auth.passwords.useKey(setup.poolKey);
-    auth.serverPasswords = new AuthQuery({
+    const authQueryDeps: ConstructorParameters<typeof AuthQuery>[0] = {
       config: () => settings.config,
       backendDeps: () => this.#engine.backendDeps,
-      addressOf: (node) => this.#engine.addressOf(node),
+      addressOf: (node) => this.#engine.cluster.addressOf(node),
       credentialOf: (user) => auth.passwords.credentialOf(user),
       poolKey: () => auth.passwords.key,
       log,
       primary: () => primaryOrMain(this.#engine.state),
       steadyClock: () => performance.now(),
-    });
+    };
+    auth.serverPasswords = new AuthQuery(authQueryDeps);
     const depsOf = (files: LoadedFiles) => {
       const { login, backendDeps } = importLoadedFiles(files);
       const { tls: backendTls, peerTls } = backendDeps;
@@ -195,6 +196,7 @@ class Worker {
       config: setup.config,
       state,
       parser,
+      createAuthQuery: (server) => new AuthQuery({ ...authQueryDeps, ...server }),
       control: {
         connected: (node) => main.notify("connected", node),
         suspect: (node, reason) => main.notify("suspect", node, reason),
@@ -253,9 +255,9 @@ class Worker {
         const { login, backendDeps } = depsOf(activeFiles);
         engine.reconfigure(config, login, backendDeps);
       },
-      drain: async (nodes, timeoutMs) => this.#hold(await engine.draining.drain(nodes, timeoutMs)),
+      drain: async (nodes, timeoutMs) => this.#hold(await engine.cluster.draining.drain(nodes, timeoutMs)),
       quiesce: async (timeoutMs, signal) =>
-        this.#hold(await engine.draining.quiesce(timeoutMs, signal)),
+        this.#hold(await engine.cluster.draining.quiesce(timeoutMs, signal)),
       release: (id) => {
         this.#holds.get(id)?.release();
         this.#holds.delete(id);
@@ -284,7 +286,7 @@ class Worker {
         for (const database of databases) engine.onExternalDdl(database);
       },
       loginEnded: (origin, succeeded) => engine.loginDelays.recordRemoteResult(origin, succeeded),
-      startCold: () => engine.startCold(),
+      startCold: () => engine.cluster.startCold(),
       rejectWaiting: () => engine.clients.rejectWaiting(),
       terminateAll: () => engine.terminateAll(),
       untilEmpty: () => engine.untilEmpty(),

@@ -20,6 +20,7 @@ import {
 } from "../transport/conn.ts";
 import type { BackendTls } from "../transport/handshake.ts";
 import { negotiateTls } from "./backend_tls.ts";
+import type { HostList } from "./host_list.ts";
 
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
 
@@ -41,6 +42,8 @@ export type BackendAddress = {
   readonly hostname: string;
   readonly port: number;
   readonly connectTimeoutMs: number;
+  /** If set, it chooses the host, and `hostname` is only for messages. */
+  readonly hostList?: HostList | undefined;
 };
 
 export type BackendLogin = {

@@ -30,7 +30,25 @@ const noticeCountMax = 64;
  * server refuses the login, `BackendTlsFailed` on a TLS mismatch, and `BackendUnavailable` when it cannot be
  * reached.
  */
-export async function openBackend(
+export function openBackend(
+  deps: BackendDeps,
+  address: BackendAddress,
+  login: BackendLogin,
+  signal?: AbortSignal,
+): Promise<Backend> {
+  const { hostList, connectTimeoutMs } = address;
+  if (hostList === undefined) return openHost(deps, address, login, signal);
+  const connect = (hostname: string, hostSignal: AbortSignal, onAuthentication: () => void) => {
+    const secretFor: BackendLogin["secretFor"] = (demand) => {
+      onAuthentication();
+      return login.secretFor(demand);
+    };
+    return openHost(deps, { ...address, hostname }, { ...login, secretFor }, hostSignal);
+  };
+  return hostList.open(connect, connectTimeoutMs, signal);
+}
+
+async function openHost(
   deps: BackendDeps,
   address: BackendAddress,
   login: BackendLogin,
@@ -221,6 +239,17 @@ const unexpectedAtLogin = (node: NodeId, kind: string): BackendUnavailable =>
  * unreachable, starting or shutting down counts as down.
  */
 export async function acceptsConnections(
+  deps: BackendDeps,
+  address: BackendAddress,
+  startup: Uint8Array,
+  timeoutMs: number,
+): Promise<boolean> {
+  for (const hostname of address.hostList?.candidates ?? [address.hostname])
+    if (await probeHost(deps, { ...address, hostname }, startup, timeoutMs)) return true;
+  return false;
+}
+
+async function probeHost(
   deps: BackendDeps,
   address: BackendAddress,
   startup: Uint8Array,

@@ -35,7 +35,7 @@ export const isDraining = ({ nodes }: ClusterState): boolean =>
 interface ServingEngine {
   readonly clients: {
     /** `leave` returns false while the client still uses the node. */
-    readonly inSession: Iterable<{ leave(node: NodeId): boolean }>;
+    readonly inSession: Iterable<{ readonly cluster: object; leave(node: NodeId): boolean }>;
   };
   readonly slots: { shut(): void; open(): void };
   readonly busyCount: number;
@@ -97,7 +97,7 @@ export class Draining {
     const standbys = nodes.filter((node) => node !== this.#published.primary);
     const isPromoted = () => standbys.some((node) => node === this.#published.primary);
     const isFree = () =>
-      [...engine.clients.inSession].every((client) => nodes.every((id) => client.leave(id)));
+      [...engine.clients.inSession].every((client) => client.cluster !== engine || nodes.every((id) => client.leave(id)));
     const empty = await this.#waitUntil(isFree, timeoutMs, isPromoted);
     const release = () => {
       this.#drains.delete(drained);

@@ -64,6 +64,8 @@ export class Endpoints {
     const backend = await openBackend(engine.backendDeps, address, { ...login, secretFor }, signal);
     // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
     if (login.isReplication === true || replicates(engine.state)) return backend;
+    // The hosts of a list do not replace each other.
+    if (address.hostList !== undefined) return backend;
     if (backend.conn.peer.kind !== "tcp" && !tracksReplay(engine, node)) return backend;
     const close = () => backend.close();
     signal.addEventListener("abort", close);

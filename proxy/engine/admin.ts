@@ -92,8 +92,8 @@ export function adminView(engine: Engine, client?: Client): AdminView {
       }
       return found;
     },
-    serverPools: () => engine.sharedPools.view(),
-    cache: () => engine.queryCache?.view(),
+    serverPools: () => [...engine.clusters].flatMap(({ sharedPools }) => sharedPools.view()),
+    cache: () => engine.cluster.queryCache?.view(),
     waiting: () =>
       [...engine.clients.waiting, ...pausedClients(engine)].map((each) => ({
         ...each,
@@ -101,11 +101,11 @@ export function adminView(engine: Engine, client?: Client): AdminView {
       })),
     times: () => engine.meters,
     gate: engine.gate,
-    loginFailures: () => engine.counters.refusals,
+    loginFailures: () => engine.loginFailures,
     loginDelays: () => engine.loginDelays.view(),
     deleteCached: (query) => {
       const database = client?.request.database;
-      return database !== undefined && engine.queryCache?.deleteQuery(database, query) === true;
+      return database !== undefined && engine.cluster.queryCache?.deleteQuery(database, query) === true;
     },
   };
 }
@@ -128,9 +128,9 @@ function pausedClients({ gate, clients }: Engine): readonly WaitingView[] {
 }
 
 function nodeViewOf(engine: Engine, id: NodeId): NodeView {
-  const { stats, isReachable } = engine.control.healthOf(id);
+  const { stats, isReachable } = engine.cluster.control.healthOf(id);
   const pgStatus = isReachable === undefined ? "unknown" : isReachable ? "up" : "down";
-  const { counters } = engine;
+  const { counters } = engine.cluster;
   return {
     counters: counters.of(id),
     reasons: counters.reasonsOf(id),

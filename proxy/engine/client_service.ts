@@ -93,14 +93,14 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   },
   gate: engine.gate,
   get queryCache() {
-    return engine.queryCache;
+    return engine.cluster.queryCache;
   },
   publish: (state) => engine.publish(state),
   reconfigure: (config, login, deps) => engine.reconfigure(config, login, deps),
-  drain: (nodes, timeoutMs) => engine.draining.drain(nodes, timeoutMs),
-  quiesce: (timeoutMs, signal) => engine.draining.quiesce(timeoutMs, signal),
-  startCold: () => engine.startCold(),
-  beginExternalWrites: () => engine.changes?.beginExternalWrites() ?? (() => {}),
+  drain: (nodes, timeoutMs) => engine.cluster.draining.drain(nodes, timeoutMs),
+  quiesce: (timeoutMs, signal) => engine.cluster.draining.quiesce(timeoutMs, signal),
+  startCold: () => engine.cluster.startCold(),
+  beginExternalWrites: () => engine.cluster.changes?.beginExternalWrites() ?? (() => {}),
   onExternalDdl: (database) => engine.onExternalDdl(database),
   invalidatePools: (analysis) => engine.invalidatePools(analysis),
   refresh: async () => {},

@@ -17,8 +17,16 @@ const SLOT_WAIT_TIMEOUT_MS = 7000;
 
 type Members<T> = Iterable<T> & { readonly size: number };
 
+type ClientsEngine = Pick<
+  LoginEngine,
+  "config" | "limits" | "state" | "slots" | "pool" | "loginDelays" | "others" | "pid" | "log" | "clock" | "coarseNow"
+> & {
+  /** The cluster of pgpool.conf, where each login starts. */
+  readonly cluster: LoginEngine;
+};
+
 export class Clients {
-  readonly #engine: LoginEngine;
+  readonly #engine: ClientsEngine;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
   /** Logins and sessions in transaction pooling, which need no `Slot`. */
@@ -37,7 +45,7 @@ export class Clients {
   /** The in-flight request to other engines. */
   #slotRequest: Promise<boolean> | undefined;
 
-  constructor(engine: LoginEngine, sharedPlaces: number) {
+  constructor(engine: ClientsEngine, sharedPlaces: number) {
     this.#engine = engine;
     this.#borrowedSharedSlots = sharedPlaces;
   }
@@ -65,6 +73,17 @@ export class Clients {
   /** Clients that hold a `Slot` or count toward max_client_conn. */
   get busyCount(): number {
     return this.#engine.slots.busyCount + this.#sharingCount;
+  }
+
+  /** The part of `busyCount` that uses standalone servers. */
+  get standaloneCount(): number {
+    let count = 0;
+    const add = ({ cluster, slot, sharesConnections }: ClientLogin | Client) => {
+      if (cluster.server !== undefined && (slot !== undefined || sharesConnections)) count++;
+    };
+    this.#logins.each(add);
+    this.#inSession.each(add);
+    return count;
   }
 
   /** Clients that wait for a slot. */
@@ -96,7 +115,7 @@ export class Clients {
 
   /** During shutdown, sessions are rejected, but cancel requests and the console still work. */
   accept(conn: Conn, isDuringShutdown: boolean): void {
-    const login = new ClientLogin(this.#engine, conn, isDuringShutdown);
+    const login = new ClientLogin(this.#engine.cluster, conn, isDuringShutdown);
     this.#logins.add(login);
     this.#growth.onClientAdded(this.count);
     login.begin();
@@ -267,10 +286,11 @@ export class Clients {
     }
     const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
     this.each((client) => {
-      const error = idleTimeoutError(client, now, isQuiescing);
+      const isManaged = client.cluster.server === undefined;
+      const error = idleTimeoutError(client, now, isQuiescing && isManaged);
       if (error !== undefined) client.terminate(error);
       if (client.isPaused && client.slot !== undefined) this.#pausedAt = now;
-      client.tick(live);
+      client.tick(isManaged ? live : []);
     });
     if (slots.waitingCount > 0 && !slots.isBlocked) void this.#rejectStarvedWaiters();
     if (config.child_life_time > 0) this.#recycleIdle(config.child_life_time);

@@ -70,7 +70,7 @@ export async function executeDatabaseAction(
     case "wait_close":
       return await waitUntil(
         () =>
-          !engine.sharedPools.hasOutdated(database) && !clients().some(({ set }) => set.isOutdated),
+          ![...engine.clusters].some(({ sharedPools }) => sharedPools.hasOutdated(database)) && !clients().some(({ set }) => set.isOutdated),
       );
   }
 }

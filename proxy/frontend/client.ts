@@ -148,6 +148,10 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 
   // ---------------------------------------------------------------- configuration
 
+  get cluster(): ClientServices {
+    return this.#engine;
+  }
+
   get config(): Config {
     return this.#sessionConfig ?? this.#engine.config;
   }

@@ -62,6 +62,7 @@ interface ClientList {
 
 export interface LoginEngine extends LoginServices, ClientServices {
   readonly clients: ClientList;
+  clusterOf(server: LoginEngine["server"]): LoginEngine;
 }
 
 /** Poll interval while new clients are blocked. */
@@ -113,6 +114,10 @@ export class ClientLogin implements ConnHandler {
       engine.clients.nextNumber(),
     );
     this.#log = engine.log.as(this.source, this.source);
+  }
+
+  get cluster(): LoginEngine {
+    return this.#engine;
   }
 
   get peer(): PeerAddress {
@@ -318,16 +323,16 @@ export class ClientLogin implements ConnHandler {
   ): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
-    const { slots, clients } = engine;
+    const { clients } = engine;
     const untilOpen = async () => {
-      while (slots.isBlocked) {
+      while (engine.isBlocked) {
         await engine.stateChanged(BLOCKED_POLL_MS);
         signal.throwIfAborted();
       }
     };
     // A drain may start during any wait. After a reload the engine may be several slots short.
-    while (slots.isBlocked || !clients.hasSharedSlot) {
-      await (slots.isBlocked ? this.#wait(untilOpen) : clients.borrowClientSlot());
+    while (engine.isBlocked || !clients.hasSharedSlot) {
+      await (engine.isBlocked ? this.#wait(untilOpen) : clients.borrowClientSlot());
       signal.throwIfAborted();
     }
     clients.acquireSharedSlot(this);

@@ -68,6 +68,8 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
 export interface LoginServices extends EngineServices {
   readonly pid: number;
   readonly slots: Slots;
+  /** Whether new clients must wait for online recovery or a drain. */
+  readonly isBlocked: boolean;
   readonly sharedPools: SharedPools;
   readonly loginDelays: LoginDelays;
   /** Undefined if there is no console. */

@@ -53,7 +53,7 @@ export function sharedAccessFor(
   engine: LoginServices,
 ): SharedAccess | undefined {
   const { mode } = request.pool;
-  if (mode === "session" || request.replication || engine.slots.isBlocked) return undefined;
+  if (mode === "session" || request.replication || engine.isBlocked) return undefined;
   const node = settledPrimaryOrMain(engine.state);
   if (node === undefined || !mayAdmit(request, conn, engine)) return undefined;
   const startup = sharedStartup(request);

@@ -5,6 +5,7 @@ import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { serverName, type StandaloneServer } from "../../core/cluster/standalone.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
@@ -41,6 +42,8 @@ export const additionalLogin = ({
 });
 
 export interface NodeOpener {
+  /** Undefined for the cluster of pgpool.conf. */
+  readonly server?: StandaloneServer | undefined;
   readonly config: Config;
   readonly draining: Pick<Draining, "isStillLive">;
   readonly backendDeps: BackendDeps;
@@ -99,7 +102,7 @@ function abortWhenDetached(
  * resource exhaustion fails only this client.
  */
 function unreachable(
-  { config, control }: NodeOpener,
+  { config, control, server }: NodeOpener,
   log: Log,
   node: NodeId,
   error: BackendUnavailable,
@@ -107,6 +110,8 @@ function unreachable(
   log.write("LOG", error.message, { detail: error.detail });
   const exhaustion = resourceErrorOf(error);
   if (exhaustion !== undefined) return resourceExhausted(exhaustion);
+  if (server !== undefined)
+    return new NotAccepting(`could not connect to server ${serverName(server)}`, { detail: error.detail });
   const allowed = config.backends[node]?.flag.allowToFailover ?? true;
   if (config.failover_on_backend_error && allowed) {
     control.suspect(node, error.detail ?? error.message);

@@ -10,6 +10,7 @@
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
+import type { StandaloneServer } from "../../core/cluster/standalone.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import type { LoginInfo } from "./access_validator.ts";
 
@@ -44,6 +45,8 @@ export class BackendSet {
   acquiredAt: number;
   /** slot × max_pool + pool id. */
   position = -1;
+  /** The cluster that released it. All clusters share the pool. */
+  cluster: { readonly server: StandaloneServer | undefined } | undefined;
 
   constructor(options: {
     readonly identity: SetIdentity;

@@ -76,6 +76,7 @@ export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
   readonly #onWait: (() => void) | undefined;
+  readonly #ignoresBlock: ((client: object | undefined) => boolean) | undefined;
   /** Free slots whose pid is already logged for newly connected clients. */
   readonly #reserved: Reservation[] = [];
   readonly #waiting = new Set<Waiter>();
@@ -93,6 +94,8 @@ export class Slots {
     readonly given?: readonly SlotRecord[] | undefined;
     /** Called when a client has to wait, or waiters remain after `unblock`. */
     readonly onWait?: () => void;
+    /** Whether this client may acquire a slot while others are blocked. */
+    readonly ignoresBlock?: (client: object | undefined) => boolean;
   }) {
     const { count, firstPid, now, given, onWait } = options;
     this.#all =
@@ -104,6 +107,7 @@ export class Slots {
     this.#nextPid = firstPid + count;
     this.#free = [...this.#all].reverse();
     this.#onWait = onWait;
+    this.#ignoresBlock = options.ignoresBlock;
   }
 
   get all(): readonly Slot[] {
@@ -244,8 +248,9 @@ export class Slots {
   #admit(): void {
     if (this.#waiting.size === 0) return;
     for (const waiter of this.#waiting) {
+      if (this.freeCount === 0) return;
       const slot = this.tryAcquire(waiter.client);
-      if (slot === undefined) return;
+      if (slot === undefined) continue;
       this.#waiting.delete(waiter);
       waiter.admit(slot);
     }
@@ -256,7 +261,7 @@ export class Slots {
    * Undefined if it must wait.
    */
   tryAcquire(client: object | undefined): Slot | undefined {
-    if (this.#blockCount > 0) return undefined;
+    if (this.#blockCount > 0 && this.#ignoresBlock?.(client) !== true) return undefined;
     return this.#takeReserved(client) ?? this.#free.pop() ?? this.#reserved.shift()?.slot;
   }
 

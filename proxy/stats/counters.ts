@@ -27,7 +27,11 @@ type NodeCounters = {
 export class Counters {
   readonly #nodes: (NodeCounters | undefined)[] = [];
   /** Failed logins by SQLSTATE. */
-  readonly refusals = new Map<string, number>();
+  readonly refusals: Map<string, number>;
+
+  constructor(refusals = new Map<string, number>()) {
+    this.refusals = refusals;
+  }
 
   #countersOf(node: NodeId): NodeCounters {
     this.#nodes[node] ??= {

@@ -16,7 +16,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
     times: timesOf(view.times()),
     loginDelays: view.loginDelays(),
     usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
-    servers: [...engine.serverProcesses()],
+    servers: [...engine.cluster.serverProcesses()],
   };
   if (detail === "brief") return brief;
   const processes = view.processes();
@@ -37,12 +37,13 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
 }
 
 /** The counters retained after a worker exits. Cheap, since no clients are listed. */
-export function countsOf({ state, counters, meters, loginDelays }: Engine): WorkerReport {
+export function countsOf({ cluster, meters, loginDelays, loginFailures }: Engine): WorkerReport {
+  const { state, counters } = cluster;
   const { user, system } = process.cpuUsage();
   return {
     ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
     times: { ...timesOf(meters), perSecond: new Map() },
-    loginFailures: counters.refusals,
+    loginFailures,
     loginDelays: { delayedCount: loginDelays.delayedCount, waitingCount: 0, origins: [] },
     nodes: state.nodes.map(({ id }) => ({
       counters: counters.of(id),
@@ -54,9 +55,9 @@ export function countsOf({ state, counters, meters, loginDelays }: Engine): Work
 }
 
 /** A cheap change indicator for the counters. */
-export function activityOf({ counters, meters, loginDelays }: Engine): number {
+export function activityOf({ loginFailures, meters, loginDelays }: Engine): number {
   let total = meters.activity + loginDelays.delayedCount;
-  for (const count of counters.refusals.values()) total += count;
+  for (const count of loginFailures.values()) total += count;
   return total;
 }
 

@@ -125,7 +125,7 @@ export class Workers implements ClientService {
       },
       respond: async ({ report, detail, user }) => ({
         reports: await this.#reports.collectFor(worker, report, detail),
-        health: engine.state.nodes.map(({ id }) => engine.control.healthOf(id)),
+        health: engine.state.nodes.map(({ id }) => engine.cluster.control.healthOf(id)),
         readsAllStats: this.#options.readsAllStats(user),
       }),
     });
@@ -381,7 +381,7 @@ export class Workers implements ClientService {
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {
-    const local = this.#engine.draining.drain(nodes, timeoutMs);
+    const local = this.#engine.cluster.draining.drain(nodes, timeoutMs);
     const all = await this.#drains.add(
       this.#serving,
       ({ calls }) => calls.call("drain", [nodes, timeoutMs]),
@@ -399,7 +399,7 @@ export class Workers implements ClientService {
 
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     // The engine of this process waits for clients of the old process during an upgrade.
-    const local = this.#engine.draining.quiesce(timeoutMs, signal);
+    const local = this.#engine.cluster.draining.quiesce(timeoutMs, signal);
     const request = {};
     this.#pendingQuiesces.add(request);
     const all = await this.#drains.add(this.#serving, ({ calls }) =>

@@ -85,7 +85,7 @@ console.log(`first ${BATCH} clients: ${batches[0]?.toFixed(0)} µs each`);
 console.log(`after ${(total / 2) * BATCH}: ${undisturbed(warm).toFixed(1)} µs each`);
 
 // Emptying the caches takes so long that each login would ask the server whether its role has changed.
-engine.accessValidator.isCachedAsCurrent = () => true;
+engine.cluster.accessValidator.isCachedAsCurrent = () => true;
 const names = ["accepted", "let in", "query sent", "answer sent", "reset sent", "reset done"];
 /** The microseconds of each step. */
 const cold: number[][] = names.map(() => []);

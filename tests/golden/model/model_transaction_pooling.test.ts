@@ -175,7 +175,7 @@ class Play {
       for (const [at, each] of talks.entries()) expected.push(this.#learn(at, each));
       await this.#play();
       for (const [at, lines] of expected.entries()) this.#compare(at, lines);
-      if (this.#engine.sharedPools.view().some(({ inUse, waiting }) => inUse + waiting > 0))
+      if (this.#engine.cluster.sharedPools.view().some(({ inUse, waiting }) => inUse + waiting > 0))
         this.#report.fail("a connection is still in use, or waited for");
     } finally {
       this.#engine.terminateAll();

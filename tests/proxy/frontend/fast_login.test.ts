@@ -99,8 +99,8 @@ describe("when the role may have been altered the server is queried", () => {
     ["and there is a change, so that a new connection is opened", false, 1],
   ])("%s", async (_, isCurrent, useCount) => {
     const { engine, end } = await fixtureOf();
-    engine.accessValidator.isCachedAsCurrent = () => false;
-    engine.accessValidator.isCurrent = () => Promise.resolve(isCurrent);
+    engine.cluster.accessValidator.isCachedAsCurrent = () => false;
+    engine.cluster.accessValidator.isCurrent = () => Promise.resolve(isCurrent);
     const client = new Client(engine);
     expect(client.observed).toEqual([]);
     await until(() => client.isIn);
@@ -113,7 +113,7 @@ describe("when the role may have been altered the server is queried", () => {
 
   test("and a disconnect meanwhile leaks nothing", async () => {
     const { engine, end } = await fixtureOf();
-    engine.accessValidator.isCachedAsCurrent = () => false;
+    engine.cluster.accessValidator.isCachedAsCurrent = () => false;
     const client = new Client(engine);
     client.handler.onClose();
     await until(() => engine.clientCount === 0);
@@ -238,7 +238,7 @@ function useHba(engine: Engine, text: string): void {
   const readFile = () => ({ reason: "there is none" });
   const file = parseHba(text, { path: "pool_hba.conf", readFile, tlsEnabled: true });
   if (!file.ok) throw new Error(file.messages.map(({ message }) => message).join());
-  engine.login = { ...engine.login, hba: new HbaRules(file.rules) };
+  engine.cluster.login = { ...engine.login, hba: new HbaRules(file.rules) };
 }
 
 test("a client is admitted immediately where its rule is trust, until the rules change", async () => {
@@ -278,7 +278,7 @@ describe("a client on an encrypted connection", () => {
 
   test("gets the connections of an earlier client", async () => {
     const { engine, end } = await fixtureOf();
-    engine.login = { ...engine.login, tls };
+    engine.cluster.login = { ...engine.login, tls };
     expect(await entering(engine, false)).toBe("SR");
     expect([engine.pool.size, [...engine.pool.idle()].length]).toEqual([1, 0]);
     await end();
@@ -290,7 +290,7 @@ describe("a client on an encrypted connection", () => {
     ["hostnossl all all all trust", "SE", "SE"],
   ])("matches its rule: %s", async (rule, without, withCertificate) => {
     const { engine, end } = await fixtureOf();
-    engine.login = { ...engine.login, tls };
+    engine.cluster.login = { ...engine.login, tls };
     useHba(engine, rule);
     expect(await entering(engine, false)).toBe(without);
     expect(await entering(engine, true)).toBe(withCertificate);
@@ -315,7 +315,7 @@ describe("a client is queued", () => {
       "when it shares connections",
       {},
       (engine) => {
-        engine.config = { ...engine.config, pool_mode: "transaction" };
+        engine.cluster.config = { ...engine.config, pool_mode: "transaction" };
       },
     ],
     ["when pgpool stops", {}, (engine) => engine.terminateAll()],
@@ -352,7 +352,7 @@ describe("a client in transaction pooling", () => {
   test("is admitted immediately, even while all connections are in use", async () => {
     const { engine, first, second, end } = await poolingFixture({ default_pool_size: "1" });
     second.handler.onData(encodeFrontend({ kind: "Query", sql: "BEGIN" }));
-    await until(() => engine.sharedPools.view()[0]?.inUse === 1);
+    await until(() => engine.cluster.sharedPools.view()[0]?.inUse === 1);
     const third = new Client(engine);
     expect(third.observed.map(({ type }) => type)).toEqual(first.observed.map(({ type }) => type));
     expect(counted(engine)).toEqual([2]);
@@ -364,12 +364,12 @@ describe("a client in transaction pooling", () => {
 
   test.each<[string, Settings, (engine: Engine) => void]>([
     ["max_client_conn is reached", { max_client_conn: "1" }, () => {}],
-    ["roles have changed", {}, (engine) => engine.sharedPools.invalidateAccess()],
-    ["the connections were closed", {}, (engine) => engine.sharedPools.recycle(undefined)],
+    ["roles have changed", {}, (engine) => engine.cluster.sharedPools.invalidateAccess()],
+    ["the connections were closed", {}, (engine) => engine.cluster.sharedPools.recycle(undefined)],
     [
       "the last check is too old",
       {},
-      (engine) => void Object.assign(engine.accessValidator, { isCachedAsCurrent: () => false }),
+      (engine) => void Object.assign(engine.cluster.accessValidator, { isCachedAsCurrent: () => false }),
     ],
     ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
     ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],

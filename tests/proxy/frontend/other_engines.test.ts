@@ -137,7 +137,7 @@ test("a client that gets a slot of max_client_conn from the others waits for a d
   engine.accept(conn);
   conn.handler.onData(startup);
   await until(() => requested() === 1);
-  const { empty, release } = await engine.draining.quiesce(0);
+  const { empty, release } = await engine.cluster.draining.quiesce(0);
   response.resolve(true);
   await until(() => engine.busyCount + engine.clients.waiting.length > 0);
   expect([empty, engine.busyCount, output()]).toEqual([true, 0, ""]);

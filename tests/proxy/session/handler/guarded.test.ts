@@ -52,7 +52,7 @@ const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => 
   [
     "what is awaited",
     ({ fixture, client }) => {
-      spyOn(fixture.engine.servers, "acceptsConnections").mockRejectedValue(
+      spyOn(fixture.engine.cluster.servers, "acceptsConnections").mockRejectedValue(
         new TypeError("a mistake of ours"),
       );
       const server = client.set.backends[0]?.conn.handler;

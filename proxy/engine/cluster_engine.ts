@@ -1,0 +1,543 @@
+/**
+ * The pools, routing rules and caches of one cluster: that of pgpool.conf, or a standalone server.
+ * A client uses exactly one, so no catalog data, result or credential can reach it from another.
+ */
+
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Clock, Log, Random } from "../../core/base/ports.ts";
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import { clampDelay } from "../../core/base/timer.ts";
+import { stalePrimaries } from "../../core/cluster/primary_change.ts";
+import { serverName, type StandaloneServer, standaloneConfig } from "../../core/cluster/standalone.ts";
+import { isFailoverExternal } from "../../core/config/external_failover.ts";
+import { consistencyOf } from "../../core/config/read_consistency.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { type Limits } from "../../core/config/workers.ts";
+import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import type { LoginDeps } from "../auth/startup.ts";
+import type { Backend, BackendAddress, BackendDeps } from "../backend/backend.ts";
+import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
+import { Draining } from "../backend/draining.ts";
+import { Endpoints } from "../backend/endpoints.ts";
+import type { EngineControl } from "../backend/engine_control.ts";
+import { HostList } from "../backend/host_list.ts";
+import { ServerProbes } from "../backend/server_probes.ts";
+import type { VersionedDependency } from "../cache/cached_database.ts";
+import { QueryCache } from "../cache/query_cache.ts";
+import { RecentWrites } from "../cache/recent_writes.ts";
+import { RelationCache } from "../cache/relcache.ts";
+import type { SharedResults } from "../cache/shared_results.ts";
+import { UntrackedWrites } from "../cache/untracked_writes.ts";
+import type { Client } from "../frontend/client.ts";
+import type { LoginEngine } from "../frontend/client_login.ts";
+import type { ConsoleHandler } from "../frontend/console.ts";
+import { LoginDelays } from "../frontend/login_delays.ts";
+import type { OtherEngines } from "../frontend/other_engines.ts";
+import { startWriteTracking } from "../frontend/session_start.ts";
+import type { StatementParser } from "../parser/parser.ts";
+import { AccessValidator } from "../pool/access_validator.ts";
+import { Gate } from "../pool/gate.ts";
+import { type BackendSet, isComplete, Pool } from "../pool/pool.ts";
+import { Slots } from "../pool/slots.ts";
+import { SlowStandbys } from "../pool/slow_standbys.ts";
+import { needsRebalancing } from "../routing/balance.ts";
+import { type RoutingRules, routingRules } from "../routing/rules.ts";
+import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_cache.ts";
+import { SnapshotGate } from "../session/handler/snapshots.ts";
+import { SharedRouteCaches } from "../session/routing/route_cache.ts";
+import { Counters } from "../stats/counters.ts";
+import { Meters } from "../stats/meter.ts";
+import { SharedPools } from "../transaction_pool/shared_pools.ts";
+import type { UserPools } from "../transaction_pool/user_pools.ts";
+import { Clients } from "./clients.ts";
+import { DeadlockSearch } from "./deadlock_search.ts";
+
+/** Creates the auth_query connections and caches of a standalone server. */
+export type AuthQueryFactory = (server: {
+  readonly addressOf: (node: NodeId) => BackendAddress;
+  readonly primary: () => NodeId | undefined;
+}) => LoginDeps["serverPasswords"];
+
+/** What all clusters of a process share (`Engine`). */
+export interface ProcessServices {
+  readonly config: Config;
+  readonly login: LoginDeps;
+  readonly createAuthQuery: AuthQueryFactory | undefined;
+  readonly loginFailures: Map<string, number>;
+  readonly limits: Limits;
+  readonly backendDeps: BackendDeps;
+  readonly coarseNow: number;
+  readonly isClosing: boolean;
+  readonly busyCount: number;
+  readonly parser: StatementParser;
+  readonly log: Log;
+  readonly clock: Clock;
+  readonly timeOfDay: Clock;
+  readonly steadyClock: Clock;
+  readonly random: Random;
+  readonly pid: number;
+  readonly others: OtherEngines | undefined;
+  readonly clients: Clients;
+  readonly slots: Slots;
+  readonly pool: Pool;
+  readonly gate: Gate;
+  readonly meters: Meters;
+  readonly loginDelays: LoginDelays;
+  readonly cancelKeys: CancelKeys<Cancellable>;
+  readonly console: ConsoleHandler | undefined;
+  readonly answer: LoginEngine["answer"];
+  readonly redact: LoginEngine["redact"];
+  clusterOf(server: StandaloneServer | undefined): ClusterEngine;
+  cancel(key: CancelKey, log: Log): Promise<boolean>;
+  broadcastInvalidation(analysis: PoolEffects): void;
+  broadcastDdl(database: string | undefined, origin: ClusterEngine): void;
+}
+
+export type ClusterOptions = {
+  readonly server?: StandaloneServer;
+  readonly state: ClusterState;
+  readonly control: EngineControl;
+  readonly sharedResults?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
+};
+
+/**
+ * A longer session may have reloaded its role after ALTER ROLE, hiding the change from
+ * `AccessValidator`. Its connections are not reused; reconnecting is comparatively cheap.
+ */
+const LONG_SESSION_MS = 60_000;
+
+export class ClusterEngine implements LoginEngine {
+  /** Undefined for the cluster of pgpool.conf. */
+  readonly server: StandaloneServer | undefined;
+  readonly #hostList: HostList | undefined;
+  config: Config;
+  login: LoginDeps;
+  rules: RoutingRules;
+  readonly relcache: RelationCache;
+  /** Undefined unless enable_shared_relcache is on. */
+  readonly sharedRoutes: SharedRouteCaches | undefined;
+  readonly commonRequests = new SharedFastPathCache();
+  readonly writes: RecentWrites;
+  readonly readConsistency: Config["read_consistency"];
+  /** Records changes and reads for the query cache and read_consistency; undefined without both. */
+  readonly changes: QueryCache | undefined;
+  readonly untrackedWrites: UntrackedWrites | undefined;
+  readonly control: EngineControl;
+  readonly accessValidator: AccessValidator;
+  readonly sharedPools: SharedPools;
+  readonly counters: Counters;
+  readonly draining: Draining;
+  readonly snapshots = new SnapshotGate();
+  readonly replicaChunks = { value: 0 };
+  readonly endpoints: Endpoints = new Endpoints(this);
+  readonly servers = new ServerProbes(this);
+  readonly loggedQueryFailures = new Set<string>();
+  readonly slowStandbys = new SlowStandbys(
+    // Detached nodes are probed by the control plane.
+    async (node) => !isLiveIn(this.#state, node) || (await this.servers.acceptsConnections(node)),
+    (node, isSlow) => this.#logSlowStandby(node, isSlow),
+  );
+  #state: ClusterState;
+  readonly deadlocks: DeadlockSearch = new DeadlockSearch(this);
+
+  // Shared with the other clusters.
+  readonly #process: ProcessServices;
+  readonly parser: StatementParser;
+  readonly log: Log;
+  readonly clock: Clock;
+  readonly timeOfDay: Clock;
+  readonly steadyClock: Clock;
+  readonly random: Random;
+  readonly pid: number;
+  readonly others: OtherEngines | undefined;
+  readonly clients: Clients;
+  readonly slots: Slots;
+  readonly pool: Pool;
+  readonly gate: Gate;
+  readonly meters: Meters;
+  readonly loginDelays: LoginDelays;
+  readonly cancelKeys: CancelKeys<Cancellable>;
+  readonly console: ConsoleHandler | undefined;
+  readonly answer: LoginEngine["answer"];
+  readonly redact: LoginEngine["redact"];
+
+  constructor(process: ProcessServices, options: ClusterOptions) {
+    this.#process = process;
+    this.parser = process.parser;
+    this.log = process.log;
+    this.clock = process.clock;
+    this.timeOfDay = process.timeOfDay;
+    this.steadyClock = process.steadyClock;
+    this.random = process.random;
+    this.pid = process.pid;
+    this.others = process.others;
+    this.clients = process.clients;
+    this.slots = process.slots;
+    this.pool = process.pool;
+    this.gate = process.gate;
+    this.meters = process.meters;
+    this.loginDelays = process.loginDelays;
+    this.cancelKeys = process.cancelKeys;
+    this.console = process.console;
+    this.answer = process.answer;
+    this.redact = process.redact;
+
+    const { clock, steadyClock, log } = process;
+    const { server } = options;
+    this.server = server;
+    if (server && server.hosts.length > 1) this.#hostList = new HostList(server, steadyClock, log);
+    const config = this.#currentConfig();
+    this.config = config;
+    this.login = this.#currentLogin();
+    this.rules = routingRules(config);
+    this.relcache = new RelationCache({
+      sizeMax: config.relcache_size,
+      expireMs: config.relcache_expire * 1000,
+      shared: config.enable_shared_relcache,
+      clock,
+      onDdl: (database) => {
+        this.#invalidateImplicitCode(database);
+        process.broadcastDdl(database, this);
+      },
+    });
+    this.sharedRoutes = config.enable_shared_relcache ? new SharedRouteCaches() : undefined;
+    this.writes = new RecentWrites({
+      clock,
+      sizeMax: config.track_table_mutation_table_size,
+      params: config,
+    });
+    this.readConsistency = consistencyOf(config);
+    this.changes =
+      config.memory_cache_enabled || this.readConsistency !== "eventual"
+        ? new QueryCache({
+            params: { ...config, read_consistency: this.readConsistency },
+            clock: steadyClock,
+            ...(options.sharedResults && { shared: options.sharedResults }),
+          })
+        : undefined;
+    this.untrackedWrites = this.changes && new UntrackedWrites(this.changes);
+    this.control = options.control;
+    this.counters = new Counters(process.loginFailures);
+    this.accessValidator = new AccessValidator(steadyClock);
+    this.#state = options.state;
+    this.draining = new Draining(this, options.state);
+    this.sharedPools = new SharedPools(this, log);
+  }
+
+  get state(): ClusterState {
+    return this.#state;
+  }
+
+  get hasExternalFailover(): boolean {
+    return isFailoverExternal(this.config);
+  }
+
+  get isBlocked(): boolean {
+    return this.server === undefined && this.slots.isBlocked;
+  }
+
+  addressOf(node: NodeId): BackendAddress {
+    if (this.server !== undefined) {
+      return {
+        id: node,
+        hostname: this.server.hosts.join(","),
+        port: this.server.port,
+        connectTimeoutMs: this.config.connect_timeout,
+        hostList: this.#hostList,
+      };
+    }
+    const backend = this.config.backends[node];
+    return {
+      id: node,
+      hostname: backend?.hostname ?? "",
+      port: backend?.port ?? 0,
+      connectTimeoutMs: backend?.connect_timeout ?? 10_000,
+    };
+  }
+
+  #eachClient(work: (client: Client) => void): void {
+    this.clients.each((client) => client.cluster === this && work(client));
+  }
+
+  // ---------------------------------------------------------------- process services
+
+  get limits(): Limits {
+    return this.#process.limits;
+  }
+
+  get backendDeps(): BackendDeps {
+    return this.#process.backendDeps;
+  }
+
+  get coarseNow(): number {
+    return this.#process.coarseNow;
+  }
+
+  get isClosing(): boolean {
+    return this.#process.isClosing;
+  }
+
+  get busyCount(): number {
+    return this.#process.busyCount;
+  }
+
+  clusterOf(server: StandaloneServer | undefined): ClusterEngine {
+    return this.#process.clusterOf(server);
+  }
+
+  cancel(key: CancelKey, log: Log): Promise<boolean> {
+    return this.#process.cancel(key, log);
+  }
+
+  broadcastInvalidation(analysis: PoolEffects): void {
+    this.#process.broadcastInvalidation(analysis);
+  }
+
+  // ---------------------------------------------------------------- backends
+
+  /** Whether a client may use these connections now. */
+  isUsable({ backends, loginInfo, isRetired, cluster }: BackendSet): boolean {
+    // A reload may have given the pool another server.
+    if (isRetired || cluster !== this) return false;
+    // Only that server is checked before reuse, so another server's parameters may be stale.
+    if (loginInfo !== undefined && loginInfo.node !== primaryOrMain(this.#state)) return false;
+    return isComplete(backends, this.#state, (node) => this.slowStandbys.isSlow(node));
+  }
+
+  release(set: BackendSet): void {
+    set.cluster = this;
+    const now = this.clock();
+    const isLong = now - set.acquiredAt >= LONG_SESSION_MS;
+    const isOutdated =
+      set.isOutdated || isLong || set.loginInfo === undefined || set.hasUserChanged;
+    if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
+      this.discard(set);
+      return;
+    }
+    const lost = ({ node }: Backend) => {
+      this.discard(set);
+      this.control.lost(node, "shutdown", "an idle connection was closed by the server");
+    };
+    for (const backend of set.backends) backend?.watchIdle(lost);
+  }
+
+  serverReplaced(node: NodeId): void {
+    const { hostname, port } = this.addressOf(node);
+    const name = this.server ? serverName(this.server) : `DB node ${node} (${hostname}:${port})`;
+    this.log.write(
+      "LOG",
+      `a server of ${name} was replaced or restarted`,
+      {
+        detail: "Remaining connections to the previous server are closed.",
+      },
+    );
+    if (node === primaryOrMain(this.#state)) {
+      // The new server may lack the last commits, or have other OIDs.
+      this.changes?.clear("failover");
+      this.onExternalDdl(undefined);
+      this.sharedPools.clearLoginCache();
+    }
+    this.closeRetired();
+  }
+
+  closeRetired(): void {
+    for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
+    for (const { pool } of this.sharedPools.all()) pool.closeRetired();
+    this.#eachClient((client) => client.closeRetired());
+  }
+
+  /** Roles may have changed. */
+  invalidateAccess(): void {
+    this.accessValidator.invalidate();
+    this.sharedPools.invalidateAccess();
+    this.login.serverPasswords?.invalidate();
+  }
+
+  /** DDL ran elsewhere in a database (undefined: all). */
+  onExternalDdl(database: string | undefined): void {
+    this.relcache.invalidate(database);
+    this.#invalidateImplicitCode(database);
+  }
+
+  /** A trigger that one user creates also runs for the others. */
+  #invalidateImplicitCode(database: string | undefined): void {
+    for (const { pools } of this.sharedPools.all()) {
+      if (database === undefined || pools.database === database) pools.implicitCode.invalidate();
+    }
+  }
+
+  discard(set: BackendSet): void {
+    this.pool.remove(set);
+    set.close();
+  }
+
+  /**
+   * The node on which this pid serves a pgpool connection. If pids collide across hosts the primary
+   * wins, since clients see its pids.
+   */
+  nodeOfPid(pid: number): NodeId | undefined {
+    const preferred = primaryOrMain(this.#state);
+    let found: NodeId | undefined;
+    for (const { node, pid: processId } of this.serverProcesses()) {
+      if (processId !== pid) continue;
+      if (node === preferred) return preferred;
+      found ??= node;
+    }
+    return found ?? (this.server ? undefined : this.others?.nodeOfPid(pid));
+  }
+
+  /** The server processes of pgpool's connections. */
+  *serverProcesses(): Generator<{ readonly node: NodeId; readonly pid: number }> {
+    yield* this.sharedPools.processes();
+    for (const { backends } of this.#sets()) {
+      for (const backend of backends) {
+        if (backend === undefined || backend.closed) continue;
+        yield { node: backend.node, pid: backend.processId };
+      }
+    }
+  }
+
+  *#sets(): Generator<BackendSet> {
+    for (const { set, cluster } of this.clients.loggingIn) if (cluster === this && set !== undefined) yield set;
+    for (const { set, cluster } of this.clients.inSession) if (cluster === this) yield set;
+    for (const set of this.pool.idle()) if (set.cluster === this) yield set;
+  }
+
+  /** Undefined while memory_cache_enabled is off. */
+  get queryCache(): QueryCache | undefined {
+    return this.changes?.cachesResults ? this.changes : undefined;
+  }
+
+  terminateClientsOf(pools: UserPools, error: PgpoolError): void {
+    this.#eachClient((client) => client.leases?.pools === pools && client.terminate(error));
+  }
+
+  // ---------------------------------------------------------------- cluster changes
+
+  publish(published: ClusterState): void {
+    const before = this.#state;
+    const publishedBefore = this.draining.published;
+    const state = this.draining.viewOf(published);
+    this.#state = state;
+    if (this.untrackedWrites?.tryEnd(state))
+      this.#eachClient((client) => startWriteTracking(client.session, client, this));
+    this.writes.recordDelay(longestDelayMs(state));
+    // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
+    const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);
+    // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
+    const isPromoted = state.primary !== undefined && state.primary !== before.primary;
+    // At startup nothing has been read, so results in memcached stay valid.
+    const hasRead = (this.changes?.selects ?? 0) > 0;
+    if (hasMoved || (isPromoted && hasRead)) this.changes?.clear("failover");
+    const drained = goneNodes(before, state).filter(({ isDraining }) => isDraining);
+    const deposed = stalePrimaries(publishedBefore, published, this.config.backends);
+    const gone = [...drained, ...goneNodes(publishedBefore, published), ...deposed];
+    const unusable = this.pool.removeIdle((set) => set.cluster === this && !this.isUsable(set));
+    for (const set of unusable) set.close();
+    this.sharedPools.publish(state);
+    if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
+    for (const { id } of gone) this.slowStandbys.clear(id);
+    const joined = replicates(state)
+      ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
+      : [];
+    this.#eachClient((client) => client.clusterChanged(gone, joined));
+    if (needsRebalancing(before, state))
+      this.#eachClient(({ leases }) => leases?.rebalance("cluster"));
+    this.endpoints.clusterChanged(before);
+    for (const wake of this.#stateWaiters) wake();
+  }
+  readonly #stateWaiters = new Set<() => void>();
+
+  /** Resolves on the next cluster change or after `timeoutMs`. */
+  async stateChanged(timeoutMs: number): Promise<void> {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    const timer = setTimeout(resolve, clampDelay(timeoutMs));
+    this.#stateWaiters.add(resolve);
+    await promise;
+    clearTimeout(timer);
+    this.#stateWaiters.delete(resolve);
+  }
+
+  /** Called on becoming leader: recent writes through other pgpools are unknown. */
+  startCold(): void {
+    this.writes.startCold();
+    this.changes?.onExternalWrites();
+    const { track_table_mutation_cold_start_duration: duration } = this.config;
+    if (!this.rules.tracksWrites || duration === 0) return;
+    this.log.write("LOG", `track_table_mutation: global cold start for ${duration} ms`);
+  }
+
+  // ---------------------------------------------------------------- slow standbys
+
+  #logSlowStandby(node: NodeId, isSlow: boolean): void {
+    if (!isLiveIn(this.#state, node)) return;
+    const { hostname, port } = this.addressOf(node);
+    const text = isSlow
+      ? `DB node ${node} (${hostname}:${port}) is slow to accept connections: logins skip it until it responds`
+      : `DB node ${node} (${hostname}:${port}) is used for logins again`;
+    this.log.write(isSlow ? "WARNING" : "LOG", text);
+  }
+
+  // ---------------------------------------------------------------- reload and timers
+
+  /** Called when the process has a new configuration. */
+  reconfigure(): void {
+    const config = this.#currentConfig();
+    this.config = config;
+    this.login = this.#currentLogin();
+    this.rules = routingRules(config);
+    this.writes.configure(config);
+    this.changes?.configure({ ...config, read_consistency: this.readConsistency });
+  }
+
+  #currentConfig(): Config {
+    const { config } = this.#process;
+    return this.server === undefined ? config : standaloneConfig(config);
+  }
+
+  #currentLogin(): LoginDeps {
+    const { login } = this.#process;
+    if (this.server === undefined) return login;
+    const serverPasswords = this.#process.createAuthQuery?.({
+      addressOf: (node) => this.addressOf(node),
+      primary: () => primaryOrMain(this.#state),
+    });
+    return { ...login, serverPasswords, lastVerifier: this.#lastVerifier };
+  }
+  readonly #lastVerifier = {};
+
+  /** Called once a second. */
+  tick(): void {
+    this.changes?.tick();
+    this.snapshots.tick();
+    this.sharedPools.tick();
+    this.endpoints.tick();
+  }
+
+  stop(): void {
+    this.changes?.shared?.close();
+    this.slowStandbys.stop();
+  }
+}
+
+/** The maximum replication delay of live standbys that measure it by time. */
+function longestDelayMs(state: ClusterState): number {
+  let longest = 0;
+  for (const node of state.nodes) {
+    if (isLive(node) && node.delayByTime && node.delay > longest) longest = node.delay;
+  }
+  return longest / 1000;
+}
+
+const isLiveIn = (state: ClusterState, id: NodeId): boolean => {
+  const node = state.nodes[id];
+  return node !== undefined && isLive(node);
+};
+
+const goneNodes = (before: ClusterState, after: ClusterState) =>
+  after.nodes.filter((node) => !isLive(node) && isLiveIn(before, node.id));
+
+const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
+  primaryOrMain(before) !== primaryOrMain(after);
+

@@ -1,0 +1,70 @@
+/** The cluster of pgpool.conf and the standalone servers in use. */
+import { type StandaloneServer, standaloneState } from "../../core/cluster/standalone.ts";
+import type { EngineControl } from "../backend/engine_control.ts";
+import { ClusterEngine, type ClusterOptions, type ProcessServices } from "./cluster_engine.ts";
+
+/** An unused server is kept at least this long, with its caches and its list of failed hosts. */
+const SWEEP_TICKS = 60;
+
+/** A standalone server's failures must not reach the control plane, which has its own node 0. */
+const noControlPlane: EngineControl = {
+  connected() {},
+  suspect() {},
+  lost() {},
+  disagreed: async () => ({ kind: "refused", why: "a standalone server cannot be detached" }),
+  healthOf: () => ({ stats: undefined, isReachable: undefined }),
+};
+
+export class Clusters implements Iterable<ClusterEngine> {
+  readonly main: ClusterEngine;
+  readonly #process: ProcessServices;
+  readonly #standalone = new Map<string, ClusterEngine>();
+  /** The clusters requested since the last sweep. */
+  readonly #used = new Set<object | undefined>();
+  #ticks = 0;
+
+  constructor(process: ProcessServices, main: ClusterOptions) {
+    this.#process = process;
+    this.main = new ClusterEngine(process, main);
+  }
+
+  /** Undefined selects the cluster of pgpool.conf. */
+  of(server: StandaloneServer | undefined): ClusterEngine {
+    if (server === undefined) return this.main;
+    let cluster = this.#standalone.get(server.key);
+    if (cluster === undefined) {
+      const state = standaloneState(server, this.#process.timeOfDay());
+      cluster = new ClusterEngine(this.#process, { server, state, control: noControlPlane });
+      this.#standalone.set(server.key, cluster);
+    }
+    this.#used.add(cluster);
+    return cluster;
+  }
+
+  get hasStandalone(): boolean {
+    return this.#standalone.size > 0;
+  }
+
+  *[Symbol.iterator](): Iterator<ClusterEngine> {
+    yield this.main;
+    yield* this.#standalone.values();
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    for (const cluster of this) cluster.tick();
+    if (++this.#ticks % SWEEP_TICKS === 0 && this.hasStandalone) this.#discardUnused();
+  }
+
+  #discardUnused(): void {
+    const { clients, pool } = this.#process;
+    for (const users of [clients.loggingIn, clients.inSession, pool.idle()])
+      for (const { cluster } of users) this.#used.add(cluster);
+    for (const [key, cluster] of this.#standalone) {
+      if (this.#used.has(cluster) || !cluster.sharedPools.all().next().done) continue;
+      this.#standalone.delete(key);
+      cluster.stop();
+    }
+    this.#used.clear();
+  }
+}
