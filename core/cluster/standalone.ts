@@ -3,20 +3,14 @@
  * Sessions see it as a raw cluster of one node that is always up.
  */
 import { type ClusterState, nodeId } from "../base/state.ts";
+import type { PoolServer } from "../config/pools/resolve.ts";
 import type { Config } from "../config/schema.ts";
 
-export type StandaloneServer = {
-  readonly key: string;
-  readonly hosts: readonly string[];
-  readonly port: number;
-  readonly loadBalanceHosts: boolean;
-};
-
 /** For messages, SHOW and metrics. */
-export const serverName = ({ hosts, port }: StandaloneServer): string =>
+export const serverName = ({ hosts, port }: PoolServer): string =>
   `${hosts.join(",")}:${port}`;
 
-export const standaloneState = ({ hosts, port }: StandaloneServer, now: number): ClusterState => ({
+export const standaloneState = ({ hosts, port }: PoolServer, now: number): ClusterState => ({
   version: 0,
   mode: "raw",
   primary: undefined,

@@ -9,7 +9,8 @@ import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { stalePrimaries } from "../../core/cluster/primary_change.ts";
-import { serverName, type StandaloneServer, standaloneConfig } from "../../core/cluster/standalone.ts";
+import { serverName, standaloneConfig } from "../../core/cluster/standalone.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -88,14 +89,14 @@ export interface ProcessServices {
   readonly console: ConsoleHandler | undefined;
   readonly answer: LoginEngine["answer"];
   readonly redact: LoginEngine["redact"];
-  clusterOf(server: StandaloneServer | undefined): ClusterEngine;
+  clusterOf(server: PoolServer | undefined): ClusterEngine;
   cancel(key: CancelKey, log: Log): Promise<boolean>;
   broadcastInvalidation(analysis: PoolEffects): void;
   broadcastDdl(database: string | undefined, origin: ClusterEngine): void;
 }
 
 export type ClusterOptions = {
-  readonly server?: StandaloneServer;
+  readonly server?: PoolServer;
   readonly state: ClusterState;
   readonly control: EngineControl;
   readonly sharedResults?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
@@ -109,7 +110,7 @@ const LONG_SESSION_MS = 60_000;
 
 export class ClusterEngine implements LoginEngine {
   /** Undefined for the cluster of pgpool.conf. */
-  readonly server: StandaloneServer | undefined;
+  readonly server: PoolServer | undefined;
   readonly #hostList: HostList | undefined;
   config: Config;
   login: LoginDeps;
@@ -282,7 +283,7 @@ export class ClusterEngine implements LoginEngine {
     return this.#process.busyCount;
   }
 
-  clusterOf(server: StandaloneServer | undefined): ClusterEngine {
+  clusterOf(server: PoolServer | undefined): ClusterEngine {
     return this.#process.clusterOf(server);
   }
 
@@ -345,6 +346,16 @@ export class ClusterEngine implements LoginEngine {
     for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
     for (const { pool } of this.sharedPools.all()) pool.closeRetired();
     this.#eachClient((client) => client.closeRetired());
+  }
+
+  /** The names under which clients use a server's database. */
+  poolNamesOf(database: string): ReadonlySet<string> {
+    const names = new Set<string>();
+    for (const { identity } of this.#sets())
+      if (identity.database === database) names.add(identity.pool.name);
+    for (const { pools } of this.sharedPools.all())
+      if (pools.database === database) names.add(pools.name);
+    return names;
   }
 
   /** Roles may have changed. */

@@ -1,5 +1,6 @@
 /** The cluster of pgpool.conf and the standalone servers in use. */
-import { type StandaloneServer, standaloneState } from "../../core/cluster/standalone.ts";
+import { standaloneState } from "../../core/cluster/standalone.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import { ClusterEngine, type ClusterOptions, type ProcessServices } from "./cluster_engine.ts";
 
@@ -29,7 +30,7 @@ export class Clusters implements Iterable<ClusterEngine> {
   }
 
   /** Undefined selects the cluster of pgpool.conf. */
-  of(server: StandaloneServer | undefined): ClusterEngine {
+  of(server: PoolServer | undefined): ClusterEngine {
     if (server === undefined) return this.main;
     let cluster = this.#standalone.get(server.key);
     if (cluster === undefined) {

@@ -8,7 +8,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { AdminResponse } from "../../core/admin/response.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState } from "../../core/base/state.ts";
-import type { StandaloneServer } from "../../core/cluster/standalone.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -173,7 +173,7 @@ export class Engine implements ProcessServices {
     return this.clusters.main;
   }
 
-  clusterOf(server: StandaloneServer | undefined): ClusterEngine {
+  clusterOf(server: PoolServer | undefined): ClusterEngine {
     return this.clusters.of(server);
   }
 
@@ -207,7 +207,8 @@ export class Engine implements ProcessServices {
   /** Applies such an invalidation locally. It covers all clusters, since two addresses may lead to one server. */
   invalidatePools({ vacates, altersRoles }: PoolEffects): void {
     for (const database of vacates)
-      for (const name of this.#poolNamesOf(database)) this.expireConnections(name);
+      for (const cluster of this.clusters)
+        for (const name of cluster.poolNamesOf(database)) this.expireConnections(name);
     if (altersRoles) for (const cluster of this.clusters) cluster.invalidateAccess();
   }
 
@@ -215,16 +216,6 @@ export class Engine implements ProcessServices {
   broadcastDdl(database: string | undefined, origin: ClusterEngine): void {
     for (const cluster of this.clusters) if (cluster !== origin) cluster.onExternalDdl(database);
     this.#onDdl?.(database);
-  }
-
-  /** The names under which clients use a server's database. */
-  #poolNamesOf(database: string): ReadonlySet<string> {
-    const names = new Set<string>();
-    for (const { identity } of this.#sets())
-      if (identity.database === database) names.add(identity.pool.name);
-    for (const { pools } of this.sharedPools.all())
-      if (pools.database === database) names.add(pools.name);
-    return names;
   }
 
   /** Another engine ran DDL in a database (undefined: all). */

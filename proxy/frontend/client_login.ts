@@ -69,7 +69,8 @@ export interface LoginEngine extends LoginServices, ClientServices {
 const BLOCKED_POLL_MS = 250;
 
 export class ClientLogin implements ConnHandler {
-  readonly #engine: LoginEngine;
+  /** The cluster of pgpool.conf until the pool is known. */
+  #engine: LoginEngine;
   readonly conn: Conn;
   readonly source: ClientSource;
   readonly #log: Log;
@@ -170,6 +171,7 @@ export class ClientLogin implements ConnHandler {
 
   /** Returns false if the general path is needed. */
   #tryFastLogin(request: StartupRequest): boolean {
+    this.#engine = this.#engine.clusterOf(request.pool.server);
     const ready = tryFastLogin(this, request, this.#engine);
     if (ready === undefined) return this.#tryFastSharedLogin(request);
     this.#identify(request.client, request);
@@ -223,7 +225,7 @@ export class ClientLogin implements ConnHandler {
 
   /** Returns false when there is no session to serve: for a cancel request or an unknown protocol. */
   async #login(channel: Channel): Promise<boolean> {
-    const engine = this.#engine;
+    let engine = this.#engine;
     const first = await firstRequest(channel, engine.login.tls, this.#wasRefusedTls);
     if (first.kind === "cancel") {
       if (engine.config.log_client_messages) {
@@ -236,6 +238,8 @@ export class ClientLogin implements ConnHandler {
     const { request: startup } = first;
     const isConsole = isForConsole(startup, engine);
     const request = isConsole ? undefined : resolveRequest(engine.config, startup);
+    engine = engine.clusterOf(request?.pool.server);
+    this.#engine = engine;
     this.#identify(startup, request);
     // An operator may have to resume the clients for whom the shutdown waits.
     if (this.isDuringShutdown && !isConsole)

@@ -5,7 +5,8 @@ import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
-import { serverName, type StandaloneServer } from "../../core/cluster/standalone.ts";
+import { serverName } from "../../core/cluster/standalone.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
@@ -43,7 +44,7 @@ export const additionalLogin = ({
 
 export interface NodeOpener {
   /** Undefined for the cluster of pgpool.conf. */
-  readonly server?: StandaloneServer | undefined;
+  readonly server?: PoolServer | undefined;
   readonly config: Config;
   readonly draining: Pick<Draining, "isStillLive">;
   readonly backendDeps: BackendDeps;

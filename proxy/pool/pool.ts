@@ -10,7 +10,7 @@
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
-import type { StandaloneServer } from "../../core/cluster/standalone.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import type { LoginInfo } from "./access_validator.ts";
 
@@ -46,7 +46,7 @@ export class BackendSet {
   /** slot × max_pool + pool id. */
   position = -1;
   /** The cluster that released it. All clusters share the pool. */
-  cluster: { readonly server: StandaloneServer | undefined } | undefined;
+  cluster: { readonly server: PoolServer | undefined } | undefined;
 
   constructor(options: {
     readonly identity: SetIdentity;
