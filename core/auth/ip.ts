@@ -1,4 +1,4 @@
-/** IP address and netmask matching for pool_hba.conf. */
+/** Parses, formats and matches IP addresses and ranges. */
 
 /** 4 bytes for IPv4, 16 bytes for IPv6. */
 export type IpAddress = Uint8Array;
@@ -98,6 +98,35 @@ const isV4Mapped = (address: IpAddress): boolean =>
   address.subarray(0, 10).every((byte) => byte === 0) &&
   address[10] === 0xff &&
   address[11] === 0xff;
+
+/** RFC 5952 format. An IPv4-mapped IPv6 address becomes the IPv4 address. */
+export function formatIp(address: IpAddress): string {
+  if (address.length === 4 || isV4Mapped(address)) return address.subarray(-4).join(".");
+  const view = new DataView(address.buffer, address.byteOffset, address.length);
+  const groups = Array.from({ length: 8 }, (_, at) => view.getUint16(2 * at));
+  const zeros = longestZeros(groups);
+  const hex = (part: readonly number[]) => part.map((group) => group.toString(16)).join(":");
+  if (zeros.length < 2) return hex(groups);
+  return `${hex(groups.slice(0, zeros.start))}::${hex(groups.slice(zeros.start + zeros.length))}`;
+}
+
+function longestZeros(groups: readonly number[]): { start: number; length: number } {
+  let longest = { start: 0, length: 0 };
+  for (let start = 0; start < groups.length; start++) {
+    let length = 0;
+    while (groups[start + length] === 0) length++;
+    if (length > longest.length) longest = { start, length };
+  }
+  return longest;
+}
+
+/** Parses `address/bits` or a single address. Undefined for anything else. */
+export function parseCidr(text: string): IpRange | undefined {
+  const [, host = "", bits] = /^([^/]+)(?:\/(\d+))?$/.exec(text) ?? [];
+  const address = host.includes(":") ? parseIpv6(host) : parseIpv4(host);
+  const mask = address && maskOfBits(Number(bits ?? address.length * 8), address.length);
+  return address && mask && { address, mask };
+}
 
 /** The mask with `bits` leading ones, or undefined when the address has fewer bits. */
 export function maskOfBits(bits: number, size: number): Uint8Array | undefined {

@@ -268,10 +268,17 @@ export class StartupDecoder {
 /** An invalid length means that the peer speaks another protocol. It gets no response. */
 export class ForeignPacket extends ProtocolViolation {}
 
+/** The first four bytes of a PROXY protocol header, in versions 1 and 2. */
+const PROXY_SIGNATURES = [0x5052_4f58, 0x0d0a_0d0a];
+
 function startupPacketSize(bytes: Uint8Array, at: number): number {
   const length = int32At(bytes, at);
   const bodySize = length - LENGTH_SIZE;
   if (bodySize < STARTUP_BODY_SIZE_MIN || bodySize > STARTUP_BODY_SIZE_MAX) {
+    if (PROXY_SIGNATURES.includes(length)) {
+      const hint = "If this is a trusted load balancer, add it to proxy_protocol_addresses.";
+      throw new ForeignPacket("unexpected PROXY protocol header", { hint });
+    }
     throw new ForeignPacket("invalid length of startup packet", { detail: `length ${length}` });
   }
   return length;

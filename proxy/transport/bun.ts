@@ -67,7 +67,7 @@ export const bunTransport: Transport = {
 const noBytes = new Uint8Array(0);
 
 class BunConn implements Conn {
-  readonly peer: PeerAddress;
+  peer: PeerAddress;
   #tls: TlsInfo | undefined;
   #socket: BunSocket;
   /** `ending`: flushing queued data; new writes are ignored. */

@@ -85,7 +85,8 @@ export type TcpOptions = {
 };
 
 export interface Conn {
-  readonly peer: PeerAddress;
+  /** A PROXY protocol header replaces it with the original client's address. */
+  peer: PeerAddress;
   /** Undefined until TLS is established. */
   readonly tls: TlsInfo | undefined;
   /** The peer's UID on a Unix socket, if available. */

@@ -68,7 +68,7 @@ type Handshake = {
 };
 
 class NodeConn implements Conn {
-  readonly peer: PeerAddress;
+  peer: PeerAddress;
   #tls: TlsInfo | undefined;
   #socket: Socket;
   /** The underlying socket, which some runtimes do not close with the TLS socket. */

@@ -33,7 +33,7 @@ import { addressOf, libc } from "./libc.ts";
 const optionValue = new Int32Array(1);
 
 export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
-  readonly peer: PeerAddress;
+  peer: PeerAddress;
   readonly #socket: EpollSocket;
   readonly #descriptor: number;
   /**

@@ -1,5 +1,5 @@
 /** Encodes and decodes socket addresses: struct sockaddr_in, _in6 and _un (ip(7), unix(7)). */
-import { unmapIpv4 } from "../address.ts";
+import { formatIp } from "../../../core/auth/ip.ts";
 import type { PeerAddress } from "../conn.ts";
 import { AF_INET, AF_INET6, AF_UNIX } from "./layout.ts";
 
@@ -51,8 +51,7 @@ export function decodePeer(bytes: Uint8Array): PeerAddress | undefined {
   if (family === AF_INET)
     return { kind: "tcp", host: [bytes[4], bytes[5], bytes[6], bytes[7]].join("."), port };
   if (family !== AF_INET6) return undefined;
-  const groups = Array.from({ length: 8 }, (_, at) => pairOf(bytes[8 + 2 * at], bytes[9 + 2 * at]));
-  return { kind: "tcp", host: unmapIpv4(textOf(groups)), port };
+  return { kind: "tcp", host: formatIp(bytes.subarray(8, 24)), port };
 }
 
 const pairOf = (high = 0, low = 0): number => high * 256 + low;
@@ -70,27 +69,4 @@ function groupOf(text: string): readonly number[] {
   if (!text.includes(".")) return [Number.parseInt(text, 16)];
   const [a = 0, b = 0, c = 0, d = 0] = text.split(".").map(Number);
   return [a * 256 + b, c * 256 + d];
-}
-
-/** RFC 5952 format, with dotted notation for ::ffff:0:0/96. */
-function textOf(groups: readonly number[]): string {
-  const isMapped = groups.slice(0, 5).every((group) => group === 0) && groups[5] === 0xffff;
-  if (isMapped) {
-    const bytes = groups.slice(6).flatMap((group) => [group >> 8, group & 255]);
-    return `::ffff:${bytes.join(".")}`;
-  }
-  const zeros = longestZeros(groups);
-  const hex = (part: readonly number[]) => part.map((group) => group.toString(16)).join(":");
-  if (zeros.length < 2) return hex(groups);
-  return `${hex(groups.slice(0, zeros.start))}::${hex(groups.slice(zeros.start + zeros.length))}`;
-}
-
-function longestZeros(groups: readonly number[]): { start: number; length: number } {
-  let longest = { start: 0, length: 0 };
-  for (let start = 0; start < groups.length; start++) {
-    let length = 0;
-    while (groups[start + length] === 0) length++;
-    if (length > longest.length) longest = { start, length };
-  }
-  return longest;
 }
