@@ -1,5 +1,6 @@
 /** Cross-parameter validation. A violation prevents startup or reload. */
 
+import { parseCidr } from "../auth/ip.ts";
 import { ConfigError } from "../base/errors.ts";
 import { INDEX_MAX } from "./parameters/param.ts";
 import type { ParamName } from "./parameters/params.ts";
@@ -38,6 +39,7 @@ export function findViolations(config: Config): readonly Violation[] {
     spareRule,
     cacheRule,
     httpRule,
+    proxyProtocolRule,
     poolModeRule,
     sourceRule,
     promoterRule,
@@ -74,6 +76,16 @@ const violation = (
   message: string,
   detail?: string,
 ): Violation => ({ parameter, error: new ConfigError(message, { detail }) });
+
+function proxyProtocolRule(config: Config): Violation | undefined {
+  const invalid = config.proxy_protocol_addresses.find((text) => parseCidr(text) === undefined);
+  if (invalid === undefined) return undefined;
+  return violation(
+    "proxy_protocol_addresses",
+    `invalid address "${invalid}" in proxy_protocol_addresses`,
+    "Use IP addresses or CIDR ranges, such as 10.0.1.0/28, separated by commas.",
+  );
+}
 
 function watchdogRule(config: Config): Violation | undefined {
   const { pgpoolNodeId: id } = config;

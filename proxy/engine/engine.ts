@@ -13,6 +13,7 @@ import type { Config } from "../../core/config/schema.ts";
 import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
+import { withPeerId } from "../../core/wire/peer_keys.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendDeps } from "../backend/backend.ts";
 import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
@@ -122,7 +123,9 @@ export class Engine implements ProcessServices {
   readonly #onDdl: EngineOptions["onDdl"];
   readonly #onPoolEffects: EngineOptions["onPoolEffects"];
   readonly #hasClientsElsewhere: () => boolean;
-  readonly cancelKeys = new CancelKeys<Cancellable>(randomBytes);
+  readonly cancelKeys = new CancelKeys<Cancellable>((size) =>
+    withPeerId(randomBytes(size), this.config.peer_id),
+  );
   isClosing = false;
   readonly #compiledCode = new CompiledCode();
   #ticker: ReturnType<typeof setInterval> | undefined;
@@ -253,10 +256,7 @@ export class Engine implements ProcessServices {
   async cancel(key: CancelKey, log = this.log): Promise<boolean> {
     const client = this.cancelKeys.holderOf(key);
     await client?.cancel(log);
-    if (client !== undefined || (await this.#cancelElsewhere?.(key)) === true) return true;
-    const { processId, secretKey } = key;
-    log.write("LOG", `invalid cancel key: pid:${processId} keylen:${secretKey.length}`);
-    return false;
+    return client !== undefined || (await this.#cancelElsewhere?.(key)) === true;
   }
 
   // ---------------------------------------------------------------- reload and timers

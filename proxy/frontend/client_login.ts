@@ -29,6 +29,7 @@ import type { UserPools } from "../transaction_pool/user_pools.ts";
 import { Channel, ChannelClosed } from "../transport/channel.ts";
 import type { Conn, ConnHandler, PeerAddress } from "../transport/conn.ts";
 import { requireFreeDescriptor } from "../util/resource_exhaustion.ts";
+import { handleCancelRequest } from "./cancel_request.ts";
 import { Client, type ClientServices } from "./client.ts";
 import { ClientSource, clientSuffix, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
@@ -37,6 +38,7 @@ import { type FastLogin, sharedAccessFor, tryFastLogin } from "./fast_login.ts";
 import { originOf } from "./login_delays.ts";
 import { rejectClient, sqlstateOf } from "./login_refusal.ts";
 import { resolveRequest } from "./pool_request.ts";
+import { isLoadBalancer, readProxyHeader } from "./proxy_header.ts";
 import { beginLogin, openSet } from "./server_logins.ts";
 import { allNodesDown } from "./session_start.ts";
 import { rejectUnlisted } from "./unlisted_database.ts";
@@ -135,20 +137,37 @@ export class ClientLogin implements ConnHandler {
 
   /** Called on accept. The login starts with the first packet. */
   begin(): void {
+    const { conn } = this;
+    conn.handler = this;
+    if (isLoadBalancer(conn.peer, this.#engine.config.proxy_protocol_addresses)) {
+      readProxyHeader(
+        conn,
+        (rest) => this.#accept(rest),
+        (error) => this.#refuse(error),
+      );
+    } else this.#accept(undefined);
+  }
+
+  /** `received` arrived together with a PROXY protocol header. */
+  #accept(received: Uint8Array | undefined): void {
     const { config, others } = this.#engine;
-    this.conn.handler = this;
-    if (!usesTransactionPooling(config) && this.#isFull) {
+    const needsSlot = !usesTransactionPooling(config) && this.#isFull;
+    if (needsSlot) {
       if (others === undefined) {
         this.#refuse(onlyReservedLeft());
         return;
       }
       this.conn.pause();
       this.#findSlot().then(
-        () => this.conn.resume(),
+        () => {
+          this.conn.resume();
+          if (received !== undefined) this.conn.handler.onData(received);
+        },
         (error) => this.terminate(error),
       );
     }
     if (config.log_connections) logConnection(this.#log, this.peer);
+    if (received !== undefined && !needsSlot) this.onData(received);
   }
 
   /** Tries the fast path. Most drivers send an SSLRequest first. */
@@ -227,13 +246,7 @@ export class ClientLogin implements ConnHandler {
   async #login(channel: Channel): Promise<boolean> {
     let engine = this.#engine;
     const first = await firstRequest(channel, engine.login.tls, this.#wasRefusedTls);
-    if (first.kind === "cancel") {
-      if (engine.config.log_client_messages) {
-        const detail = `process id: ${first.processId}`;
-        this.#log.write("LOG", "Cancel message from frontend.", { detail });
-      }
-      await engine.cancel(first, this.#log);
-    }
+    if (first.kind === "cancel") await handleCancelRequest(engine, first, this.#log);
     if (first.kind !== "session") return false;
     const { request: startup } = first;
     const isConsole = isForConsole(startup, engine);

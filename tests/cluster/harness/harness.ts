@@ -93,6 +93,7 @@ const needs = {
   shellcheck: () => runs("shellcheck", "--version"),
   openssl: () => runs("openssl", "version"),
   gcc: async () => findProgram("gcc") !== undefined,
+  haproxy: async () => findProgram("haproxy") !== undefined,
   slapd: async () => findProgram("slapd") !== undefined,
   etcd: async () => findProgram("etcd") !== undefined && findProgram("etcdctl") !== undefined,
   "PAM (as root)": async () => userInfo().uid === 0 && pamProblem() === undefined,
