@@ -4,7 +4,8 @@ import { PgpoolError } from "../base/errors.ts";
 
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],
-  ...["databases", "users", "lists", "config", "version", "state", "mem", "dns_hosts", "help"],
+  ...["databases", "users", "lists", "config", "version", "state", "mem", "dns_hosts"],
+  ...["peers", "help"],
 ] as const;
 export type ConsoleShow = (typeof consoleShows)[number];
 
@@ -84,7 +85,7 @@ function parseOtherCommand(name: string, argument: string | undefined): ConsoleC
 
 export const CONSOLE_HELP = `
 \tSHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
-\tSHOW LISTS|MEM|STATE|DNS_HOSTS
+\tSHOW LISTS|MEM|STATE|DNS_HOSTS|PEERS
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
 \tRELOAD
 \tPAUSE [<db>]

@@ -3,9 +3,10 @@
 import { primaryOrMain } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
 import { productVersion } from "../base/version.ts";
+import { INT_MAX } from "../config/parameters/param.ts";
 import { findParam } from "../config/parameters/params.ts";
+import { resolvePool } from "../config/pools/resolve.ts";
 import { defaultText } from "../config/sample.ts";
-import { poolModeOf } from "../config/schema.ts";
 import { clientsOf, connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ConsoleShow } from "./console_command.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
@@ -60,10 +61,16 @@ const shows: {
   stats_averages: statsAverages,
   totals,
   databases,
-  users: (view) =>
+  users,
+  peers: ({ config }) =>
     table(
-      texts("name", "pool_mode"),
-      distinct(poolKeys(view).map(({ user }) => user)).map((user) => [user, undefined]),
+      [...int4s("peer_id"), ...texts("host"), ...int4s("port", "pool_size")],
+      [...(config.pools?.peers ?? [])].map(([id, { host, port, pool_size }]) => [
+        id,
+        host,
+        port,
+        pool_size ?? config.default_pool_size,
+      ]),
     ),
   lists,
   config: (view) => table(texts("key", "value", "default", "changeable"), settings(view)),
@@ -201,18 +208,34 @@ function pooledServers(view: AdminView): readonly Server[] {
 
 type PoolKey = { readonly database: string; readonly user: string };
 
+/** The clients of an entry with a forced user share that user's pool. */
+const withServerUsers = <T extends PoolKey>(
+  { config }: AdminView,
+  all: readonly T[],
+): readonly T[] =>
+  config.pools === undefined
+    ? all
+    : all.map((each) => ({ ...each, user: resolvePool(config, each)?.user ?? each.user }));
+
+const connectionCount = (all: ReturnType<typeof connectionsOf> = []): number =>
+  all.reduce((sum, { inUse, idle }) => sum + inUse + idle, 0);
+
 /** Every database/user pair with connections or clients. PgBouncer calls such a pair a pool. */
 function poolKeys(view: AdminView): readonly PoolKey[] {
   const found = new Map<string, PoolKey>();
-  const all = [...connectionsOf(view), ...clientsOf(view), ...view.waiting()];
+  const all = withServerUsers(view, [
+    ...connectionsOf(view),
+    ...clientsOf(view),
+    ...view.waiting(),
+  ]);
   for (const { database, user } of all) found.set(`${database}\0${user}`, { database, user });
   return [...found.keys()].sort().map((key) => found.get(key) as PoolKey);
 }
 
 function pools(view: AdminView, { now }: ConsoleInfo): Table {
-  const connections = connectionsOf(view);
-  const all = clientsOf(view);
-  const waiting = waitersOf(view, now);
+  const connections = withServerUsers(view, connectionsOf(view));
+  const all = withServerUsers(view, clientsOf(view));
+  const waiting = withServerUsers(view, waitersOf(view, now));
   const rows = poolKeys(view).map(({ database, user }): Row => {
     const isInPool = (each: PoolKey) => each.database === database && each.user === user;
     const matching = connections.filter(isInPool);
@@ -232,7 +255,7 @@ function pools(view: AdminView, { now }: ConsoleInfo): Table {
         0,
       ],
       ...[Math.floor(longest / 1000), Math.round(longest % 1000) * 1000],
-      poolModeOf(view.config, { database, user }),
+      resolvePool(view.config, { database, user })?.mode,
     ];
   });
   const schema: Schema = [
@@ -245,38 +268,43 @@ function pools(view: AdminView, { now }: ConsoleInfo): Table {
   return table(schema, rows);
 }
 
-/** Databases used since startup, or paused or disabled by an operator. */
+/** Databases in pools_file, used since startup, or paused or disabled by an operator. */
 const databaseNames = (view: AdminView): readonly string[] =>
   distinct([
     ...view.times().databases.keys(),
     ...poolKeys(view).map(({ database }) => database),
     ...view.gate.named,
+    ...[...(view.config.pools?.databases.keys() ?? [])].filter((name) => name !== "*"),
+  ]);
+
+const userNames = (view: AdminView): readonly string[] =>
+  distinct([
+    ...[...poolKeys(view), ...clientsOf(view)].map(({ user }) => user),
+    ...(view.config.pools?.users.keys() ?? []),
   ]);
 
 function databases(view: AdminView): Table {
   const { cluster, config, gate } = view;
   const target = primaryOrMain(cluster);
   const { hostname, port } = (target === undefined ? undefined : cluster.nodes[target]) ?? {};
-  const all = connectionsOf(view);
-  const rows = databaseNames(view).map((name): Row => {
-    const matching = all.filter(({ database }) => database === name);
-    const connections = matching.reduce((sum, { inUse, idle }) => sum + inUse + idle, 0);
-    const mode = config.poolModes.database.get(name);
-    const size =
-      (mode ?? config.pool_mode) === "session"
-        ? config.num_init_children
-        : config.default_pool_size;
-    return [
-      ...[name, hostname, port, name, undefined, size, config.min_pool_size],
-      ...[config.reserve_pool_size, mode],
-      ...[
-        config.max_db_connections,
-        connections,
-        Number(gate.isPaused(name)),
-        Number(gate.isDisabled(name)),
-      ],
-      config.reserve_pool_size,
+  const connections = Map.groupBy(connectionsOf(view), ({ database }) => database);
+  const connected = Map.groupBy(clientsOf(view), ({ database }) => database);
+  const rows = databaseNames(view).flatMap((name): readonly Row[] => {
+    const pool = resolvePool(config, { database: name, user: "" });
+    if (pool === undefined) return [];
+    const { server } = pool;
+    const entry = config.pools?.databases.get(name) ?? config.pools?.databases.get("*");
+    const size = pool.mode === "session" && !pool.isListed ? config.num_init_children : pool.size;
+    const row = [
+      ...[name, server?.hosts.join(",") ?? hostname, server?.port ?? port, pool.dbname],
+      ...[entry?.user, size === INT_MAX ? 0 : size, pool.minSize, pool.reserveSize],
+      entry?.pool_mode ?? config.poolModes.database.get(name),
+      ...[pool.maxDbConnections, connectionCount(connections.get(name))],
+      ...[Number(gate.isPaused(name)), Number(gate.isDisabled(name)), pool.reserveSize],
+      ...[Math.round(pool.serverLifetime), entry?.load_balance_hosts],
+      ...[pool.maxDbClientConnections, connected.get(name)?.length ?? 0],
     ];
+    return [row];
   });
   const schema: Schema = [
     ...texts("name", "host"),
@@ -285,8 +313,33 @@ function databases(view: AdminView): Table {
     ...int4s("pool_size", "min_pool_size", "reserve_pool"),
     ...texts("pool_mode"),
     ...int4s("max_connections", "current_connections", "paused", "disabled"),
-    // For old exporters, which read this column of PgBouncer 1.7 and earlier.
-    ...int4s("reserve_pool_size"),
+    // Columns that PgBouncer added after 1.18.
+    ...int4s("reserve_pool_size", "server_lifetime"),
+    ...texts("load_balance_hosts"),
+    ...int4s("max_client_connections", "current_client_connections"),
+  ];
+  return table(schema, rows);
+}
+
+function users(view: AdminView): Table {
+  const { config } = view;
+  const connections = Map.groupBy(withServerUsers(view, connectionsOf(view)), ({ user }) => user);
+  const connected = Map.groupBy(clientsOf(view), ({ user }) => user);
+  const rows = userNames(view).map((name): Row => {
+    const entry = config.pools?.users.get(name) ?? {};
+    return [
+      ...[name, entry.pool_mode ?? config.poolModes.user.get(name)],
+      ...[entry.pool_size, entry.reserve_pool_size],
+      entry.max_user_connections || config.max_user_connections,
+      connectionCount(connections.get(name)),
+      entry.max_user_client_connections || config.max_user_client_connections,
+      connected.get(name)?.length ?? 0,
+    ];
+  });
+  const schema: Schema = [
+    ...texts("name", "pool_mode", "pool_size", "reserve_pool_size"),
+    ...int4s("max_user_connections", "current_connections"),
+    ...int4s("max_user_client_connections", "current_client_connections"),
   ];
   return table(schema, rows);
 }
@@ -303,7 +356,7 @@ function lists(view: AdminView): Table {
     ],
     [
       ["databases", databaseNames(view).length],
-      ["users", distinct(poolKeys(view).map(({ user }) => user)).length],
+      ["users", userNames(view).length],
       ["pools", poolKeys(view).length],
       ["free_clients", processes.length - used],
       ["used_clients", used + view.pooledClients().length],

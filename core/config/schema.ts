@@ -106,12 +106,3 @@ export type Config = Scalars & {
   /** The original text of each list parameter, which SHOW prints. */
   readonly listsAsWritten: { readonly [name: string]: string };
 };
-
-/** A per-user setting takes precedence over a per-database one. */
-export function poolModeOf(
-  config: Config,
-  client: { readonly user: string; readonly database: string },
-): PoolMode {
-  const { user, database } = config.poolModes;
-  return user.get(client.user) ?? database.get(client.database) ?? config.pool_mode;
-}

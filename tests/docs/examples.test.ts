@@ -24,7 +24,12 @@ describe("pgpool.conf", () => {
     // Most examples leave the servers out.
     const server =
       "\nbackend_hostname0 = 'there'\nbackend_port0 = 5432\nbackend_data_directory0 = '/data'\n";
-    const files: { readonly [path: string]: string } = { "/etc/pgpool.conf": text + server };
+    const files: { readonly [path: string]: string } = /^\[(databases|users|peers)\]/m.test(text)
+      ? {
+          "/etc/pgpool.conf": `pools_file = 'pools.ini'${server}`,
+          "/etc/pools.ini": `[databases]\n${text}`,
+        }
+      : { "/etc/pgpool.conf": text + server, "/etc/pools.ini": "[databases]" };
     const readFile = (path: string) => files[path] ?? "0"; // pgpool_node_id
     try {
       const loaded = loadConfig({ file: "/etc/pgpool.conf", readFile, osHostname: "here" });
