@@ -9,6 +9,7 @@ import { findLoginBlocker } from "../../core/config/login_blocker.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
+import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
 import type { BackendAuthMethod, BackendDeps } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { BackendTlsFailed } from "../../proxy/backend/backend_tls.ts";
@@ -122,9 +123,10 @@ async function checkAuthQuery(
     password: deps.config().auth_password,
   };
   try {
-    const rows = await withBackend(deps, backend.id, login, timeoutOf(backend), (open) =>
-      queryRows(open, sql, undefined, [user]),
-    );
+    const rows = await withBackend(deps, backend.id, login, timeoutOf(backend), async (open) => {
+      await applyRoleSearchPath(open, sql);
+      return await queryRows(open, sql, undefined, [user]);
+    });
     if (rows[0]?.[0] === user && rows[0].length > 1)
       return { severity: "LOG", message: `auth_query succeeded on ${where}` };
     // A lookup function may exclude privileged roles on purpose, so this proves no outage.

@@ -38,11 +38,16 @@ const optionSpecs: ReadonlyMap<string, OptionSpec> = new Map<string, OptionSpec>
   ["map", { methods: ["ident", "peer", "cert"] }],
   ["clientcert", { methods: hbaMethods }],
   ["clientname", { methods: hbaMethods }],
+  ["known_user", { methods: ["trust", "password", "cert", "peer", "ident"] }],
   ["backend_use_passwd", { methods: ["ldap", "pam"] }],
 ]);
 
 export const isHbaOption = (name: string | undefined): boolean =>
   name !== undefined && optionSpecs.has(name);
+
+/** Whether the user must be in pool_passwd or be returned by auth_query. */
+export const requiresKnownUser = (options: HbaOptions): boolean =>
+  options.get("known_user") === "1";
 
 type HbaOption = { readonly name: string; readonly value: string };
 
@@ -69,6 +74,9 @@ export function hbaOptionProblem(
   }
   if (spec.values?.test(value) === false) {
     return { message: `invalid LDAP port number: "${value}"`, fatal: true };
+  }
+  if (name === "known_user" && value !== "0" && value !== "1") {
+    return { message: `invalid value for known_user: "${value}" (use 0 or 1)`, fatal: true };
   }
   if (name === "ldapscheme" && value !== "ldap" && value !== "ldaps") {
     return { message: `invalid ldapscheme value: "${value}"`, fatal: false };

@@ -137,7 +137,8 @@ function lineWarning(line: string, fields: readonly string[]): Warning | undefin
     };
   }
   const stored = parseStoredPassword(password);
-  if (stored.kind === "unusable") {
+  // An empty TEXT entry lists a user without a password, for the rule option known_user.
+  if (stored.kind === "unusable" && password !== "TEXT") {
     return { message: "invalid password format", hint: RECREATE_HINT };
   }
   if (stored.kind === "md5" && !/^[0-9a-f]{32}$/.test(stored.hash)) {

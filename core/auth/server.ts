@@ -59,6 +59,8 @@ export type ClientLogin = {
    * existing ones.
    */
   readonly fromAuthQuery?: boolean | undefined;
+  /** auth_query returned this user without a password. */
+  readonly isPasswordless?: boolean | undefined;
   /** Random per login: a 4-byte MD5 salt and an 18-byte Base64 SCRAM nonce. */
   readonly md5Salt: Uint8Array;
   readonly scramNonce: string;

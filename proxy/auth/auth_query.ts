@@ -22,12 +22,15 @@ import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { BackendTlsFailed } from "../backend/backend_tls.ts";
 import { openAs, type ProbeDeps, reasonOf } from "../backend/connection.ts";
+import { applyRoleSearchPath } from "./search_path.ts";
 
 /** A user's password as stored on the server. */
 export type AuthQueryResult = {
   readonly credential: Credential | undefined;
   /** Why there is no credential, for the log. */
   readonly problem?: string | undefined;
+  /** The user exists, but has no valid password. */
+  readonly isPasswordless?: boolean | undefined;
   /** The error to send to the client after a transient failure. */
   readonly outage?: AuthQueryUnavailable | BackendTlsFailed | undefined;
 };
@@ -265,7 +268,7 @@ export class ResultCache<Result> {
 }
 
 /** Fixed so that a database owner cannot shadow built-in functions or catalogs. */
-const SEARCH_PATH = "pg_catalog, public";
+const SEARCH_PATH = "pg_catalog";
 const TIMEOUT_MS = 10_000;
 /** Shorter than the time DROP DATABASE waits for other sessions. */
 const IDLE_TIMEOUT_MS = 2000;
@@ -328,6 +331,10 @@ class LookupConnection {
       }
     }
     this.#backend = await this.#open();
+    await applyRoleSearchPath(this.#backend, this.#sql, TIMEOUT_MS).catch((error: unknown) => {
+      this.#close();
+      throw error;
+    });
     try {
       return await this.#query(this.#backend, user);
     } catch (error) {
@@ -364,7 +371,8 @@ function parseRow(row: Row | undefined, user: string): AuthQueryResult {
     return noCredential(`auth_query did not return the name and password of user "${user}"`);
   }
   if (password === undefined || password === "") {
-    return noCredential(`user "${user}" has no password, or one that has expired`);
+    const problem = `user "${user}" has no password, or one that has expired`;
+    return { ...noCredential(problem), isPasswordless: true };
   }
   return { credential: credentialOf(password) };
 }

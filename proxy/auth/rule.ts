@@ -1,9 +1,11 @@
 /** Authenticates a client by its rule in pool_hba.conf. */
 
+import { uncheckedPassword } from "../../core/auth/access.ts";
 import type { AuthExchange } from "../../core/auth/exchange.ts";
 import type { HbaRule } from "../../core/auth/hba.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { type HbaLookupResult, ruleLocation } from "../../core/auth/hba_match.ts";
+import { requiresKnownUser } from "../../core/auth/hba_options.ts";
 import { identMapAllows } from "../../core/auth/ident_map.ts";
 import { commonNameMatches } from "../../core/auth/password.ts";
 import {
@@ -41,7 +43,9 @@ export async function authenticateByRule(context: RuleContext): Promise<ClientPr
   const { rule } = context;
   try {
     checkCertificate(context);
-    return await proofFor(context);
+    const proof = await proofFor(context);
+    checkKnownUser(context);
+    return proof;
   } catch (error) {
     if (!(error instanceof AuthenticationFailed)) throw error;
     throw withRule(error, rule);
@@ -80,6 +84,15 @@ async function proofByPassword(context: RuleContext): Promise<ClientProof> {
   // The server password may differ unless backend_use_passwd is set.
   const isSame = rule.options.get("backend_use_passwd") === "1";
   return isSame ? { kind: "verified", password } : { kind: "trusted" };
+}
+
+/** Runs after the password prompt, so that an unknown user looks like a wrong password. */
+function checkKnownUser(context: RuleContext): void {
+  const { rule, login } = context;
+  if (!requiresKnownUser(rule.options) || login.credential !== undefined) return;
+  const reason = login.passwordProblem ?? `pool_passwd has no entry for "${login.user}"`;
+  if (rule.method === "password") throw uncheckedPassword(new AuthenticationFailed(reason));
+  if (login.isPasswordless !== true) throw refusal(context, reason);
 }
 
 /** Enforces `clientcert`, which is valid with any method. */
