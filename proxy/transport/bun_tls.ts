@@ -4,7 +4,13 @@ import type { Socket, TLSOptions } from "bun";
 import { channelBindingHash, subjectCommonName } from "./certificate.ts";
 import type { ClientTls, ServerTls, TlsInfo } from "./conn.ts";
 import { subjectDistinguishedName } from "./distinguished_name.ts";
-import { CertificateRejected, postgresqlAlpn, secureOptionsOf, tlsFailure } from "./handshake.ts";
+import {
+  CertificateRejected,
+  postgresqlAlpn,
+  protocolOptionsOf,
+  secureOptionsOf,
+  tlsFailure,
+} from "./handshake.ts";
 
 type TlsSocket = Pick<
   Socket<unknown>,
@@ -113,6 +119,8 @@ export function clientOptions(options: ClientTls): TLSOptions {
     ...(options.crl === undefined ? {} : { crl: options.crl }),
     ...(options.cert === undefined ? {} : { cert: options.cert }),
     ...(options.key === undefined ? {} : { key: options.key }),
+    ...(options.ciphers === undefined ? {} : { ciphers: options.ciphers }),
+    secureOptions: protocolOptionsOf(options),
     serverName: options.serverName ?? "", // if omitted, Bun sends the IP address
     ...(options.isDirect === true ? { ALPNProtocols: ALPN_NAMES } : {}),
   };

@@ -39,6 +39,7 @@ export type ServerTls = {
   readonly ca?: string | undefined;
   readonly crl?: string[] | undefined;
   readonly ciphers?: string | undefined;
+  readonly requiresTls13?: boolean | undefined;
   readonly honorCipherOrder?: boolean | undefined;
   readonly ecdhCurve?: string | undefined;
   /** Certificate hash for channel binding (`channelBindingHash`). */
@@ -55,6 +56,8 @@ export type ClientTls = {
   readonly crl?: string[] | undefined;
   readonly cert?: string | undefined;
   readonly key?: string | undefined;
+  readonly ciphers?: string | undefined;
+  readonly requiresTls13?: boolean | undefined;
   /** When set the certificate must also be for this name (verify-full). */
   readonly verifyName?: string | undefined;
   /** Sent as SNI. */

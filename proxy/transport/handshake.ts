@@ -6,13 +6,18 @@ import type { ClientTls, ServerTls } from "./conn.ts";
 /** The ALPN name PostgreSQL registered (protocol chapter, "SSL Session Encryption"). */
 export const postgresqlAlpn = "postgresql";
 
+/** The TLS library already disables versions before 1.2. */
+export const protocolOptionsOf = ({ requiresTls13 }: ClientTls | ServerTls): number =>
+  requiresTls13 === true ? constants.SSL_OP_NO_TLSv1_2 : 0;
+
 /**
  * Server-side TLS flags. As in PostgreSQL, session resumption is disabled: the client would not get
  * the certificate it needs for channel binding, and its own would not be verified again.
  */
-export const secureOptionsOf = ({ honorCipherOrder }: ServerTls): number =>
+export const secureOptionsOf = (tls: ServerTls): number =>
   constants.SSL_OP_NO_TICKET |
-  (honorCipherOrder === true ? constants.SSL_OP_CIPHER_SERVER_PREFERENCE : 0);
+  protocolOptionsOf(tls) |
+  (tls.honorCipherOrder === true ? constants.SSL_OP_CIPHER_SERVER_PREFERENCE : 0);
 
 /** A runtime-independent handshake error, with the original as its cause. */
 export function tlsFailure(cause: Error | null): Error {

@@ -34,6 +34,7 @@ import {
   CertificateRejected,
   plainBytesBeforeTls,
   postgresqlAlpn,
+  protocolOptionsOf,
   secureOptionsOf,
   tlsFailure,
 } from "./handshake.ts";
@@ -412,6 +413,8 @@ function clientOptions(options: ClientTls) {
     crl: options.crl,
     cert: options.cert,
     key: options.key,
+    ciphers: options.ciphers,
+    secureOptions: protocolOptionsOf(options),
     servername: options.serverName,
     ...(options.isDirect === true && { ALPNProtocols: [postgresqlAlpn] }),
   };

@@ -25,7 +25,7 @@ export type TlsConfig = Pick<
   | "ssl_prefer_server_ciphers"
   | "ssl_ecdh_curve"
 > &
-  Partial<Pick<Config, Extract<keyof Config, `backend_ssl${string}`>>>;
+  Partial<Pick<Config, Extract<keyof Config, `backend_ssl${string}`> | "ssl_min_protocol_version">>;
 
 export type TlsExtras = {
   /** The output of ssl_passphrase_command, without the trailing newline. */
@@ -58,6 +58,7 @@ export function serverTlsOf(
         ? undefined
         : revocationListsOf(textOf(config, "ssl_crl_file", readFile)),
     ciphers: config.ssl_ciphers || undefined,
+    requiresTls13: requiresTls13(config, "ssl_min_protocol_version"),
     honorCipherOrder: config.ssl_prefer_server_ciphers,
     ecdhCurve: config.ssl_ecdh_curve || undefined,
     rejectionMessage,
@@ -120,7 +121,28 @@ export function backendTlsOf(
   const crl = config.backend_sslcrl ? backendCrlsOf(config, readFile, ca) : undefined;
   const pair =
     config.backend_sslcert || config.backend_sslkey ? backendPairOf(config, readFile) : {};
-  return { mode, isDirect, sendsSni: config.backend_sslsni !== false, ca, crl, ...pair };
+  return {
+    ...{ mode, isDirect, sendsSni: config.backend_sslsni !== false, ca, crl, ...pair },
+    ciphers: backendCiphersOf(config),
+    requiresTls13: requiresTls13(config, "backend_ssl_min_protocol_version"),
+  };
+}
+
+function requiresTls13(config: TlsConfig, parameter: Parameter): boolean {
+  if (config[parameter] !== "TLSv1.3") return false;
+  if ("Deno" in globalThis) throw parameterError(config, parameter, "not supported under Deno");
+  return true;
+}
+
+function backendCiphersOf(config: TlsConfig): string | undefined {
+  const ciphers = config.backend_ssl_ciphers;
+  if (!ciphers) return undefined;
+  try {
+    createSecureContext({ ciphers });
+  } catch (error) {
+    throw parameterError(config, "backend_ssl_ciphers", error);
+  }
+  return ciphers;
 }
 
 const BACKEND_FILES = [

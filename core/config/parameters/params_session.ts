@@ -310,6 +310,21 @@ export const sslParams = {
     since: "0.1",
     brief: "TLS negotiation with servers; direct requires PostgreSQL 17 or later",
   },
+  backend_ssl_min_protocol_version: {
+    type: "enum",
+    initial: "TLSv1.2",
+    values: ["TLSv1.2", "TLSv1.3"],
+    context: "reload",
+    since: "0.3",
+    brief: "Minimum TLS version for server connections; needs backend_sslmode",
+  },
+  backend_ssl_ciphers: {
+    type: "string",
+    initial: "",
+    context: "reload",
+    since: "0.3",
+    brief: "Ciphers offered to servers up to TLS 1.2; needs backend_sslmode",
+  },
   ssl_key: {
     type: "string",
     initial: "",
@@ -340,6 +355,14 @@ export const sslParams = {
     context: "reload",
     since: "4.2",
     brief: "Certificate revocation list",
+  },
+  ssl_min_protocol_version: {
+    type: "enum",
+    initial: "TLSv1.2",
+    values: ["TLSv1.2", "TLSv1.3"],
+    context: "reload",
+    since: "0.3",
+    brief: "Minimum TLS version for client connections",
   },
   ssl_ciphers: {
     type: "string",

@@ -5,7 +5,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createServer as createTlsServer } from "node:tls";
+import { createServer as createTlsServer, type TlsOptions } from "node:tls";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -26,7 +26,7 @@ const startup = encodeFrontend({ kind: "StartupMessage", major: 3, minor: 0, par
 const login = { startup, user: "app", secretFor: () => Promise.reject(new Error("unexpected")) };
 
 describe.each([bunTransport, nodeTransport])("transport $name", (transport) => {
-  async function mock(tls: BackendTls, hostname = "localhost", pair = server) {
+  async function mock(tls: BackendTls, hostname = "localhost", pair: TlsOptions = server) {
     const seen: string[] = [];
     const secure = createTlsServer(pair, (socket) => {
       socket.on("error", () => socket.destroy());
@@ -68,6 +68,20 @@ describe.each([bunTransport, nodeTransport])("transport $name", (transport) => {
     await backend.cancel(peer.deps, 10_000).finally(() => backend.close());
     expect(await peer.probe()).toBe(true);
     expect(peer.seen).toEqual([`startup ${name}`, `cancel ${name}`, `startup ${name}`]);
+  });
+
+  test("the minimum version and the ciphers restrict the handshake", async () => {
+    const ciphers = "AESGCM+AES256";
+    const tls12 = { ...server, maxVersion: "TLSv1.2", ciphers } as const;
+    const connects = async (tls: BackendTls) => {
+      using peer = await mock({ mode: "require", ...tls }, "localhost", tls12);
+      const backend = await peer.open().catch(() => undefined);
+      backend?.close();
+      return backend !== undefined;
+    };
+    expect(await connects({ ciphers })).toBe(true);
+    expect(await connects({ ciphers: "AESGCM+AES128" })).toBe(false);
+    expect(await connects({ requiresTls13: true })).toBe(false);
   });
 
   test.each<[string, BackendTls, typeof server]>([
