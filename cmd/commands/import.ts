@@ -1,21 +1,18 @@
-/** `pgpool import` converts PgBouncer's files to pgpool.conf, pool_hba.conf and pool_passwd. */
-import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
-import { dirname, join, resolve } from "node:path";
+/** `pgpool import` converts PgBouncer's configuration files to pgpool's. */
+import { readFileSync } from "node:fs";
+import { join, resolve } from "node:path";
 import { ConfigError } from "../../core/base/errors.ts";
-import {
-  fromPgbouncer,
-  parseIni,
-  passwordFileOf,
-  type Sections,
-} from "../../core/config/from_pgbouncer.ts";
-import { decodeConfText } from "../../core/wire/conf_text.ts";
-import { encodeText } from "../../core/wire/text.ts";
+import { convertPgbouncer } from "../../core/config/from_pgbouncer/convert.ts";
+import { importedFiles } from "../../core/config/from_pgbouncer/output.ts";
+import { createFiles } from "../cli/create_files.ts";
+import { describeFailure } from "../cli/failure.ts";
 import { fileProblem } from "../cli/file_problem.ts";
+import { tryRead } from "../cli/load_config.ts";
 import { defineCommand } from "../cli/options.ts";
 
 export const importCommand = defineCommand({
   name: "pgpool import",
-  brief: "convert a PgBouncer configuration to pgpool.conf, pool_hba.conf and pool_passwd",
+  brief: "convert a PgBouncer configuration to pgpool's configuration files",
   usage: ["[-d DIRECTORY] PGBOUNCER_INI"],
   flags: {
     directory: {
@@ -25,69 +22,49 @@ export const importCommand = defineCommand({
     },
     help: { short: "?", brief: "print this help" },
   },
-  notes: "Existing files are not overwritten. Unsupported settings are listed.\n",
+  notes: `Settings that cannot be converted exactly are listed. Nothing is written if an access or
+encryption restriction cannot be kept, or if one of the files exists.
+`,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
+    const { program } = call;
     const [ini, ...more] = operands;
     if (ini === undefined || more.length > 0) {
-      call.err(`${call.program}: expected one pgbouncer.ini file\n`);
+      call.err(`${program}: expected one pgbouncer.ini file\n`);
       return 2;
     }
-    const readRelative = (name: string) => read(resolve(dirname(ini), name));
-    const sections = parseIni(read(ini), readRelative);
-    const { conf, hba, warnings } = fromPgbouncer(resolveTlsPaths(sections, dirname(ini)));
+    requireReadable(ini);
+    const conversion = convertPgbouncer({ file: resolve(ini), readFile: tryRead });
+    if (conversion.configErrors.length > 0) {
+      const format = { program, debug: false, now: new Date(), pid: process.pid };
+      for (const error of conversion.configErrors)
+        call.err(describeFailure(error, { ...format, style: "plain" }).text);
+      throw new ConfigError("no files were written");
+    }
+    if (!conversion.pools.some(({ section }) => section === "databases")) {
+      throw new ConfigError(`there is no database in [databases] of "${ini}"`, {
+        hint: 'Add an entry such as "* = host=localhost".',
+      });
+    }
     const directory = resolve(values.directory ?? ".");
-    const [confFile, hbaFile] = [join(directory, "pgpool.conf"), join(directory, "pool_hba.conf")];
-    const userlist = authFileOf(sections);
-    const files: File[] = [
-      { path: confFile, content: encodeText(conf) },
-      { path: hbaFile, content: encodeText(hba) },
-    ];
-    if (userlist !== "") {
-      const content = passwordFileOf(readRelative(userlist));
-      files.push({ path: join(directory, "pool_passwd"), content, mode: 0o600 });
-    }
-    const existing = files.find(({ path }) => existsSync(path));
-    if (existing !== undefined) throw new ConfigError(`${existing.path} exists already`);
-    for (const file of files) {
-      write(file);
-      call.out(`${file.path} written\n`);
-    }
-    for (const warning of warnings) call.out(`  * ${warning}\n`);
-    call.out(`Review the files, then run: pgpool -f ${confFile} -a ${hbaFile} check --connect\n`);
+    const files = importedFiles(conversion);
+    createFiles(directory, files, modeOf);
+    for (const name of Object.keys(files)) call.out(`${join(directory, name)} written\n`);
+    for (const { message, context } of conversion.warnings)
+      call.out(`  * ${message}\n${context === undefined ? "" : `    ${context}\n`}`);
+    const configFile = join(directory, "pgpool.conf");
+    call.out(`Review the files, then run: pgpool -f ${configFile} check --connect\n`);
     return 0;
   },
 });
 
-type File = { readonly path: string; readonly content: Uint8Array; readonly mode?: number };
+/** Only files with passwords are private, since the server may run as another user. */
+const modeOf = (name: string, text: string): number =>
+  name === "pool_passwd" || /password=|ldapbindpasswd/.test(text) ? 0o600 : 0o666;
 
-/** pgpool would resolve a relative path against the output directory. */
-function resolveTlsPaths(sections: Sections, base: string): Sections {
-  const settings = sections.get("pgbouncer")?.map(([name, value]) => {
-    const isPath = /_tls_\w+_file$/.test(name) && value !== "";
-    return [name, isPath ? resolve(base, value) : value] as const;
-  });
-  return settings === undefined ? sections : new Map(sections).set("pgbouncer", settings);
-}
-
-/** Empty when there is none. */
-const authFileOf = (sections: Sections): string =>
-  sections.get("pgbouncer")?.findLast(([key]) => key === "auth_file")?.[1] ?? "";
-
-function write({ path, content, mode = 0o666 }: File): void {
+function requireReadable(path: string): void {
   try {
-    mkdirSync(dirname(path), { recursive: true });
-    writeFileSync(path, content, { mode });
-  } catch (error) {
-    throw new ConfigError(`could not write "${path}": ${fileProblem(path, error).reason}`, {
-      hint: "Specify a writable directory with -d.",
-    });
-  }
-}
-
-function read(path: string): string {
-  try {
-    return decodeConfText(readFileSync(path));
+    readFileSync(path);
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
     throw new ConfigError(`could not read "${path}": ${reason}`, { hint });

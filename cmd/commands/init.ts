@@ -1,11 +1,10 @@
 /** `pgpool init URL...` saves the configuration that `pgpool serve URL...` would run. */
-import { existsSync, lstatSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join, resolve } from "node:path";
-import { ConfigError } from "../../core/base/errors.ts";
 import { formatSetting, type Setting } from "../../core/config/conf_file.ts";
 import { clientUrl, type Section } from "../../core/config/from_urls.ts";
 import { parseOverrides, resolveOverrides } from "../../core/config/overrides.ts";
-import { fileProblem } from "../cli/file_problem.ts";
+import { createFiles } from "../cli/create_files.ts";
 import { filelessInput, loadStartupConfig, setFlag } from "../cli/load_config.ts";
 import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
@@ -89,25 +88,4 @@ function formatConfig(sections: readonly Section[], overrides: readonly Setting[
       return `# ${comment}\n${lines.join("\n")}\n`;
     })
     .join("\n");
-}
-
-/** Creates all of the files or none. */
-function createFiles(directory: string, contents: Readonly<Record<string, string>>): void {
-  const created: string[] = [];
-  let path = directory;
-  try {
-    mkdirSync(directory, { recursive: true });
-    for (const [name, text] of Object.entries(contents)) {
-      path = join(directory, name);
-      if (lstatSync(path, { throwIfNoEntry: false })) throw new Error("the file already exists");
-      writeFileSync(path, "", { flag: "wx", mode: 0o600 });
-      created.push(path);
-      writeFileSync(path, text);
-    }
-  } catch (error) {
-    for (const file of created) rmSync(file);
-    throw new ConfigError(`could not create "${path}": ${fileProblem(path, error).reason}`, {
-      hint: "Choose another directory with -d.",
-    });
-  }
 }

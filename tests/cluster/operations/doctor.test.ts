@@ -198,7 +198,7 @@ test("import converts PgBouncer's files to a working configuration", async () =>
   expect(nested).toMatchObject({ code: 0, stderr: "" });
   const again = await runCommand([path, "import", "-d", dir, ini]);
   expect(again.code).not.toBe(0);
-  expect(again.stderr).toContain("exists already");
+  expect(again.stderr).toContain("already exists");
 
   const conf = join(dir, "pgpool.conf");
   const own = `pcp_port = ${await freePort()}\npcp_socket_dir = '${dir}'\nwork_dir = '${dir}'\n`;

@@ -1,229 +1,219 @@
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
+import { readFileSync } from "node:fs";
 import { parseConfiguredPassword } from "../../../core/auth/password.ts";
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
-import { authQuerySpecOf } from "../../../core/config/auth_query.ts";
-import { fromPgbouncer, parseIni, passwordFileOf } from "../../../core/config/from_pgbouncer.ts";
-import { DEFAULT_AUTH_QUERY } from "../../../core/config/parameters/params_session.ts";
+import { convertPgbouncer } from "../../../core/config/from_pgbouncer/convert.ts";
+import { importedFiles } from "../../../core/config/from_pgbouncer/output.ts";
+import { PGBOUNCER_SETTINGS } from "../../../core/config/from_pgbouncer/settings.ts";
+import { resolvePool } from "../../../core/config/pools/resolve.ts";
 import { load } from "./files.ts";
 
-const imported = (text: string, others: Record<string, string> = {}) =>
-  fromPgbouncer(parseIni(text, (name) => others[name] ?? ""));
+type Files = Record<string, string>;
 
-const withSettings = (text: string) => imported(`[databases]\napp =\n[pgbouncer]\n${text}`);
+/** The settings start at line 2. */
+function convert(settings: string, databases = "app = host=db0", others: Files = {}) {
+  const files: Files = { ...others, ini: `[pgbouncer]\n${settings}\n[databases]\n${databases}` };
+  return convertPgbouncer({ file: "/pgb/ini", readFile: (path) => files[path.replace("/pgb/", "")] });
+}
 
-test("the converted configuration is valid and equivalent", () => {
-  const { conf, warnings } = imported(`
-;; comment
-[databases]
-app = host=db0 port=6000 pool_mode=session
-report = host=db0 port=6000 dbname=app
-* = host=db0 port=6000
-[users]
-ann = pool_mode=statement
-[pgbouncer]
-listen_addr = *
-listen_port = 6432
-pool_mode = transaction
-max_client_conn = 500
-client_idle_timeout = 30
-server_connect_timeout = 15.0
-server_reset_query = DISCARD ALL
-log_connections = 1
-admin_users = ann, bob
-server_round_robin = 1
-`);
-  const { config, messages } = load(conf);
+/** Loads the files that an import would write. */
+function imported(...input: Parameters<typeof convert>) {
+  const conversion = convert(...input);
+  expect(conversion.configErrors).toEqual([]);
+  const { "pgpool.conf": conf, "pools.ini": pools = "" } = importedFiles(conversion);
+  const { config, messages } = load(conf, { "/etc/pools.ini": pools });
   expect(messages).toEqual([]);
-  expect(config).toMatchObject({
-    listen_addresses: ["*"],
-    port: 6432,
-    pool_mode: "transaction",
-    max_client_conn: 500,
-    num_init_children: 500,
-    client_idle_limit: 30,
-    log_connections: true,
-    admin_users: ["ann", "bob"],
-    reset_query_list: ["ABORT", "DISCARD ALL"],
+  return {
+    ...conversion,
+    config,
+    reports: conversion.warnings.filter(({ context }) => context).map(({ message }) => message),
+    pool: (database: string, user = "web") => resolvePool(config, { database, user }),
+  };
+}
+
+const tls = (mode = "allow") =>
+  `\nclient_tls_sslmode=${mode}\nclient_tls_cert_file=c\nclient_tls_key_file=k\nclient_tls_ca_file=ca`;
+
+describe("settings", () => {
+  test.each<[string, object]>([
+    ["", { port: 6432, listen_addresses: [], max_client_conn: 100, pid_file_name: "pgpool.pid" }],
+    ["", { backend_sslmode: "prefer", ssl: false, enable_pool_hba: true, auth_dbname: "" }],
+    ["", { log_connections: true, backends: [{ hostname: "db0", connect_timeout: 15_000 }] }],
+    ["unix_socket_dir =", { unix_socket_directories: [] }],
+    ["unix_socket_mode = 504", { unix_socket_permissions: 0o770 }],
+    ["listen_port = 1\nlisten_port = 0x1920", { port: 6432 }],
+    ["log_connections = 2\nlog_disconnections = No", { log_connections: true, log_disconnections: false }],
+    ["admin_users = a, b c", { admin_users: ["a", "b", "c"] }],
+    ["pool_mode = Transaction", { pool_mode: "transaction" }],
+    ["default_pool_size = 0", { default_pool_size: 2 ** 31 - 1 }],
+    ["reserve_pool_size = 5\nreserve_pool_timeout = 0.0", { reserve_pool_size: 0 }],
+    ["server_connect_timeout = 1.1", { backends: [{ connect_timeout: 1100 }] }],
+    ["query_timeout = 0.25\nserver_lifetime = 010", { query_timeout: 0.25, server_lifetime: 10 }],
+    ["server_check_query = SELECT 'x'", { server_check_query: "SELECT 'x'" }],
+    ["server_check_query =\nserver_check_delay = 5", { server_check_delay: 0 }],
+    ["server_reset_query = DISCARD ALL;", { reset_query_list: ["ABORT", "DISCARD ALL"] }],
+    ["tcp_keepidle = 9\ntcp_user_timeout = 900", { tcp_keepalives_idle: 9, tcp_user_timeout: 900 }],
+    ["syslog = 1\nsyslog_facility = local3", { log_destination: ["stderr", "syslog"], syslog_facility: "LOCAL3" }],
+    ["server_tls_sslmode = require\nserver_tls_ca_file = a", { backend_sslrootcert: "" }],
+    ["server_tls_sslmode = verify-ca\nserver_tls_ca_file = a", { backend_sslrootcert: "/pgb/a" }],
+    ["server_tls_protocols = secure, !TLSv1.2", { backend_ssl_min_protocol_version: "TLSv1.3" }],
+    ["server_tls_ciphers = HIGH:@STRENGTH", { backend_ssl_ciphers: "HIGH:@STRENGTH" }],
+    ["server_tls_ciphers = normal", { backend_ssl_ciphers: "" }],
+    [`client_tls_protocols = tlsv1.3${tls()}`, { ssl: true, ssl_min_protocol_version: "TLSv1.3" }],
+    [`client_tls_ecdhcurve = prime256v1${tls()}`, { ssl_ecdh_curve: "P-256" }],
+    ["client_tls13_ciphers = TLS_AES_256_GCM_SHA384", { ssl: false }],
+  ])("%j is converted exactly", (text, config) => {
+    expect(imported(text)).toMatchObject({ config, reports: [] });
   });
-  expect(config.backends[0]).toMatchObject({
-    hostname: "db0",
-    port: 6000,
-    connect_timeout: 15_000,
+
+  test.each<[string, object]>([
+    ["query_wait_timeout = 0.2", { query_wait_timeout: 1 }],
+    ["server_lifetime = 0", { server_lifetime: 1 }],
+    ["server_check_delay = 0", { server_check_delay: 1 }],
+    ["client_idle_timeout = 30", { client_idle_limit: 30 }],
+    ["max_prepared_statements = 0", { max_prepared_statements: 200 }],
+    ["server_reset_query =", { reset_query_list: ["ABORT"] }],
+    ["server_tls_sslmode = verify-ca", { backend_sslmode: "verify-full" }],
+    ["server_tls_protocols = all", { backend_ssl_min_protocol_version: "TLSv1.2" }],
+    ["logfile = log/100%.log", { log_directory: "/pgb/log", log_filename: "100%%.log" }],
+    ["server_round_robin = 1", {}],
+  ])("%j is reported", (text, config) => {
+    expect(imported(text)).toMatchObject({ config, reports: [expect.stringContaining(text)] });
   });
-  expect([...config.poolModes.database]).toEqual([["app", "session"]]);
-  expect([...config.poolModes.user]).toEqual([["ann", "statement"]]);
-  expect(warnings).toEqual([
-    'database report: aliases are not supported: clients must connect to "app"',
-    "server_round_robin = 1 is not supported",
-  ]);
-});
 
-test.each([
-  ["md5", 0],
-  ["scram-sha-256", 0],
-  ["trust", 1],
-  ["hba", 1],
-  ["cert", 1],
-  ["pam", 1],
-  ["ldap", 1],
-])("auth_type = %s leaves %p manual steps", (type, count) => {
-  const { warnings } = imported(`[databases]\n* = host=db0\n[pgbouncer]\nauth_type = ${type}`);
-  expect(warnings.filter((remark) => remark.includes("pool_hba.conf"))).toHaveLength(count);
-});
-
-test("auth queries are imported with their databases", () => {
-  const { conf, warnings } = imported(`
-[databases]
-app = host=db0 auth_user=looker auth_query='SELECT a, b FROM f($1)'
-* = host=db0 auth_dbname=accounts
-[pgbouncer]
-auth_user = checker
-`);
-  const { config, messages } = load(conf);
-  expect([warnings, messages]).toEqual([[], []]);
-  expect(authQuerySpecOf(config, "app")).toEqual({
-    user: "looker",
-    sql: "SELECT a, b FROM f($1)",
-    database: "accounts",
+  test("defaults without a counterpart are reported in one message", () => {
+    expect(convert("").warnings).toMatchObject([{ message: expect.stringContaining("dns_max_ttl") }]);
   });
-  expect(authQuerySpecOf(config, "other")).toEqual({
-    user: "checker",
-    sql: DEFAULT_AUTH_QUERY,
-    database: "accounts",
+
+  test.each([
+    ["disable_pqexec = 1", "simple query protocol"],
+    ["server_tls13_ciphers = TLS_AES_256_GCM_SHA384", "cannot disable TLS_AES_128_GCM_SHA256"],
+    ["server_tls_ciphers = HIGH:@SECLEVEL=3", "security levels"],
+    ["server_tls_protocols = tlsv1.1", "only TLS 1.2 and 1.3"],
+    ["client_tls_sslmode = require", "TLS file is not set"],
+    ["client_tls_sslmod = require", "unrecognized PgBouncer setting"],
+    ["server_tls_sslmode = require ; always", "invalid value"],
+    ["query_timeout = 5min", "invalid value"],
+    ["listen_port = 70000", "outside the valid range"],
+    ["server_reset_query = SELECT ';'", "semicolon"],
+    ["auth_type = cert", "requires client_tls_sslmode"],
+    ["auth_type = hba", "requires auth_hba_file"],
+    ["auth_type = ldap", "ldapbasedn"],
+    ["auth_hba_file = missing\nauth_type = hba", "could not read"],
+    ["auth_file = missing", "could not read"],
+  ])("%j is an error", (text, cause) => {
+    const { configErrors } = convert(text);
+    expect(configErrors).toMatchObject([{ file: "/pgb/ini", line: 2 }]);
+    expect(configErrors[0]?.message).toContain(cause);
   });
-  const plain = load(imported("[databases]\n* = host=db0\n[pgbouncer]\nauth_user = a").conf);
-  expect(authQuerySpecOf(plain.config, "app")?.database).toBe("app");
-});
 
-test("no setting of a database, a user or a peer is dropped silently", () => {
-  const { warnings } = imported(`
-[databases]
-app = host=db0 user=ann connect_query='SELECT 1' max_db_connections=5 timezone=UTC
-[users]
-ann = pool_mode=session max_user_connections=3
-[peers]
-1 = host=/tmp/one
-`);
-  expect(warnings.map((remark) => remark.replace(" is not supported", ""))).toEqual([
-    ...["database app: user", "database app: connect_query"],
-    ...["database app: max_db_connections", "database app: timezone"],
-    ...["user ann: max_user_connections", "[peers]"],
-  ]);
-});
-
-test.each([
-  ["local3", "LOCAL3", 0],
-  ["daemon", "LOCAL0", 1],
-])("syslog with the facility %s is read as %s", (given, facility, remarkCount) => {
-  const { conf, warnings } = imported(
-    `[databases]\n* = host=db0\n[pgbouncer]\nsyslog = 1\nsyslog_facility = ${given}`,
-  );
-  const { config } = load(conf);
-  expect(config).toMatchObject({
-    log_destination: ["stderr", "syslog"],
-    syslog_facility: facility,
-  });
-  expect(warnings).toHaveLength(remarkCount);
-});
-
-test("a database on another server and an invalid line are reported", () => {
-  const { warnings } = imported("[databases]\na = host=one\nb = host=two\n");
-  expect(warnings).toEqual([
-    "database b: its server two:5432 differs from one:5432: run a separate pgpool for it",
-  ]);
-  expect(() => imported("[databases]\nnonsense\n")).toThrow(
-    "line 2 is not a [section] or a setting",
-  );
-  expect(() => imported("[pgbouncer]\n")).toThrow("no database");
-});
-
-test.each<[string, object]>([
-  ["", { port: 6432, listen_addresses: [], num_init_children: 100, pid_file_name: "pgpool.pid" }],
-  ["unix_socket_dir =", { unix_socket_directories: [] }],
-  ["client_tls_cert_file = a\nclient_tls_key_file = b", { ssl: false }],
-  [
-    "log_connections = Yes\nlog_disconnections = TRUE",
-    { log_connections: true, log_disconnections: true },
-  ],
-  ["client_tls_sslmode = allow", { ssl: true }],
-  ["", { backend_sslmode: "prefer", server_check_delay: 30, tcp_keepalives_idle: 0 }],
-  ["server_tls_sslmode = require\nserver_tls_ca_file = a", { backend_sslrootcert: "" }],
-  ["server_tls_sslmode = verify-ca", { backend_sslmode: "verify-full" }],
-  [
-    "server_tls_sslmode = verify-ca\nserver_tls_ca_file = a",
-    { backend_sslmode: "verify-ca", backend_sslrootcert: "a", ssl: false },
-  ],
-  [
-    "server_tls_cert_file = a\nserver_tls_key_file = b",
-    { backend_sslcert: "a", backend_sslkey: "b" },
-  ],
-  ["server_check_query = SELECT 2", { server_check_query: "SELECT 2" }],
-  ["server_check_query = <empty>", { server_check_query: "", server_check_delay: 30 }],
-  ["server_check_query =\nserver_check_delay = 5", { server_check_delay: 0 }],
-  ["max_prepared_statements = 500", { max_prepared_statements: 500 }],
-  ["max_prepared_statements = 0", { max_prepared_statements: 200 }],
-  ["server_check_delay = 0", { server_check_delay: 1 }],
-  ["server_check_delay = 10.0", { server_check_delay: 10 }],
-  ["tcp_keepidle = 9\ntcp_keepintvl = 3", { tcp_keepalives_idle: 9, tcp_keepalives_interval: 3 }],
-  ["tcp_keepcnt = 4\ntcp_user_timeout = 900", { tcp_keepalives_count: 4, tcp_user_timeout: 900 }],
-  ["reserve_pool_size = 5", { reserve_pool_size: 5 }],
-  ["reserve_pool_size = 5\nreserve_pool_timeout = 0", { reserve_pool_size: 0 }],
-])("the settings %p mean what they mean to PgBouncer", (text, expected) => {
-  expect(load(withSettings(text).conf).config).toMatchObject(expected);
-});
-
-test("a database without a host is at unix_socket_dir, and a time keeps its fraction", () => {
-  const { conf } = withSettings("unix_socket_dir = /run/pg\nserver_connect_timeout = 0.4");
-  expect(load(conf).config.backends[0]).toMatchObject({
-    hostname: "/run/pg",
-    connect_timeout: 400,
+  test("the reference lists every setting", () => {
+    const page = readFileSync(`${import.meta.dir}/../../../docs/reference/pgbouncer_parameters.md`);
+    expect([...PGBOUNCER_SETTINGS.keys()].filter((name) => !page.includes(`\`${name}\``))).toEqual([]);
   });
 });
 
-test.each([
-  ["", "local all all md5\nhost all all all md5"],
-  ["auth_type = plain", "local all all password\nhost all all all password"],
-  ["auth_type = hba", "local all all reject\nhost all all all reject"],
-  ["auth_type = cert", "local all all reject\nhost all all all reject"],
-  ["client_tls_sslmode = require", "local all all md5\nhostssl all all all md5"],
-  [
-    "auth_type = scram-sha-256\nclient_tls_sslmode = verify-full",
-    "local all all scram-sha-256\nhostssl all all all scram-sha-256 clientcert=verify-ca",
-  ],
-])("with %p clients are checked, whatever the server asks for", (text, rules) => {
-  const { conf, hba } = withSettings(text);
-  expect(load(conf).config.enable_pool_hba).toBe(true);
-  expect(hba).toEndWith(`\n${rules}\n`);
+describe("entries", () => {
+  test("the first server becomes the cluster, and other entries keep their address", () => {
+    const { config, pool, pools } = imported(
+      "unix_socket_dir = /run/pg\nreserve_pool_timeout = 0",
+      `app = host=replaced
+       app = host=db0 port=6000 dbname=shop user=owner password='it''s a secret' reserve_pool=3
+       %include more
+       local = port=6000
+       [users]
+       web = pool_mode=statement`,
+      { more: "both = host=db0,db1 port=6000" },
+    );
+    expect(config.backends).toMatchObject([{ hostname: "db0", port: 6000 }]);
+    expect(pool("app")).toMatchObject({ server: undefined, dbname: "shop", password: "it's a secret", reserveSize: 0 });
+    expect(pool("both")).toMatchObject({ server: { hosts: ["db0", "db1"] }, mode: "statement" });
+    expect(pool("local")?.server).toMatchObject({ hosts: ["/run/pg"], port: 6000 });
+    expect(pool("shop")).toBeUndefined();
+    expect(pools[2]).toMatchObject({ file: "/pgb/more", line: 1 });
+  });
+
+  test("the options of * do not apply to named databases", () => {
+    const { pool } = imported("auth_user = a", "app =\n* = auth_user=b auth_dbname=accounts");
+    expect(pool("app")).toMatchObject({ authUser: "a", authDbname: "app" });
+    expect(pool("other")).toMatchObject({ authUser: "b", authDbname: "accounts" });
+  });
+
+  test.each([
+    ["auth_type = any", "app =", "requires a forced user"],
+    ["auth_type = pam", "app = auth_user=a", "cannot be combined"],
+    ["auth_user = a", "app = auth_dbname=accounts", "is not in [databases]"],
+    ["auth_user = a", "app = auth_dbname=accounts\naccounts = host=db1", "on another server"],
+    ["", "app = sslmode=require", "unrecognized option"],
+    ["", "app = port=x", "port must be"],
+  ])("%j with %j is an error", (settings, databases, cause) => {
+    const { configErrors } = convert(settings, databases);
+    expect(configErrors).toMatchObject([{ line: 4 }]);
+    expect(configErrors[0]?.message).toContain(cause);
+  });
 });
 
-test("the settings of * are for the databases that are not named", () => {
-  const { conf } = imported(`
-[databases]
-app = host=db0
-* = host=db0 pool_mode=transaction auth_user=looker
-[pgbouncer]
-pool_mode = session
-auth_user = checker
-`);
-  const { config } = load(conf);
-  expect(config).toMatchObject({ pool_mode: "transaction", auth_user: "looker" });
-  expect([...config.poolModes.database]).toEqual([["app", "session"]]);
-  expect(authQuerySpecOf(config, "app")?.user).toBe("checker");
-});
+describe("authentication", () => {
+  test.each([
+    ["", "md5"],
+    ["auth_type = any", "trust"],
+    ["auth_type = trust", "trust known_user=1"],
+    ["auth_type = plain", "password known_user=1"],
+    ["auth_type = pam", "pam pamservice=pgbouncer backend_use_passwd=1"],
+    ['auth_type = ldap\nauth_ldap_options = ldapbasedn="a,b"', 'ldap backend_use_passwd=1 ldapbasedn="a,b"'],
+  ])("%j becomes %j", (text, method) => {
+    expect(imported(text, "app = user=a").hba).toBe(`local all all ${method}\nhost all all all ${method}\n`);
+  });
 
-test("an included file is read in place of its line", () => {
-  const text = "[databases]\n%include more.ini\n[pgbouncer]\n";
-  expect(imported(text, { "more.ini": "app = host=db7" }).conf).toContain("'db7'");
-  expect(() => imported(text, { "more.ini": "\nnonsense" })).toThrow('line 2 of "more.ini"');
-  expect(() => imported(text, { "more.ini": "%include more.ini" })).toThrow("more than 10 deep");
-});
+  const withRule = (hba: string, mode: string) =>
+    imported(`auth_type = hba\nauth_hba_file = hba\nauth_ident_file = ident${tls(mode)}`, "app =", {
+      hba,
+      ident: "staff /CN=a.b all\nstaff root +admin\n",
+      names: 'a, "b c"\nd\n',
+    });
+  const rulesOf = (hba: string) => hba.split("\n").slice(0, -3);
 
-test("passwords are the same in pool_passwd", () => {
-  const verifier = `SCRAM-SHA-256$4096:${btoa("salt")}$${btoa("a".repeat(32))}:${btoa("b".repeat(32))}`;
-  const userlist = `"ann" "old"\n"ann" "se:c""r\\et"\n"bob" "${verifier}"\n; "eve" "x"\n"zoë" "süß€"\n`;
-  const entries = new PasswordEntries(passwordFileOf(userlist));
-  expect([entries.size, entries.warnings]).toEqual([3, []]);
-  expect(entries.find("ann")).toEqual(parseConfiguredPassword('TEXTse:c"r\\et'));
-  expect(entries.find("bob")).toEqual(parseConfiguredPassword(verifier));
-  expect(entries.find("zoë")).toEqual(parseConfiguredPassword("TEXTsüß€"));
+  test.each([
+    ["allow", "host a , b @names 10.0.0.0 255.0.0.0 md5 # \\", 'host a,b a,"b c",d 10.0.0.0 255.0.0.0 md5'],
+    ["allow", 'local "all" /a peer map=staff', 'local "all" "/^/a$" peer known_user=1 map=staff'],
+    ["allow", "host all all ::/0 peer", "host all all ::/0 reject"],
+    ["require", "host all all all md5\nhostnossl all all all trust", "hostssl all all all md5"],
+    ["verify-full", "host all all all md5", "hostssl all all all md5 clientcert=verify-ca"],
+    ["verify-full", "local all all cert", "local all all reject"],
+  ])("with TLS mode %s, %j becomes %j", (mode, rule, expected) => {
+    expect(rulesOf(withRule(rule, mode).hba)).toEqual([expected]);
+  });
+
+  test.each([
+    "host all +staff all trust",
+    "host samerole all all trust",
+    "host all all samenet trust",
+    "host all all localhost trust",
+    "host all all 10.0.0.1/8 trust",
+    "host all all 10/32 trust",
+    "host all all all ident",
+    "hostssl all all all md5 clientcert=verify-ca",
+    "local all all peer map=missing",
+    "include other",
+  ])("%j has no effect in PgBouncer and is omitted", (rule) => {
+    const { hba, warnings } = withRule(`\n${rule}`, "allow");
+    expect(rulesOf(hba)).toEqual([]);
+    expect(warnings[0]?.context).toBe('line 2 of configuration file "/pgb/hba"');
+  });
+
+  test("names in a map stay literal", () => {
+    expect(withRule("", "allow").ident).toBe('staff "/^/CN=a\\.b$" all\nstaff root "+admin"\n');
+  });
+
+  test("auth_file is converted up to its first invalid line", () => {
+    const verifier = `SCRAM-SHA-256$4096:${btoa("salt")}$${btoa("a".repeat(32))}:${btoa("b".repeat(32))}`;
+    const users = `"a" "old"\n"a" "se:c""r\\et"\n"b" "${verifier}" ""\n; "c" "x"\n"ë" "süß€"\n"f" ""\n#\n"g" "x"`;
+    const { passwords, warnings } = imported("auth_file = users", "app =", { users });
+    const entries = new PasswordEntries(Buffer.from(passwords));
+    expect([entries.size, entries.warnings]).toEqual([4, []]);
+    expect(["a", "b", "ë", "f"].map((user) => entries.find(user))).toEqual(
+      ['TEXTse:c"r\\et', verifier, "TEXTsüß€", "TEXT"].map(parseConfiguredPassword),
+    );
+    expect(warnings[0]?.context).toBe('line 7 of configuration file "/pgb/users"');
+  });
 });
