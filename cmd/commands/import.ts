@@ -7,7 +7,7 @@ import { importedFiles } from "../../core/config/from_pgbouncer/output.ts";
 import { createFiles } from "../cli/create_files.ts";
 import { describeFailure } from "../cli/failure.ts";
 import { fileProblem } from "../cli/file_problem.ts";
-import { tryRead } from "../cli/load_config.ts";
+import { configSource } from "../cli/load_config.ts";
 import { defineCommand } from "../cli/options.ts";
 
 export const importCommand = defineCommand({
@@ -34,7 +34,8 @@ encryption restriction cannot be kept, or if one of the files exists.
       return 2;
     }
     requireReadable(ini);
-    const conversion = convertPgbouncer({ file: resolve(ini), readFile: tryRead });
+    const { file, readFile } = configSource(resolve(ini));
+    const conversion = convertPgbouncer({ file, readFile });
     if (conversion.configErrors.length > 0) {
       const format = { program, debug: false, now: new Date(), pid: process.pid };
       for (const error of conversion.configErrors)
