@@ -5,7 +5,11 @@ import { encodeText } from "../../core/wire/text.ts";
 import { fileProblem } from "./file_problem.ts";
 
 /** Creates all of the files or none. */
-export function createFiles(directory: string, contents: Readonly<Record<string, string>>, modeOf: (name: string, text: string) => number = () => 0o600): void {
+export function createFiles(
+  directory: string,
+  contents: Readonly<Record<string, string>>,
+  modeOf: (name: string, text: string) => number = () => 0o600,
+): void {
   const created: string[] = [];
   let path = directory;
   try {

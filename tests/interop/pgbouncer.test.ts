@@ -92,7 +92,9 @@ async function start(own: Scope, shape: Shape, pooler: Pooler): Promise<Endpoint
   for (const [name, text] of Object.entries(shape.files({ ...site, dir, recent })))
     writeFileSync(join(dir, name), `${text.replace(/^ +/gm, "")}\n`);
   const ini = join(dir, "pgbouncer.ini");
-  writeFileSync(ini, `[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = ${port}\n`, { flag: "a" });
+  writeFileSync(ini, `[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = ${port}\n`, {
+    flag: "a",
+  });
   if (pooler === "pgpool import") await mustRun([pgpool, "import", "-d", join(dir, "new"), ini]);
   const isolation = ["-cpcp_listen_addresses=", "-cpcp_socket_dir=", `-cwork_dir=${dir}`];
   const commands = {

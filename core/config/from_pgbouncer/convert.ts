@@ -50,7 +50,8 @@ export function convertPgbouncer({ file, readFile, overrides = [] }: Input): Con
   const files = { pools, ...convertAccess(source), ...convertPasswords(source) };
   const settings = [...server, ...convertSettings(source)];
   const configErrors = [...ini.configErrors, ...source.configErrors];
-  if (!ini.isRead) configErrors.push(new ConfigError(`could not open configuration file "${file}"`));
+  if (!ini.isRead)
+    configErrors.push(new ConfigError(`could not open configuration file "${file}"`));
   return { general: source.texts, settings, ...files, warnings: source.warnings, configErrors };
 }
 

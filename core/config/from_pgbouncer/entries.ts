@@ -34,7 +34,9 @@ export function convertEntries(
     isDatabase(entry) && addressOf(entry) === `${host}:${portOf(first)}`;
   return {
     server: Object.entries(values).map(([name, value]) => ({ name, value, file, line })),
-    pools: entries.map((entry) => lineOf(usesCluster(entry) ? without(entry, "host", "port") : entry)),
+    pools: entries.map((entry) =>
+      lineOf(usesCluster(entry) ? without(entry, "host", "port") : entry),
+    ),
   };
 }
 
@@ -50,7 +52,10 @@ function entryOf(line: IniSetting, source: Source): Entry {
 const isDatabase = ({ line }: Entry): boolean => line.section === "databases";
 const portOf = ({ options }: Entry): string => String(Number(options.get("port") ?? 5432));
 const addressOf = (entry: Entry): string => `${entry.options.get("host")}:${portOf(entry)}`;
-const lineOf = ({ line, options }: Entry): IniSetting => ({ ...line, value: formatOptions(options) });
+const lineOf = ({ line, options }: Entry): IniSetting => ({
+  ...line,
+  value: formatOptions(options),
+});
 
 const without = ({ line, options }: Entry, ...keys: readonly string[]): Entry => ({
   line,

@@ -82,7 +82,11 @@ const STATISTICS = "statistics are in SHOW STATS and /metrics, not in the log";
 const LISTENING = {
   listen_addr: rule("list", "", to("listen_addresses")),
   listen_port: rule("int", "6432", to("port")),
-  listen_backlog: rule("int", "128", reported("the backlog is at least 512; see listen_backlog_multiplier")),
+  listen_backlog: rule(
+    "int",
+    "128",
+    reported("the backlog is at least 512; see listen_backlog_multiplier"),
+  ),
   so_reuseport: rule("flag", "0", reported("set workers to use several CPU cores", "off")),
   peer_id: rule("int", "0", to("peer_id")),
   unix_socket_dir: rule("path", "/tmp", socketDirectory),
@@ -157,7 +161,11 @@ const TIMEOUTS = {
   idle_transaction_timeout: rule("seconds", "0", to("idle_transaction_timeout")),
   transaction_timeout: rule("seconds", "0", to("transaction_timeout")),
   cancel_wait_timeout: rule("seconds", "10", reported("the timeout is 10 s", "10")),
-  autodb_idle_timeout: rule("seconds", "3600", reported("server_idle_timeout empties unused pools")),
+  autodb_idle_timeout: rule(
+    "seconds",
+    "3600",
+    reported("server_idle_timeout empties unused pools"),
+  ),
   suspend_timeout: rule("seconds", "10", reported('use "pgpool upgrade" for an online restart')),
 };
 
@@ -202,6 +210,15 @@ const PROCESS = {
 };
 
 export const PGBOUNCER_SETTINGS: ReadonlyMap<string, Rule> = new Map(
-  [LISTENING, AUTHENTICATION, TLS_SETTINGS, POOLING, PROTOCOL, TIMEOUTS, NETWORK, LOGGING, PROCESS]
-    .flatMap((group) => Object.entries(group)),
+  [
+    LISTENING,
+    AUTHENTICATION,
+    TLS_SETTINGS,
+    POOLING,
+    PROTOCOL,
+    TIMEOUTS,
+    NETWORK,
+    LOGGING,
+    PROCESS,
+  ].flatMap((group) => Object.entries(group)),
 );

@@ -56,7 +56,10 @@ export class Source {
   /** Every setting as written, or its default. */
   get texts(): ReadonlyMap<string, string> {
     return new Map(
-      [...PGBOUNCER_SETTINGS].map(([name, { initial }]) => [name, this.lineOf(name)?.value ?? initial]),
+      [...PGBOUNCER_SETTINGS].map(([name, { initial }]) => [
+        name,
+        this.lineOf(name)?.value ?? initial,
+      ]),
     );
   }
 

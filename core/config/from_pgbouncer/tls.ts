@@ -19,7 +19,8 @@ function parseProtocols(list: string): ReadonlySet<number> {
     const named = new Set(PROTOCOLS.get(item.replace(/^!/, "")));
     if (named.size === 0) return named;
     if (!item.startsWith("!")) versions = versions.union(named);
-    else versions = (versions.size > 0 ? versions : new Set(PROTOCOLS.get("all"))).difference(named);
+    else
+      versions = (versions.size > 0 ? versions : new Set(PROTOCOLS.get("all"))).difference(named);
   }
   return versions;
 }
@@ -115,7 +116,11 @@ export const TLS_SETTINGS: Readonly<Record<string, Rule>> = {
   server_tls_cert_file: rule("path", "", to("backend_sslcert")),
   server_tls_key_file: rule("path", "", to("backend_sslkey")),
   server_tls_ca_file: rule("path", "", serverCa),
-  server_tls_protocols: rule("text", "secure", server(protocols("backend_ssl_min_protocol_version"))),
+  server_tls_protocols: rule(
+    "text",
+    "secure",
+    server(protocols("backend_ssl_min_protocol_version")),
+  ),
   server_tls_ciphers: rule("text", "default", server(ciphers("backend_ssl_ciphers"))),
   server_tls13_ciphers: rule("text", "", server(tls13Ciphers)),
 };

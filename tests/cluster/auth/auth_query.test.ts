@@ -208,11 +208,16 @@ test("a custom query uses the search path of its role, not that of the database"
       AS 'SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1'`;
   await primary.createRole("finder", "secret");
   await primary.sql(`${lookupIn("finder", "bob")}; ${lookupIn("lookups", "postgres")}`);
-  const config = { auth_user: "finder", auth_dbname: "", auth_query: "SELECT * FROM secret_of($1)" };
+  const config = {
+    auth_user: "finder",
+    auth_dbname: "",
+    auth_query: "SELECT * FROM secret_of($1)",
+  };
   const pgpool = await start(own, { config });
   const attemptAfter = async (sql: string) => {
     await primary.sql(sql);
-    const sessions = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'finder'";
+    const sessions =
+      "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'finder'";
     await eventually(async () => (await primary.sql(sessions)).length === 0);
     return await attempt(pgpool, "alice", "secret");
   };
@@ -220,7 +225,9 @@ test("a custom query uses the search path of its role, not that of the database"
   await primary.sql("ALTER DATABASE test RESET search_path");
   expect(await attemptAfter("ALTER SCHEMA finder OWNER TO finder")).toBe("in");
   expect(await attemptAfter("ALTER ROLE finder SET search_path = ''")).toBe(wrong);
-  expect(await attemptAfter("ALTER ROLE finder IN DATABASE test SET search_path = lookups")).toBe("in");
+  expect(await attemptAfter("ALTER ROLE finder IN DATABASE test SET search_path = lookups")).toBe(
+    "in",
+  );
 });
 
 test("admin users are also authenticated with per-database settings", async () => {

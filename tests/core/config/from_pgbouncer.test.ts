@@ -13,7 +13,10 @@ type Files = Record<string, string>;
 /** The settings start at line 2. */
 function convert(settings: string, databases = "app = host=db0", others: Files = {}) {
   const files: Files = { ...others, ini: `[pgbouncer]\n${settings}\n[databases]\n${databases}` };
-  return convertPgbouncer({ file: "/pgb/ini", readFile: (path) => files[path.replace("/pgb/", "")] });
+  return convertPgbouncer({
+    file: "/pgb/ini",
+    readFile: (path) => files[path.replace("/pgb/", "")],
+  });
 }
 
 /** Loads the files that an import would write. */
@@ -42,7 +45,10 @@ describe("settings", () => {
     ["unix_socket_dir =", { unix_socket_directories: [] }],
     ["unix_socket_mode = 504", { unix_socket_permissions: 0o770 }],
     ["listen_port = 1\nlisten_port = 0x1920", { port: 6432 }],
-    ["log_connections = 2\nlog_disconnections = No", { log_connections: true, log_disconnections: false }],
+    [
+      "log_connections = 2\nlog_disconnections = No",
+      { log_connections: true, log_disconnections: false },
+    ],
     ["admin_users = a, b c", { admin_users: ["a", "b", "c"] }],
     ["pool_mode = Transaction", { pool_mode: "transaction" }],
     ["default_pool_size = 0", { default_pool_size: 2 ** 31 - 1 }],
@@ -53,7 +59,10 @@ describe("settings", () => {
     ["server_check_query =\nserver_check_delay = 5", { server_check_delay: 0 }],
     ["server_reset_query = DISCARD ALL;", { reset_query_list: ["ABORT", "DISCARD ALL"] }],
     ["tcp_keepidle = 9\ntcp_user_timeout = 900", { tcp_keepalives_idle: 9, tcp_user_timeout: 900 }],
-    ["syslog = 1\nsyslog_facility = local3", { log_destination: ["stderr", "syslog"], syslog_facility: "LOCAL3" }],
+    [
+      "syslog = 1\nsyslog_facility = local3",
+      { log_destination: ["stderr", "syslog"], syslog_facility: "LOCAL3" },
+    ],
     ["server_tls_sslmode = require\nserver_tls_ca_file = a", { backend_sslrootcert: "" }],
     ["server_tls_sslmode = verify-ca\nserver_tls_ca_file = a", { backend_sslrootcert: "/pgb/a" }],
     ["server_tls_protocols = secure, !TLSv1.2", { backend_ssl_min_protocol_version: "TLSv1.3" }],
@@ -82,7 +91,9 @@ describe("settings", () => {
   });
 
   test("defaults without a counterpart are reported in one message", () => {
-    expect(convert("").warnings).toMatchObject([{ message: expect.stringContaining("dns_max_ttl") }]);
+    expect(convert("").warnings).toMatchObject([
+      { message: expect.stringContaining("dns_max_ttl") },
+    ]);
   });
 
   test.each([
@@ -109,7 +120,9 @@ describe("settings", () => {
 
   test("the reference lists every setting", () => {
     const page = readFileSync(`${import.meta.dir}/../../../docs/reference/pgbouncer_parameters.md`);
-    expect([...PGBOUNCER_SETTINGS.keys()].filter((name) => !page.includes(`\`${name}\``))).toEqual([]);
+    expect([...PGBOUNCER_SETTINGS.keys()].filter((name) => !page.includes(`\`${name}\``))).toEqual(
+      [],
+    );
   });
 });
 
@@ -126,7 +139,12 @@ describe("entries", () => {
       { more: "both = host=db0,db1 port=6000" },
     );
     expect(config.backends).toMatchObject([{ hostname: "db0", port: 6000 }]);
-    expect(pool("app")).toMatchObject({ server: undefined, dbname: "shop", password: "it's a secret", reserveSize: 0 });
+    expect(pool("app")).toMatchObject({
+      server: undefined,
+      dbname: "shop",
+      password: "it's a secret",
+      reserveSize: 0,
+    });
     expect(pool("both")).toMatchObject({ server: { hosts: ["db0", "db1"] }, mode: "statement" });
     expect(pool("local")?.server).toMatchObject({ hosts: ["/run/pg"], port: 6000 });
     expect(pool("shop")).toBeUndefined();
@@ -160,9 +178,14 @@ describe("authentication", () => {
     ["auth_type = trust", "trust known_user=1"],
     ["auth_type = plain", "password known_user=1"],
     ["auth_type = pam", "pam pamservice=pgbouncer backend_use_passwd=1"],
-    ['auth_type = ldap\nauth_ldap_options = ldapbasedn="a,b"', 'ldap backend_use_passwd=1 ldapbasedn="a,b"'],
+    [
+      'auth_type = ldap\nauth_ldap_options = ldapbasedn="a,b"',
+      'ldap backend_use_passwd=1 ldapbasedn="a,b"',
+    ],
   ])("%j becomes %j", (text, method) => {
-    expect(imported(text, "app = user=a").hba).toBe(`local all all ${method}\nhost all all all ${method}\n`);
+    expect(imported(text, "app = user=a").hba).toBe(
+      `local all all ${method}\nhost all all all ${method}\n`,
+    );
   });
 
   const withRule = (hba: string, mode: string) =>
@@ -174,7 +197,11 @@ describe("authentication", () => {
   const rulesOf = (hba: string) => hba.split("\n").slice(0, -3);
 
   test.each([
-    ["allow", "host a , b @names 10.0.0.0 255.0.0.0 md5 # \\", 'host a,b a,"b c",d 10.0.0.0 255.0.0.0 md5'],
+    [
+      "allow",
+      "host a , b @names 10.0.0.0 255.0.0.0 md5 # \\",
+      'host a,b a,"b c",d 10.0.0.0 255.0.0.0 md5',
+    ],
     ["allow", 'local "all" /a peer map=staff', 'local "all" "/^/a$" peer known_user=1 map=staff'],
     ["allow", "host all all ::/0 peer", "host all all ::/0 reject"],
     ["require", "host all all all md5\nhostnossl all all all trust", "hostssl all all all md5"],

@@ -42,9 +42,14 @@ export type Shape = {
 export const passwordOf = (user: string): string => `${user}-secret`;
 
 const osUser = userInfo().username;
-const login = (user: string, database: string, rest?: Partial<Login>) => ({ user, database, ...rest });
+const login = (user: string, database: string, rest?: Partial<Login>) => ({
+  user,
+  database,
+  ...rest,
+});
 const [wrong, tls, socket] = [{ password: "wrong" }, { via: "tls" }, { via: "socket" }] as const;
-const userlist = (...users: string[]) => users.map((user) => `"${user}" "${passwordOf(user)}"`).join("\n");
+const userlist = (...users: string[]) =>
+  users.map((user) => `"${user}" "${passwordOf(user)}"`).join("\n");
 const forcedUser = `dbname=shop user=app password=${passwordOf("app")}`;
 
 const clientTls = ({ certificates, ca }: Site, mode: string) => `
