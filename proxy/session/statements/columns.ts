@@ -3,6 +3,8 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { decodeBackend, encodeBackend, type RowField } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
+import { latin1Text } from "../protocol/messages.ts";
 import { endOfFrame } from "../protocol/server_frames.ts";
 
 /** Matches PostgreSQL's message and routine name, which some drivers check. */
@@ -26,7 +28,7 @@ export function areSameColumns(
   found: Columns,
   arePhysicalReplicas: boolean,
 ): boolean {
-  if (described === undefined || found === undefined) return true;
+  if (described === found || described === undefined || found === undefined) return true;
   if (described.length !== found.length) return false;
   // A plain loop avoids allocation. This runs for every Bind in transaction pooling.
   for (let at = 0; at < described.length; at++) {
@@ -88,10 +90,23 @@ export const columnsIn = (description: Uint8Array): Columns =>
 export const hasColumns = (description: Uint8Array): boolean =>
   description[endOfFrame(description, 0)] !== BACKEND.NoData;
 
+/** Clients and connections share equal column lists, which then compare by identity. */
+const columnsByMessage = new GenerationalCache<readonly RowField[]>({
+  countMax: 4000,
+  weightMax: 2 ** 20,
+  weigh: (key) => key.length,
+});
+
 /** Reads a RowDescription or NoData message. */
 export function columnsOf(frame: Uint8Array): Columns {
-  const message = decodeBackend(frameOf(frame));
-  return message.kind === "RowDescription" ? message.fields : [];
+  const key = latin1Text(frame, 0, frame.length);
+  let columns = columnsByMessage.get(key);
+  if (columns === undefined) {
+    const message = decodeBackend(frameOf(frame));
+    columns = message.kind === "RowDescription" ? message.fields : [];
+    columnsByMessage.set(key, columns);
+  }
+  return columns;
 }
 
 /**
