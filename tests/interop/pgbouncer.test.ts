@@ -92,9 +92,8 @@ async function start(own: Scope, shape: Shape, pooler: Pooler): Promise<Endpoint
   for (const [name, text] of Object.entries(shape.files({ ...site, dir, recent })))
     writeFileSync(join(dir, name), `${text.replace(/^ +/gm, "")}\n`);
   const ini = join(dir, "pgbouncer.ini");
-  writeFileSync(ini, `[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = ${port}\n`, {
-    flag: "a",
-  });
+  const listen = `listen_addr = 127.0.0.1\nlisten_port = ${port}\n`;
+  writeFileSync(ini, readFileSync(ini, "utf8").replace(/.*\[pgbouncer\]\n/s, `$&${listen}`));
   if (pooler === "pgpool import") await mustRun([pgpool, "import", "-d", join(dir, "new"), ini]);
   const isolation = ["-cpcp_listen_addresses=", "-cpcp_socket_dir=", `-cwork_dir=${dir}`];
   const commands = {

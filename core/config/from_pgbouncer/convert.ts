@@ -5,12 +5,12 @@
 
 import { ConfigError } from "../../base/errors.ts";
 import type { ConfigMessage, ReadFile, Setting } from "../conf_file.ts";
-import { type IniSetting, parseIni } from "../pools/ini.ts";
+import { type IniFile, type IniSetting, parseIni } from "../pools/ini.ts";
 import { POOLS_SECTIONS } from "../pools/pools_file.ts";
 import { readSetting } from "../settings.ts";
 import { convertEntries } from "./entries.ts";
 import { convertAccess } from "./hba.ts";
-import { PGBOUNCER_SETTINGS } from "./settings.ts";
+import { NEVER_RESET, PGBOUNCER_SETTINGS } from "./settings.ts";
 import { Source } from "./source.ts";
 import { parseUserlist, passwordFileOf } from "./userlist.ts";
 
@@ -42,10 +42,10 @@ type Input = {
 
 export function convertPgbouncer({ file, readFile, overrides = [] }: Input): Conversion {
   const ini = parseIni(file, readFile, ["pgbouncer", ...POOLS_SECTIONS]);
-  const { general = [], entries = [] } = Object.groupBy(ini.settings, ({ section }) =>
-    section === "pgbouncer" ? "general" : "entries",
-  );
-  const source = new Source(file, readFile, [...general, ...overrides]);
+  const source = new Source(file, readFile);
+  assignGeneral(ini, source);
+  for (const line of overrides) source.assign(line);
+  const entries = ini.settings.filter(({ section }) => section !== "pgbouncer");
   const { server, pools } = convertEntries(entries, source);
   const files = { pools, ...convertAccess(source), ...convertPasswords(source) };
   const settings = [...server, ...convertSettings(source)];
@@ -53,6 +53,20 @@ export function convertPgbouncer({ file, readFile, overrides = [] }: Input): Con
   if (!ini.isRead)
     configErrors.push(new ConfigError(`could not open configuration file "${file}"`));
   return { general: source.texts, settings, ...files, warnings: source.warnings, configErrors };
+}
+
+/** In PgBouncer, every [pgbouncer] heading restores the defaults. */
+function assignGeneral({ settings, sections }: IniFile, source: Source): void {
+  const lastHeading = sections.get("pgbouncer") ?? 0;
+  for (const [index, line] of settings.entries()) {
+    if (line.section !== "pgbouncer") continue;
+    if (index >= lastHeading || NEVER_RESET.has(line.name)) source.assign(line);
+    else
+      source.warn(
+        line,
+        `${line.name} is ignored: as in PgBouncer, a later [pgbouncer] heading resets it`,
+      );
+  }
 }
 
 function convertSettings(source: Source): readonly Setting[] {

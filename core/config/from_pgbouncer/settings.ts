@@ -222,3 +222,9 @@ export const PGBOUNCER_SETTINGS: ReadonlyMap<string, Rule> = new Map(
     PROCESS,
   ].flatMap((group) => Object.entries(group)),
 );
+
+/** PgBouncer has no default value for these, so a repeated [pgbouncer] heading keeps them. */
+export const NEVER_RESET: ReadonlySet<string> = new Set([
+  ...["auth_dbname", "auth_file", "auth_ident_file", "auth_ldap_options", "auth_user"],
+  ...["client_tls13_ciphers", "server_tls13_ciphers", "conffile", "user", "verbose"],
+]);

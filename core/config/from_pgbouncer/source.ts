@@ -25,12 +25,15 @@ export class Source {
   readonly #lines = new Map<string, Setting>();
   readonly #values = new Map<string, string>();
 
-  constructor(file: string, readFile: ReadFile, lines: readonly Setting[]) {
+  constructor(file: string, readFile: ReadFile) {
     this.file = file;
     this.readFile = readFile;
     for (const [name, rule] of PGBOUNCER_SETTINGS)
       this.#values.set(name, normalize(name, rule, rule.initial));
-    for (const line of lines) this.attempt(line, () => this.#assign(line, ruleOf(line.name)));
+  }
+
+  assign(line: Setting): void {
+    this.attempt(line, () => this.#assign(line, ruleOf(line.name)));
   }
 
   #assign(line: Setting, rule: Rule): void {

@@ -9,8 +9,8 @@ export type IniSetting = Setting & { readonly section: string };
 export type IniFile = {
   /** In file order, with includes expanded in place. */
   readonly settings: readonly IniSetting[];
-  /** The sections that occur, including empty ones. */
-  readonly sections: ReadonlySet<string>;
+  /** The sections that occur, including empty ones, with the index in `settings` of their last heading. */
+  readonly sections: ReadonlyMap<string, number>;
   /** Parsing continues after an error so that all are reported together. */
   readonly configErrors: readonly ConfigFileError[];
   readonly isRead: boolean;
@@ -24,7 +24,7 @@ const ASSIGNMENT = /^(?:"((?:[^"]|"")+)"|'([^']+)'|([\p{L}\p{M}\p{N}_.*@$-]+))\s
 /** Reads a file and those it includes. Sections other than `allowed` are errors. */
 export function parseIni(file: string, readFile: ReadFile, allowed: readonly string[]): IniFile {
   const settings: IniSetting[] = [];
-  const sections = new Set<string>();
+  const sections = new Map<string, number>();
   const configErrors: ConfigFileError[] = [];
   const text = readFile(file);
   const hint = `The sections are ${allowed.map((name) => `[${name}]`).join(", ")}.`;
@@ -35,7 +35,7 @@ export function parseIni(file: string, readFile: ReadFile, allowed: readonly str
     const name = doubleQuoted?.replaceAll('""', '"') ?? singleQuoted ?? bare;
     if (heading !== undefined) {
       section = heading;
-      if (allowed.includes(heading)) sections.add(heading);
+      if (allowed.includes(heading)) sections.set(heading, settings.length);
       else configErrors.push(new ConfigFileError(`invalid section [${heading}]`, at, { hint }));
     } else if (name === undefined) {
       configErrors.push(

@@ -90,6 +90,14 @@ describe("settings", () => {
     expect(imported(text)).toMatchObject({ config, reports: [expect.stringContaining(text)] });
   });
 
+  test("a repeated heading restores the defaults", () => {
+    expect(imported("auth_type = trust\nauth_user = a\n[pgbouncer]")).toMatchObject({
+      config: { auth_user: "a" },
+      hba: imported("").hba,
+      reports: [expect.stringContaining("auth_type is ignored")],
+    });
+  });
+
   test("defaults without a counterpart are reported in one message", () => {
     expect(convert("").warnings).toMatchObject([
       { message: expect.stringContaining("dns_max_ttl") },

@@ -29,7 +29,7 @@ export type Login = {
 };
 
 export type Shape = {
-  /** The test appends listen_addr and listen_port to pgbouncer.ini. */
+  /** The test adds listen_addr and listen_port to the last [pgbouncer] section. */
   readonly files: (site: Site) => Readonly<Record<string, string>>;
   /** The result is "refused", "console", or "USER@SERVER/DATABASE" and "tls" or "plain" at the server. */
   readonly logins: readonly (readonly [Login, result: string])[];
@@ -162,10 +162,10 @@ const cloudNativePg: Shape = {
   limits: [[login("app", "shop"), 2]],
 };
 
-/** An include before a repeated section, the default auth_type and pool_mode, and mandatory TLS. */
+/** An include whose settings a repeated heading resets, the default auth_type, and mandatory TLS. */
 const crunchy: Shape = {
   files: (site) => ({
-    "custom.ini": "client_tls_sslmode = allow",
+    "custom.ini": "auth_type = trust",
     "~users.txt": userlist("pooler"),
     "pgbouncer.ini": `
       [pgbouncer]
