@@ -168,6 +168,8 @@ export class CommitCoordinator {
     const [main] = targets;
     if (catalog.hasDeferredKeys === false || main === undefined || targets.length === 1) return;
     if (transaction.serializable.isPossible || !(transaction.wroteData || group.internal)) return;
+    // The fast path needed no check and sent the COMMIT, but the cache was invalidated since.
+    if (group.isTakingOver) return;
     group.progress = "bound";
     const rejection = yield* checkDeferredKeys(this.#host, group, main);
     if (rejection === undefined) return;

@@ -102,6 +102,14 @@ export class ReplicaGroup {
   }
   #members: readonly Replica[] = [];
 
+  /**
+   * Whether a script is taking over from the fast path and has yet to reach a query that was already
+   * sent. It must not wait or send anything else first, or that response would be dropped.
+   */
+  get isTakingOver(): boolean {
+    return this.#members.some(({ fastPathSent }) => fastPathSent > 0);
+  }
+
   /** Call after `links` changes or a connection is lost. */
   updateMembers(): void {
     this.#members = this.links.filter((link) => link !== undefined && !link.lost) as Replica[];

@@ -104,7 +104,7 @@ export class ScriptRunner {
     const { group } = session;
     // The nodes would differ after a write that pgpool could not parse.
     const { parserReloading } = session.router.rewriter;
-    if (parserReloading !== undefined && this.#pause !== "client") {
+    if (parserReloading !== undefined && this.#pause !== "client" && !group.isTakingOver) {
       void parserReloading.then(() => session.wake());
       return true;
     }
