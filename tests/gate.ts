@@ -326,8 +326,13 @@ function tests(
 /** Retries the eligible failed files. Nothing else may run meanwhile. */
 async function retryFailed({ retry }: Step, first: StepResult): Promise<StepResult> {
   if (retry === undefined) return first;
+  const files = retryableFiles(first, isRetryable);
+  if (files.length === 0 && [...first.failing.keys()].some(isRetryable)) {
+    const note = "no retry: too many files failed, or one of them is not retryable";
+    return { ...first, notes: [...first.notes, note] };
+  }
   let result = first;
-  for (const file of retryableFiles(first, isRetryable)) {
+  for (const file of files) {
     console.log(`… retrying ${file}`);
     result = afterRetry(result, file, await retry([file]));
   }

@@ -36,6 +36,26 @@ describe("readReport()", () => {
     expect(result.failed).toBe(4);
   });
 
+  const failed = (message: string) =>
+    `<testcase name="b" classname="group" file="a.test.ts">\n<failure type="Error" message="${message}" /></testcase>`;
+  const notesOf = (cases: string) =>
+    readReport(report("", suite("a.test.ts", cases)), { files: [], ok: false }).notes;
+
+  test("repeats the title and error of a failed test", () => {
+    expect(notesOf(passing + failed("x &lt; 1&#10;&#10;y"))).toEqual([
+      "a.test.ts > group > b",
+      "  | x < 1",
+      "  | y",
+    ]);
+  });
+
+  test("keeps both ends of a long error, and bounds the summary", () => {
+    const message = `first&#10;${`${"x".repeat(500)}&#10;`.repeat(100)}last`;
+    const notes = notesOf(failed(message));
+    expect([notes[1], notes.at(-1)]).toEqual(["  | first", "  | last"]);
+    expect(notesOf(failed(message).repeat(30)).join("\n").length).toBeLessThan(16_000);
+  });
+
   test("a file that did not load is a failure although the report does not know it", () => {
     const xml = report('tests="1" failures="0" skipped="0"', suite("a.test.ts", passing));
     const result = readReport(xml, { files: ["a.test.ts", "b.test.ts"], ok: false });

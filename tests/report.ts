@@ -3,7 +3,7 @@
 export type Counts = { readonly passed: number; readonly failed: number; readonly skipped: number };
 
 export type StepResult = Counts & {
-  /** Lines for the summary: files without a result, and skipped tests. */
+  /** Lines for the summary: files without a result, and failed and skipped tests. */
   readonly notes: readonly string[];
   /** The number of failures in each file with any. */
   readonly failing: ReadonlyMap<string, number>;
@@ -19,6 +19,10 @@ export const failure = (note: string): StepResult => ({
 
 /** More failed files than this indicate a bug, not load. */
 const maxRetriedFiles = 3;
+/** Limits of the summary, for each run of `bun test`. */
+const maxTitles = 20;
+const maxErrors = 4;
+const maxLineLength = 200;
 
 /** The files to retry: none if the step would fail anyway. */
 export function retryableFiles(
@@ -77,11 +81,33 @@ export function readReport(
     skipped: count("skipped"),
     notes: [
       ...unreported.map((file) => `no tests ran in ${file}`),
+      ...describeFailures(xml),
       ...skips.map(([, title = ""]) => `skipped: ${unescapeXml(title)}`),
     ],
     failing,
   };
 }
+
+/** CI may keep only the end of the output, so the summary repeats a bounded part of each error. */
+function describeFailures(xml: string): string[] {
+  const failures = [...xml.matchAll(/<testcase( [^>]*)>\s*<failure([^>]*)>/g)];
+  return failures.slice(0, maxTitles).flatMap(([, test = "", error = ""], index) => {
+    const names = ["file", "classname", "name"].map((name) => attribute(test, name));
+    const lines = index < maxErrors ? excerpt(attribute(error, "message")) : [];
+    return [names.filter(Boolean).join(" > "), ...lines.map((line) => `  | ${line}`)];
+  });
+}
+
+/** The first and last lines of a text. */
+export function excerpt(text: string, maxLines = 16): string[] {
+  const lines = text.split("\n").filter((line) => line.trim() !== "");
+  const excess = lines.length - maxLines;
+  if (excess > 0) lines.splice(maxLines / 2, excess, `(${excess} lines omitted)`);
+  return lines.map((line) => line.slice(0, maxLineLength));
+}
+
+const attribute = (tag: string, name: string): string =>
+  unescapeXml(new RegExp(` ${name}="([^"]*)"`).exec(tag)?.[1] ?? "");
 
 function unescapeXml(text: string): string {
   const names: Readonly<Record<string, string>> = {
@@ -91,5 +117,7 @@ function unescapeXml(text: string): string {
     apos: "'",
     amp: "&",
   };
-  return text.replace(/&(\w+);/g, (whole, name: string) => names[name] ?? whole);
+  return text.replace(/&(#\d+|\w+);/g, (whole, name: string) =>
+    name.startsWith("#") ? String.fromCodePoint(Number(name.slice(1))) : (names[name] ?? whole),
+  );
 }
