@@ -130,7 +130,9 @@ function poolingStats(view: AdminView): OverviewShared | undefined {
   const pools = view.serverPools();
   if (pools.length === 0) return undefined;
   const sum = (key: "inUse" | "idle" | "waiting", id?: number) =>
-    pools.reduce((total, pool) => total + ((id ?? pool.node) === pool.node ? pool[key] : 0), 0);
+    pools
+      .filter(({ server, node }) => id === undefined || (server === undefined && node === id))
+      .reduce((total, pool) => total + pool[key], 0);
   const nodes = view.cluster.nodes.map(({ id }) => ({
     inUse: sum("inUse", id),
     idle: sum("idle", id),

@@ -1,6 +1,6 @@
 /** A uniform view of clients and their server connections across pool modes. */
 
-import type { AdminView, ProcessView } from "./view.ts";
+import type { AdminView, ProcessView, ServerProcessView } from "./view.ts";
 
 export type Client = {
   /** The client's pool_pid in SHOW pool_processes or SHOW pool_clients. */
@@ -19,7 +19,7 @@ export type Client = {
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: number; readonly text: string }[];
   /** The server processes it is currently connected to. */
-  readonly servers: readonly { readonly node: number; readonly pid: number }[];
+  readonly servers: readonly (ServerProcessView & { readonly node: number })[];
 };
 
 export const WAITING_FOR_SERVER = "Wait for server connection";
@@ -50,13 +50,17 @@ function clientsInSlot({ pid, status, pools }: ProcessView): readonly Client[] {
           ? []
           : [{ node: at, text: backend.statement }],
       ),
-      servers: backends.flatMap((backend, node) => (backend ? [{ node, pid: backend.pid }] : [])),
+      servers: backends.flatMap((backend, node) =>
+        backend ? [{ node, pid: backend.pid, address: backend.address }] : [],
+      ),
     },
   ];
 }
 
 /** Connection counts per database, user and node. */
 type Connections = {
+  /** See `PoolView`. */
+  readonly server?: string | undefined;
   readonly database: string;
   readonly user: string;
   readonly node: number;
@@ -71,17 +75,19 @@ export function connectionsOf(view: AdminView): readonly Connections[] {
   let latest: typeof found = [];
   let database: string | undefined;
   let user: string | undefined;
-  const add = (owner: { readonly database: string; readonly user: string }, node: number) => {
-    if (owner.database !== database || owner.user !== user) {
-      ({ database, user } = owner);
-      const users = owners.get(database) ?? new Map<string, typeof found>();
-      owners.set(database, users);
+  let server: string | undefined;
+  const add = (owner: Pick<Connections, "server" | "database" | "user">, node: number) => {
+    if (owner.database !== database || owner.user !== user || owner.server !== server) {
+      ({ database, user, server } = owner);
+      const key = server === undefined ? database : `${database}\0${server}`;
+      const users = owners.get(key) ?? new Map<string, typeof found>();
+      owners.set(key, users);
       latest = users.get(user) ?? [];
       users.set(user, latest);
     }
     let entry = latest[node];
     if (entry === undefined) {
-      entry = { database: owner.database, user: owner.user, node, inUse: 0, idle: 0 };
+      entry = { server, database: owner.database, user: owner.user, node, inUse: 0, idle: 0 };
       latest[node] = entry;
       found.push(entry);
     }

@@ -126,7 +126,7 @@ function mergeMaps<V>(
 /** Each worker has a separate pool for the same user, database and node. */
 function mergePools(pools: readonly ServerPoolView[]): readonly ServerPoolView[] {
   const named = pools.map((pool) => {
-    return new Map([[JSON.stringify([pool.node, pool.database, pool.user]), pool]]);
+    return new Map([[JSON.stringify([pool.server, pool.node, pool.database, pool.user]), pool]]);
   });
   return [...mergeMaps(named, mergePool).values()];
 }

@@ -166,10 +166,10 @@ function histogram(name: string, help: string, { bounds, counts, sum }: Histogra
 
 /** Connections to servers by database, user, node and state. */
 function connectionMetric(view: AdminView): Metric {
-  const samples = connectionsOf(view).flatMap(({ database, user, node, inUse, idle }) =>
+  const samples = connectionsOf(view).flatMap(({ database, user, server, node, inUse, idle }) =>
     [
-      { labels: { database, user, node, state: "in_use" }, value: inUse },
-      { labels: { database, user, node, state: "idle" }, value: idle },
+      { labels: { database, user, node: server ?? node, state: "in_use" }, value: inUse },
+      { labels: { database, user, node: server ?? node, state: "idle" }, value: idle },
     ].filter(({ value }) => value > 0),
   );
   return gauge("pgpool_server_connections", "Connections to servers", samples);

@@ -7,23 +7,34 @@ import type { LoginDelaysView, PooledClientView, PoolView, ProcessView } from ".
 /** The text that pg_stat_activity shows. */
 const HIDDEN = "<insufficient privilege>";
 
-export const redactProcess = (user: string, process: ProcessView): ProcessView => ({
+export type Viewer = {
+  readonly user: string;
+  /** See `PoolView`. Roles and their privileges do not extend to other servers. */
+  readonly server?: string | undefined;
+  readonly readsAll?: boolean;
+};
+
+const mayRead = (viewer: Viewer, { user, server }: Pick<PoolView, "user" | "server">): boolean =>
+  viewer.server === server && (viewer.readsAll === true || viewer.user === user);
+
+export const redactProcess = (viewer: Viewer, process: ProcessView): ProcessView => ({
   ...process,
   pools: process.pools.map((pool) =>
-    pool === undefined || pool.user === user ? pool : redactPool(pool),
+    pool === undefined || mayRead(viewer, pool) ? pool : redactPool(pool),
   ),
 });
 
-export const redactClient = (user: string, client: PooledClientView): PooledClientView =>
-  client.user === user ? client : { ...client, host: "", port: "", statements: [] };
+export const redactClient = (viewer: Viewer, client: PooledClientView): PooledClientView =>
+  mayRead(viewer, client) ? client : { ...client, host: "", port: "", statements: [] };
 
-export const redactLoginDelays = (user: string, delays: LoginDelaysView): LoginDelaysView => ({
+export const redactLoginDelays = (viewer: Viewer, delays: LoginDelaysView): LoginDelaysView => ({
   ...delays,
-  origins: delays.origins.filter((origin) => origin.user === user),
+  origins: delays.origins.filter((origin) => mayRead(viewer, origin)),
 });
 
 /** Copies only the public fields. */
 const redactPool = (pool: PoolView): PoolView => ({
+  server: pool.server,
   database: pool.database,
   user: pool.user,
   openedAt: pool.openedAt,

@@ -17,7 +17,7 @@ const clientColumns: readonly Column<PooledClientView>[] = [
   ["pool_mode", (client) => client.mode],
   ["status", (client) => client.status],
   ["client_idle_duration", (client) => client.idleSeconds],
-  ["backend_ids", (client) => client.nodes.join(",")],
+  ["backend_ids", (client) => client.nodes.map((node) => client.server ?? node).join(",")],
   ["keeps_connection_for", (client) => client.pinReason ?? ""],
 ];
 
@@ -25,7 +25,7 @@ export const showPoolClients = (view: AdminView): Table =>
   tableOf(clientColumns, view.pooledClients());
 
 const poolColumns: readonly Column<ServerPoolView>[] = [
-  ["node_id", (pool) => pool.node],
+  ["node_id", (pool) => pool.server ?? pool.node],
   ["database", (pool) => pool.database],
   ["username", (pool) => pool.user],
   ["clients", (pool) => pool.clients],

@@ -162,6 +162,8 @@ export type ProcessView = {
 
 /** One set of server connections, one to each node. Times are milliseconds since the epoch. */
 export type PoolView = {
+  /** The standalone server of a pools_file entry. If set, node ids do not refer to the cluster. */
+  readonly server?: string | undefined;
   readonly database: string;
   readonly user: string;
   readonly openedAt: number;
@@ -187,14 +189,21 @@ export type PoolView = {
   readonly backends: readonly (PooledBackendView | undefined)[];
 };
 
-export type PooledBackendView = {
+export type ServerProcessView = {
   readonly pid: number;
+  /** Set for a standalone server, which may have several hosts. */
+  readonly address?: { readonly hostname: string; readonly port: number } | undefined;
+};
+
+export type PooledBackendView = ServerProcessView & {
   /** The last statement sent to it. */
   readonly statement: string;
 };
 
 /** A client in transaction or statement pooling. */
 export type PooledClientView = {
+  /** See `PoolView`. */
+  readonly server?: string | undefined;
   readonly pid: number;
   readonly database: string;
   readonly user: string;
@@ -210,7 +219,7 @@ export type PooledClientView = {
   /** The nodes it is currently connected to. */
   readonly nodes: readonly NodeId[];
   /** The server processes of these connections. */
-  readonly servers: readonly { readonly node: NodeId; readonly pid: number }[];
+  readonly servers: readonly (ServerProcessView & { readonly node: NodeId })[];
   readonly lastActivityAt: number;
   /** "" without encryption. */
   readonly tls: string;
@@ -222,6 +231,8 @@ export type PooledClientView = {
 
 /** The connection pool for one node, database and user. */
 export type ServerPoolView = {
+  /** See `PoolView`. */
+  readonly server?: string | undefined;
   readonly node: NodeId;
   readonly database: string;
   readonly user: string;
@@ -230,11 +241,10 @@ export type ServerPoolView = {
   readonly idle: number;
   readonly waiting: number;
   readonly longestWaitSeconds: number;
-  readonly connections: readonly {
-    readonly pid: number;
+  readonly connections: readonly (ServerProcessView & {
     readonly openedAt: number;
     readonly isIdle: boolean;
-  }[];
+  })[];
   /** Statements that hit query_wait_timeout since the pool was created. */
   readonly timeouts: number;
 };

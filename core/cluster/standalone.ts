@@ -6,10 +6,6 @@ import { type ClusterState, nodeId } from "../base/state.ts";
 import type { PoolServer } from "../config/pools/resolve.ts";
 import type { Config } from "../config/schema.ts";
 
-/** For messages, SHOW and metrics. */
-export const serverName = ({ hosts, port }: PoolServer): string =>
-  `${hosts.join(",")}:${port}`;
-
 export const standaloneState = ({ hosts, port }: PoolServer, now: number): ClusterState => ({
   version: 0,
   mode: "raw",

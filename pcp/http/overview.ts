@@ -64,9 +64,9 @@ const histogramJson = ({ bounds, counts, sum }: Histogram): Overview["requests"]
 function nodesOf(view: AdminView): readonly OverviewNode[] {
   const { cluster } = view;
   const pooled = cluster.nodes.map(() => ({ all: 0, inUse: 0 }));
-  for (const { node, inUse, idle } of connectionsOf(view)) {
+  for (const { server, node, inUse, idle } of connectionsOf(view)) {
     const counts = pooled[node];
-    if (counts === undefined) continue;
+    if (counts === undefined || server !== undefined) continue;
     counts.all += inUse + idle;
     counts.inUse += inUse;
   }

@@ -3,7 +3,12 @@
  * SHOW, SET and RESET.
  */
 
-import { redactClient, redactLoginDelays, redactProcess } from "../../core/admin/privacy.ts";
+import {
+  redactClient,
+  redactLoginDelays,
+  redactProcess,
+  type Viewer,
+} from "../../core/admin/privacy.ts";
 import {
   type AdminCommand,
   type AdminResponse,
@@ -21,6 +26,7 @@ import type {
 import type { NodeId } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { processViewOf } from "../backend/process_view.ts";
 import { Client } from "../frontend/client.ts";
 import type { ClientLogin } from "../frontend/client_login.ts";
 import type { BackendSet } from "../pool/pool.ts";
@@ -37,19 +43,21 @@ export function adminResponse(
   readsAllStats: (user: string) => boolean,
 ): AdminResponse {
   const { user } = client.request.client;
-  const mayReadAll = () => isSuperuser(client) || readsAllStats(client.request.user);
+  const server = client.cluster.server?.key;
+  const viewerOf = (): Viewer => ({
+    user,
+    server,
+    readsAll: isSuperuser(client) || (server === undefined && readsAllStats(client.request.user)),
+  });
   const processes = () => {
-    const all = view.processes();
-    return mayReadAll() ? all : all.map((process) => redactProcess(user, process));
+    const viewer = viewerOf();
+    return view.processes().map((process) => redactProcess(viewer, process));
   };
   const sharingClients = () => {
-    const all = view.pooledClients();
-    return mayReadAll() ? all : all.map((client) => redactClient(user, client));
+    const viewer = viewerOf();
+    return view.pooledClients().map((each) => redactClient(viewer, each));
   };
-  const loginDelays = () => {
-    const all = view.loginDelays();
-    return mayReadAll() ? all : redactLoginDelays(user, all);
-  };
+  const loginDelays = () => redactLoginDelays(viewerOf(), view.loginDelays());
   const filtered = { ...view, processes, pooledClients: sharingClients, loginDelays };
   const response = executeAdmin(commandOf(analysis), filtered);
   if (response.kind === "done") client.configure(response.config);
@@ -76,11 +84,12 @@ function commandOf({ statement }: StatementAnalysis): AdminCommand {
 
 /** The state for SHOW, with the settings of one session or without any. */
 export function adminView(engine: Engine, client?: Client): AdminView {
+  const isStandalone = client?.cluster.server !== undefined;
   return {
     config: client?.config ?? engine.config,
-    base: engine.config,
+    base: (client?.cluster ?? engine).config,
     cluster: engine.state,
-    loadBalanceNode: client?.session.router.loadBalanceNode,
+    loadBalanceNode: isStandalone ? undefined : client?.session.router.loadBalanceNode,
     version: compatibleVersion,
     startedAt: wallTime(engine, engine.startedAt),
     node: (id) => nodeViewOf(engine, id),
@@ -104,8 +113,10 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     loginFailures: () => engine.loginFailures,
     loginDelays: () => engine.loginDelays.view(),
     deleteCached: (query) => {
-      const database = client?.request.database;
-      return database !== undefined && engine.cluster.queryCache?.deleteQuery(database, query) === true;
+      const database = isStandalone ? undefined : client?.request.database;
+      return (
+        database !== undefined && engine.cluster.queryCache?.deleteQuery(database, query) === true
+      );
     },
   };
 }
@@ -150,7 +161,9 @@ function poolOf(
   const client = holder instanceof Client ? holder : undefined;
   const clientIdleSeconds = client?.session.busy === false ? idleSecondsOf(engine, client) : 0;
   const limit = client?.config.client_idle_limit ?? 0;
+  const server = (holder ?? set).cluster?.server;
   return {
+    server: server?.key,
     database: identity.pool.name,
     user: holder?.request?.pool.clientUser ?? identity.user,
     openedAt: wallTime(engine, set.openedAt),
@@ -172,7 +185,10 @@ function poolOf(
     get backends() {
       return set.backends.map((backend) =>
         backend?.closed === false
-          ? { pid: backend.processId, statement: client?.recorder.lastOn(backend.node) ?? "" }
+          ? {
+              ...processViewOf(backend, server),
+              statement: client?.recorder.lastOn(backend.node) ?? "",
+            }
           : undefined,
       );
     },
@@ -212,7 +228,9 @@ function processOf(engine: Engine, slot: Slot): ProcessView {
 function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): PooledClientView {
   const { request, source, conn } = client;
   const isBusy = client.session.busy;
+  const { server } = client.cluster;
   return {
+    server: server?.key,
     pid: source.pid,
     database: request.pool.name,
     user: request.pool.clientUser,
@@ -229,7 +247,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
     get servers() {
       return leases.nodesInUse.map((node) => ({
         node,
-        pid: leases.serverOf(node)?.backend.processId ?? 0,
+        ...processViewOf(leases.serverOf(node)?.backend, server),
       }));
     },
     lastActivityAt: wallTime(engine, client.lastReceivedAt),

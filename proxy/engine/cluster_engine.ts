@@ -9,16 +9,16 @@ import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { stalePrimaries } from "../../core/cluster/primary_change.ts";
-import { serverName, standaloneConfig } from "../../core/cluster/standalone.ts";
-import type { PoolServer } from "../../core/config/pools/resolve.ts";
+import { standaloneConfig } from "../../core/cluster/standalone.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { type Limits } from "../../core/config/workers.ts";
+import type { Limits } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { Backend, BackendAddress, BackendDeps } from "../backend/backend.ts";
-import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
+import type { CancelKey, CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Draining } from "../backend/draining.ts";
 import { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
@@ -33,14 +33,14 @@ import { UntrackedWrites } from "../cache/untracked_writes.ts";
 import type { Client } from "../frontend/client.ts";
 import type { LoginEngine } from "../frontend/client_login.ts";
 import type { ConsoleHandler } from "../frontend/console.ts";
-import { LoginDelays } from "../frontend/login_delays.ts";
+import type { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import { startWriteTracking } from "../frontend/session_start.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { AccessValidator } from "../pool/access_validator.ts";
-import { Gate } from "../pool/gate.ts";
-import { type BackendSet, isComplete, Pool } from "../pool/pool.ts";
-import { Slots } from "../pool/slots.ts";
+import type { Gate } from "../pool/gate.ts";
+import { type BackendSet, isComplete, type Pool } from "../pool/pool.ts";
+import type { Slots } from "../pool/slots.ts";
 import { SlowStandbys } from "../pool/slow_standbys.ts";
 import { needsRebalancing } from "../routing/balance.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";
@@ -48,10 +48,10 @@ import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_c
 import { SnapshotGate } from "../session/handler/snapshots.ts";
 import { SharedRouteCaches } from "../session/routing/route_cache.ts";
 import { Counters } from "../stats/counters.ts";
-import { Meters } from "../stats/meter.ts";
+import type { Meters } from "../stats/meter.ts";
 import { SharedPools } from "../transaction_pool/shared_pools.ts";
 import type { UserPools } from "../transaction_pool/user_pools.ts";
-import { Clients } from "./clients.ts";
+import type { Clients } from "./clients.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
 
 /** Creates the auth_query connections and caches of a standalone server. */
@@ -325,14 +325,10 @@ export class ClusterEngine implements LoginEngine {
 
   serverReplaced(node: NodeId): void {
     const { hostname, port } = this.addressOf(node);
-    const name = this.server ? serverName(this.server) : `DB node ${node} (${hostname}:${port})`;
-    this.log.write(
-      "LOG",
-      `a server of ${name} was replaced or restarted`,
-      {
-        detail: "Remaining connections to the previous server are closed.",
-      },
-    );
+    const name = this.server?.key ?? `DB node ${node} (${hostname}:${port})`;
+    this.log.write("LOG", `a server of ${name} was replaced or restarted`, {
+      detail: "Remaining connections to the previous server are closed.",
+    });
     if (node === primaryOrMain(this.#state)) {
       // The new server may lack the last commits, or have other OIDs.
       this.changes?.clear("failover");
@@ -410,7 +406,8 @@ export class ClusterEngine implements LoginEngine {
   }
 
   *#sets(): Generator<BackendSet> {
-    for (const { set, cluster } of this.clients.loggingIn) if (cluster === this && set !== undefined) yield set;
+    for (const { set, cluster } of this.clients.loggingIn)
+      if (cluster === this && set !== undefined) yield set;
     for (const { set, cluster } of this.clients.inSession) if (cluster === this) yield set;
     for (const set of this.pool.idle()) if (set.cluster === this) yield set;
   }
@@ -551,4 +548,3 @@ const goneNodes = (before: ClusterState, after: ClusterState) =>
 
 const movesWrites = (before: ClusterState, after: ClusterState): boolean =>
   primaryOrMain(before) !== primaryOrMain(after);
-

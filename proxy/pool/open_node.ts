@@ -5,7 +5,6 @@ import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
-import { serverName } from "../../core/cluster/standalone.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
@@ -112,7 +111,7 @@ function unreachable(
   const exhaustion = resourceErrorOf(error);
   if (exhaustion !== undefined) return resourceExhausted(exhaustion);
   if (server !== undefined)
-    return new NotAccepting(`could not connect to server ${serverName(server)}`, { detail: error.detail });
+    return new NotAccepting(`could not connect to server ${server.key}`, { detail: error.detail });
   const allowed = config.backends[node]?.flag.allowToFailover ?? true;
   if (config.failover_on_backend_error && allowed) {
     control.suspect(node, error.detail ?? error.message);

@@ -9,7 +9,7 @@ test("SHOW pool_pools hides statements and addresses from other users", () => {
   const statement = used?.backends.find((backend) => backend?.statement)?.statement ?? "";
   if (used === undefined || statement === "") throw new Error("somebody must be at work");
   const shownTo = (user: string) => {
-    const seen = processes.map((process) => redactProcess(user, process));
+    const seen = processes.map((process) => redactProcess({ user }, process));
     return JSON.stringify(showPoolPools({ ...view, processes: () => seen }).rows);
   };
   expect(shownTo(used.user)).toContain(JSON.stringify(statement));

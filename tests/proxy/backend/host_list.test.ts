@@ -1,0 +1,87 @@
+import { expect, test } from "bun:test";
+import { AuthenticationFailed, BackendUnavailable } from "../../../core/base/errors.ts";
+import { HostList } from "../../../proxy/backend/host_list.ts";
+
+/** Each letter of `hosts` is a host. */
+function fixture(hosts: string, loadBalanceHosts = true) {
+  const state = { now: 0, down: "" };
+  const list = new HostList({ hosts: [...hosts], loadBalanceHosts }, () => state.now, {
+    write() {},
+  });
+  /** Opens `count` connections and returns the hosts tried. */
+  const attempts = async (count: number) => {
+    let tried = "";
+    const connect = async (host: string) => {
+      tried += host;
+      if (state.down.includes(host)) throw new BackendUnavailable(`${host} is down`);
+    };
+    for (let i = 0; i < count; i++) await list.open(connect, 0);
+    return tried;
+  };
+  return { state, list, attempts };
+}
+
+const hang = (signal: AbortSignal) =>
+  new Promise<never>((_, reject) => {
+    signal.addEventListener("abort", () => reject(new BackendUnavailable("aborted")));
+  });
+
+test.each(["abc", "aab"])("round robin follows the list %s", async (hosts) => {
+  expect(await fixture(hosts).attempts(6)).toBe(hosts + hosts);
+});
+
+test("a failed host is skipped for 15 seconds", async () => {
+  const { state, attempts } = fixture("abc");
+  state.down = "b";
+  expect(await attempts(6)).toBe("abcacac");
+  Object.assign(state, { down: "", now: 15_000 });
+  expect(await attempts(3)).toBe("abc");
+});
+
+test("without load balancing a host is used until it fails", async () => {
+  const { state, attempts } = fixture("abc", false);
+  expect(await attempts(2)).toBe("aa");
+  state.down = "a";
+  expect(await attempts(2)).toBe("abb");
+  Object.assign(state, { down: "", now: 15_000 });
+  expect(await attempts(2)).toBe("bb");
+});
+
+test("failed hosts are retried at once if no other is left", async () => {
+  const { state, attempts } = fixture("ab");
+  state.down = "ab";
+  await expect(attempts(1)).rejects.toThrow("b is down");
+  state.down = "a";
+  expect(await attempts(2)).toBe("abb");
+});
+
+test("a host that does not respond times out", async () => {
+  const { list } = fixture("ab");
+  expect(await list.open(async (host, signal) => (host === "a" ? hang(signal) : host), 1)).toBe(
+    "b",
+  );
+});
+
+test.each([
+  [0, "a"],
+  [2000, "b"],
+])("after a caller gives up at %d ms, the next host is %s", async (now, next) => {
+  const { state, list, attempts } = fixture("ab", false);
+  const caller = new AbortController();
+  const opening = list.open((_, signal) => hang(signal), 0, caller.signal);
+  state.now = now;
+  caller.abort();
+  await expect(opening).rejects.toThrow("aborted");
+  expect(await attempts(1)).toBe(next);
+});
+
+test("a rejected or interrupted authentication is not repeated on another host", async () => {
+  const { list } = fixture("ab", false);
+  const rejected = list.open((host) => Promise.reject(new AuthenticationFailed(host)), 0);
+  await expect(rejected).rejects.toThrow("a");
+  const interrupted = list.open((host, _, onAuthentication) => {
+    onAuthentication();
+    return Promise.reject(new BackendUnavailable(host));
+  }, 0);
+  await expect(interrupted).rejects.toThrow("a");
+});
