@@ -1,5 +1,5 @@
 /** PgBouncer configurations, with the results that clients must see through either pooler. */
-import { userInfo } from "node:os";
+import { execFileSync } from "node:child_process";
 import type { ServerCertificate } from "../../cluster/harness/harness.ts";
 
 export type Site = {
@@ -41,7 +41,8 @@ export type Shape = {
 
 export const passwordOf = (user: string): string => `${user}-secret`;
 
-const osUser = userInfo().username;
+// Bun takes os.userInfo().username from $USER, which may be unset.
+const osUser = execFileSync("id", ["-un"], { encoding: "utf8" }).trim();
 const login = (user: string, database: string, rest?: Partial<Login>) => ({
   user,
   database,
