@@ -573,6 +573,7 @@ class Server {
     let login: LoginDeps;
     let backendDeps: BackendDeps;
     try {
+      clients.checkReload?.(this.#config);
       const tls = this.#auth.tlsFiles(log);
       login = this.#auth.login(transport, tls, this.#auth.hbaRules(log));
       backendDeps = this.#auth.backend(transport, tls, log);

@@ -233,16 +233,17 @@ function poolKeys(view: AdminView): readonly PoolKey[] {
 }
 
 function pools(view: AdminView, { now }: ConsoleInfo): Table {
-  const connections = withServerUsers(view, connectionsOf(view));
-  const all = withServerUsers(view, clientsOf(view));
-  const waiting = withServerUsers(view, waitersOf(view, now));
+  const keyOf = ({ database, user }: PoolKey) => `${database}\0${user}`;
+  const connections = Map.groupBy(withServerUsers(view, connectionsOf(view)), keyOf);
+  const all = Map.groupBy(withServerUsers(view, clientsOf(view)), keyOf);
+  const waiting = Map.groupBy(withServerUsers(view, waitersOf(view, now)), keyOf);
   const rows = poolKeys(view).map(({ database, user }): Row => {
-    const isInPool = (each: PoolKey) => each.database === database && each.user === user;
-    const matching = connections.filter(isInPool);
+    const key = keyOf({ database, user });
+    const matching = connections.get(key) ?? [];
     const sum = (counts: readonly number[]) => counts.reduce((total, count) => total + count, 0);
-    const waits = waiting.filter(isInPool);
+    const waits = waiting.get(key) ?? [];
     const longest = Math.max(0, ...waits.map(({ longestMs }) => longestMs));
-    const served = all.filter((each) => isInPool(each) && each.status !== WAITING_FOR_SERVER);
+    const served = (all.get(key) ?? []).filter((each) => each.status !== WAITING_FOR_SERVER);
     return [
       ...[database, user, served.length, sum(waits.map(({ count }) => count)), 0, 0],
       ...[

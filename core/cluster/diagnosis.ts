@@ -1,6 +1,7 @@
 /** Finds problems in the configuration and server state for `pgpool doctor`, most severe first. */
 
 import { replicates } from "../base/state.ts";
+import { limitsAllModes } from "../config/pool_limits.ts";
 import { type Config, isUsed } from "../config/schema.ts";
 
 /** In descending order of severity. */
@@ -101,10 +102,15 @@ function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly A
   return advice;
 }
 
+const usesSlots = (config: Config): boolean =>
+  config.pool_mode === "session" && !limitsAllModes(config);
+
 /** Per server. */
 function maxBackendConnections(config: Config): number {
-  const { num_init_children, max_pool, pool_mode, default_pool_size } = config;
-  return pool_mode === "session" ? num_init_children * max_pool : default_pool_size;
+  const { num_init_children, max_pool, max_server_connections, default_pool_size } = config;
+  return usesSlots(config)
+    ? num_init_children * max_pool
+    : max_server_connections || default_pool_size;
 }
 
 const CLOCK_TOLERANCE_MS = 2000;
@@ -116,21 +122,22 @@ function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
   const available = maxConnections - reservedConnections;
   const required = maxBackendConnections(config);
   const { num_init_children: maxClients, max_pool: maxPool } = config;
-  if (config.pool_mode === "session" && maxClients > available) {
+  if (usesSlots(config) && maxClients > available) {
     advice.push({
       harm: "outage",
       message: `${name} allows ${available} connections, but pgpool accepts ${maxClients} clients`,
       cure: `Raise max_connections above ${maxClients + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
     });
   } else if (required > available) {
-    const formula =
-      config.pool_mode === "session"
-        ? ` (num_init_children × max_pool = ${maxClients} × ${maxPool})`
-        : "";
+    const limit =
+      config.max_server_connections > 0 ? "max_server_connections" : "default_pool_size";
+    const formula = usesSlots(config)
+      ? ` (num_init_children × max_pool = ${maxClients} × ${maxPool})`
+      : "";
     advice.push({
       harm: "load",
       message: `${name} allows ${available} connections, but pgpool may open ${required}${formula}`,
-      cure: `Raise max_connections above ${required + reservedConnections}, or lower ${config.pool_mode === "session" ? "num_init_children or max_pool" : "default_pool_size"}.`,
+      cure: `Raise max_connections above ${required + reservedConnections}, or lower ${usesSlots(config) ? "num_init_children or max_pool" : limit}.`,
     });
   }
   if (hasStandbys(config) && !server.inRecovery && !server.canReadStats) {

@@ -266,6 +266,11 @@ function promoterRule(config: Config): Violation | undefined {
 function poolModeRule(config: Config): Violation | undefined {
   const { pool_mode, poolModes, backend_clustering_mode: mode } = config;
   if (mode !== "native_replication" && mode !== "snapshot_isolation") return undefined;
+  if (config.max_server_connections > 0)
+    return violation(
+      "max_server_connections",
+      `invalid configuration, max_server_connections must be 0 with backend_clustering_mode = ${mode}`,
+    );
   const sources = [
     ["pool_mode", [pool_mode]],
     ["database_pool_mode_list", [...poolModes.database.values()]],

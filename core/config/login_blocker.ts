@@ -4,6 +4,7 @@ import type { RequestedAuth } from "../auth/exchange.ts";
 import type { HbaRule } from "../auth/hba.ts";
 import { hasAuthUser } from "./auth_query.ts";
 import type { ConfigMessage } from "./conf_file.ts";
+import { limitsAllModes } from "./pool_limits.ts";
 import { type Config, isUsed } from "./schema.ts";
 
 export type LoginSetup = {
@@ -50,6 +51,6 @@ export function findLoginBlocker(config: Config, setup: LoginSetup): ConfigMessa
 function canPassThrough(config: Config): boolean {
   const { pool_mode, poolModes, backends, backend_clustering_mode: mode } = config;
   const modes = [pool_mode, ...poolModes.user.values(), ...poolModes.database.values()];
-  modes.push(...(config.pools?.modes ?? []));
+  if (limitsAllModes(config)) return false;
   return modes.includes("session") && (mode === "raw" || backends.filter(isUsed).length === 1);
 }

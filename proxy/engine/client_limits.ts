@@ -18,7 +18,7 @@ export type IdleClient = {
   /** Whether it has messages blocked by PAUSE. */
   readonly isPaused: boolean;
   /** Set in transaction pooling. */
-  readonly leases: { readonly pinReason: string | undefined } | undefined;
+  readonly leases: { readonly mode?: string; readonly pinReason: string | undefined } | undefined;
 };
 
 /**
@@ -42,6 +42,7 @@ export function idleTimeoutError(
   }
   if (isPaused) return undefined;
   if (exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
+  if (leases?.mode === "session") return undefined;
   if (leases?.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
   return new ClientIdle("terminating idle connection that pinned a server connection", {
     detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s). Pin reason: ${leases.pinReason}.`,

@@ -41,6 +41,8 @@ export interface ClientService {
   readonly queryCache: Pick<QueryCache, "clear"> | undefined;
 
   publish(state: ClusterState): void;
+  /** Throws if the configuration cannot be applied without a restart. */
+  checkReload?(config: Config): void;
   reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void;
   /** No new transaction begins on these nodes until `release`. */
   drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained>;

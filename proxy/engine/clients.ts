@@ -5,6 +5,7 @@ import type { WaitingView } from "../../core/admin/view.ts";
 import { type PgpoolError, ShuttingDown, TooManyClients } from "../../core/base/errors.ts";
 import { isLive } from "../../core/base/state.ts";
 import { Client } from "../frontend/client.ts";
+import { ClientCounts } from "../frontend/client_counts.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
 import { areHeldIndefinitely, type Slot, type SlotRecord } from "../pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
@@ -19,13 +20,24 @@ type Members<T> = Iterable<T> & { readonly size: number };
 
 type ClientsEngine = Pick<
   LoginEngine,
-  "config" | "limits" | "state" | "slots" | "pool" | "loginDelays" | "others" | "pid" | "log" | "clock" | "coarseNow"
+  | "config"
+  | "limits"
+  | "state"
+  | "slots"
+  | "pool"
+  | "loginDelays"
+  | "others"
+  | "pid"
+  | "log"
+  | "clock"
+  | "coarseNow"
 > & {
   /** The cluster of pgpool.conf, where each login starts. */
   readonly cluster: LoginEngine;
 };
 
 export class Clients {
+  readonly counts = new ClientCounts();
   readonly #engine: ClientsEngine;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
@@ -189,6 +201,7 @@ export class Clients {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
     if (!(client instanceof Client)) this.#awaitingSlot.delete(client);
+    if (client.request !== undefined) this.counts.remove(client.request.pool);
     if (client.sharesConnections) this.#sharingCount--;
     const { slots, others, clock } = this.#engine;
     const { slot } = client;
@@ -368,6 +381,6 @@ const noFreeSlot = (slotCount: number) =>
 
 const tooManyShared = (limit: number) =>
   new TooManyClients("sorry, too many clients already", {
-    detail: `${limit} clients are connected in transaction or statement pooling.`,
+    detail: `${limit} clients are connected to shared pools.`,
     hint: "Raise max_client_conn.",
   });

@@ -8,6 +8,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { AdminResponse } from "../../core/admin/response.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState } from "../../core/base/state.ts";
+import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
@@ -263,6 +264,8 @@ export class Engine implements ProcessServices {
 
   reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
     const previous = new Map<object, Config>([...this.clusters].map((each) => [each, each.config]));
+    // No limit would count the connections that slots have cached.
+    if (limitsAllModes(config) && !limitsAllModes(this.config)) this.expireConnections(undefined);
     this.config = config;
     this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
     this.login = login;

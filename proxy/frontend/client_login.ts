@@ -7,7 +7,7 @@ import type { LoginAttempt } from "../../core/auth/failed_logins.ts";
 import { NotAccepting, TooManyClients } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { mainNode, primaryOrMain } from "../../core/base/state.ts";
-import { usesTransactionPooling } from "../../core/config/pool_modes.ts";
+import { hasSharedPools, usesSharedPool } from "../../core/config/pool_limits.ts";
 import { loginBodySizeMax } from "../../core/wire/frame.ts";
 import {
   type Authenticator,
@@ -23,7 +23,7 @@ import type { BackendSet } from "../pool/pool.ts";
 import { awaitPrimary } from "../pool/primary_search.ts";
 import type { Slot } from "../pool/slots.ts";
 import { add, TRAFFIC } from "../stats/counter_arrays.ts";
-import type { SharedAccess, SharedMode } from "../transaction_pool/client_leases.ts";
+import type { SharedAccess } from "../transaction_pool/client_leases.ts";
 import { sharedStartup } from "../transaction_pool/startup_settings.ts";
 import type { UserPools } from "../transaction_pool/user_pools.ts";
 import { Channel, ChannelClosed } from "../transport/channel.ts";
@@ -31,6 +31,7 @@ import type { Conn, ConnHandler, PeerAddress } from "../transport/conn.ts";
 import { requireFreeDescriptor } from "../util/resource_exhaustion.ts";
 import { handleCancelRequest } from "./cancel_request.ts";
 import { Client, type ClientServices } from "./client.ts";
+import type { ClientCounts } from "./client_counts.ts";
 import { ClientSource, clientSuffix, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
@@ -45,6 +46,7 @@ import { rejectUnlisted } from "./unlisted_database.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
+  readonly counts: ClientCounts;
   /** Free slots excluding reserved_connections; negative if oversubscribed. */
   readonly unreservedSlots: number;
   /** Borrows a slot from another engine. False if none has one. */
@@ -151,7 +153,7 @@ export class ClientLogin implements ConnHandler {
   /** `received` arrived together with a PROXY protocol header. */
   #accept(received: Uint8Array | undefined): void {
     const { config, others } = this.#engine;
-    const needsSlot = !usesTransactionPooling(config) && this.#isFull;
+    const needsSlot = !hasSharedPools(config) && this.#isFull;
     if (needsSlot) {
       if (others === undefined) {
         this.#refuse(onlyReservedLeft());
@@ -190,6 +192,7 @@ export class ClientLogin implements ConnHandler {
 
   /** Returns false if the general path is needed. */
   #tryFastLogin(request: StartupRequest): boolean {
+    if (this.#engine.clients.counts.refusalFor(request.pool) !== undefined) return false;
     this.#engine = this.#engine.clusterOf(request.pool.server);
     const ready = tryFastLogin(this, request, this.#engine);
     if (ready === undefined) return this.#tryFastSharedLogin(request);
@@ -253,7 +256,9 @@ export class ClientLogin implements ConnHandler {
     const request = isConsole ? undefined : resolveRequest(engine.config, startup);
     engine = engine.clusterOf(request?.pool.server);
     this.#engine = engine;
+    const refusal = request && engine.clients.counts.refusalFor(request.pool);
     this.#identify(startup, request);
+    if (refusal !== undefined) throw refusal;
     // An operator may have to resume the clients for whom the shutdown waits.
     if (this.isDuringShutdown && !isConsole)
       throw new NotAccepting("the database system is shutting down");
@@ -280,12 +285,11 @@ export class ClientLogin implements ConnHandler {
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
     await this.#awaitLoginDelay(request.client);
-    const mode = request.replication ? "session" : request.pool.mode;
-    if (mode !== "session") {
-      this.#admit(request, await this.#loginShared(channel, request, mode));
+    if (usesSharedPool(engine.config, request)) {
+      this.#admit(request, await this.#loginShared(channel, request));
       return true;
     }
-    if (usesTransactionPooling(engine.config) && this.#isFull) await this.#findSlot();
+    if (hasSharedPools(engine.config) && this.#isFull) await this.#findSlot();
     const slot = await this.#awaitSlot();
     await this.#connect(channel, request, slot);
     return true;
@@ -294,6 +298,7 @@ export class ClientLogin implements ConnHandler {
   #identify(startup: ClientStartup, request: StartupRequest | undefined): void {
     this.startup = startup;
     this.request = request;
+    if (request !== undefined) this.#engine.clients.counts.add(request.pool);
     this.source.user = startup.user;
     this.source.database = startup.database;
     const { applicationName } = request ?? startup;
@@ -332,12 +337,8 @@ export class ClientLogin implements ConnHandler {
     await this.#connect(channel, request, slot);
   }
 
-  /** Login for transaction pooling, which holds a connection only during transactions. */
-  async #loginShared(
-    channel: Channel,
-    request: StartupRequest,
-    mode: SharedMode,
-  ): Promise<SharedAccess> {
+  /** Login to a shared pool. The client acquires no connection until its first statement. */
+  async #loginShared(channel: Channel, request: StartupRequest): Promise<SharedAccess> {
     const engine = this.#engine;
     const { signal } = this.#abort;
     const { clients } = engine;
@@ -361,7 +362,7 @@ export class ClientLogin implements ConnHandler {
       pools.clientCount++;
       this.#sharedPools = pools;
       return {
-        mode,
+        mode: request.pool.mode,
         pools,
         login: await pools.admit(authenticator, startup.settings, node, signal),
       };

@@ -4,6 +4,7 @@
  * result.
  */
 import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
+import { usesSharedPool } from "../../core/config/pool_limits.ts";
 import { hasForcedLogin } from "../auth/forced_user.ts";
 import { cachedRule, hbaClientOf } from "../auth/rule_cache.ts";
 import type { LoginDeps, StartupRequest } from "../auth/startup.ts";
@@ -32,7 +33,7 @@ export function tryFastLogin(
   engine: LoginServices,
 ): FastLogin | undefined {
   const { config, pool, slots, accessValidator } = engine;
-  if (config.reserved_connections > 0 || request.pool.mode !== "session") return undefined;
+  if (config.reserved_connections > 0 || usesSharedPool(config, request)) return undefined;
   if (!mayAdmit(request, client.conn, engine)) return undefined;
   const next = pool.peek(request.key);
   if (next === undefined || next.authMethod !== "trust") return undefined;
@@ -53,7 +54,7 @@ export function sharedAccessFor(
   engine: LoginServices,
 ): SharedAccess | undefined {
   const { mode } = request.pool;
-  if (mode === "session" || request.replication || engine.isBlocked) return undefined;
+  if (!usesSharedPool(engine.config, request) || engine.isBlocked) return undefined;
   const node = settledPrimaryOrMain(engine.state);
   if (node === undefined || !mayAdmit(request, conn, engine)) return undefined;
   const startup = sharedStartup(request);

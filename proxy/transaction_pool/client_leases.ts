@@ -1,7 +1,7 @@
 /**
  * A client's leases in transaction pooling, one per node. Acquires connections for statements and
  * decides when to release them (lease_release.ts). `SessionStateTracker` tracks their session
- * state.
+ * state. In session mode the connection to the primary is released only on disconnect.
  */
 
 import { BackendRefused } from "../../core/auth/client.ts";
@@ -9,6 +9,7 @@ import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import type { PoolMode } from "../../core/config/pool_modes.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../auth/startup.ts";
@@ -35,6 +36,7 @@ import { restorationAfter } from "./restored_settings.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { AcquireTimeout, type ServerPool } from "./server_pool.ts";
 import { mayCallNextval, preventsParseSharing, sessionEffectOf } from "./session_effect.ts";
+import { resetAndRelease } from "./session_reset.ts";
 import { ISOLATION, type SessionSettings } from "./session_settings.ts";
 import { mayDeallocateAll } from "./session_state.ts";
 import { SessionStateTracker } from "./session_state_tracker.ts";
@@ -56,17 +58,15 @@ export interface LeaseHost {
   terminate(error: PgpoolError): void;
 }
 
-export type SharedMode = "transaction" | "statement";
-
-/** The result of a login in transaction pooling. */
+/** The result of a login to a shared pool. */
 export type SharedAccess = {
-  readonly mode: SharedMode;
+  readonly mode: PoolMode;
   readonly pools: UserPools;
   readonly login: LoginResult;
 };
 
 export class ClientLeases implements LeaseOwner, StatementUser, PooledConnections, ReleasingClient {
-  readonly mode: SharedMode;
+  readonly mode: PoolMode;
   readonly statements: ClientStatements;
   readonly host: LeaseHost;
   readonly pools: UserPools;
@@ -117,9 +117,27 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     this.listener?.end();
     const { hasSentTerminate, stream } = this.host.session;
     const links = this.host.session.currentLinks();
+    if (hasSentTerminate && this.mode === "session") this.#releaseRetained();
     if (hasSentTerminate) return; // PostgreSQL completes statements sent before Terminate
     if (stream.isMidMessage) return; // the server would wait for the rest
     for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
+  }
+
+  /** A connection that cannot be reset is closed when its lease ends. */
+  #releaseRetained(): void {
+    const { id, isQuiescent, fatal } = this.host.session.primaryLink;
+    const lease = this.#leases[id];
+    const { config } = this.pools.engine;
+    if (lease?.server === undefined || lease.isBusy || lease.awaitsFirstResponse) return;
+    if (!isQuiescent || fatal || !config.connection_cache) return;
+    if (this.sessionState?.hasPermanentState(id) === true) return;
+    const { server } = lease;
+    lease.disown();
+    void resetAndRelease(server, this.pools.pool(id), config, this.host.log);
+  }
+
+  retains(node: NodeId): boolean {
+    return this.mode === "session" && this.host.session.primaryLink.id === node;
   }
 
   get hasSentTerminate(): boolean {
@@ -276,7 +294,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
    */
   canDeferBegin(node: NodeId): boolean {
     const lease = this.#leases[node];
-    if (this.mode !== "transaction" || lease?.isFree !== true) return false;
+    if (this.mode === "statement" || lease?.isFree !== true) return false;
     if (lease.hasSharedChannels) return false; // notifications must not follow the BEGIN
     return lease.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
@@ -431,6 +449,7 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   }
 
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined {
+    if (this.mode === "session") return undefined;
     if (this.sessionState?.isPinnedOnlyByChannels(lease.node) !== true) return undefined;
     if (this.listener?.lease !== lease) {
       if (this.listener?.isShared === true) return undefined; // its next tick ends the session
@@ -526,9 +545,9 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     const { server } = lease;
     const isUnchanged =
       server !== undefined && !server.needsDeallocate && !server.hasParameterDrift;
-    if (isUnchanged && !lease.isBusy && this.sessionState?.clearLocalState(lease.node) !== false)
-      lease.release();
-    else this.#releaseIfIdle();
+    if (!isUnchanged || lease.isBusy || this.sessionState?.clearLocalState(lease.node) === false)
+      this.#releaseIfIdle();
+    else if (!this.retains(lease.node)) lease.release();
   }
 
   #releaseIfIdle(): void {

@@ -1,12 +1,13 @@
 /**
- * Enforces max_db_connections and max_user_connections across pools.
+ * Enforces the connection limits that several pools share.
  *
  * Moving capacity between pools means closing one connection and opening another, which is too
  * expensive per statement. So service is approximately FIFO: a pool keeps a connection until
  * another pool's client has waited one time slice longer than its own next client.
+ *
+ * Only timers visit all pools. An acquire or release visits a cap's `holders` and `candidates`.
  */
-import type { NodeId } from "../../core/base/state.ts";
-import type { Limits } from "../../core/config/workers.ts";
+import type { Clock } from "../../core/base/ports.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import type { PoolCaps, ServerPool } from "./server_pool.ts";
 
@@ -16,105 +17,159 @@ const TIME_SLICE_MS = 100;
 const MIN_IDLE_MS = 10;
 /** A cap with no release for this long counts as stalled. */
 const STALLED_MS = 1000;
+const CANDIDATES_MAX = 32;
 
-type CapName = "max_db_connections" | "max_user_connections";
+/** A limit on the total size of all pools that have the same `name` and `scope`. */
+export type CapSpec = {
+  readonly name:
+    | "pool_size"
+    | "max_db_connections"
+    | "max_user_connections"
+    | "max_server_connections";
+  readonly scope: string;
+  readonly limit: number;
+};
 
-/** The pools of one server that have the same database, or the same user. */
-type Cap = { readonly name: CapName; readonly pools: Set<ServerPool>; releasedAt: number };
+class Cap {
+  readonly name: CapSpec["name"];
+  limit = 0;
+  poolCount = 0;
+  connectionCount = 0;
+  /** The pools that have or are opening a connection. */
+  readonly holders = new Set<ServerPool>();
+  /** The blocked pools that are next in line. */
+  readonly candidates: ServerPool[] = [];
+  releasedAt = -STALLED_MS;
 
-type CapsEngine = { readonly limits: Pick<Limits, CapName>; steadyClock(): number };
-type PoolName = { readonly node: NodeId; readonly user: string; readonly database: string };
+  constructor(name: CapSpec["name"]) {
+    this.name = name;
+  }
+
+  /** A single pool enforces pool_size itself. */
+  get isActive(): boolean {
+    return this.name !== "pool_size" || this.poolCount > 1;
+  }
+
+  /** Negative after a reload has lowered the limit. */
+  get room(): number {
+    return this.isActive ? this.limit - this.connectionCount : Number.POSITIVE_INFINITY;
+  }
+}
 
 export class ConnectionCaps implements PoolCaps {
-  readonly #engine: CapsEngine;
+  readonly #clock: Clock;
   readonly #caps = new Map<string, Cap>();
-  readonly #capsOfPool = new Map<ServerPool, readonly Cap[]>();
+  /** Each pool's caps, and the size with which they count it. */
+  readonly #members = new Map<ServerPool, { readonly caps: readonly Cap[]; size: number }>();
   /** Pools that need a connection but are at a cap. */
   readonly #blocked = new Set<ServerPool>();
-  /** Whether a reload has lowered a cap below the number of its connections. */
-  #isExceeded = false;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(engine: CapsEngine) {
-    this.#engine = engine;
+  constructor(clock: Clock) {
+    this.#clock = clock;
   }
 
-  get areSet(): boolean {
-    const { limits } = this.#engine;
-    return limits.max_db_connections > 0 || limits.max_user_connections > 0;
+  /** Replaces the pool's caps. A limit of 0 is no limit. */
+  set(pool: ServerPool, specs: readonly CapSpec[]): void {
+    this.remove(pool);
+    const caps = specs.filter(({ limit }) => limit > 0).map((spec) => this.#join(spec));
+    if (caps.length > 0) this.#members.set(pool, { caps, size: 0 });
+    this.onResize(pool);
   }
 
-  add(pool: ServerPool, { node, user, database }: PoolName): void {
-    const join = (name: CapName, subject: string): Cap => {
-      const key = `${name} ${node} ${subject}`;
-      const cap = this.#caps.get(key) ?? { name, pools: new Set(), releasedAt: -STALLED_MS };
-      this.#caps.set(key, cap);
-      cap.pools.add(pool);
-      return cap;
-    };
-    const caps = [join("max_db_connections", database), join("max_user_connections", user)];
-    this.#capsOfPool.set(pool, caps);
+  #join({ name, scope, limit }: CapSpec): Cap {
+    const key = `${name} ${scope}`;
+    const cap = this.#caps.get(key) ?? new Cap(name);
+    this.#caps.set(key, cap);
+    cap.limit = limit;
+    cap.poolCount++;
+    return cap;
   }
 
   remove(pool: ServerPool): void {
-    for (const cap of this.#capsOf(pool)) cap.pools.delete(pool);
-    this.#capsOfPool.delete(pool);
-    this.#blocked.delete(pool);
+    this.#count(pool, 0);
+    for (const cap of this.#capsOf(pool)) cap.poolCount--;
+    this.#members.delete(pool);
+  }
+
+  onResize(pool: ServerPool): void {
+    this.#count(pool, pool.size);
+  }
+
+  #count(pool: ServerPool, size: number): void {
+    const member = this.#members.get(pool);
+    if (member === undefined) return;
+    for (const cap of member.caps) {
+      cap.connectionCount += size - member.size;
+      if (size > 0) cap.holders.add(pool);
+      else cap.holders.delete(pool);
+    }
+    member.size = size;
+  }
+
+  isCapped(pool: ServerPool): boolean {
+    return this.#capsOf(pool).some((cap) => cap.isActive);
   }
 
   mayOpen(pool: ServerPool): boolean {
+    if (!this.isCapped(pool)) return true;
     if (this.#blocked.has(pool)) return false;
-    this.admit();
-    if (this.#makeRoom(pool)) return true;
+    this.admit(pool);
+    if (this.makeRoom(pool)) return true;
     this.#blocked.add(pool);
+    this.#addCandidate(pool, false);
     this.#admitLater();
     return false;
   }
 
-  hasRoom(pool: ServerPool): boolean {
-    return this.#capsOf(pool).every((cap) => {
-      const room = this.#roomIn(cap);
-      return room > 1 || (room === 1 && ![...this.#blocked].some((each) => cap.pools.has(each)));
-    });
+  reachedLimit(pool: ServerPool): string | undefined {
+    return this.#capsOf(pool).find(
+      ({ room, candidates }) =>
+        room < 1 || (room === 1 && candidates.some((each) => this.#blocked.has(each))),
+    )?.name;
   }
 
   mayAddListenConnection(pool: ServerPool): boolean {
-    return this.#capsOf(pool).every(({ name, pools }) => {
-      const limit = this.#engine.limits[name];
-      if (limit === 0) return true;
-      return [...pools].reduce((sum, each) => sum + each.listenConnections.size, 1) < limit;
-    });
+    return this.#capsOf(pool).every(
+      ({ holders, limit }) =>
+        holders.values().reduce((sum, each) => sum + each.listenConnections.size, 1) < limit,
+    );
   }
 
   isServed(pool: ServerPool): boolean {
-    return this.#capsOf(pool).some(
-      ({ name, pools }) =>
-        this.#engine.limits[name] > 0 && [...pools].some((each) => each.hasConnections),
+    return this.#capsOf(pool).some(({ holders }) =>
+      holders.values().some((each) => each.hasConnections),
     );
   }
 
   mustClose(pool: ServerPool, server: ServerConnection): boolean {
-    const now = this.#engine.steadyClock();
+    const now = this.#clock();
     const caps = this.#capsOf(pool);
     for (const cap of caps) cap.releasedAt = now;
-    if (this.#isExceeded && caps.some((cap) => this.#roomIn(cap) < 0)) return true;
-    if (now - server.openedAt < TIME_SLICE_MS) return false;
-    return caps.some((cap) => this.#isReservedForOther(cap, pool) && this.#roomIn(cap) === 0);
+    const mayYield = now - server.openedAt >= TIME_SLICE_MS;
+    return caps.some(
+      (cap) => cap.room < 0 || (mayYield && cap.room === 0 && this.#isReservedForOther(cap, pool)),
+    );
   }
 
-  /** Opens connections for blocked pools that now have capacity, oldest waiter first. */
-  admit(): void {
+  admit(pool: ServerPool): void {
     if (this.#blocked.size === 0) return;
-    const inOrder = [...this.#blocked].sort((a, b) => this.#since(a) - this.#since(b));
+    const candidates = this.#capsOf(pool).flatMap((cap) => cap.candidates);
+    this.#admit(this.#oldestFirst(candidates.filter((each) => this.#blocked.has(each))));
+  }
+
+  /** Opens connections for those blocked pools that now have capacity. Returns the full caps. */
+  #admit(pools: readonly ServerPool[]): ReadonlySet<Cap> {
     const full = new Set<Cap>();
-    for (const pool of inOrder) {
+    for (const pool of pools) {
       const caps = this.#capsOf(pool);
       if (!caps.some((cap) => full.has(cap))) {
-        while (pool.wantsMore && this.#makeRoom(pool)) pool.open();
+        while (pool.wantsMore && this.makeRoom(pool)) pool.open();
         for (const cap of caps) if (!this.#canHaveRoom(cap)) full.add(cap);
       }
       if (!pool.wantsMore) this.#blocked.delete(pool);
     }
+    return full;
   }
 
   /** Polls, because no event fires when a connection reaches `MIN_IDLE_MS`. */
@@ -122,46 +177,62 @@ export class ConnectionCaps implements PoolCaps {
     if (this.#timer !== undefined || this.#blocked.size === 0) return;
     this.#timer = setTimeout(() => {
       this.#timer = undefined;
-      this.admit();
+      this.#admitAll();
       this.#admitLater();
     }, MIN_IDLE_MS);
     this.#timer.unref();
   }
 
+  #admitAll(): void {
+    const pools = this.#oldestFirst([...this.#blocked]);
+    const full = this.#admit(pools);
+    const stalledBefore = this.#clock() - STALLED_MS;
+    const isStalled = (cap: Cap) => full.has(cap) && cap.releasedAt <= stalledBefore;
+    for (const pool of pools) for (const cap of this.#capsOf(pool)) cap.candidates.length = 0;
+    for (const pool of pools)
+      if (this.#blocked.has(pool)) this.#addCandidate(pool, this.#capsOf(pool).some(isStalled));
+  }
+
+  /** Pools behind a stalled cap get half of the list at most, so that they starve no others. */
+  #addCandidate(pool: ServerPool, isStalled: boolean): void {
+    const max = isStalled ? CANDIDATES_MAX / 2 : CANDIDATES_MAX;
+    for (const { candidates } of this.#capsOf(pool))
+      if (candidates.length < max && !candidates.includes(pool)) candidates.push(pool);
+  }
+
   /** Called once a second. */
   tick(): void {
-    for (const [key, cap] of this.#caps) if (cap.pools.size === 0) this.#caps.delete(key);
-    this.#isExceeded = false;
-    if (!this.areSet) return;
-    for (const cap of this.#caps.values()) {
-      for (let room = this.#roomIn(cap); room < 0; room++) this.#longestIdle(cap)?.closeOneIdle();
-      this.#isExceeded ||= this.#roomIn(cap) < 0;
+    for (const [key, cap] of this.#caps) {
+      if (cap.poolCount === 0) this.#caps.delete(key);
+      if (cap.room >= 0) continue;
+      for (const pool of cap.holders)
+        while (cap.room < 0 && pool.idleCount > 0) pool.closeOneIdle();
     }
     // Rejecting one client may resolve the deadlock for other pools too.
     for (let isAny = true; isAny; )
       isAny = [...this.#deadlocked()].some((pool) => pool.refuseOneHolder());
   }
 
-  /** Whether the pool may open a connection. Idle ones are closed for it only if that is enough for both caps. */
-  #makeRoom(pool: ServerPool): boolean {
+  /** Idle connections are closed only if that is enough for all of the pool's caps. */
+  makeRoom(pool: ServerPool): boolean {
     const caps = this.#capsOf(pool);
     const isOpen = (cap: Cap) =>
-      this.#canHaveRoom(cap) && (this.#roomIn(cap) > 1 || !this.#isReservedForOther(cap, pool));
+      this.#canHaveRoom(cap) && (cap.room > 1 || !this.#isReservedForOther(cap, pool));
     if (!caps.every(isOpen)) return false;
-    for (const cap of caps) if (this.#roomIn(cap) === 0) this.#longestIdle(cap)?.closeOneIdle();
+    for (const cap of caps) if (cap.room === 0) this.#longestIdle(cap)?.closeOneIdle();
     return true;
   }
 
   /**
    * Whether this cap's next capacity belongs to a pool that has waited a time slice longer. It
-   * stays reserved while that pool waits for its other cap, unless that cap is stalled.
+   * stays reserved while that pool waits for its other caps, unless one is stalled.
    */
   #isReservedForOther(cap: Cap, pool: ServerPool): boolean {
     const before = this.#since(pool) - TIME_SLICE_MS;
     const makesProgress = (each: Cap) =>
-      this.#engine.steadyClock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
-    for (const other of this.#blocked) {
-      if (!cap.pools.has(other) || this.#since(other) > before || other.isOpening) continue;
+      this.#clock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
+    for (const other of cap.candidates) {
+      if (!this.#blocked.has(other) || this.#since(other) > before || other.isOpening) continue;
       if (other.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
     }
     return false;
@@ -171,7 +242,7 @@ export class ConnectionCaps implements PoolCaps {
    * Pools under a cap whose connections are all held by clients waiting in another deadlocked pool.
    */
   #deadlocked(): ReadonlySet<ServerPool> {
-    const pools = new Set([...this.#capsOfPool.keys()].filter((pool) => pool.waitingCount > 0));
+    const pools = new Set(this.#members.keys().filter((pool) => pool.waitingCount > 0));
     const isBlocked = (pool: ServerPool) =>
       pool.leasedCount === pool.size &&
       pool.borrowers.every(
@@ -179,32 +250,24 @@ export class ConnectionCaps implements PoolCaps {
       );
     for (let before = 0; before !== pools.size; ) {
       before = pools.size;
-      const saturated = [...this.#caps.values()].filter(
-        (cap) => this.#roomIn(cap) <= 0 && [...cap.pools].every(isBlocked),
+      const saturated = new Set(
+        this.#caps.values().filter((cap) => cap.room <= 0 && cap.holders.values().every(isBlocked)),
       );
       for (const pool of pools)
-        if (!saturated.some((cap) => cap.pools.has(pool))) pools.delete(pool);
+        if (!this.#capsOf(pool).some((cap) => saturated.has(cap))) pools.delete(pool);
     }
     return pools;
   }
 
   #canHaveRoom(cap: Cap): boolean {
-    const room = this.#roomIn(cap);
-    return room > 0 || (room === 0 && this.#longestIdle(cap) !== undefined);
-  }
-
-  #roomIn({ name, pools }: Cap): number {
-    let room = this.#engine.limits[name];
-    if (room === 0) return Number.POSITIVE_INFINITY;
-    for (const pool of pools) room -= pool.size;
-    return room;
+    return cap.room > 0 || (cap.room === 0 && this.#longestIdle(cap) !== undefined);
   }
 
   /** The pool with the longest-idle connection, if idle for at least `MIN_IDLE_MS`. */
-  #longestIdle({ pools }: Cap): ServerPool | undefined {
+  #longestIdle({ holders }: Cap): ServerPool | undefined {
     let found: ServerPool | undefined;
-    let earliest = this.#engine.steadyClock() - MIN_IDLE_MS;
-    for (const pool of pools) {
+    let earliest = this.#clock() - MIN_IDLE_MS;
+    for (const pool of holders) {
       const { idleSince } = pool;
       if (idleSince === undefined || idleSince > earliest) continue;
       found = pool;
@@ -213,11 +276,15 @@ export class ConnectionCaps implements PoolCaps {
     return found;
   }
 
+  #oldestFirst(pools: ServerPool[]): readonly ServerPool[] {
+    return pools.sort((a, b) => this.#since(a) - this.#since(b));
+  }
+
   #since(pool: ServerPool): number {
-    return pool.waitingSince ?? this.#engine.steadyClock();
+    return pool.waitingSince ?? this.#clock();
   }
 
   #capsOf(pool: ServerPool): readonly Cap[] {
-    return this.#capsOfPool.get(pool) ?? [];
+    return this.#members.get(pool)?.caps ?? [];
   }
 }

@@ -27,6 +27,8 @@ export interface ReleasingClient {
   readonly nodesInUse: readonly NodeId[];
   ensureSessionState(): SessionStateTracker;
   isPinned(node: NodeId): boolean;
+  /** Whether the client keeps this connection even without session state. */
+  retains(node: NodeId): boolean;
   /** Called for an idle connection. Defined if its channels should be shared now. */
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
   sendChangedParameters(session: Session, server: ServerConnection): void;
@@ -66,6 +68,9 @@ export function release(
     sessionState?.tryInfer(node, server, session.primaryLink === link) === true;
   if (mayHaveChanged && !isInferred) {
     session.guardAsync(clean({ client, session, lease, link, server }, true));
+  } else if (client.retains(node)) {
+    if (isInferred && server.settings.key !== client.settings.key)
+      session.guardAsync(clean({ client, session, lease, link, server }, true));
   } else if (!client.isPinned(node)) {
     if (session.released(link) !== false) server.needsDeallocate = true;
     if (server.needsDeallocate)
@@ -89,6 +94,7 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
   server.backend.unsolicited = unsolicited;
   let { listener } = context;
   if (mustInspect || listener) session.onInternalQuery(link);
+  const mustKeep = () => client.isPinned(node) || client.retains(node);
   let isPinned = false;
   try {
     if (mustInspect) {
@@ -100,13 +106,13 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
       // Buffered messages may refer to a statement that only this connection has.
       if (lease.hasUnsent) sessionState.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
-      if (isPrimary && client.isPinned(node)) await server.applySettings(client.settings);
+      if (isPrimary && mustKeep()) await server.applySettings(client.settings);
       listener ??= client.listenerToShare(lease, server);
     }
     const channels = listener && (await listener.readChannels(server));
     if (channels && listener?.canShare(server) && client.sessionState?.isPinnedOnlyByChannels(node))
       client.sessionState.unpinChannels(node);
-    isPinned = client.isPinned(node) || client.sessionState?.needsInspection(node) === true;
+    isPinned = mustKeep() || client.sessionState?.needsInspection(node) === true;
     if (!isPinned) {
       if (session.released(link) !== false) server.needsDeallocate = true;
       const needsResetAll = client.sessionState?.takeResetAll(node) === true;
@@ -126,7 +132,7 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
     const isExpected = client.sessionState?.pinReason === UNREADABLE;
     client.host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
     server.isOutdated = true;
-    isPinned = client.isPinned(node);
+    isPinned = mustKeep();
     if (isPinned) session.router.onSettingsPinned();
     else session.released(link);
   }

@@ -344,9 +344,12 @@ export class ServerConnection implements FunctionReader {
     this.isOutdated ||= this.backend.hasUserChanged;
   }
 
-  /** Clears a login trigger's session state. Only for connections that no client has used. */
+  /** Clears the session state of a login trigger or a session-mode client. */
   async discardAll(): Promise<void> {
     await this.#query("DISCARD ALL");
+    this.statements.clear();
+    this.changes = undefined;
+    this.needsDeallocate = this.mayHaveSequenceState = false;
     this.settings = noSettings;
     this.#updateBaseline();
   }

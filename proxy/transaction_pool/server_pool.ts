@@ -51,24 +51,28 @@ export type PoolLimits = {
   readonly checkMs: number;
 };
 
-/** The limits that the pool shares with others: those of its database and of its user. */
+/** The limits that the pool shares with others: those of its database, user and server. */
 export interface PoolCaps {
-  readonly areSet: boolean;
+  isCapped(pool: ServerPool): boolean;
+  /** Must be called whenever the pool's size changes. */
+  onResize(pool: ServerPool): void;
   /**
    * Whether the pool may open a connection for a waiter, possibly evicting another pool's idle one.
    * If not, `open` is called when capacity is available.
    */
   mayOpen(pool: ServerPool): boolean;
-  /** Whether the pool may have a spare connection. */
-  hasRoom(pool: ServerPool): boolean;
+  /** Like `mayOpen`, but the pool does not wait for capacity. */
+  makeRoom(pool: ServerPool): boolean;
+  /** The parameter that allows the pool no spare connection, if any. */
+  reachedLimit(pool: ServerPool): string | undefined;
   /** See `ServerPool.mayAddListenConnection`. */
   mayAddListenConnection(pool: ServerPool): boolean;
   /** Whether a released connection must be closed in favor of another pool. */
   mustClose(pool: ServerPool, server: ServerConnection): boolean;
   /** Whether a pool under one of its caps has an open connection. */
   isServed(pool: ServerPool): boolean;
-  /** A connection was closed, so other pools may have room. */
-  admit(): void;
+  /** The pool closed a connection, so others may have room. */
+  admit(pool: ServerPool): void;
 }
 
 type PoolDeps = {
@@ -107,10 +111,12 @@ export class ServerPool {
   readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
   #opening = 0;
+  /** Dedicated login connections that count toward the limits. */
+  #logins = 0;
   /**
    * Whether a released connection may exceed a limit. Cached because every transaction reads it.
    */
-  #mayHaveExcess: boolean;
+  #mayHaveExcess = true;
   /** Suppresses retries until the next tick after the server refuses a connection. */
   #isRefused = false;
   /** The latest refusal, and the time of the first in this series. */
@@ -127,14 +133,13 @@ export class ServerPool {
 
   constructor(deps: PoolDeps) {
     this.#deps = deps;
-    this.#mayHaveExcess = deps.caps?.areSet === true;
   }
 
   get now(): number {
     return this.#deps.clock();
   }
   get size(): number {
-    return this.#all.size + this.#opening;
+    return this.#all.size + this.#opening + this.#logins;
   }
   get idleCount(): number {
     return this.#idle.length;
@@ -251,13 +256,33 @@ export class ServerPool {
   }
 
   #openIfAllowed(): void {
-    const { caps } = this.#deps;
-    if (caps?.areSet !== true || caps.mayOpen(this)) this.open();
+    if (this.#deps.caps?.mayOpen(this) !== false) this.open();
+  }
+
+  #onResize(): void {
+    this.#deps.caps?.onResize(this);
+  }
+
+  /** Counts a login's connection until `endLogin`. False if the limits do not allow it. */
+  tryBeginLogin(): boolean {
+    if (this.size >= this.#deps.limits().size || this.#deps.caps?.makeRoom(this) === false)
+      return false;
+    this.#logins++;
+    this.#onResize();
+    return true;
+  }
+
+  endLogin(): void {
+    this.#logins--;
+    this.#onResize();
+    queueMicrotask(() => this.openWanted()); // the caller may first add its connection
   }
 
   /** Whether the pool may add a spare connection. */
   get hasRoom(): boolean {
-    return this.size < this.#deps.limits().size && this.#deps.caps?.hasRoom(this) !== false;
+    return (
+      this.size < this.#deps.limits().size && this.#deps.caps?.reachedLimit(this) === undefined
+    );
   }
 
   /**
@@ -277,6 +302,7 @@ export class ServerPool {
   /** Opens a connection regardless of limits. */
   open(): void {
     this.#opening++;
+    this.#onResize();
     const generation = this.#generation;
     this.#deps.open().then(
       (server) => {
@@ -284,10 +310,11 @@ export class ServerPool {
         const isNeeded = this.#waiting.size > 0 || this.#deps.isServing();
         if (!isNeeded || generation !== this.#generation) server.backend.close();
         this.add(server);
-        if (server.backend.closed) this.#deps.caps?.admit();
+        if (server.backend.closed) this.#deps.caps?.admit(this);
       },
       (error: Error) => {
         this.#opening--;
+        this.#onResize();
         this.#onOpenFailed(error);
       },
     );
@@ -302,6 +329,7 @@ export class ServerPool {
       this.newest = server;
       this.#addIdle(server);
     }
+    this.#onResize();
     this.serve();
   }
 
@@ -411,6 +439,7 @@ export class ServerPool {
   replace(ended: ServerConnection, server: ServerConnection): void {
     this.#all.set(server, this.#all.get(ended));
     this.#all.delete(ended);
+    this.#onResize();
     this.newest = server;
     ended.backend.close();
   }
@@ -450,7 +479,8 @@ export class ServerPool {
     if (!this.#all.delete(server)) return;
     this.unreserve(server);
     this.#isRefused = false;
-    this.#deps.caps?.admit();
+    this.#onResize();
+    this.#deps.caps?.admit(this);
     if (this.wantsMore) this.#openIfAllowed();
   }
 
@@ -487,8 +517,8 @@ export class ServerPool {
       if (borrower === undefined || now - since < limits.waitMs) break;
       this.#endWait(borrower, now);
       this.timeouts++;
-      const isCapped = this.size < limits.size && this.#deps.caps?.hasRoom(this) === false;
-      borrower.refused(acquireTimeout(limits, isCapped));
+      const cap = this.size < limits.size ? this.#deps.caps?.reachedLimit(this) : undefined;
+      borrower.refused(acquireTimeout(limits, cap));
     }
     this.openWanted();
     for (const [server, since] of this.#abandoned)
@@ -498,7 +528,7 @@ export class ServerPool {
     const mayFill =
       this.#deps.isServing() && this.#deps.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();
-    this.#mayHaveExcess = this.#deps.caps?.areSet === true || this.#isOversized;
+    this.#mayHaveExcess = this.#deps.caps?.isCapped(this) === true || this.#isOversized;
   }
 
   /** Opens the reserve for all waiting clients at once, or one connection for a deadlock. */
@@ -512,6 +542,7 @@ export class ServerPool {
     const server = this.#idle.shift();
     if (server === undefined) return;
     this.#all.delete(server);
+    this.#onResize();
     server.backend.close();
   }
 
@@ -523,7 +554,7 @@ export class ServerPool {
     const borrower = this.#waiting.all().findLast((each) => each.holdsOther);
     if (borrower === undefined) return false;
     this.#waiting.remove(borrower);
-    borrower.refused(deadlock());
+    borrower.refused(deadlock(this.#deps.caps?.reachedLimit(this)));
     return true;
   }
 
@@ -605,18 +636,16 @@ export class AcquireTimeout extends PgpoolError {
   override readonly sqlstate = "53300";
 }
 
-const CAPS = "max_db_connections or max_user_connections";
-
-const acquireTimeout = ({ size, waitMs }: PoolLimits, isCapped: boolean) =>
+const acquireTimeout = ({ size, waitMs }: PoolLimits, cap: string | undefined) =>
   new AcquireTimeout("no server connection became free within query_wait_timeout", {
-    detail: isCapped
-      ? `All connections that ${CAPS} allows were in use for ${waitMs / 1000} s.`
+    detail: cap
+      ? `All connections that ${cap} allows were in use for ${waitMs / 1000} s.`
       : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
-    hint: `Raise ${isCapped ? CAPS : "default_pool_size"}, or check SHOW pool_clients for pinned sessions.`,
+    hint: `Raise ${cap ?? "default_pool_size or the pool_size in pools_file"}, or check SHOW pool_clients for pinned sessions.`,
   });
 
-const deadlock = () =>
+const deadlock = (cap = "the pool") =>
   new AcquireTimeout("deadlock detected while waiting for a server connection", {
-    detail: `All connections that ${CAPS} allows are held by sessions that are waiting for each other.`,
+    detail: `All connections that ${cap} allows are held by sessions that are waiting for each other.`,
     hint: "Roll back, and try the transaction again.",
   });

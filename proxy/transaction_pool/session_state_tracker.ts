@@ -149,6 +149,12 @@ export class SessionStateTracker {
     return this.#stateIfDirty(node)?.pinReason !== undefined;
   }
 
+  /** Whether the connection may have state that survives DISCARD ALL. */
+  hasPermanentState(node: NodeId): boolean {
+    const state = this.#nodes.get(node);
+    return state?.permanentPin !== undefined || state?.pinReason === UNREADABLE;
+  }
+
   isPinnedOnlyByChannels(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
     return state?.pinReason === ONLY_CHANNELS && !state.needsInspection && !state.permanentPin;

@@ -1,10 +1,9 @@
-/** All pools for `pool_mode` transaction and statement, and their limits. */
+/** The shared pools of one cluster. See `usesSharedPool`. */
 
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
-import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { add, TRAFFIC } from "../stats/counter_arrays.ts";
@@ -12,7 +11,8 @@ import { withTimeoutOr } from "../util/timeout.ts";
 import { CodeSummaries } from "./code/code_summaries.ts";
 import { ImplicitCode } from "./code/implicit_code.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
-import type { PoolLimits, ServerPool } from "./server_pool.ts";
+import { LoginCapacity } from "./login_capacity.ts";
+import type { ServerPool } from "./server_pool.ts";
 import type { SharedStartup } from "./startup_settings.ts";
 import { type PoolingEngine, UserPools } from "./user_pools.ts";
 
@@ -24,28 +24,21 @@ export type PoolEntry = {
 
 const CANCEL_WAIT_MS = 1000;
 
-/**
- * CREATE DATABASE waits five seconds for other connections to its template to end. Clients keep one connection, as
- * the server may not accept their password again.
- */
-const templateLimits = (limits: PoolLimits, clientCount: number): PoolLimits => ({
-  ...limits,
-  min: Math.min(clientCount, 1),
-  idleMs: 1,
-});
-
 export class SharedPools {
   readonly #engine: PoolingEngine;
   readonly #log: Log;
   readonly #all = new Map<string, UserPools>();
+  /** By database. */
+  readonly #implicitCode = new Map<string, ImplicitCode>();
   readonly #caps: ConnectionCaps;
+  readonly #loginCapacity = new LoginCapacity();
   /** In-flight cancel requests. */
   readonly #cancels = new Set<Promise<void>>();
 
   constructor(engine: PoolingEngine, log: Log) {
     this.#engine = engine;
     this.#log = log;
-    this.#caps = new ConnectionCaps(engine);
+    this.#caps = new ConnectionCaps(() => engine.steadyClock());
   }
 
   find({ key }: SharedStartup): UserPools | undefined {
@@ -58,7 +51,6 @@ export class SharedPools {
   ): UserPools {
     let pools = this.#all.get(startup.key);
     if (pools === undefined) {
-      const isTemplate = client.database === "template1";
       pools = new UserPools({
         ...client,
         startup,
@@ -66,9 +58,8 @@ export class SharedPools {
         deps: {
           engine: this.#engine,
           log: this.#log,
-          limits: () =>
-            isTemplate ? templateLimits(this.#limits, pools?.clientCount ?? 0) : this.#limits,
           caps: this.#caps,
+          loginCapacity: this.#loginCapacity,
           isServing: (node) => this.#isServing(node, client.pool.name),
           cancel: (backend) => this.#cancel(backend),
         },
@@ -94,21 +85,14 @@ export class SharedPools {
   }
 
   #implicitCodeOf(database: string): ImplicitCode {
-    for (const pools of this.#all.values())
-      if (pools.database === database) return pools.implicitCode;
-    return new ImplicitCode(
-      () => this.#engine.steadyClock(),
-      new CodeSummaries(this.#log, database),
-    );
+    let code = this.#implicitCode.get(database);
+    if (code === undefined) {
+      const summaries = new CodeSummaries(this.#log, database);
+      code = new ImplicitCode(() => this.#engine.steadyClock(), summaries);
+      this.#implicitCode.set(database, code);
+    }
+    return code;
   }
-
-  /** Cached per configuration, since every transaction reads them. */
-  get #limits(): PoolLimits {
-    const { config } = this.#engine;
-    if (this.#cache?.config !== config) this.#cache = { config, limits: poolLimits(this.#engine) };
-    return this.#cache.limits;
-  }
-  #cache: { readonly config: Config; readonly limits: PoolLimits } | undefined;
 
   *all(): Generator<PoolEntry> {
     for (const pools of this.#all.values()) {
@@ -156,11 +140,16 @@ export class SharedPools {
       if (pool.waitedMs > 0) add(this.#engine.meters.of(pools.name), TRAFFIC.waitMs, pool.waitedMs);
       pool.waitedMs = 0;
     }
+    const unused = new Set(this.#implicitCode.keys());
     for (const [key, pools] of this.#all) {
-      if (!pools.isEmpty) continue;
+      if (!pools.isEmpty) {
+        unused.delete(pools.database);
+        continue;
+      }
       this.#all.delete(key);
       for (const pool of pools.pools) if (pool !== undefined) this.#caps.remove(pool);
     }
+    for (const database of unused) this.#implicitCode.delete(database);
     this.#caps.tick();
   }
 
@@ -211,17 +200,4 @@ export class SharedPools {
 function closeSpare(pool: ServerPool, clientCount: number): void {
   if (clientCount === 0) pool.recycle();
   while (pool.idleCount > clientCount) pool.closeOneIdle();
-}
-
-function poolLimits({ config, limits }: Pick<PoolingEngine, "config" | "limits">): PoolLimits {
-  return {
-    size: limits.default_pool_size,
-    min: limits.min_pool_size,
-    reserve: limits.reserve_pool_size,
-    reserveAfterMs: config.reserve_pool_timeout * 1000,
-    waitMs: config.query_wait_timeout * 1000,
-    idleMs: config.server_idle_timeout * 1000,
-    checkMs: config.server_check_delay * 1000,
-    lifeMs: config.server_lifetime * 1000,
-  };
 }

@@ -8,6 +8,7 @@ import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { Authenticator } from "../auth/startup.ts";
@@ -23,8 +24,10 @@ import type { ImplicitCode } from "./code/implicit_code.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import { openOrReplace } from "./full_server.ts";
+import type { LoginCapacity } from "./login_capacity.ts";
 import { LoginLimiter } from "./login_limiter.ts";
 import { takeTriggerSettings, undoTrigger } from "./login_trigger.ts";
+import { PoolConfig, templateLimits } from "./pool_config.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Borrower, type PoolLimits, ServerPool } from "./server_pool.ts";
 import {
@@ -51,7 +54,7 @@ export interface PoolingEngine extends OpeningEngine {
 type UserPoolsDeps = {
   readonly engine: PoolingEngine;
   readonly log: Log;
-  limits(): PoolLimits;
+  readonly loginCapacity: LoginCapacity;
   readonly caps: ConnectionCaps;
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
@@ -80,6 +83,10 @@ const INVALID_BYTES = "22021";
 const LOGIN_CACHE_MAX = 100;
 /** How long a login waits for a pooled connection. */
 const ACQUIRE_TIMEOUT_MS = 1000;
+/** The same for an exhausted pool in session mode, where a release is unlikely. */
+const SESSION_ACQUIRE_TIMEOUT_MS = 100;
+/** How long an access check covers further logins to a busy pool. */
+const ACCESS_TTL_MS = 10_000;
 
 /** One client's login. `startedAt` is a `performance.now()` timestamp. */
 type Attempt = {
@@ -103,7 +110,11 @@ export class UserPools {
   readonly #opener: ConnectionOpener;
   readonly #deps: UserPoolsDeps;
   readonly #pools: (ServerPool | undefined)[] = [];
+  #config: PoolConfig;
+  readonly #isTemplate: boolean;
   #access: Access | undefined;
+  /** When a server last confirmed `#access`, or was too full to check it. */
+  #accessCheckedAt = Number.NEGATIVE_INFINITY;
   /** The next client must log in to a server itself, because roles may have changed. */
   #mustReauthenticate = false;
   /** The connection of the last successful access check. */
@@ -111,9 +122,9 @@ export class UserPools {
   /** The role metadata that the login cache depends on. */
   #loginInfo: LoginInfo | undefined;
   /** Clients authenticating directly with a server. They may never send a password. */
-  readonly #directLogins = new LoginLimiter(() => this.#deps.limits().size);
+  readonly #directLogins = new LoginLimiter(() => this.#limits.size);
   /** Authenticated clients running a login trigger. */
-  readonly #triggerLogins = new LoginLimiter(() => this.#deps.limits().size);
+  readonly #triggerLogins = new LoginLimiter(() => this.#limits.size);
   /** Keyed by startup settings. */
   readonly #loginCache = new Map<
     string,
@@ -141,6 +152,8 @@ export class UserPools {
     const { user, pool, startup, deps } = options;
     this.#opener = new ConnectionOpener(deps, { user, pool, startup: startup.packet }, this);
     this.#deps = options.deps;
+    this.#config = new PoolConfig(deps.engine, pool);
+    this.#isTemplate = this.database === "template1";
     this.implicitCode = options.implicitCode;
   }
 
@@ -148,12 +161,27 @@ export class UserPools {
     return this.#deps.engine;
   }
 
+  /** Cached per configuration, since every transaction reads it. The tick applies a reload to idle pools. */
+  get #currentConfig(): PoolConfig {
+    const { engine, caps } = this.#deps;
+    if (this.#config.source === engine.config) return this.#config;
+    this.#config = new PoolConfig(engine, this.#config.settings);
+    for (const [node, pool] of this.#pools.entries())
+      if (pool !== undefined) caps.set(pool, this.#config.capsOn(node as NodeId));
+    return this.#config;
+  }
+
+  get #limits(): PoolLimits {
+    const { limits } = this.#currentConfig;
+    return this.#isTemplate ? templateLimits(limits, this.clientCount) : limits;
+  }
+
   pool(node: NodeId): ServerPool {
     let pool = this.#pools[node];
     if (pool === undefined) {
       const deps = this.#deps;
       pool = new ServerPool({
-        limits: () => deps.limits(),
+        limits: () => this.#limits,
         clock: () => deps.engine.steadyClock(),
         caps: deps.caps,
         isServing: () => deps.isServing(node),
@@ -165,7 +193,7 @@ export class UserPools {
         cancel: ({ backend }) => deps.cancel(backend),
       });
       this.#pools[node] = pool;
-      deps.caps.add(pool, { node, user: this.user, database: this.name });
+      deps.caps.set(pool, this.#currentConfig.capsOn(node));
     }
     return pool;
   }
@@ -331,8 +359,9 @@ export class UserPools {
         try {
           return await this.#loginDirectly(attempt);
         } catch (error) {
-          if (isTooManyConnections(error) && this.#mayShare(node)) continue;
-          throw error;
+          if (!isTooManyConnections(error) || !this.#mayShare(node)) throw error;
+          this.#accessCheckedAt = this.engine.steadyClock();
+          continue;
         }
       }
       await authenticator.reuse(access);
@@ -340,6 +369,18 @@ export class UserPools {
       if (this.#hasLoginTrigger) return await this.#runTrigger(attempt, access);
       return await this.#cachedResult(settings, () => this.#resultFromPool(settings, node));
     }
+  }
+
+  /** Whether a login to a busy pool may skip its check, which would exceed the limits. */
+  get #isRecentlyChecked(): boolean {
+    const { engine } = this;
+    if (!limitsAllModes(engine.config) || this.#mustReauthenticate) return false;
+    return engine.steadyClock() - this.#accessCheckedAt < ACCESS_TTL_MS;
+  }
+
+  #acquireTimeout(node: NodeId): AbortSignal {
+    const isHeld = this.#config.settings.mode === "session" && this.pool(node).isExhausted;
+    return AbortSignal.timeout(isHeld ? SESSION_ACQUIRE_TIMEOUT_MS : ACQUIRE_TIMEOUT_MS);
   }
 
   get #hasLoginTrigger(): boolean {
@@ -350,8 +391,8 @@ export class UserPools {
   async #runTrigger(attempt: Attempt, { secret }: Access): Promise<LoginResult> {
     const { settings, node, signal } = attempt;
     while (this.#triggerLogins.isFull) await this.#triggerLogins.untilOneEnds(signal);
-    const opening = this.#openDedicated(attempt, () => this.#opener.withSecret(node, secret));
-    return await this.#withDedicated(this.#triggerLogins, node, opening, (server) =>
+    const open = () => this.#openDedicated(attempt, () => this.#opener.withSecret(node, secret));
+    return await this.#withDedicated(this.#triggerLogins, node, open, (server) =>
       this.#resultWithTrigger(settings, server),
     );
   }
@@ -370,13 +411,13 @@ export class UserPools {
     // twice.
     const mayLoginDirectly = this.#hasLoginTrigger && !this.#directLogins.isFull;
     if (mayLoginDirectly && this.pool(node).idleCount === 0) return "busy";
-    const timeout = AbortSignal.timeout(ACQUIRE_TIMEOUT_MS);
+    const timeout = this.#acquireTimeout(node);
     let server: ServerConnection;
     try {
       server = await this.lease(node, wanted, AbortSignal.any([signal, timeout]));
     } catch (error) {
       signal.throwIfAborted();
-      if (timeout.aborted) return "busy";
+      if (timeout.aborted) return this.#isRecentlyChecked ? "same" : "busy";
       if (isDenied(error)) return "changed";
       throw error;
     }
@@ -406,6 +447,7 @@ export class UserPools {
    */
   #recordRole({ loginInfo }: ServerConnection): "same" | "changed" {
     const before = this.#loginInfo;
+    this.#accessCheckedAt = this.engine.steadyClock();
     this.#loginInfo = loginInfo;
     if (loginInfo?.fingerprint !== before?.fingerprint) this.clearLoginCache();
     const isSame = (["settings", "role", "database", "hasLoginTrigger"] as const).every(
@@ -418,8 +460,9 @@ export class UserPools {
   async #loginDirectly(attempt: Attempt): Promise<LoginResult> {
     const { authenticator, settings, node, signal } = attempt;
     const secretFor = authenticator.secretFor.bind(authenticator);
-    const opening = this.#openDedicated(attempt, () => this.#opener.open(node, secretFor, signal));
-    return await this.#withDedicated(this.#directLogins, node, opening, async (server) => {
+    const open = () =>
+      this.#openDedicated(attempt, () => this.#opener.open(node, secretFor, signal));
+    return await this.#withDedicated(this.#directLogins, node, open, async (server) => {
       const { demand } = server.backend;
       authenticator.finish([demand]);
       this.#access = { authMethod: demand, secret: await authenticator.usedSecret(demand) };
@@ -447,15 +490,21 @@ export class UserPools {
     });
   }
 
-  /** Uses a connection outside the pool's limits, then adds it to the pool if it fits. */
+  /** Uses a connection outside the pool, then adds it to the pool if it fits. */
   #withDedicated(
     logins: LoginLimiter,
     node: NodeId,
-    opening: Promise<ServerConnection>,
+    open: () => Promise<ServerConnection>,
     use: (server: ServerConnection) => Promise<LoginResult>,
   ): Promise<LoginResult> {
     return logins.run(async () => {
-      const server = await opening;
+      const pool = this.pool(node);
+      const { engine, loginCapacity } = this.#deps;
+      const release = limitsAllModes(engine.config) ? await loginCapacity.acquire(pool) : undefined;
+      const server = await open().catch((error: unknown) => {
+        release?.();
+        throw error;
+      });
       try {
         return await use(server);
       } catch (error) {
@@ -463,7 +512,7 @@ export class UserPools {
         server.isOutdated ||= server.loginInfo?.hasLoginTrigger === true;
         throw error;
       } finally {
-        const pool = this.pool(node);
+        release?.();
         if (pool.has(server)) pool.release(server);
         else if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
         else server.backend.close();
@@ -488,9 +537,13 @@ export class UserPools {
     return loginResponse.result;
   }
 
-  async #resultFromPool(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
+  async #resultFromPool(
+    settings: SessionSettings,
+    node: NodeId,
+    mustWait = false,
+  ): Promise<LoginResult> {
     // Other clients wait for the same result, so it is not cancelled when this client disconnects.
-    const timeout = AbortSignal.timeout(ACQUIRE_TIMEOUT_MS);
+    const timeout = mustWait ? new AbortController().signal : this.#acquireTimeout(node);
     const server = await this.lease(node, settings, timeout).catch((error) => {
       if (!timeout.aborted) throw error;
     });
@@ -509,13 +562,16 @@ export class UserPools {
   async #resultFromDedicated(settings: SessionSettings, node: NodeId): Promise<LoginResult> {
     if (this.#directLogins.isFull) return await this.#resultFromPool(settings, node);
     try {
-      return await this.#withDedicated(this.#directLogins, node, this.#open(node), (server) =>
-        this.#buildResult(settings, server),
+      return await this.#withDedicated(
+        this.#directLogins,
+        node,
+        () => this.#open(node),
+        (server) => this.#buildResult(settings, server),
       );
     } catch (error) {
       if (!isTooManyConnections(error) || !this.pool(node).hasConnections || this.#hasLoginTrigger)
         throw error;
-      return await this.#resultFromPool(settings, node);
+      return await this.#resultFromPool(settings, node, limitsAllModes(this.engine.config));
     }
   }
 

@@ -12,7 +12,7 @@ import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { reloadForWorkers } from "../../core/config/workers.ts";
+import { checkLimitsForWorkers, reloadForWorkers } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendDeps } from "../backend/backend.ts";
@@ -352,6 +352,10 @@ export class Workers implements ClientService {
     this.#state = state;
     this.#engine.publish(state);
     this.#broadcast((calls) => calls.notify("publish", state));
+  }
+
+  checkReload(config: Config): void {
+    checkLimitsForWorkers(this.#options.count, config);
   }
 
   reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {

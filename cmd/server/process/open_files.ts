@@ -1,7 +1,7 @@
 /** Checks the system's limit of open files against what the configuration may need. */
 import { readFileSync } from "node:fs";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
-import { usesTransactionPooling } from "../../../core/config/pool_modes.ts";
+import { hasSharedPools } from "../../../core/config/pool_limits.ts";
 import { type Config, isUsed } from "../../../core/config/schema.ts";
 
 /** Reserve for log and status files, listeners, PCP, health checks and the runtime. */
@@ -13,7 +13,7 @@ export function requiredOpenFiles(config: Config): number {
   const sets = clients * (connection_cache ? Math.max(1, max_pool) : 1);
   const servers = backends.filter(isUsed).length;
   const { max_client_conn, default_pool_size } = config;
-  const shared = usesTransactionPooling(config) ? max_client_conn + servers * default_pool_size : 0;
+  const shared = hasSharedPools(config) ? max_client_conn + servers * default_pool_size : 0;
   return clients + sets * servers + shared + OTHER_FILES;
 }
 

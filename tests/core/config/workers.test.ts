@@ -1,7 +1,13 @@
 import { expect, test } from "bun:test";
 import { connectionParams } from "../../../core/config/parameters/params_session.ts";
 import { formatValue, parseValue } from "../../../core/config/value.ts";
-import { limitsOf, reloadForWorkers, workerCountOf } from "../../../core/config/workers.ts";
+import {
+  checkLimitsForWorkers,
+  limitShareOf,
+  limitsOf,
+  reloadForWorkers,
+  workerCountOf,
+} from "../../../core/config/workers.ts";
 import { load } from "./files.ts";
 
 const machine = { cores: 4, canPassDescriptors: true };
@@ -17,6 +23,13 @@ const rows: readonly [string, number, string | undefined][] = [
   ["workers = 4 num_init_children = 3", 3, "num_init_children = 3"],
   ["workers = 4 default_pool_size = 2", 4, undefined],
   ["workers = 4 default_pool_size = 2 pool_mode = transaction", 2, "default_pool_size = 2"],
+  [
+    "workers = 4 max_server_connections = 3 pool_mode = transaction",
+    3,
+    "max_server_connections = 3",
+  ],
+  ["workers = 2 max_server_connections = 9", 1, "pool_mode = session with max_server_connections"],
+  ["workers = 2 max_db_client_connections = 9", 1, "max_db_client_connections = 9"],
   ["workers = 2 memory_cache_enabled = on", 1, "memory_cache_enabled = on"],
   ["workers = 2 read_consistency = global", 1, "read_consistency = global"],
   ["workers = 2 read_consistency = session", 2, undefined],
@@ -59,11 +72,11 @@ test("auto is written and shown as such", () => {
 });
 
 test("the shares add up to the limit, and none is zero", () => {
-  const { config } = load("default_pool_size = 7 max_db_connections = 0 max_user_connections = 1");
+  const { config } = load("");
   const parts = [0, 1, 2].map((index) => limitsOf(config, { index, count: 3 }));
-  expect(parts.map((part) => part.default_pool_size)).toEqual([3, 2, 2]);
-  expect(parts.map((part) => part.max_db_connections)).toEqual([0, 0, 0]);
-  expect(parts.map((part) => part.max_user_connections)).toEqual([1, 1, 1]);
+  expect(parts.map(({ share }) => limitShareOf(7, share))).toEqual([3, 2, 2]);
+  expect(parts.map(({ share }) => limitShareOf(0, share))).toEqual([0, 0, 0]);
+  expect(parts.map(({ share }) => limitShareOf(1, share))).toEqual([1, 1, 1]);
   expect(parts.reduce((sum, part) => sum + part.max_client_conn, 0)).toBe(config.max_client_conn);
 });
 
@@ -98,4 +111,20 @@ test("a reload does not enable single-process features with several workers", ()
   expect(reload("pool_mode = transaction default_pool_size = 1").warning).toContain(
     "default_pool_size = 1 requires a restart",
   );
+});
+
+test.each([
+  ["app = pool_mode=transaction pool_size=3", 3, "pool_size = 3"],
+  [
+    "app = pool_mode=transaction\n[users]\nann = max_user_connections=2",
+    2,
+    "max_user_connections = 2",
+  ],
+  ["app = pool_mode=transaction max_db_client_connections=9", 1, "max_db_client_connections = 9"],
+  ["app = pool_size=9", 1, "pool_mode = session with pools_file"],
+])("the entry %j allows %d workers, at startup and on reload", (entries, count, reason) => {
+  const files = { "/etc/pools.ini": `[databases]\n${entries}` };
+  const { config } = load("workers = 4 pools_file = 'pools.ini'", files);
+  expect(workerCountOf(config, machine)).toEqual({ count, reason });
+  expect(() => checkLimitsForWorkers(4, config)).toThrow(`${reason} requires a restart`);
 });

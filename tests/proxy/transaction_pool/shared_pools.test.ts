@@ -1,5 +1,5 @@
 /**
- * Pools under one max_db_connections or max_user_connections. Uses a fake clock with 1 ms steps.
+ * Pools that share a connection limit. Uses a fake clock with 1 ms steps.
  */
 
 import { afterEach, beforeEach, describe, expect, jest, spyOn, test } from "bun:test";
@@ -49,7 +49,7 @@ class Fixture {
   readonly #engine;
 
   constructor(settings: Settings) {
-    const { config } = configOf(settings, 2);
+    const { config } = configOf({ pool_mode: "transaction", ...settings }, 2);
     const deps = depsOf(new ServerConn([]));
     const connect = async () => {
       this.opened++;
@@ -84,7 +84,7 @@ class Fixture {
   }
 
   reload(settings: Settings): void {
-    const { config } = configOf(settings, 2);
+    const { config } = configOf({ pool_mode: "transaction", ...settings }, 2);
     Object.assign(this.#engine, { config, limits: config });
   }
 
@@ -184,6 +184,7 @@ const FOR_GOOD = Number.POSITIVE_INFINITY;
 describe.each([
   ["max_db_connections", ["ann@app", "bob@app", "cat@app"]],
   ["max_user_connections", ["ann@app", "ann@shop", "ann@wiki"]],
+  ["max_server_connections", ["ann@app", "bob@shop", "cat@wiki"]],
 ] as const)("%s", (cap, names) => {
   const [first, second] = names;
 
@@ -347,6 +348,17 @@ test("a pool that its server refuses tries once a second, and leaves the capacit
   await fixture.run(3000);
   expect(fixture.opened).toBeLessThan(20);
   expect(busy.served).toBeGreaterThan(800);
+});
+
+test("hundreds of busy pools under one server limit are all served", async () => {
+  const fixture = new Fixture({ max_server_connections: "20" });
+  const clients: Client[] = [];
+  for (let i = 0; i < 200; i++) {
+    const [pool] = await fixture.enter(`ann@tenant${i}`);
+    clients.push(fixture.client(pool, 2));
+  }
+  expect(await fixture.run(1500)).toBe(20);
+  expect(clients.filter(({ served }) => served === 0)).toHaveLength(0);
 });
 
 test("a wall clock jump expires no wait or connection", async () => {
