@@ -101,6 +101,8 @@ export type ClusterState = {
   readonly lostPrimary?: NodeId | undefined;
   /** The primary that is in quarantine, and is the primary again afterwards. */
   readonly quarantinedPrimary?: NodeId | undefined;
+  /** The main node is a standby. See `standbyView`. */
+  readonly isStandbyView?: boolean;
 };
 
 /** Whether sessions connect to the node: its status is `up` or `waiting`. */

@@ -30,8 +30,16 @@ export const hasAuthUser = ({ auth_user, databaseAuth, pools }: Config): boolean
 /** `database` is the name that the client used. Undefined when it has no `auth_user`. */
 export function authQuerySpecOf(config: Config, database: string): AuthQuerySpec | undefined {
   const pool = resolvePool(config, { database, user: "" });
-  if (pool === undefined || pool.authUser === "") return undefined;
-  return { user: pool.authUser, sql: pool.authQuery, database: pool.authDbname };
+  const spec = pool
+    ? { user: pool.authUser, sql: pool.authQuery, database: pool.authDbname }
+    : globalSpecOf(config, database);
+  return spec.user === "" ? undefined : spec;
+}
+
+/** Console users are looked up in a database that pools_file need not list. */
+function globalSpecOf(config: Config, database: string): AuthQuerySpec {
+  const { auth_user: user, auth_query: sql, auth_dbname: name, pools } = config;
+  return { user, sql, database: (pools?.databases.get(name)?.dbname ?? name) || database };
 }
 
 export type DatabaseAuthList =

@@ -380,7 +380,7 @@ function parseRow(row: Row | undefined, user: string): AuthQueryResult {
 const noCredential = (problem: string): AuthQueryResult => ({ credential: undefined, problem });
 
 /** Parses PostgreSQL's stored password formats. A custom table may hold cleartext. */
-function credentialOf(password: string): Credential {
+export function credentialOf(password: string): Credential {
   if (/^md5[0-9a-f]{32}$/.test(password)) return { kind: "md5", hash: password.slice(3) };
   if (!password.startsWith("SCRAM-SHA-256$")) {
     return { kind: "clear", password: encodeText(password) };

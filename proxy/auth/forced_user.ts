@@ -1,11 +1,9 @@
 /** Server credentials of a pool with a forced user. */
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import type { Credential } from "../../core/auth/password.ts";
-import { parseVerifier } from "../../core/auth/scram_keys.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
-import { encodeText } from "../../core/wire/text.ts";
-import type { ServerPasswords } from "./auth_query.ts";
+import { credentialOf, type ServerPasswords } from "./auth_query.ts";
 
 type Passwords = { credentialOf(user: string): Credential | undefined };
 
@@ -40,14 +38,4 @@ export function forcedSecret(pool: PoolSettings, passwords: Passwords): BackendS
     detail: `The server requires a password for user "${pool.user}".`,
     hint: "Set password in the database's entry, or add the user to pool_passwd. A SCRAM verifier is not sufficient.",
   });
-}
-
-/** Parses PostgreSQL's stored password formats. A custom table may hold cleartext. */
-function credentialOf(password: string): Credential {
-  if (/^md5[0-9a-f]{32}$/.test(password)) return { kind: "md5", hash: password.slice(3) };
-  if (!password.startsWith("SCRAM-SHA-256$")) {
-    return { kind: "clear", password: encodeText(password) };
-  }
-  const verifier = parseVerifier(password);
-  return verifier === undefined ? { kind: "unusable" } : { kind: "scram", verifier };
 }

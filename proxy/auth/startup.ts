@@ -37,6 +37,7 @@ import {
   type ClientProof,
 } from "../../core/auth/server.ts";
 import { AuthenticationFailed, ProtocolViolation } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import { areEqual } from "../../core/wire/compare.ts";
 import type { StartupPacket } from "../../core/wire/frame.ts";
@@ -103,6 +104,8 @@ export type StartupRequest = ClientStartup & {
   readonly pool: PoolSettings;
   /** Separates pools with the same server packet. It is part of `key`. */
   readonly poolKey: string;
+  /** For `target=standby`: the client's only node. */
+  readonly standby?: NodeId;
 };
 
 export type FirstRequest =

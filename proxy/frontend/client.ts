@@ -7,6 +7,7 @@ import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.t
 import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
+import { isHotStandby } from "../../core/cluster/standby_target.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { rebase } from "../../core/config/session.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -43,6 +44,7 @@ import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { PausedMessages } from "./paused_messages.ts";
+import { rulesFor, standbyLost } from "./pool_target.ts";
 import { Reconnection } from "./reconnection.ts";
 import { ServerHandler } from "./server_handler.ts";
 import { type NoticeRecipient, SessionLog } from "./session_log.ts";
@@ -160,7 +162,9 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   configure(config: Config): void {
     this.#sessionConfig = config === this.#engine.config ? undefined : config;
     this.source.sessionLogSettings = this.#sessionConfig;
-    this.session.router.useRules(this.#sessionConfig && routingRules(this.#sessionConfig));
+    this.session.router.useRules(
+      this.#sessionConfig && rulesFor(this.request, routingRules(this.#sessionConfig)),
+    );
     this.session.observer = this.recorder.observer;
   }
 
@@ -239,7 +243,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     const isLongIdle =
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
-    this.leases?.tick(live);
+    this.leases?.tick(this.request.standby === undefined ? live : []);
     this.#release?.tick(this.#engine.coarseNow);
   }
 
@@ -312,6 +316,11 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   clusterChanged(remove: readonly BackendNode[], joined: readonly BackendNode[]): void {
     const { session } = this;
     if (this.#done) return;
+    const { standby } = this.request;
+    if (standby !== undefined && !isHotStandby(this.#engine.state, standby)) {
+      this.terminate(standbyLost(standby));
+      return;
+    }
     session.router.onClusterChanged();
     if (joined.some(({ id }) => session.currentLinks()[id] === undefined)) {
       this.terminate(nodeAttachedError());
@@ -359,6 +368,11 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   }
 
   primaryNeeded(): void {
+    const { standby } = this.request;
+    if (standby !== undefined) {
+      this.soon(() => this.terminate(standbyLost(standby)));
+      return;
+    }
     this.session.guardAsync(this.#reconnect().findPrimary());
     const { leases } = this;
     // The drain may be waiting for a connection that this client holds from now on.

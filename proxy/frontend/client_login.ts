@@ -39,6 +39,7 @@ import { type FastLogin, sharedAccessFor, tryFastLogin } from "./fast_login.ts";
 import { originOf } from "./login_delays.ts";
 import { rejectClient, sqlstateOf } from "./login_refusal.ts";
 import { resolveRequest } from "./pool_request.ts";
+import { withStandby } from "./pool_target.ts";
 import { isLoadBalancer, readProxyHeader } from "./proxy_header.ts";
 import { beginLogin, openSet } from "./server_logins.ts";
 import { allNodesDown } from "./session_start.ts";
@@ -253,7 +254,7 @@ export class ClientLogin implements ConnHandler {
     if (first.kind !== "session") return false;
     const { request: startup } = first;
     const isConsole = isForConsole(startup, engine);
-    const request = isConsole ? undefined : resolveRequest(engine.config, startup);
+    let request = isConsole ? undefined : resolveRequest(engine.config, startup);
     engine = engine.clusterOf(request?.pool.server);
     this.#engine = engine;
     const refusal = request && engine.clients.counts.refusalFor(request.pool);
@@ -285,6 +286,7 @@ export class ClientLogin implements ConnHandler {
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
     await this.#awaitLoginDelay(request.client);
+    request = withStandby(request, engine);
     if (usesSharedPool(engine.config, request)) {
       this.#admit(request, await this.#loginShared(channel, request));
       return true;
@@ -355,7 +357,7 @@ export class ClientLogin implements ConnHandler {
     }
     clients.acquireSharedSlot(this);
     return await this.#authenticateAndRun(channel, request, async (authenticator) => {
-      const node = primaryOrMain(engine.state);
+      const node = request.standby ?? primaryOrMain(engine.state);
       if (node === undefined) throw allNodesDown();
       const startup = sharedStartup(request);
       const pools = engine.sharedPools.of(startup, request);
@@ -492,6 +494,7 @@ export class ClientLogin implements ConnHandler {
   }
 
   #awaitPrimary(): Promise<boolean> {
+    if (this.request?.pool.target === "standby") return Promise.resolve(false);
     return this.#wait(() => awaitPrimary(this.#engine, this.#abort.signal));
   }
 

@@ -67,7 +67,7 @@ export function sharedAccessFor(
 function mayAdmit(request: StartupRequest, conn: Conn, engine: LoginServices): boolean {
   const { gate, login, loginDelays, state } = engine;
   const { client } = request;
-  if (!isTrusted(request, conn, login)) return false;
+  if (request.pool.target === "standby" || !isTrusted(request, conn, login)) return false;
   if (loginDelays.isDelayed(originOf(client.user, conn.peer))) return false;
   if (gate.isAnyPaused || gate.isDisabled(client.database) || isForConsole(client, engine))
     return false;

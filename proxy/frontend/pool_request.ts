@@ -22,7 +22,10 @@ export function resolveRequest(config: Config, client: ClientStartup): StartupRe
 }
 
 function serverStartup(client: ClientStartup, pool: PoolSettings): ClientStartup {
-  const parameters = withDefaultSettings(client.parameters, pool.startupSettings);
+  const defaults = new Map(pool.startupSettings);
+  // A promoted standby accepts writes before pgpool learns of the promotion.
+  if (pool.target === "standby") defaults.set("default_transaction_read_only", "on");
+  const parameters = withDefaultSettings(client.parameters, defaults);
   parameters.set("user", pool.user).set("database", pool.dbname);
   return parseStartup({ ...client, parameters });
 }

@@ -8,6 +8,7 @@ import { hasForcedLogin, passwordValidator } from "../auth/forced_user.ts";
 import { Authenticator, type StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRow } from "../backend/backend_query.ts";
+import { runConnectQuery } from "../backend/connect_query.ts";
 import { openNode } from "../pool/open_node.ts";
 import { connectAllNodes, ParallelConnect } from "../pool/parallel_connect.ts";
 import { BackendSet } from "../pool/pool.ts";
@@ -47,7 +48,7 @@ export async function openSet(
 ): Promise<BackendSet> {
   const { state, config, clock, slowStandbys, steadyClock, accessValidator } = engine;
   const since = steadyClock();
-  const needed = primaryOrMain(state);
+  const needed = request.standby ?? primaryOrMain(state);
   if (needed === undefined) throw allNodesDown();
   const isSingleNode = request.replication || state.mode === "raw";
   if (isSingleNode || state.nodes.length === 1) authenticator.enablePassThrough();
@@ -78,8 +79,12 @@ export async function openSet(
     authenticator.finish(backends.flatMap((each) => each?.demand ?? []));
     const secret = await authenticator.usedSecret(demand);
     requireFreeDescriptor();
+    const hasConnectQuery = request.pool.connectQuery !== "" && !request.replication;
+    if (hasConnectQuery)
+      await Promise.all(backends.map((each) => each && runConnectQuery(each, request.pool, log)));
     const mayPool =
       config.connection_cache &&
+      !hasConnectQuery && // reset_query_list would undo it
       !request.replication &&
       !neverPooled.has(request.database) &&
       // Otherwise only the server could check the next client's password.

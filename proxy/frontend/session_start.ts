@@ -3,6 +3,7 @@
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import { standbyView } from "../../core/cluster/standby_target.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -21,6 +22,7 @@ import { encodingIn } from "../session/routing/sql_decoder.ts";
 import { Session } from "../session/session.ts";
 import { asError } from "../transport/delivery.ts";
 import type { EngineServices } from "./engine_services.ts";
+import { routingEngineFor, standbyLost } from "./pool_target.ts";
 
 export interface SessionOwner extends SessionPorts {
   readonly request: StartupRequest;
@@ -33,16 +35,18 @@ export interface SessionOwner extends SessionPorts {
 /** Throws if the cluster changed during login and a required connection is missing. */
 export function newSession(owner: SessionOwner, engine: EngineServices): Session {
   const { request, set } = owner;
-  const { state, config } = engine;
+  const { config } = engine;
+  const state = standbyView(engine.state, request.standby);
   const backends = inUse(set, state);
   const preferred = primaryOrMain(state);
   const main = backends.find(({ node }) => node === preferred) ?? backends[0];
-  if (main === undefined) throw allNodesDown();
+  if (main === undefined)
+    throw request.standby === undefined ? allNodesDown() : standbyLost(request.standby);
   const isReplicated = replicates(state);
   if (isReplicated && backends.length < state.nodes.filter(isLive).length)
     throw nodeAttachedError();
   const router = new SessionRouter({
-    engine,
+    engine: routingEngineFor(request, engine),
     user: request.user,
     database: request.database,
     applicationName: request.applicationName,
@@ -96,7 +100,8 @@ export function startWriteTracking(
 
 function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | undefined {
   const { changes: cache, readConsistency } = engine;
-  if (cache === undefined) return undefined;
+  // Without a connection to the primary, a stale result cannot be detected.
+  if (cache === undefined || owner.request.standby !== undefined) return undefined;
   const { backends } = owner.set;
   return {
     cache,

@@ -9,6 +9,7 @@ import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { standbyView } from "../../core/cluster/standby_target.ts";
 import type { PoolMode } from "../../core/config/pool_modes.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
@@ -94,7 +95,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   }
 
   /** Creates the session's leases without acquiring connections. */
-  openAll(request: StartupRequest, { state, clock }: PoolingEngine): BackendSet {
+  openAll(request: StartupRequest, { state: cluster, clock }: PoolingEngine): BackendSet {
+    const state = standbyView(cluster, request.standby);
     const needed = primaryOrMain(state);
     const backends: Backend[] = [];
     for (const { id } of state.nodes.filter(isLive)) {
@@ -514,8 +516,9 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     );
   }
 
-  /** Called when nodes or weights change, or the client is missing a node. Not for raw mode. */
+  /** Called when nodes or weights change, or the client is missing a node. */
   rebalance(cause: "cluster" | "client"): void {
+    if (this.host.session.router.cluster.mode === "raw") return;
     this.#rebalancing ??= new Rebalancing(this, this.pools);
     this.#rebalancing.request(cause);
   }

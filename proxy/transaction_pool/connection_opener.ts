@@ -9,13 +9,17 @@ import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.
 import { configuredSecret, passwordValidator } from "../auth/forced_user.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { Backend, BackendLogin } from "../backend/backend.ts";
+import { runConnectQuery } from "../backend/connect_query.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
 import { withTimeout } from "../backend/server_probes.ts";
 import type { AccessValidator } from "../pool/access_validator.ts";
 import { type NodeOpener, openNode } from "../pool/open_node.ts";
 import type { SlowStandbys } from "../pool/slow_standbys.ts";
+import { type InspectedPools, readInitialSettings } from "./initial_settings.ts";
 import { RoleIdentity } from "./role_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
+import { noSettings } from "./session_settings.ts";
+import { namesInCode } from "./session_state.ts";
 import { SettingsCache } from "./settings_cache.ts";
 
 export interface OpeningEngine extends NodeOpener {
@@ -31,7 +35,8 @@ type OpenerDeps = { readonly engine: OpeningEngine; readonly log: Log };
 
 type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly pool: PoolSettings };
 
-interface AccessChanges {
+interface OwningPools extends InspectedPools {
+  clearLoginCache(): void;
   /** The primary accepted only the configured password. */
   invalidateAccess(): void;
   roleReplaced(): void;
@@ -48,15 +53,20 @@ const TIMEOUT_MARGIN_MS = 100;
 export class ConnectionOpener {
   readonly #deps: OpenerDeps;
   readonly #login: PoolLogin;
-  readonly #changes: AccessChanges;
+  readonly #pools: OwningPools;
   readonly #role = new RoleIdentity();
   /** By node id. */
   readonly #cache: SettingsCache[] = [];
+  /**
+   * The settings of the last successful connect_query. Clients get them as startup settings, so
+   * they are restored after a reset and applied where the query failed.
+   */
+  connectSettings = noSettings;
 
-  constructor(deps: OpenerDeps, login: PoolLogin, changes: AccessChanges) {
+  constructor(deps: OpenerDeps, login: PoolLogin, pools: OwningPools) {
     this.#deps = deps;
     this.#login = login;
-    this.#changes = changes;
+    this.#pools = pools;
   }
 
   async open(
@@ -84,26 +94,55 @@ export class ConnectionOpener {
     if (node !== primaryOrMain(engine.state)) signal.addEventListener("abort", abort);
     const loginInfo = await engine.accessValidator.capture(byNode(backend), opened);
     signal.removeEventListener("abort", abort);
-    const isPrimary = node === primaryOrMain(engine.state);
-    if (isPrimary && loginInfo && (await this.#role.isReplacedOn(backend, loginInfo)))
-      this.#changes.roleReplaced();
+    if (
+      this.#servesLogins(node) &&
+      loginInfo &&
+      (await this.#role.isReplacedOn(backend, loginInfo))
+    )
+      this.#pools.roleReplaced();
     this.#cache[node] ??= new SettingsCache();
-    if (!backend.closed)
-      return new ServerConnection(backend, loginInfo, engine.steadyClock(), this.#cache[node]);
-    backend.close();
-    throw new BackendUnavailable("the server has closed the new connection");
+    try {
+      if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
+      const server = new ServerConnection(
+        backend,
+        loginInfo,
+        engine.steadyClock(),
+        this.#cache[node],
+      );
+      if (this.#login.pool.connectQuery !== "") await this.#runConnectQuery(server);
+      return server;
+    } catch (error) {
+      backend.close();
+      throw error;
+    }
+  }
+
+  /** Whether clients log in to this node and cannot continue without it. */
+  #servesLogins(node: NodeId): boolean {
+    return this.#login.pool.target === "standby" || node === primaryOrMain(this.#deps.engine.state);
+  }
+
+  async #runConnectQuery(server: ServerConnection): Promise<void> {
+    const { pool } = this.#login;
+    const hasSucceeded = await runConnectQuery(server.backend, pool, this.#deps.log);
+    const own = namesInCode(pool.connectQuery).filter((name) => name !== undefined);
+    const isPrimary = this.#servesLogins(server.backend.node);
+    const settings = await readInitialSettings(server, this.#pools, { own, isPrimary });
+    server.assumeSettings(settings);
+    if (!hasSucceeded || !isPrimary || settings.key === this.connectSettings.key) return;
+    this.connectSettings = settings;
+    this.#pools.clearLoginCache();
   }
 
   /** Uses an earlier login's secret. If that is rejected, a reload may have set the new password. */
   async withSecret(node: NodeId, secret: BackendSecret | undefined): Promise<ServerConnection> {
-    const { engine } = this.#deps;
     try {
       return await this.#openWithTimeout(node, secret);
     } catch (error) {
       const entry = isDenied(error) ? this.#configuredSecret() : undefined;
       if (entry === undefined || isDeepStrictEqual(entry, secret)) throw error;
       const server = await this.#openWithTimeout(node, entry);
-      if (node === primaryOrMain(engine.state)) this.#changes.invalidateAccess();
+      if (this.#servesLogins(node)) this.#pools.invalidateAccess();
       return server;
     }
   }
@@ -121,7 +160,7 @@ export class ConnectionOpener {
     secret: BackendSecret | undefined,
   ): Promise<ServerConnection> {
     const { engine } = this.#deps;
-    const isStandby = node !== primaryOrMain(engine.state);
+    const isStandby = !this.#servesLogins(node);
     if (isStandby && engine.slowStandbys.isSlow(node))
       throw new BackendUnavailable(`DB node ${node} is slow to accept connections`);
     const timeoutMs = (isStandby && engine.addressOf(node).connectTimeoutMs) || LOGIN_TIMEOUT_MS;

@@ -120,6 +120,12 @@ export class ServerConnection implements FunctionReader {
     this.#cache.reported.set(this.settings, this.#baseline);
   }
 
+  /** Records settings that the server already has. */
+  assumeSettings(settings: SessionSettings): void {
+    this.settings = settings;
+    this.#updateBaseline();
+  }
+
   /** PostgreSQL refuses another value of temp_buffers when a process has used a temporary table. */
   canApply(settings: SessionSettings): boolean {
     const fixed = this.#tempBuffers;

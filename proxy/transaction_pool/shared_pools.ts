@@ -54,7 +54,7 @@ export class SharedPools {
       pools = new UserPools({
         ...client,
         startup,
-        implicitCode: this.#implicitCodeOf(client.database),
+        implicitCode: this.#implicitCodeOf(client.pool),
         deps: {
           engine: this.#engine,
           log: this.#log,
@@ -84,12 +84,13 @@ export class SharedPools {
     await withTimeoutOr(Promise.all(this.#cancels), CANCEL_WAIT_MS, []);
   }
 
-  #implicitCodeOf(database: string): ImplicitCode {
-    let code = this.#implicitCode.get(database);
+  #implicitCodeOf({ dbname: database, target }: PoolSettings): ImplicitCode {
+    const isShared = target !== "standby"; // a lagging standby may lack a new trigger
+    let code = isShared ? this.#implicitCode.get(database) : undefined;
     if (code === undefined) {
       const summaries = new CodeSummaries(this.#log, database);
       code = new ImplicitCode(() => this.#engine.steadyClock(), summaries);
-      this.#implicitCode.set(database, code);
+      if (isShared) this.#implicitCode.set(database, code);
     }
     return code;
   }

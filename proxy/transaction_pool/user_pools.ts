@@ -186,7 +186,8 @@ export class UserPools {
         caps: deps.caps,
         isServing: () => deps.isServing(node),
         keepsMin: () => this.clientCount > 0 && !deps.engine.isClosing,
-        isStandby: () => node !== primaryOrMain(deps.engine.state),
+        isStandby: () =>
+          this.settings.target !== "standby" && node !== primaryOrMain(deps.engine.state),
         open: () => this.#open(node),
         check: ({ backend }) => checkIdle(backend, deps.engine.config, deps.log),
         watch: (server) => this.#watch(node, server),
@@ -592,7 +593,10 @@ export class UserPools {
     );
   }
 
-  async #buildResult(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
+  async #buildResult(startup: SessionSettings, server: ServerConnection): Promise<LoginResult> {
+    const settings = settingsOf(
+      new Map([...this.#opener.connectSettings.values, ...startup.values]),
+    );
     // A partial value, such as `ISO` for DateStyle, must not inherit the rest from the previous
     // client.
     await server.applySettings(noSettings);

@@ -73,8 +73,8 @@ export class CatalogQueries {
       recordIsolation(this.#session, isolation);
       this.#isolationQueriedAt = this.#clock();
     }
-    const standby = node !== this.#cluster.primary;
-    const { state } = this.#cluster;
+    const { state, primary } = this.#cluster;
+    const standby = node !== primary || state.isStandbyView === true;
     // For the first statement, the lookup itself takes the snapshot.
     const hasSnapshot = this.#session.snapshotNode !== undefined;
     const source = {
