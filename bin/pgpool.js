@@ -57,7 +57,7 @@ process.title = "pgpool";
 
 const env = { ...process.env, PGPOOL_LAUNCHER_PID: String(process.pid) };
 const child = spawn(program, words, { stdio: "inherit", env });
-for (const signal of ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1"]) {
+for (const signal of ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2"]) {
   process.on(signal, () => child.kill(signal));
 }
 child.on("error", (error) => {

@@ -124,7 +124,8 @@ async function executeAction(
 /** Responds after the command completes. */
 async function runConsole(text: string, services: PcpServices, signal: AbortSignal): Promise<void> {
   const command = parseConsoleCommand(text);
-  if (command.kind === "show") throw new PcpError("SHOW is available only in the admin console");
+  if (command.kind === "show" || command.kind === "set")
+    throw new PcpError(`${command.kind.toUpperCase()} is available only in the admin console`);
   await executeConsoleCommand(command, services, signal);
 }
 

@@ -11,6 +11,15 @@ import { encodeTypedTable } from "../core/admin/table.ts";
 import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 
+/** Drivers set these after they connect. */
+const DRIVER_SETTINGS = [
+  "client_encoding",
+  "datestyle",
+  "default_transaction_isolation",
+  "standard_conforming_strings",
+  "timezone",
+];
+
 /** Returns the response messages, without ReadyForQuery. Rejects with a PgpoolError. */
 export async function handleConsoleQuery(
   text: string,
@@ -19,11 +28,30 @@ export async function handleConsoleQuery(
 ): Promise<Uint8Array> {
   const command = parseConsoleCommand(text);
   if (command.kind === "show") return await show(command.what, services);
+  if (command.kind === "set" && DRIVER_SETTINGS.includes(command.name))
+    return setResponse(["SET ignored"]);
   if (operator.isReadOnly) throw new ConsoleError("admin access needed");
+  if (command.kind === "set") return set(command, services);
   await executeConsoleCommand(command, services, operator.signal);
   const tag = command.kind === "database" ? command.action : command.kind;
   return commandComplete(tag.toUpperCase());
 }
+
+function set(
+  { name, value }: Extract<ConsoleCommand, { kind: "set" }>,
+  { pgbouncer }: PcpServices,
+): Uint8Array {
+  if (pgbouncer !== undefined) return setResponse(pgbouncer.set(name, value));
+  throw new ConsoleError("parameters cannot be changed from the console", {
+    hint: "Edit pgpool.conf and run RELOAD.",
+  });
+}
+
+const setResponse = (notices: readonly string[]): Uint8Array =>
+  Buffer.concat([
+    ...notices.map((message) => noticeResponse({ severity: "NOTICE", code: "00000", message })),
+    commandComplete("SET"),
+  ]);
 
 async function show(
   what: Extract<ConsoleCommand, { kind: "show" }>["what"],
@@ -45,7 +73,7 @@ async function show(
 
 /** Resolves when the command completes. */
 export async function executeConsoleCommand(
-  command: Exclude<ConsoleCommand, { kind: "show" }>,
+  command: Exclude<ConsoleCommand, { kind: "show" | "set" }>,
   services: PcpServices,
   signal: AbortSignal,
 ): Promise<void> {
@@ -57,6 +85,8 @@ export async function executeConsoleCommand(
     case "reload":
       return await services.reload("local");
     case "shutdown":
-      return services.stop(command.waits ? "smart" : "fast", "local");
+      if (command.waitsFor === "servers" && services.pgbouncer)
+        return services.pgbouncer.stopAfterRelease();
+      return services.stop(command.waitsFor ? "smart" : "fast", "local");
   }
 }

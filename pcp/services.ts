@@ -14,11 +14,20 @@ export type NodeProbe = {
   readonly serverRole: "primary" | "standby" | "unknown";
 };
 
+/** The console commands of PgBouncer mode. */
+export interface PgbouncerCommands {
+  /** Changes a setting until the next reload, and returns warnings. Throws a PgpoolError. */
+  set(name: string, value: string): readonly string[];
+  /** Begins SHUTDOWN WAIT_FOR_SERVERS. */
+  stopAfterRelease(): void;
+}
+
 /**
  * Actions reject with a PgpoolError, which is sent to the client. They resolve once accepted,
  * except recovery, switchover and graceful commands, which resolve on completion.
  */
 export interface PcpServices {
+  readonly pgbouncer?: PgbouncerCommands | undefined;
   /** Updates `view`, when several processes serve clients. */
   refresh(): Promise<void>;
   /** The server state, without session-level settings. */

@@ -8,9 +8,16 @@ import { serverRule } from "../../core/config/checks.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "../../core/config/conf_file.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { type Section, settingsOf, type UrlSetup } from "../../core/config/from_urls.ts";
-import { type ConfigSource, examineConfig, loadConfig, toMessage } from "../../core/config/load.ts";
+import {
+  type ConfigSource,
+  type Converted,
+  examineConfig,
+  loadConfig,
+  toMessage,
+} from "../../core/config/load.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import { isPgbouncerIni, pgbouncerSource } from "../../core/config/pgbouncer_mode.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { decodeConfText } from "../../core/wire/conf_text.ts";
 import { defaultConfigDir } from "./default_paths.ts";
@@ -28,6 +35,8 @@ export type ConfigInput = {
   readonly overrides: readonly Setting[];
   /** Replaces pgpool.conf. */
   readonly builtIn?: readonly Setting[];
+  /** Decided once, so that a reload cannot change the format. */
+  readonly isPgbouncer?: boolean;
   readonly urlSetup?: UrlSetup | undefined;
 };
 
@@ -43,7 +52,10 @@ export function locateConfig(options: ConfigOptions, urlSetup?: UrlSetup): Confi
   const overrides = parseOverrides(process.env, set);
   const configFile = resolve(explicitFile ?? `${defaultConfigDir()}/pgpool.conf`);
   const usesFile = explicitFile !== undefined || overrides.length === 0 || !isMissing(configFile);
-  if (urlSetup === undefined && usesFile) return { configFile, input: { overrides } };
+  if (urlSetup === undefined && usesFile) {
+    const isPgbouncer = isPgbouncerIni(configFile, tryRead(configFile) ?? "");
+    return { configFile, input: { overrides, isPgbouncer } };
+  }
   return { configFile: resolve("pgpool.conf"), input: filelessInput(overrides, urlSetup) };
 }
 
@@ -79,7 +91,14 @@ export const filelessInput = (overrides: readonly Setting[], urlSetup?: UrlSetup
 });
 
 /** The input of `loadConfig` and `reloadConfig`. */
-export const configSource = (file: string, input?: ConfigInput): ConfigSource => ({
+export const configSource = (
+  file: string,
+  input?: ConfigInput,
+  before?: Converted,
+): ConfigSource =>
+  input?.isPgbouncer ? pgbouncerSource(fileSource(file, input), before) : fileSource(file, input);
+
+export const fileSource = (file: string, input?: ConfigInput): ConfigSource => ({
   file,
   readFile: tryRead,
   osHostname: hostname(),

@@ -92,7 +92,7 @@ function checksOf(config: Config, files: ServerFiles): readonly Check[] {
       return log.messages.map(asSecurity);
     });
   }
-  if (config.enable_pool_hba && hbaFile !== undefined) {
+  if (config.enable_pool_hba && config.pgbouncer === undefined && hbaFile !== undefined) {
     const machine = { tlsEnabled: config.ssl, canLookUpRoles: hasAuthUser(config) };
     checks.push(() => readHbaFile(hbaFile, machine).messages);
   }
@@ -119,7 +119,11 @@ export function openPasswordFile(config: Config, files: ServerFiles, log: Log): 
   const { configFile, keyFile } = files;
   const path = resolvePath(directoryOf(configFile), config.pool_passwd);
   const exists = config.pool_passwd !== "" && existsSync(path);
-  const passwords = new PasswordFile(() => (exists ? path : ""), files.input?.urlSetup?.poolPasswd);
+  const passwords = new PasswordFile(
+    () => (exists ? path : ""),
+    files.input?.urlSetup?.poolPasswd,
+    () => config.pgbouncer?.authFile,
+  );
   passwords.open(log, keyFile);
   return passwords;
 }

@@ -64,6 +64,7 @@ function checkClientLogin(
   files: ServerFiles,
   serverMethods: readonly BackendAuthMethod[],
 ): readonly ConfigMessage[] {
+  if (config.pgbouncer !== undefined) return []; // the findings are about pool_hba.conf and pool_passwd
   const machine = { tlsEnabled: config.ssl, canLookUpRoles: hasAuthUser(config) };
   const hbaFile = config.enable_pool_hba ? files.hbaFile : undefined;
   const obstacle = findLoginBlocker(config, {

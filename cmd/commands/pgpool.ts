@@ -55,7 +55,7 @@ export const serverFlags = {
   "config-file": {
     short: "f",
     arg: "FILE",
-    brief: `pgpool.conf (default: ${configDir}/pgpool.conf)`,
+    brief: `pgpool.conf or pgbouncer.ini (default: ${configDir}/pgpool.conf)`,
     group: "Files",
   },
   "pcp-file": {
@@ -170,7 +170,11 @@ ${pathsNote}`,
       case "stop": {
         const { pidFile, messages } = pidFileOf(configFile, input);
         printWarnings(messages, call);
-        return await stop(pidFile, signal, call);
+        if (!input.isPgbouncer) return await stop(pidFile, signal, call);
+        requirePidFile(pidFile);
+        // In PgBouncer mode SIGINT waits for transactions, and a second SIGTERM ends the wait.
+        if (signal === "SIGTERM") return await stop(pidFile, signal, call, { repeats: false });
+        return await stop(pidFile, "SIGQUIT", call);
       }
       case "reload":
         return await reload(values, call);
@@ -270,6 +274,11 @@ function printWarnings(messages: readonly ConfigMessage[], call: Invocation): vo
 
 function filesOf(values: ServerValues, location: ConfigLocation) {
   const hbaFile = values["hba-file"] ?? configuredHbaFile(location);
+  if (hbaFile !== undefined && location.input.isPgbouncer) {
+    throw new ConfigError("pool_hba.conf cannot be combined with a PgBouncer configuration", {
+      hint: "Set auth_type = hba and auth_hba_file instead.",
+    });
+  }
   return {
     ...location,
     hbaFile: resolve(hbaFile ?? defaultHbaFile),
@@ -292,6 +301,7 @@ async function start(
     return refusal.exitCode;
   }
   const isFirst = predecessor === undefined; // an upgrade keeps the status and the cache
+  const { builtIn, isPgbouncer = false } = location.input;
   const { serve } = await import("../server/serve.ts");
   return await serve({
     ...filesOf(values, location),
@@ -299,7 +309,7 @@ async function start(
     clearOidmaps: isFirst && values["clear-oidmaps"] === true,
     debug: values.debug === true,
     foreground: !isDaemon(),
-    ...(isDaemon() ? { onStarted: () => reportStarted(location.input.builtIn !== undefined) } : {}),
+    ...(isDaemon() ? { onStarted: () => reportStarted(builtIn !== undefined || isPgbouncer) } : {}),
     predecessor,
   });
 }
@@ -308,7 +318,7 @@ async function start(
 async function detach(values: ServerValues, pidFile: string, call: Invocation): Promise<number> {
   if (pidFile === "") {
     throw new ConfigError("running in the background requires a pid file", {
-      hint: 'Set pid_file_name, or use "pgpool serve" to run in the foreground.',
+      hint: 'Set pid_file_name (pidfile in pgbouncer.ini), or use "pgpool serve" to run in the foreground.',
     });
   }
   const found = readPidFile(pidFile);
@@ -345,7 +355,12 @@ const dotEveryMs = 1000;
 const repeatEveryMs = 5000;
 
 /** No timeout, as in Pgpool-II: a smart shutdown waits for all clients to disconnect. */
-async function stop(pidFile: string, signal: StopSignal, call: Invocation): Promise<number> {
+async function stop(
+  pidFile: string,
+  signal: StopSignal,
+  call: Invocation,
+  { repeats } = { repeats: true },
+): Promise<number> {
   const stopText = (of: number) => `could not stop process with pid: ${of}`;
   const pid = serverPid(pidFile, stopText, 3);
   sendSignal(pid, signal, stopText(pid), 3);
@@ -354,7 +369,7 @@ async function stop(pidFile: string, signal: StopSignal, call: Invocation): Prom
   for (let waitedMs = stopPollMs; isAlive(pid); waitedMs += stopPollMs) {
     await delay(stopPollMs);
     if (waitedMs % dotEveryMs === 0) call.err(".");
-    if (waitedMs % repeatEveryMs === 0) resendSignal(pid, signal);
+    if (repeats && waitedMs % repeatEveryMs === 0) resendSignal(pid, signal);
   }
   call.err("done.\n");
   removePidFile(pidFile, pid);
@@ -382,6 +397,7 @@ async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
     call.err("Reload failed; the previous configuration is still in effect.\n");
     return 1;
   }
+  if (input.isPgbouncer) requirePidFile(pidFile);
   const pid = serverPid(pidFile, reloadText, 1);
   const { confirmReload, readRuntimeState } = await import("../server/process/runtime_state.ts");
   const before = readRuntimeState(pidFile, pid);
@@ -462,6 +478,13 @@ function formatFinding({ severity, message, detail, hint, context }: ConfigMessa
     ["CONTEXT", context],
   ].filter(([, text]) => text !== undefined);
   return lines.map(([word, text]) => `${word}:  ${text?.replaceAll("\n", "\n\t")}\n`).join("");
+}
+
+function requirePidFile(pidFile: string): void {
+  if (pidFile !== "") return;
+  throw new ConfigError("cannot find the server: pidfile is not set in [pgbouncer]", {
+    hint: "Use RELOAD or SHUTDOWN in the console, or send a signal.",
+  });
 }
 
 /** The pid of the server. Throws when that pid belongs to another program now. */

@@ -13,6 +13,7 @@ import { withDiscoveredServers } from "../../core/config/build.ts";
 import { clientUrl } from "../../core/config/from_urls.ts";
 import { type Loaded, loadConfig } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import { withConsoleSetting } from "../../core/config/pgbouncer_mode.ts";
 import { reloadConfig } from "../../core/config/reload.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { createLog, type LogSettings, logSettingsOf } from "../../core/log/log.ts";
@@ -33,7 +34,7 @@ import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import type { SharedSocket, Transport } from "../../proxy/transport/conn.ts";
 import { withDnsCache } from "../../proxy/transport/dns_cache.ts";
 import { workDirectory } from "../cli/default_paths.ts";
-import { type ConfigInput, configSource } from "../cli/load_config.ts";
+import { type ConfigInput, configSource, fileSource } from "../cli/load_config.ts";
 import { removePidFile, writePidFile } from "../cli/pid_file.ts";
 import { AuthContext, writeMessages } from "./auth/auth_context.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
@@ -41,6 +42,7 @@ import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
 import { membersOf, waitForServers } from "./member_source.ts";
 import { createPcpServices, openPcpSockets, type PcpServiceDeps, servePcp } from "./pcp_service.ts";
+import { PgbouncerControl } from "./pgbouncer_control.ts";
 import { deferSignals, ServerControl } from "./process/control.ts";
 import { logUncaughtErrors } from "./process/internal_errors.ts";
 import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./process/listen_sockets.ts";
@@ -111,7 +113,7 @@ class Server {
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
       hbaFile: options.hbaFile,
-      builtInHba: options.builtInHba,
+      builtInRules: () => this.#loaded.converted?.rules ?? { hba: options.builtInHba },
       builtInPasswords: options.input.urlSetup?.poolPasswd,
       keyFile: options.keyFile,
       workDir: this.#workDir,
@@ -254,11 +256,13 @@ class Server {
         this.#members?.stop();
         cluster.stop();
         sockets.clients.close();
+        if (this.#config.pgbouncer) await sockets.closeTcp();
       },
       untilEmpty: () => allClients.untilEmpty(),
       terminateClients: () => allClients.terminateAll(),
       reload: () => {
-        this.#reload(log, transport, clients, cluster);
+        if (this.#config.pgbouncer) destination.rotate(); // logrotate sends SIGHUP
+        this.#reload(log, proxy, () => this.#reread(log, cluster.state));
         predecessor?.send({ kind: "reload" });
         upgrades.onReload();
         if (!control.stopping) http.reloadTls(engine.login.tls);
@@ -266,7 +270,21 @@ class Server {
       onReloadResult: (error) => this.#runtimeState.recordReload(error),
       rotateLog: () => destination.rotate(),
     });
-    control.handleSignals(); // the search for the primary, which comes later, may take long
+    const pgbouncer =
+      this.#config.pgbouncer &&
+      new PgbouncerControl({
+        control,
+        clients: allClients,
+        pidFile: this.#path(this.#config.pid_file_name),
+        set: (name, value) => {
+          upgrades.requireNewest();
+          this.#reload(log, proxy, () => this.#set(name, value));
+          return this.#loaded.messages;
+        },
+        log,
+      });
+    // The search for the primary, which comes later, may take long.
+    (pgbouncer ?? control).handleSignals();
     this.#sendDeferredSignals();
     this.#runtimeState.recordCluster(cluster.state);
     cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
@@ -288,7 +306,7 @@ class Server {
       probeDeps: deps,
       log,
     };
-    const services = createPcpServices(pcpDeps);
+    const services = { ...createPcpServices(pcpDeps), pgbouncer };
     const pcp = servePcp(pcpSockets, services, pcpDeps);
     http.services = services;
     return { ...proxy, control, pcp };
@@ -507,10 +525,11 @@ class Server {
     control.stop("fast");
   }
 
-  /** Without a configuration file, node status is saved only if work_dir is set. */
+  /** Without pgpool.conf, node status is saved only if work_dir is set. */
   #statusStore() {
+    const { builtIn, isPgbouncer } = this.#options.input;
     const isSaved =
-      this.#options.input.builtIn === undefined || this.#loaded.settings.has("work_dir");
+      (builtIn === undefined && !isPgbouncer) || this.#loaded.settings.has("work_dir");
     return isSaved ? statusStore(`${this.#workDir}/pgpool_status`) : noStatusStore;
   }
 
@@ -560,16 +579,32 @@ class Server {
   #reread(log: Log, state?: ClusterState): void {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
-    const source = configSource(this.#options.configFile, this.#options.input);
+    const source = configSource(
+      this.#options.configFile,
+      this.#options.input,
+      this.#loaded.converted,
+    );
     const reloaded = reloadConfig(this.#loaded, source, isDown);
     writeMessages(log, reloaded.messages);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
     this.#loaded = reloaded;
   }
 
-  #reload(log: Log, transport: Transport, clients: ClientService, cluster: ControlPlane): void {
+  #set(name: string, value: string): void {
+    const { converted } = this.#loaded;
+    if (converted === undefined) throw new Error("SET requires PgBouncer mode");
+    const files = fileSource(this.#options.configFile, this.#options.input);
+    const source = withConsoleSetting(files, converted, { name, value });
+    const reloaded = reloadConfig(this.#loaded, source, () => false);
+    if (reloaded.refusal !== undefined) throw reloaded.refusal;
+    this.#loaded = reloaded;
+  }
+
+  /** Applies the configuration that `load` stores in `#loaded`. */
+  #reload(log: Log, { engine, clients, cluster }: ProxyComponents, load: () => void): void {
+    const { transport } = engine.backendDeps;
     const before = this.#loaded;
-    this.#reread(log, cluster.state);
+    load();
     let login: LoginDeps;
     let backendDeps: BackendDeps;
     try {

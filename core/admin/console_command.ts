@@ -13,8 +13,12 @@ export type ConsoleShow = (typeof consoleShows)[number];
 export const databaseActions = [
   ...(["pause", "resume", "disable", "enable", "kill", "reconnect", "wait_close"] as const),
 ] as const;
-/** `withdraw_pause` is internal. It lifts the global pause but not per-database pauses. */
-export type DatabaseAction = (typeof databaseActions)[number] | "withdraw_pause";
+/**
+ * `withdraw_pause` lifts the global pause but not per-database pauses. `release_servers`
+ * disconnects each client once it holds no server connection.
+ */
+export const internalActions = ["withdraw_pause", "release_servers"] as const;
+export type DatabaseAction = (typeof databaseActions | typeof internalActions)[number];
 const needsDatabase: readonly DatabaseAction[] = ["disable", "enable", "kill"];
 
 export type ConsoleCommand =
@@ -28,7 +32,8 @@ export type ConsoleCommand =
   /** `client` is the `id` column of SHOW CLIENTS. */
   | { readonly kind: "kill_client"; readonly client: number }
   | { readonly kind: "reload" }
-  | { readonly kind: "shutdown"; readonly waits: boolean };
+  | { readonly kind: "set"; readonly name: string; readonly value: string }
+  | { readonly kind: "shutdown"; readonly waitsFor?: "clients" | "servers" };
 
 /** The command is unknown, or lacks an argument. SQLSTATE 08P01, as in PgBouncer. */
 export class ConsoleError extends PgpoolError {
@@ -36,14 +41,24 @@ export class ConsoleError extends PgpoolError {
 }
 
 const COMMAND_PATTERN = /^\s*(\w+)(?:\s+("(?:[^"]|"")+"|[^\s;"]+))?\s*(?:;\s*)?$/;
+const SET_PATTERN =
+  /^\s*set\s+(\w+)(?:\s*=|\s+to\b)\s*('(?:[^']|'')*'|"(?:[^"]|"")*"|[^\s;'"]+)\s*(?:;\s*)?$/i;
+
+const unquote = (text: string, mark: string): string =>
+  text.startsWith(mark) ? text.slice(1, -1).replaceAll(mark + mark, mark) : text;
 
 /** @throws ConsoleError */
 export function parseConsoleCommand(text: string): ConsoleCommand {
+  const [, key, value = ""] = SET_PATTERN.exec(text) ?? [];
+  if (key !== undefined)
+    return {
+      kind: "set",
+      name: key.toLowerCase(),
+      value: unquote(value, value[0] === "'" ? "'" : '"'),
+    };
   const [, verb = "", rawArgument] = COMMAND_PATTERN.exec(text) ?? [];
   const name = verb.toLowerCase();
-  const argument = rawArgument?.startsWith('"')
-    ? rawArgument.slice(1, -1).replaceAll('""', '"')
-    : rawArgument;
+  const argument = rawArgument && unquote(rawArgument, '"');
   const action = databaseActions.find((each) => each === name);
   if (action !== undefined) {
     if (argument === undefined && needsDatabase.includes(action)) {
@@ -53,11 +68,6 @@ export function parseConsoleCommand(text: string): ConsoleCommand {
   }
   const command = parseOtherCommand(name, argument?.toLowerCase());
   if (command !== undefined) return command;
-  if (name === "set") {
-    throw new ConsoleError("parameters cannot be changed from the console", {
-      hint: "Edit pgpool.conf and run RELOAD.",
-    });
-  }
   throw new ConsoleError(`invalid command '${text}', use SHOW HELP;`);
 }
 
@@ -70,9 +80,10 @@ function parseOtherCommand(name: string, argument: string | undefined): ConsoleC
     case "reload":
       return argument === undefined ? { kind: "reload" } : undefined;
     case "shutdown":
-      if (argument === undefined) return { kind: "shutdown", waits: false };
-      return argument === "wait_for_clients" || argument === "wait_for_servers"
-        ? { kind: "shutdown", waits: true }
+      if (argument === undefined) return { kind: "shutdown" };
+      if (argument === "wait_for_clients") return { kind: "shutdown", waitsFor: "clients" };
+      return argument === "wait_for_servers"
+        ? { kind: "shutdown", waitsFor: "servers" }
         : undefined;
     case "kill_client":
       return /^\d+$/.test(argument ?? "")
@@ -87,6 +98,7 @@ export const CONSOLE_HELP = `
 \tSHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
 \tSHOW LISTS|MEM|STATE|DNS_HOSTS|PEERS
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
+\tSET <key> = <value>
 \tRELOAD
 \tPAUSE [<db>]
 \tRESUME [<db>]
@@ -96,4 +108,4 @@ export const CONSOLE_HELP = `
 \tKILL <db>
 \tKILL_CLIENT <id>
 \tWAIT_CLOSE [<db>]
-\tSHUTDOWN [WAIT_FOR_CLIENTS]`;
+\tSHUTDOWN [WAIT_FOR_CLIENTS|WAIT_FOR_SERVERS]`;

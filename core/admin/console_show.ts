@@ -472,8 +472,22 @@ function sumOf(all: readonly DatabaseTraffic[]): DatabaseTraffic {
 
 // ---------------------------------------------------------------- settings
 
-/** Uses pgpool's parameter names, most of which match PgBouncer's. */
-const settings = (view: AdminView): readonly Row[] =>
+/** In PgBouncer mode, its settings come first and hide pgpool's parameters of the same name. */
+function settings(view: AdminView): readonly Row[] {
+  const converted = view.config.pgbouncer?.settings;
+  if (converted === undefined) return parameters(view);
+  return [
+    ...[...converted].map(([name, { value, initial, isChangeable }]) => [
+      name,
+      value,
+      initial,
+      isChangeable ? "yes" : "no",
+    ]),
+    ...parameters(view).filter(([name]) => !converted.has(String(name))),
+  ];
+}
+
+const parameters = (view: AdminView): readonly Row[] =>
   pgpoolShowAll(view.config).rows.map(([name = "", value]): Row => {
     const row = findParam(name.replace(/\d+$/, "")) ?? findParam(name);
     const initial = row === undefined ? undefined : defaultText(row).replace(/^'(.*)'$/, "$1");

@@ -24,6 +24,7 @@ type BuildContext = {
   /** From the file pgpool_node_id, or computed from the configuration of Pgpool-II 4.1. */
   readonly pgpoolNodeId: number | undefined;
   readonly pools: Config["pools"];
+  readonly pgbouncer: Config["pgbouncer"];
 };
 
 /** Never throws, since each setting was validated when it was read. */
@@ -52,6 +53,7 @@ export function buildConfig(settings: Settings, context: BuildContext): Config {
       appName: redirects("app_name_redirect_preference_list"),
     },
     pools: context.pools,
+    pgbouncer: context.pgbouncer,
     poolModes: {
       user: poolModes("user_pool_mode_list"),
       database: poolModes("database_pool_mode_list"),

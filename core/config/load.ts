@@ -20,7 +20,7 @@ import { translateWatchdog } from "./legacy_watchdog.ts";
 import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import { type Pools, readPoolsFile } from "./pools/pools_file.ts";
-import type { Config } from "./schema.ts";
+import type { Config, PgbouncerMode } from "./schema.ts";
 import {
   keyOf,
   nearestName,
@@ -36,8 +36,9 @@ export type ConfigSource = {
   /** Path of pgpool.conf. pgpool_node_id is read from the same directory. */
   readonly file: string;
   readonly readFile: ReadFile;
-  /** Replaces the contents of `file`, when pgpool runs without one. */
+  /** Replaces the contents of `file`, when that is not a pgpool.conf. */
   readonly builtIn?: readonly Setting[] | undefined;
+  readonly converted?: Converted;
   /** These take precedence over the file. */
   readonly overrides?: readonly Setting[];
   /** The local host name, for 4.1 files with an empty wd_hostname. */
@@ -46,12 +47,27 @@ export type ConfigSource = {
   readonly socketDirectory?: string;
 };
 
+/** What a pgbouncer.ini yields besides parameters; see pgbouncer_mode.ts. */
+export type Converted = {
+  readonly mode: PgbouncerMode;
+  readonly pools: Pools;
+  /** The contents of pool_hba.conf and pool_ident.conf. */
+  readonly rules: { readonly hba: string; readonly ident: string };
+  readonly warnings: readonly ConfigMessage[];
+  readonly configErrors: readonly ConfigError[];
+  /** The files that were read, by path. */
+  readonly texts: ReadonlyMap<string, string | undefined>;
+  /** From console SET commands since the last reload. */
+  readonly consoleSettings: readonly Setting[];
+};
+
 /** A configuration, with the settings that a later reload needs. */
 export type Loaded = {
   readonly config: Config;
   readonly messages: readonly ConfigMessage[];
   /** Only for `reloadConfig`. */
   readonly settings: Settings;
+  readonly converted?: Converted | undefined;
 };
 
 /** The configuration built from the valid lines, plus the errors. */
@@ -86,6 +102,7 @@ export function examineConfig(source: ConfigSource): CheckedConfig {
   const usesWatchdog = settings.get("use_watchdog")?.value === true;
   const config = buildConfig(settings, {
     socketDirectory: socketDirectoryOf(source),
+    pgbouncer: source.converted?.mode,
     pools: readPools(source, settings, configErrors),
     pgpoolNodeId: usesWatchdog
       ? attempt(configErrors, () => localNodeId(source, derivedNodeId))
@@ -96,7 +113,10 @@ export function examineConfig(source: ConfigSource): CheckedConfig {
   const noServer = serverWarning(config, source.file);
   if (noServer !== undefined) messages.push(toMessage("WARNING", noServer));
   messages.push(...unimplementedWarnings([...settings.keys()], settings));
-  return { config, messages, settings, configErrors: byLine(configErrors) };
+  const { converted } = source;
+  // The loader's errors would repeat those of a failed conversion.
+  const errors = converted?.configErrors.length ? converted.configErrors : configErrors;
+  return { config, messages, settings, converted, configErrors: byLine(errors) };
 }
 
 /** Reads pools_file if it is set, and appends its errors to `configErrors`. */
@@ -106,7 +126,7 @@ export function readPools(
   configErrors: ConfigError[],
 ): Pools | undefined {
   const setting = settings.get("pools_file");
-  if (setting === undefined || setting.text === "") return undefined;
+  if (setting === undefined || setting.text === "") return source.converted?.pools;
   const file = resolvePath(directoryOf(source.file), setting.text);
   const checked = readPoolsFile(file, source.readFile, setting.location);
   configErrors.push(...checked.configErrors);
@@ -160,7 +180,11 @@ export function readLines(source: ConfigSource): Lines {
   const parsed =
     source.builtIn === undefined
       ? parseConfFile(source.file, source.readFile)
-      : { settings: source.builtIn, configErrors: [], isRead: true };
+      : {
+          settings: source.builtIn,
+          configErrors: source.converted?.configErrors ?? [],
+          isRead: true,
+        };
   const overrides = resolveOverrides(source.overrides ?? [], parsed.settings);
   const names = translateNames(parsed.settings);
   const watchdog = translateWatchdog(names.settings, {
@@ -172,6 +196,7 @@ export function readLines(source: ConfigSource): Lines {
     configErrors: [...parsed.configErrors, ...names.configErrors, ...overrides.configErrors],
     messages: [
       ...(parsed.isRead ? [] : [cannotOpen(source.file)]),
+      ...(source.converted?.warnings ?? []),
       ...names.messages,
       ...watchdog.messages,
     ],

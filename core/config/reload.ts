@@ -84,6 +84,7 @@ export function reloadConfig(
   if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   const config = buildConfig(settings, {
     pools,
+    pgbouncer: source.converted?.mode,
     socketDirectory: socketDirectoryOf(source),
     pgpoolNodeId: old.config.pgpoolNodeId,
   });
@@ -99,8 +100,15 @@ export function reloadConfig(
   const added = config.backends
     .filter((backend) => isUsed(backend) && !wasUsed(old.config, backend.id))
     .map((backend) => backend.id);
-  return { config, messages, settings, changed, added };
+  return { config, messages, settings, converted: source.converted, changed, added };
 }
+
+/** These need a restart only for compatibility with Pgpool-II. */
+const RELOADED_BY_PGBOUNCER: readonly string[] = ["ssl", "authentication_timeout"];
+
+const isReloadable = ({ name, row }: Target, old: Config): boolean =>
+  takesEffect(row.context, "reload") ||
+  (old.pgbouncer !== undefined && RELOADED_BY_PGBOUNCER.includes(name));
 
 const namesServer = ({ name }: Setting): boolean => /^backend_port[0-9]+$/.test(name);
 
@@ -139,7 +147,7 @@ function resetToDefaults(
     const { name, row, index } = target;
     // A node removed from the file keeps its parameters.
     if (row.perNode === "backend" && removedNodes.includes(String(index))) continue;
-    const mayChange = takesEffect(row.context, "reload") && mayChangeBackend(target, old, isDown);
+    const mayChange = isReloadable(target, old) && mayChangeBackend(target, old, isDown);
     if (mayChange) settings.delete(key);
     const initial = mayChange ? settingValue(settings, key, name) : initialValue(name, row);
     if (String(initial) === String(entry.value)) continue;
@@ -163,7 +171,7 @@ function reloadLine(
   const assignment = readSetting(line);
   if (assignment === "unknown") return [unknownName(line)];
   const { target, entry, messages } = assignment;
-  if (!takesEffect(target.row.context, "reload")) {
+  if (!isReloadable(target, old)) {
     const message = `invalid Context, value for parameter "${line.name}" cannot be changed`;
     return [{ severity: "DEBUG2", message }];
   }

@@ -72,6 +72,16 @@ export type Redirect = {
   readonly ratio: number;
 };
 
+export type PgbouncerMode = {
+  /** Replaces pool_passwd. */
+  readonly authFile: string | undefined;
+  /** The settings under PgBouncer's names, for SHOW CONFIG. */
+  readonly settings: ReadonlyMap<
+    string,
+    { readonly value: string; readonly initial: string; readonly isChangeable: boolean }
+  >;
+};
+
 type Scalars = { readonly [N in ScalarName]: ParamValue<N> };
 
 /**
@@ -92,6 +102,8 @@ export type Config = Scalars & {
   };
   /** The entries of `pools_file`, if it is set. They contain passwords. */
   readonly pools: Pools | undefined;
+  /** Set if the configuration file is a pgbouncer.ini. */
+  readonly pgbouncer: PgbouncerMode | undefined;
   /** Per-user and per-database overrides of `pool_mode`. */
   readonly poolModes: {
     readonly user: ReadonlyMap<string, PoolMode>;

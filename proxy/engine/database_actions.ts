@@ -45,6 +45,13 @@ export async function executeDatabaseAction(
       requirePaused(gate, database);
       return engine.closeIdle(database);
     }
+    case "release_servers":
+      gate.pause(undefined);
+      gate.exemptsSessions = true;
+      return await waitUntil(() => {
+        for (const client of clients()) client.session.run(() => disconnectIfReleased(client));
+        return clients().every(({ session }) => session.ended);
+      });
     case "withdraw_pause":
       gate.withdrawPause();
       return engine.clients.each((client) => client.pausedMessages?.resume());
@@ -70,7 +77,19 @@ export async function executeDatabaseAction(
     case "wait_close":
       return await waitUntil(
         () =>
-          ![...engine.clusters].some(({ sharedPools }) => sharedPools.hasOutdated(database)) && !clients().some(({ set }) => set.isOutdated),
+          ![...engine.clusters].some(({ sharedPools }) => sharedPools.hasOutdated(database)) &&
+          !clients().some(({ set }) => set.isOutdated),
       );
   }
+}
+
+function disconnectIfReleased(client: Client): void {
+  const { session, leases } = client;
+  const isRunning = session.busy || isUnfinished(session);
+  const holdsServer =
+    leases === undefined ||
+    (isRunning && !leases.isWaiting) ||
+    ((isRunning || leases.mode === "session") && leases.nodesInUse.length > 0);
+  if (holdsServer) client.pausedMessages?.resume(true);
+  else client.terminate(adminShutdown());
 }

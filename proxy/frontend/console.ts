@@ -3,6 +3,7 @@
  * so it works when all are in use.
  */
 
+import { ConsoleError } from "../../core/admin/console_command.ts";
 import { CanceledWhileWaiting, PgpoolError } from "../../core/base/errors.ts";
 import type { Config } from "../../core/config/schema.ts";
 import {
@@ -39,13 +40,24 @@ const names: readonly string[] = ["pgbouncer", "pgpool"];
 
 /**
  * Whether the client asks for the console and is one of its users. For all other users the name is
- * an ordinary database.
+ * an ordinary database, except in PgBouncer mode.
  */
 export function isForConsole(request: ClientStartup, { config, console }: ConsoleDeps): boolean {
   if (console === undefined || !names.includes(request.database)) return false;
   // A `replication` rule in pool_hba.conf must not grant access to the console.
   if (request.physicalReplication) return false;
-  return [...config.admin_users, ...config.stats_users].includes(request.user);
+  return config.pgbouncer ? request.database === "pgbouncer" : isConsoleUser(request.user, config);
+}
+
+const isConsoleUser = (user: string, config: Config): boolean =>
+  config.admin_users.includes(user) || config.stats_users.includes(user);
+
+/** In PgBouncer mode, the process owner is an administrator on the Unix socket, without a password. */
+function isProcessOwner({ conn }: Channel, user: string, config: Config): boolean {
+  if (config.pgbouncer === undefined || user !== "pgbouncer" || conn.peer.kind !== "unix")
+    return false;
+  const { peerUid } = conn;
+  return peerUid !== undefined && peerUid === process.getuid?.();
 }
 
 /** Parameters that drivers expect before they send a statement. */
@@ -90,16 +102,23 @@ export async function serveConsole(
     pid,
   }: { readonly admit: () => void; readonly signal: AbortSignal; readonly pid: number },
 ): Promise<void> {
-  const authenticator = await Authenticator.begin(loginDepsOf(deps), channel, request);
-  await authenticator.authenticateLocally();
+  const { user } = request;
+  const isOwner = isProcessOwner(channel, user, deps.config);
+  if (!isOwner) {
+    const authenticator = await Authenticator.begin(loginDepsOf(deps), channel, request);
+    await authenticator.authenticateLocally();
+    if (!isConsoleUser(user, deps.config)) {
+      const hint = "The console is for admin_users and stats_users.";
+      throw new ConsoleError("not allowed", { hint });
+    }
+  }
   admit();
   const { conn } = channel;
   const commands = commandsOf(channel, signal);
   const statuses = Object.entries(parameters).map(([name, value]) =>
     encodeBackend({ kind: "ParameterStatus", name, value }),
   );
-  const { user } = request;
-  const isReadOnly = !deps.config.admin_users.includes(user);
+  const isReadOnly = !isOwner && !deps.config.admin_users.includes(user);
   let command: AbortController | undefined;
   signal.addEventListener("abort", () => command?.abort(signal.reason));
   const key = deps.cancelKeys.issue(

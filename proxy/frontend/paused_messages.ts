@@ -1,5 +1,6 @@
 /** Buffers a client's messages while its database is paused. Open transactions may finish. */
 
+import type { PoolMode } from "../../core/config/pool_modes.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import type { Gate } from "../pool/gate.ts";
@@ -15,7 +16,7 @@ interface PausedClient {
   readonly conn: Pick<Conn, "pause" | "resume">;
   readonly request: { readonly pool: { readonly name: string }; readonly replication: boolean };
   readonly session: Session;
-  readonly leases: { readonly isAwaited: boolean } | undefined;
+  readonly leases: { readonly isAwaited: boolean; readonly mode: PoolMode } | undefined;
   /** Passes bytes on to the session. */
   readonly meter: { fromClient(chunk: Uint8Array): void };
 }
@@ -58,6 +59,7 @@ export class PausedMessages {
   get #mayResume(): boolean {
     const { session, request, leases } = this.#client;
     if (request.replication || !this.#gate.isPaused(request.pool.name)) return true;
+    if (this.#gate.exemptsSessions && (leases?.mode ?? "session") === "session") return true;
     return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
   }
 

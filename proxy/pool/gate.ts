@@ -6,6 +6,8 @@
 import type { GateView } from "../../core/admin/view.ts";
 
 export class Gate implements GateView {
+  /** During SHUTDOWN WAIT_FOR_SERVERS, clients in session mode may go on despite a pause. */
+  exemptsSessions = false;
   #isAllPaused = false;
   readonly #paused = new Set<string>();
   readonly #disabled = new Set<string>();

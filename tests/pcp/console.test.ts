@@ -28,3 +28,12 @@ test("SHOW is for both, and does nothing", async () => {
   }
   expect(calls).toEqual([]);
 });
+
+test("SET requires admin access and PgBouncer mode", async () => {
+  const { services } = new Fixture();
+  const { signal } = new AbortController();
+  const set = (isReadOnly: boolean) =>
+    handleConsoleQuery("SET max_client_conn=5", { isReadOnly, signal }, services);
+  await expect(set(true)).rejects.toThrow("admin access needed");
+  await expect(set(false)).rejects.toMatchObject({ hint: "Edit pgpool.conf and run RELOAD." });
+});

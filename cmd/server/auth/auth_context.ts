@@ -35,7 +35,7 @@ export type AuthContextOptions = {
   readonly pathOf: (name: string) => string;
   readonly hbaFile: string;
   /** Replaces the contents of `hbaFile`. */
-  readonly builtInHba?: string | undefined;
+  readonly builtInRules?: () => { readonly hba: string | undefined; readonly ident?: string };
   /** pool_passwd entries from a connection URL. */
   readonly builtInPasswords?: string | undefined;
   /** The key of AES entries in pool_passwd; the file may be missing. */
@@ -63,6 +63,7 @@ export class AuthContext {
     this.passwords = new PasswordFile(
       () => options.pathOf(options.config().pool_passwd),
       options.builtInPasswords,
+      () => options.config().pgbouncer?.authFile,
     );
   }
 
@@ -130,7 +131,8 @@ export class AuthContext {
   hbaRules(log: Log): HbaRules | undefined {
     const { enable_pool_hba, ssl } = this.#config;
     if (!enable_pool_hba) return undefined;
-    if (this.#options.builtInHba !== undefined) return builtInHbaRules(this.#options.builtInHba);
+    const { hba, ident } = this.#options.builtInRules?.() ?? {};
+    if (hba !== undefined) return builtInHbaRules(hba, ident);
     const file = readHbaFile(this.#options.hbaFile, {
       tlsEnabled: ssl,
       canLookUpRoles: hasAuthUser(this.#config),
@@ -147,7 +149,7 @@ export class AuthContext {
     try {
       return this.hbaRules(log);
     } catch (error) {
-      if (!(error instanceof ConfigError)) throw error;
+      if (!(error instanceof ConfigError) || this.#config.pgbouncer !== undefined) throw error;
       log.write("WARNING", error.message, { detail: error.detail, hint: error.hint });
       const options = { tlsEnabled: this.#config.ssl };
       const rules = loadHbaBackup(this.#hbaBackupPath, this.#options.hbaFile, options);

@@ -58,9 +58,10 @@ export function readHbaFile(
 }
 
 /** Parses generated rules, which include no files. */
-export function builtInHbaRules(text: string): HbaRules {
-  const readFile = () => ({ reason: "No such file or directory" });
-  const read = parseRules(text, { path: "(built-in)", readFile, tlsEnabled: false });
+export function builtInHbaRules(text: string, ident = ""): HbaRules {
+  const readFile = (name: string) =>
+    name === "pool_ident.conf" ? { text: ident } : { reason: "No such file or directory" };
+  const read = parseRules(text, { path: "(built-in)", readFile, tlsEnabled: true, pamProblem });
   if (read.rules === undefined) throw toConfigError(read.messages);
   return read.rules;
 }

@@ -13,18 +13,27 @@ import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { resourceErrorOf } from "../../../core/cluster/resource_errors.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
+import { passwordFileOf } from "../../../core/config/from_pgbouncer/userlist.ts";
+import { decodeConfText } from "../../../core/wire/conf_text.ts";
+import { encodeText } from "../../../core/wire/text.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 
 /** @throws ConfigError when the file cannot be read */
-function readPasswordEntries(path: string): PasswordEntries {
+function readPasswordEntries(path: string, isAuthFile: boolean): PasswordEntries {
   try {
-    return new PasswordEntries(readFileSync(path));
+    const bytes = readFileSync(path);
+    return new PasswordEntries(
+      isAuthFile ? encodeText(passwordFileOf(decodeConfText(bytes))) : bytes,
+    );
   } catch (error) {
     const { reason, hint } = fileProblem(path, error);
-    throw new ConfigError(`could not read pool_passwd "${path}": ${reason}`, {
-      hint,
-      cause: error,
-    });
+    throw new ConfigError(
+      `could not read ${isAuthFile ? "auth_file" : "pool_passwd"} "${path}": ${reason}`,
+      {
+        hint,
+        cause: error,
+      },
+    );
   }
 }
 
@@ -67,6 +76,7 @@ export function readPoolKey(path: string): LoadedKey {
 
 export class PasswordFile {
   readonly #pathOf: () => string;
+  readonly #authFile: () => string | undefined;
   readonly #builtIn: PasswordEntries;
   #log: Log | undefined;
   #key: LoadedKey = { key: undefined, missing: "there is no pool key file", messages: [] };
@@ -77,8 +87,12 @@ export class PasswordFile {
   /** Of the last file read. Undefined before the first read. */
   #version: string | undefined;
 
-  /** `builtIn` has further entries, for users that the file lacks. */
-  constructor(pathOf: () => string, builtIn = "") {
+  /**
+   * `builtIn` has further entries, for users that the file lacks. `authFile` names a file in
+   * PgBouncer's format to read instead.
+   */
+  constructor(pathOf: () => string, builtIn = "", authFile = (): string | undefined => undefined) {
+    this.#authFile = authFile;
     this.#builtIn = new PasswordEntries(Buffer.from(builtIn));
     this.#pathOf = pathOf;
   }
@@ -139,7 +153,8 @@ export class PasswordFile {
   }
 
   #refresh(): void {
-    const path = this.#pathOf();
+    const authFile = this.#authFile();
+    const path = authFile ?? this.#pathOf();
     const version = versionOf(path);
     if (version === this.#version) return;
     this.#version = version;
@@ -147,7 +162,8 @@ export class PasswordFile {
     this.#problem = undefined;
     if (path === "" || version === "") return;
     try {
-      this.#entries = readPasswordEntries(path);
+      this.#entries = readPasswordEntries(path, authFile !== undefined);
+      if (authFile !== undefined) return; // the converter reports its problems
       const messages = [...entryWarnings(path, this.#entries), ...this.#keyWarnings(path)];
       if (this.#log !== undefined) logMessages(this.#log, messages);
     } catch (error) {

@@ -97,6 +97,13 @@ export class ListenSockets<Client = Conn> {
     await closeAll(listeners);
   }
 
+  /** Leaves the Unix sockets open. */
+  async closeTcp(): Promise<void> {
+    const tcp = this.#listeners.filter(({ port }) => port !== undefined);
+    this.#listeners = this.#listeners.filter(({ port }) => port === undefined);
+    await closeAll(tcp);
+  }
+
   /** The sockets to pass to another process. Undefined if any cannot be shared. */
   get shared(): readonly SharedSocket[] | undefined {
     const all = this.#listeners.map(({ sockets }) => sockets);

@@ -3,7 +3,11 @@
  */
 
 import { z } from "zod";
-import { type DatabaseAction, databaseActions } from "../../../core/admin/console_command.ts";
+import {
+  type DatabaseAction,
+  databaseActions,
+  internalActions,
+} from "../../../core/admin/console_command.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
@@ -130,7 +134,7 @@ const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<O
     primary_lost: z.object({ status: backendStatusSchema }),
     lost: z.object({ nodes }),
     reload: z.object({}),
-    act: z.object({ id, action: z.enum([...databaseActions, "withdraw_pause"]), database }),
+    act: z.object({ id, action: z.enum([...databaseActions, ...internalActions]), database }),
     drain: z.object({ id, nodes, timeoutMs: z.number() }),
     cancel: z.object({ id, processId: z.int(), secret: z.string() }),
     done: z.object({ id, isComplete: z.boolean() }),

@@ -16,7 +16,7 @@ test("commands are case-insensitive, and names keep their case", () => {
   }
   expect(parseConsoleCommand("SHUTDOWN WAIT_FOR_CLIENTS")).toEqual({
     kind: "shutdown",
-    waits: true,
+    waitsFor: "clients",
   });
   expect(parseConsoleCommand("KILL_CLIENT 12")).toEqual({ kind: "kill_client", client: 12 });
 });
@@ -31,7 +31,12 @@ test("an unknown command or a missing database is rejected", () => {
   for (const text of ["KILL", "DISABLE;", "enable"]) {
     expect(() => parseConsoleCommand(text)).toThrow("a database is required");
   }
-  expect(() => parseConsoleCommand("SET max_client_conn=5")).toThrow(
-    expect.objectContaining({ hint: "Edit pgpool.conf and run RELOAD." }),
-  );
+});
+
+test.each([
+  ["SET Key=5", "5"],
+  ["set key TO 'it''s; \"x\"' ;", 'it\'s; "x"'],
+  ["SET key = ''", ""],
+])("parses %s", (text, value) => {
+  expect(parseConsoleCommand(text)).toEqual({ kind: "set", name: "key", value });
 });

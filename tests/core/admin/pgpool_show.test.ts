@@ -128,56 +128,8 @@ describe("PGPOOL SHOW ALL", () => {
       (name) => findParam(name)?.perNode === undefined && !names.includes(name),
     );
     expect(missing).toEqual([]);
-    const ours = [
-      ...[
-        "admin_users",
-        ...[
-          "auth_dbname",
-          "auth_password",
-          "auth_query",
-          "auth_query_lifetime",
-          "auth_user",
-          "auto_prepare",
-        ],
-        ...["backend_ssl_ciphers", "backend_ssl_min_protocol_version"],
-        ...["backend_sslcert", "backend_sslcrl", "backend_sslkey", "backend_sslmode"],
-        ...["backend_sslnegotiation", "backend_sslrootcert", "backend_sslsni", "cluster_source"],
-        ...["database_auth_dbname_list", "database_auth_query_list", "database_auth_user_list"],
-        "database_pool_mode_list",
-        ...["default_pool_size", "dns_name", "dns_port", "dns_server"],
-        "failover_method",
-        "fence_command",
-        "hba_file",
-        "http_listen_addresses",
-        "http_port",
-      ],
-      ...["http_token_file", "kept_connection_timeout", "log_format"],
-      ...["login_delay_after", "login_delay_max", "max_client_conn"],
-      ...["max_db_connections", "max_prepared_statements", "max_user_connections", "min_pool_size"],
-      ...["patroni_ca_cert", "patroni_cert", "patroni_endpoints", "patroni_key"],
-      ...["patroni_password", "patroni_user", "pcp_node_info_layout"],
-      ...[
-        "pool_mode",
-        "query_wait_timeout",
-        "read_consistency",
-        "reserve_pool_size",
-        "reserve_pool_timeout",
-      ],
-      ...["server_check_delay", "server_check_query", "server_idle_timeout", "server_lifetime"],
-      ...[
-        "ssl_min_protocol_version",
-        "stats_users",
-        "tcp_keepalives_count",
-        "tcp_keepalives_idle",
-        "tcp_keepalives_interval",
-      ],
-      ...["tcp_user_timeout", "transport"],
-      "user_pool_mode_list",
-      ...["wd_etcd_ca_cert", "wd_etcd_cert", "wd_etcd_endpoints", "wd_etcd_key", "wd_etcd_lease"],
-      ...["wd_etcd_password", "wd_etcd_prefix", "wd_etcd_user", "wd_leader_lease"],
-      ...["wd_ssl", "wd_ssl_ca_cert", "wd_ssl_cert", "wd_ssl_key", "wd_store"],
-      "workers",
-    ];
+    const ours = paramNames.filter((name) => findParam(name)?.since?.startsWith("0.")).sort();
+    expect(ours).toContain("pool_mode");
     expect(names.slice(-ours.length).sort()).toEqual(ours);
     expect(all.flat().join(" ")).not.toContain("secret");
   });
