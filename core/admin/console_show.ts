@@ -11,7 +11,7 @@ import { clientsOf, connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clien
 import type { ConsoleShow } from "./console_command.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
 import { INT4, INT8, NUMERIC, type Table, TEXT } from "./table.ts";
-import type { AdminView, DatabaseTraffic } from "./view.ts";
+import type { AdminView, DatabaseTraffic, ServerProcessView } from "./view.ts";
 
 /** Data for SHOW MEM and SHOW DNS_HOSTS that `AdminView` lacks. */
 export type ConsoleInfo = {
@@ -118,7 +118,8 @@ const socketSchema: Schema = [
 ];
 
 const clientPtr = (pid: number): string => `client-${pid}`;
-const serverPtr = (node: number, pid: number): string => `server-${node}-${pid}`;
+const serverPtr = (node: number, { pid, address }: ServerProcessView): string =>
+  `server-${address ? `${address.hostname}:${address.port}` : node}-${pid}`;
 
 /** The columns wait and wait_us. */
 function waitSince(since: number, now: number): readonly number[] {
@@ -136,7 +137,7 @@ const clients = (view: AdminView, now: number): readonly Row[] =>
       ...["C", user, database, state, address, Number(client.port), "", view.config.port],
       ...[formatTime(client.connectedAt), formatTime(client.lastActivityAt)],
       ...[...waitSince(state === "waiting" ? client.lastActivityAt : now, now), 0, clientPtr(pid)],
-      ...[server === undefined ? "" : serverPtr(server.node, server.pid), 0, client.tls],
+      ...[server === undefined ? "" : serverPtr(server.node, server), 0, client.tls],
       ...[client.applicationName, 0, pid],
     ];
   });
@@ -153,11 +154,10 @@ const waiters = (view: AdminView, now: number): readonly Row[] =>
       ];
     });
 
-type Server = {
+type Server = ServerProcessView & {
   readonly user: string;
   readonly database: string;
   readonly node: number;
-  readonly pid: number;
   readonly openedAt: number;
   readonly isIdle: boolean;
   /** The client currently using this connection. */
@@ -169,11 +169,11 @@ type Server = {
 const servers = (view: AdminView): readonly Row[] =>
   [...sessionServers(view), ...pooledServers(view)].map((server) => {
     const { user, database, node, pid, client, applicationName = "" } = server;
-    const { hostname = "", port = 0 } = view.cluster.nodes[node] ?? {};
+    const { hostname = "", port = 0 } = server.address ?? view.cluster.nodes[node] ?? {};
     const opened = formatTime(server.openedAt);
     return [
       ...["S", user, database, server.isIdle ? "idle" : "active", hostname, port, "", 0],
-      ...[opened, opened, 0, 0, 0, serverPtr(node, pid)],
+      ...[opened, opened, 0, 0, 0, serverPtr(node, server)],
       ...[client === undefined ? "" : clientPtr(client), pid, "", applicationName, 0, 0],
     ];
   });
@@ -184,8 +184,8 @@ const sessionServers = (view: AdminView): readonly Server[] =>
       (pool?.backends ?? []).flatMap((backend, node): readonly Server[] => {
         if (pool === undefined || backend === undefined) return [];
         const { user, database, openedAt, applicationName, connected } = pool;
-        const { pid } = backend;
-        const matching = { user, database, node, pid, openedAt, applicationName };
+        const { pid, address } = backend;
+        const matching = { user, database, node, pid, address, openedAt, applicationName };
         return [connected ? { ...matching, isIdle: false, client } : { ...matching, isIdle: true }];
       }),
     ),
@@ -194,11 +194,11 @@ const sessionServers = (view: AdminView): readonly Server[] =>
 function pooledServers(view: AdminView): readonly Server[] {
   const holders = new Map<string, Pick<Server, "client" | "applicationName">>();
   for (const { pid: client, applicationName, servers: held } of view.pooledClients())
-    for (const { node, pid } of held)
-      holders.set(serverPtr(node, pid), { client, applicationName });
+    for (const server of held)
+      holders.set(serverPtr(server.node, server), { client, applicationName });
   return view.serverPools().flatMap(({ user, database, node, connections }) =>
     connections.map((connection) => {
-      const holder = holders.get(serverPtr(node, connection.pid));
+      const holder = holders.get(serverPtr(node, connection));
       return { user, database, node, ...connection, ...holder };
     }),
   );

@@ -6,6 +6,7 @@ import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
+import { processViewOf } from "../backend/process_view.ts";
 import { add, TRAFFIC } from "../stats/counter_arrays.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
 import { CodeSummaries } from "./code/code_summaries.ts";
@@ -107,7 +108,9 @@ export class SharedPools {
   view(): readonly ServerPoolView[] {
     const now = this.#engine.steadyClock();
     const startedAt = this.#engine.timeOfDay() - now;
+    const { server } = this.#engine;
     return [...this.all()].map(({ node, pools, pool }) => ({
+      server: server?.key,
       node,
       database: pools.name,
       user: pools.user,
@@ -119,7 +122,7 @@ export class SharedPools {
       timeouts: pool.timeouts,
       connections: [...pool.connections()].map(({ backend, openedAt }, at) => {
         return {
-          pid: backend.processId,
+          ...processViewOf(backend, server),
           openedAt: startedAt + openedAt,
           isIdle: at < pool.idleCount,
         };
