@@ -27,7 +27,7 @@ import {
   type LocalInterface,
   matchHba,
 } from "../../core/auth/hba_match.ts";
-import type { HbaMethod } from "../../core/auth/hba_options.ts";
+import { type HbaMethod, requiresKnownUser } from "../../core/auth/hba_options.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Credential } from "../../core/auth/password.ts";
 import {
@@ -274,9 +274,10 @@ export class Authenticator {
     if (hba === undefined) return new Authenticator(deps, channel, request, undefined);
     const { rule, rules } = await ruleFor(hba, deps, channel, request);
     const authenticator = new Authenticator(deps, channel, request, rule.method);
-    if (isPasswordMethod(rule.method)) await authenticator.#lookUp();
+    const needsEntry = requiresKnownUser(rule.options);
+    if (needsEntry || isPasswordMethod(rule.method)) await authenticator.#lookUp();
     // The servers can still verify a cleartext password.
-    if (authenticator.#outage !== undefined && rule.method !== "password")
+    if (authenticator.#outage !== undefined && (needsEntry || rule.method !== "password"))
       throw authenticator.#outage;
     authenticator.#proof = await authenticateByRule({
       ...{ rule, rules, loginChecks: deps.loginChecks },
@@ -485,6 +486,7 @@ function loginOf(
     mockIterations: deps.lastVerifier.iterations,
     unknownUsers: "mock",
     fromAuthQuery: stored !== undefined,
+    isPasswordless: stored?.isPasswordless,
     endPoint: tls?.endPoint,
     get credential() {
       return credential();

@@ -209,6 +209,7 @@ test("a custom query uses the search path of its role, not that of the database"
   await primary.createRole("finder", "secret");
   await primary.sql(`${lookupIn("finder", "bob")}; ${lookupIn("lookups", "postgres")}`);
   const config = {
+    connection_cache: "off", // a cached connection would admit its user without a lookup
     auth_user: "finder",
     auth_dbname: "",
     auth_query: "SELECT * FROM secret_of($1)",
