@@ -255,7 +255,8 @@ class Worker {
         const { login, backendDeps } = depsOf(activeFiles);
         engine.reconfigure(config, login, backendDeps);
       },
-      drain: async (nodes, timeoutMs) => this.#hold(await engine.cluster.draining.drain(nodes, timeoutMs)),
+      drain: async (nodes, timeoutMs) =>
+        this.#hold(await engine.cluster.draining.drain(nodes, timeoutMs)),
       quiesce: async (timeoutMs, signal) =>
         this.#hold(await engine.cluster.draining.quiesce(timeoutMs, signal)),
       release: (id) => {

@@ -97,7 +97,9 @@ export class Draining {
     const standbys = nodes.filter((node) => node !== this.#published.primary);
     const isPromoted = () => standbys.some((node) => node === this.#published.primary);
     const isFree = () =>
-      [...engine.clients.inSession].every((client) => client.cluster !== engine || nodes.every((id) => client.leave(id)));
+      [...engine.clients.inSession].every(
+        (client) => client.cluster !== engine || nodes.every((id) => client.leave(id)),
+      );
     const empty = await this.#waitUntil(isFree, timeoutMs, isPromoted);
     const release = () => {
       this.#drains.delete(drained);

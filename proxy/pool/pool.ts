@@ -9,8 +9,7 @@
 
 import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
-import type { PoolSettings } from "../../core/config/pools/resolve.ts";
-import type { PoolServer } from "../../core/config/pools/resolve.ts";
+import type { PoolServer, PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import type { LoginInfo } from "./access_validator.ts";
 

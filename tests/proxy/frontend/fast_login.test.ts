@@ -369,7 +369,8 @@ describe("a client in transaction pooling", () => {
     [
       "the last check is too old",
       {},
-      (engine) => void Object.assign(engine.cluster.accessValidator, { isCachedAsCurrent: () => false }),
+      (engine) =>
+        void Object.assign(engine.cluster.accessValidator, { isCachedAsCurrent: () => false }),
     ],
     ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
     ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],
