@@ -156,8 +156,9 @@ function commands(): string {
 
 const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_nodes: "Node status, role and replication delay",
-  pool_server_pools: "Pools in transaction and statement pooling",
-  pool_clients: "Clients in transaction and statement pooling",
+  pool_server_pools:
+    "Pools in transaction and statement pooling, or session pooling with pool limits",
+  pool_clients: "Clients in transaction and statement pooling, or session pooling with pool limits",
   pool_processes: "Client slots, then clients that hold a pooled connection",
   pool_pools: "Server connections of each client slot (session pooling)",
   pool_backend_stats: "Statements and errors per node",

@@ -499,7 +499,7 @@ export const poolingParams = {
     min: 1,
     context: "reload",
     since: "0.1",
-    brief: "Maximum number of clients in transaction and statement pooling",
+    brief: "Maximum number of clients that use no num_init_children slot",
   },
   default_pool_size: {
     type: "int",
@@ -507,7 +507,8 @@ export const poolingParams = {
     min: 1,
     context: "reload",
     since: "0.1",
-    brief: "Server connections per user, database and node in transaction and statement pooling",
+    brief:
+      "Server connections per user, database and node; in session pooling only with pools_file",
   },
   min_pool_size: {
     type: "int",

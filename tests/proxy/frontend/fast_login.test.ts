@@ -347,7 +347,7 @@ describe("a client in transaction pooling", () => {
     await until(() => second.isIn);
     return { ...fixture, second };
   }
-  const counted = ({ sharedPools }: Engine) => sharedPools.view().map(({ clients }) => clients);
+  const counted = ({ cluster }: Engine) => cluster.sharedPools.view().map(({ clients }) => clients);
 
   test("is admitted immediately, even while all connections are in use", async () => {
     const { engine, first, second, end } = await poolingFixture({ default_pool_size: "1" });
