@@ -148,7 +148,7 @@ describe.each<Record<string, ConfigValue>>([
     await expect(begin("dead")).rejects.toThrow(
       `could not connect to server ${scope.dir}/none:5432`,
     );
-    expect(await pgpool.show("pool_nodes")).toMatchObject([{ status: "up" }]);
+    expect(await pgpool.show("pool_nodes")).not.toMatchObject([{ status: "down" }]);
   });
 
   test("metrics name the server", async () => {

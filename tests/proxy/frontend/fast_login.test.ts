@@ -238,7 +238,7 @@ function useHba(engine: Engine, text: string): void {
   const readFile = () => ({ reason: "there is none" });
   const file = parseHba(text, { path: "pool_hba.conf", readFile, tlsEnabled: true });
   if (!file.ok) throw new Error(file.messages.map(({ message }) => message).join());
-  engine.cluster.login = { ...engine.login, hba: new HbaRules(file.rules) };
+  engine.cluster.login = { ...engine.cluster.login, hba: new HbaRules(file.rules) };
 }
 
 test("a client is admitted immediately where its rule is trust, until the rules change", async () => {
@@ -278,7 +278,7 @@ describe("a client on an encrypted connection", () => {
 
   test("gets the connections of an earlier client", async () => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.login = { ...engine.login, tls };
+    engine.cluster.login = { ...engine.cluster.login, tls };
     expect(await entering(engine, false)).toBe("SR");
     expect([engine.pool.size, [...engine.pool.idle()].length]).toEqual([1, 0]);
     await end();
@@ -290,7 +290,7 @@ describe("a client on an encrypted connection", () => {
     ["hostnossl all all all trust", "SE", "SE"],
   ])("matches its rule: %s", async (rule, without, withCertificate) => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.login = { ...engine.login, tls };
+    engine.cluster.login = { ...engine.cluster.login, tls };
     useHba(engine, rule);
     expect(await entering(engine, false)).toBe(without);
     expect(await entering(engine, true)).toBe(withCertificate);
