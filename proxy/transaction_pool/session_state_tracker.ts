@@ -102,6 +102,14 @@ export class SessionStateTracker {
     this.#deps = deps;
   }
 
+  /** Copies the state that outlives a connection, for a client that moves to another server. */
+  inherit(previous: SessionStateTracker): void {
+    this.#customSettings = previous.#customSettings;
+    this.#hasStatefulParse = previous.#hasStatefulParse;
+    this.#hasStatefulPrepare = previous.#hasStatefulPrepare;
+    this.#hasUnboundName = previous.#hasUnboundName;
+  }
+
   #stateIfDirty(node: NodeId): NodeState | undefined {
     return this.isDirty ? this.#nodes.get(node) : undefined;
   }

@@ -24,6 +24,8 @@ import type {
 } from "../handler/request_handler.ts";
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import { InternalStatement } from "../statements/confirmed_statements.ts";
+import { movedStatement } from "../statements/moved_statements.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
 import { handleDescribe } from "./client_describes.ts";
@@ -138,6 +140,22 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.router.stateless.invalidate();
     this.cache = this.#newCache(deps);
     this.cache.assumeUnknownWrites();
+  }
+
+  get isMidRequest(): boolean {
+    if (!this.responses.empty || this.expects !== "request") return true;
+    const [portal] = this.#extended.names.portals.values();
+    return this.#queries.hasUnsentParts || (this.segment.isOpen && portal !== undefined);
+  }
+
+  inherit(previous: SessionRouter): void {
+    const { statements, session } = this.router;
+    for (const statement of previous.statements.values()) {
+      statements.set(statement.name, movedStatement(statement, this.ports.statements));
+      if (statement instanceof InternalStatement) this.#extended.internal.ensureStatements();
+    }
+    session.mayHaveDefaults = previous.session.mayHaveDefaults;
+    session.hasSetRole = previous.session.hasSetRole;
   }
 
   get observer(): Observer | undefined {

@@ -168,6 +168,10 @@ export class SimpleQueries {
     this.#split = undefined;
   }
 
+  get hasUnsentParts(): boolean {
+    return this.#split !== undefined;
+  }
+
   /** Handles a Query whose end has not arrived yet. */
   streamedQuery(bytes: Uint8Array, at: number, end: number): boolean {
     const prefix = this.#session.router.decodePrefix(bytes, at + 5, end);

@@ -387,6 +387,11 @@ export class ClientStream {
     this.#isForwarded = false;
   }
 
+  /** The input that the session has not handled, in order. */
+  get unhandled(): readonly Uint8Array[] {
+    return [...(this.#partial ? [this.#partial.bytes] : []), ...(this.#backlog ?? [])];
+  }
+
   pauseForNodes(): void {
     this.#nodesFull = true;
     this.#session.ports.client.pause();

@@ -131,15 +131,20 @@ export class InternalResponses {
       return multipleCommandsError;
     }
     const deallocated = names.deallocatedInternal(analysis);
+    if (deallocated === undefined) this.ensureStatements().prepare(name, sql, analysis);
+    else this.ensureStatements().prepareDeallocate(name, deallocated);
+    ports.recorder.statement(sql);
+    return undefined;
+  }
+
+  ensureStatements(): InternalStatements {
+    const { ports, names } = this.#session;
     names.internal ??= new InternalStatements(
       names.statements,
       (each) => this.#explain(each, "extended"),
       (...args) => ports.executeCommand(...args),
     );
-    if (deallocated === undefined) names.internal.prepare(name, sql, analysis);
-    else names.internal.prepareDeallocate(name, deallocated);
-    ports.recorder.statement(sql);
-    return undefined;
+    return names.internal;
   }
 
   /** The response to a message for an internal statement or portal. */

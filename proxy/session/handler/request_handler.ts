@@ -148,6 +148,10 @@ interface HandlerLifecycle {
   clearRequestCache(): void;
   /** Enables `read_consistency` in a session that started without a standby. */
   startWriteTracking?(deps: CacheDeps): void;
+  /** Whether a request is partly handled, so that no other session could continue it. */
+  readonly isMidRequest?: boolean;
+  /** Takes over the prepared statements of the client's session on another server. */
+  inherit?(previous: SessionRouter): void;
   /**
    * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
    * finish first; `Session.onIdle` follows then.
