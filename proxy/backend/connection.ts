@@ -222,3 +222,9 @@ export function sleep(ms: number, signal: AbortSignal): Promise<void> {
     signal.addEventListener("abort", done, { once: true });
   });
 }
+
+/** Whether the node has another address by now. */
+export function hasAddressChanged(deps: ProbeDeps, before: BackendAddress): boolean {
+  const { hostname, port } = deps.addressOf(before.id);
+  return hostname !== before.hostname || port !== before.port;
+}

@@ -29,8 +29,11 @@ import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
 import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
 import { staleReason } from "../../core/cluster/refusals.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
+import type { BackendConfig, Config } from "../../core/config/schema.ts";
+import { movedServer } from "../../core/config/server_move.ts";
 import {
   classifyFailure,
+  hasAddressChanged,
   type ProbeDeps,
   ProbeTimeout,
   reasonOf,
@@ -92,11 +95,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
   /** Nodes that are checked after a lost connection. */
   readonly #suspected = new Set<NodeId>();
   readonly #recheckedAt = new Map<NodeId, number>();
+  /** The configuration that the state reflects. */
+  #config: Config;
 
   constructor(options: ControlPlaneOptions) {
     this.#options = options;
     const { deps, log, clock: timeOfDay, monotonicClock: clock, pid, store, peers } = options;
     const config = deps.config();
+    this.#config = config;
     const { backends, backend_clustering_mode: mode } = config;
     const areAwaited = isFailoverExternal(config);
     this.#controller = new Controller({ mode, backends, store, areAwaited, log, clock: timeOfDay });
@@ -265,9 +271,21 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   /** Called after a reload, once `deps.config()` returns the new configuration. */
   reconfigured(): void {
-    this.#controller.reconfigure(this.#options.deps.config().backends);
+    const config = this.#options.deps.config();
+    const moved = movedServer(this.#config, config);
+    this.#config = config;
+    if (moved !== undefined) this.#replaceServer(moved);
+    this.#controller.reconfigure(config.backends);
     this.#streaming.clusterChanged();
     this.#health.check(this.state.nodes.map(({ id }) => id));
+  }
+
+  #replaceServer(backend: BackendConfig): void {
+    const { id, hostname, port } = backend;
+    this.#options.log.write("LOG", `the address of node ${id} changed to ${hostname}:${port}`);
+    this.#controller.replaceServer(backend);
+    this.#statsReaders.clear();
+    this.#streaming.onServerReplaced(id);
   }
 
   /**
@@ -541,10 +559,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
       applicationName: `health_check${node}`,
       parameter: "health_check_user",
     };
+    const address = deps.addressOf(node);
     try {
       await withBackend(deps, node, login, { timeoutMs: limitMs, signal }, async () => {});
       return { kind: "succeeded" };
     } catch (error) {
+      // A failure of the previous address must not detach the new server.
+      if (hasAddressChanged(deps, address)) return await this.#probe(node, limitMs, signal);
       const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
       if (failureKind === "alive") return { kind: "succeeded", warning: why };
       if (failureKind === "unknown") return { kind: "resource_error", why };

@@ -8,6 +8,7 @@ import {
   type BackendNode,
   type ClusteringMode,
   type ClusterState,
+  hasPrimary,
   isLive,
   type NodeId,
   type NodeStatus,
@@ -191,6 +192,18 @@ export class Controller {
     const entries = Object.entries(report) as [keyof NodeReport, unknown][];
     if (entries.every(([name, value]) => node[name] === value)) return;
     this.#publish(withNode(this.#state, id, report, this.#clock()));
+  }
+
+  /** The only node has a new address. It is usable at once, even if the old server was down. */
+  replaceServer(backend: BackendConfig): void {
+    const { version, mode, nodes, ongoing } = this.#state;
+    this.#publish({
+      version: version + 1,
+      mode,
+      nodes: nodes.with(backend.id, initialNode(backend, mode, this.#clock())),
+      primary: hasPrimary(this.#state) ? backend.id : undefined,
+      ongoing,
+    });
   }
 
   /** New weights, addresses and nodes; a new server starts down. */

@@ -30,6 +30,7 @@ import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import {
   classifyFailure,
+  hasAddressChanged,
   type InternalLogin,
   type ProbeDeps,
   reasonOf,
@@ -223,7 +224,9 @@ async function probeNodes(
   const nodes = state.nodes.filter(isLive).map(({ id }) => id);
   const probes = nodes.map(async (node) => {
     try {
-      return await probeNode(deps, node, signal, maxTimeoutMs);
+      const address = deps.addressOf(node);
+      const probe = await probeNode(deps, node, signal, maxTimeoutMs);
+      return hasAddressChanged(deps, address) ? undefined : probe;
     } catch (error) {
       if (!signal.aborted) failed(node, error);
       return undefined;
@@ -309,6 +312,13 @@ export class StreamingCheck {
   /** An operator who attaches a node while there is no primary overrides `whyIneligible`. */
   allowAsPrimary(node: NodeId): void {
     if (this.#ports.controller.state.primary === undefined) this.#allowedByOperator.add(node);
+  }
+
+  /** The new server may have another system identifier or an older timeline. */
+  onServerReplaced(node: NodeId): void {
+    for (const known of [this.#lineages, this.#timelines, this.#failures, this.#warned])
+      known.delete(node);
+    this.checkNow();
   }
 
   /** For a node that has just answered as a primary. */
