@@ -17,6 +17,7 @@ import {
   withLocation,
 } from "./load.ts";
 import { type Config, isUsed } from "./schema.ts";
+import { onlyServerOf } from "./server_move.ts";
 import {
   type Assignment,
   keyOf,
@@ -70,18 +71,21 @@ export function reloadConfig(
 
   const settings = new Map(old.settings);
   const errors: ConfigError[] = [];
+  const mayMove = keepsOnlyServer(old.config, lines);
+  const mayChange = (target: Target) =>
+    (mayMove && isAddress(target)) || mayChangeBackend(target, old.config, isDown);
   for (const line of lines) {
     try {
-      messages.push(...reloadLine(line, settings, old.config, isDown));
+      messages.push(...reloadLine(line, settings, old.config, mayChange));
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
       errors.push(error);
     }
   }
   messages.push(...resetToDefaults(removedKeys(lines, old.settings), settings, old.config, isDown));
-  messages.push(...pendingRestartMessages(lines, settings));
   const pools = readPools(source, settings, errors);
   if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
+  messages.push(...pendingRestartMessages(lines, settings));
   const config = buildConfig(settings, {
     pools,
     pgbouncer: source.converted?.mode,
@@ -111,6 +115,16 @@ const isReloadable = ({ name, row }: Target, old: Config): boolean =>
   (old.pgbouncer !== undefined && RELOADED_BY_PGBOUNCER.includes(name));
 
 const namesServer = ({ name }: Setting): boolean => /^backend_port[0-9]+$/.test(name);
+
+const isAddress = ({ name }: Target): boolean =>
+  name === "backend_hostname" || name === "backend_port";
+
+/** With several servers, a new address could swap their roles, so it needs a restart. */
+function keepsOnlyServer(old: Config, lines: readonly Setting[]): boolean {
+  const only = onlyServerOf(old);
+  if (only === undefined) return false;
+  return lines.filter(namesServer).every(({ name }) => targetOf(name)?.index === only.id);
+}
 
 function removedKeys(lines: readonly Setting[], before: Settings): readonly string[] {
   const named = new Set(lines.map(({ name }) => keyOfName(name)));
@@ -166,7 +180,7 @@ function reloadLine(
   line: Setting,
   settings: Map<string, SettingEntry>,
   old: Config,
-  isDown: (id: NodeId) => boolean,
+  mayChange: (target: Target) => boolean,
 ): readonly ConfigMessage[] {
   const assignment = readSetting(line);
   if (assignment === "unknown") return [unknownName(line)];
@@ -175,7 +189,7 @@ function reloadLine(
     const message = `invalid Context, value for parameter "${line.name}" cannot be changed`;
     return [{ severity: "DEBUG2", message }];
   }
-  if (mayChangeBackend(target, old, isDown)) settings.set(keyOf(target), entry);
+  if (mayChange(target)) settings.set(keyOf(target), entry);
   return messages;
 }
 
@@ -203,13 +217,13 @@ function pendingRestartMessages(
 }
 
 /**
- * An existing backend's address cannot change, and its data directory can change only while it is
- * down.
+ * An existing backend's address cannot change (but see `keepsOnlyServer`), and its data directory
+ * can change only while it is down.
  */
 function mayChangeBackend(target: Target, old: Config, isDown: (id: NodeId) => boolean): boolean {
   const { name, index } = target;
   if (index === undefined || !wasUsed(old, nodeId(index))) return true;
-  if (name === "backend_hostname" || name === "backend_port") return false;
+  if (isAddress(target)) return false;
   return name !== "backend_data_directory" || isDown(nodeId(index));
 }
 

@@ -176,7 +176,8 @@ export class AuthQuery implements ServerPasswords {
   async #lookup(spec: AuthQuerySpec, user: string): Promise<Row | undefined> {
     const node = this.#deps.primary();
     if (node === undefined) throw new Error("no primary server is available");
-    const key = JSON.stringify([node, spec]);
+    const { hostname, port } = this.#deps.addressOf(node);
+    const key = JSON.stringify([node, hostname, port, spec]);
     let connection = this.#connections.get(key);
     if (connection === undefined) {
       connection = new LookupConnection(

@@ -63,10 +63,14 @@ export class CancelKeys<Holder> {
     }
   }
 
-  /** Gives the key to another holder, and revokes it some seconds later. */
-  revokeLater(key: CancelKey, holder: Holder): void {
+  transfer(key: CancelKey, holder: Holder): void {
     const issued = this.#find(key);
     if (issued !== undefined) issued.holder = holder;
+  }
+
+  /** Gives the key to another holder, and revokes it some seconds later. */
+  revokeLater(key: CancelKey, holder: Holder): void {
+    this.transfer(key, holder);
     setTimeout(() => this.revoke(key), GRACE_PERIOD_MS).unref();
   }
 

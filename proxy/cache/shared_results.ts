@@ -142,10 +142,8 @@ export class SharedResults {
 
   /** Makes all results invalid for all pgpools. */
   async clear(): Promise<void> {
-    await this.#guarded(undefined, async () => {
-      this.#mustRenew = true;
-      await this.#syncGeneration();
-    });
+    this.#mustRenew = true; // also while `begin` is still connecting
+    await this.#guarded(undefined, () => this.#syncGeneration());
   }
 
   /** On a miss, returns the stamps needed to store a result. */

@@ -12,6 +12,7 @@ import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";
 import { idleTimeoutError } from "./client_limits.ts";
+import { ClientMoves } from "./client_moves.ts";
 
 /** Applies when no slot is likely to be released. Below the 10 s after which drivers time out. */
 const SLOT_WAIT_TIMEOUT_MS = 7000;
@@ -39,6 +40,7 @@ type ClientsEngine = Pick<
 export class Clients {
   readonly counts = new ClientCounts();
   readonly #engine: ClientsEngine;
+  readonly moves: ClientMoves;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
   /** Logins and sessions in transaction pooling, which need no `Slot`. */
@@ -59,6 +61,7 @@ export class Clients {
 
   constructor(engine: ClientsEngine, sharedPlaces: number) {
     this.#engine = engine;
+    this.moves = new ClientMoves(engine, this);
     this.#borrowedSharedSlots = sharedPlaces;
   }
 
@@ -195,6 +198,13 @@ export class Clients {
     this.#logins.delete(login);
     this.#inSession.add(client);
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
+    this.moves.onAdmitted(login, client);
+  }
+
+  /** The client has moved to another server or database. */
+  replace(previous: Client, next: Client): void {
+    this.#inSession.delete(previous);
+    this.#inSession.add(next);
   }
 
   remove(client: ClientLogin | Client): void {

@@ -14,6 +14,7 @@ import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { onlyServerOf } from "../../core/config/server_move.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
@@ -99,6 +100,8 @@ export type ClusterOptions = {
   readonly server?: PoolServer;
   readonly state: ClusterState;
   readonly control: EngineControl;
+  /** Continues the statistics of a replaced cluster. */
+  readonly counters?: Counters;
   readonly sharedResults?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
 };
 
@@ -110,7 +113,8 @@ const LONG_SESSION_MS = 60_000;
 
 export class ClusterEngine implements LoginEngine {
   /** Undefined for the cluster of pgpool.conf. */
-  readonly server: PoolServer | undefined;
+  server: PoolServer | undefined;
+  #isRetired = false;
   readonly #hostList: HostList | undefined;
   config: Config;
   login: LoginDeps;
@@ -124,7 +128,7 @@ export class ClusterEngine implements LoginEngine {
   /** Records changes and reads for the query cache and read_consistency; undefined without both. */
   readonly changes: QueryCache | undefined;
   readonly untrackedWrites: UntrackedWrites | undefined;
-  readonly control: EngineControl;
+  control: EngineControl;
   readonly accessValidator: AccessValidator;
   readonly sharedPools: SharedPools;
   readonly counters: Counters;
@@ -219,7 +223,7 @@ export class ClusterEngine implements LoginEngine {
         : undefined;
     this.untrackedWrites = this.changes && new UntrackedWrites(this.changes);
     this.control = options.control;
-    this.counters = new Counters(process.loginFailures);
+    this.counters = options.counters ?? new Counters(process.loginFailures);
     this.accessValidator = new AccessValidator(steadyClock);
     this.#state = options.state;
     this.draining = new Draining(this, options.state);
@@ -489,6 +493,17 @@ export class ClusterEngine implements LoginEngine {
 
   // ---------------------------------------------------------------- reload and timers
 
+  /** Turns a cluster of one server into a standalone server at its current address. */
+  retire(control: EngineControl): void {
+    const { hostname = "", port = 0 } = onlyServerOf(this.config) ?? {};
+    this.server = { key: `${hostname}:${port}`, hosts: [hostname], port, loadBalanceHosts: true };
+    this.control = control;
+    this.#isRetired = true;
+    // New clients of this server use another cluster, whose writes this cache never sees.
+    this.changes?.shared?.close();
+    this.changes?.beginExternalWrites();
+  }
+
   /** Called when the process has a new configuration. */
   reconfigure(): void {
     const config = this.#currentConfig();
@@ -501,7 +516,8 @@ export class ClusterEngine implements LoginEngine {
 
   #currentConfig(): Config {
     const { config } = this.#process;
-    return this.server === undefined ? config : standaloneConfig(config);
+    // Running sessions cannot change their clustering mode.
+    return this.server === undefined || this.#isRetired ? config : standaloneConfig(config);
   }
 
   #currentLogin(): LoginDeps {

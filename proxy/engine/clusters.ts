@@ -17,9 +17,11 @@ const noControlPlane: EngineControl = {
 };
 
 export class Clusters implements Iterable<ClusterEngine> {
-  readonly main: ClusterEngine;
+  main: ClusterEngine;
+  readonly #mainOptions: ClusterOptions;
   readonly #process: ProcessServices;
-  readonly #standalone = new Map<string, ClusterEngine>();
+  /** A former main cluster has a symbol as its key, so no new client gets it. */
+  readonly #standalone = new Map<string | symbol, ClusterEngine>();
   /** The clusters requested since the last sweep. */
   readonly #used = new Set<object | undefined>();
   #ticks = 0;
@@ -27,6 +29,21 @@ export class Clusters implements Iterable<ClusterEngine> {
   constructor(process: ProcessServices, main: ClusterOptions) {
     this.#process = process;
     this.main = new ClusterEngine(process, main);
+    this.#mainOptions = main;
+  }
+
+  /**
+   * Starts with empty pools and caches after the only server's address has changed. The previous
+   * cluster keeps the old address for its remaining clients. Must precede its `reconfigure`.
+   */
+  replaceMain(): void {
+    const previous = this.main;
+    const { counters, draining } = previous;
+    previous.retire(noControlPlane);
+    this.#standalone.set(Symbol(), previous);
+    const options = { ...this.#mainOptions, state: draining.published, counters };
+    this.main = new ClusterEngine(this.#process, options);
+    this.main.changes?.clear("failover"); // memcached has the old server's results
   }
 
   /** Undefined selects the cluster of pgpool.conf. */

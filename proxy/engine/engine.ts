@@ -11,6 +11,7 @@ import type { ClusterState } from "../../core/base/state.ts";
 import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { movedServer } from "../../core/config/server_move.ts";
 import { type Limits, limitsOf, type WorkerShare } from "../../core/config/workers.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
@@ -264,6 +265,7 @@ export class Engine implements ProcessServices {
 
   reconfigure(config: Config, login: LoginDeps, backendDeps: BackendDeps): void {
     const previous = new Map<object, Config>([...this.clusters].map((each) => [each, each.config]));
+    const hasMoved = movedServer(this.config, config) !== undefined;
     // No limit would count the connections that slots have cached.
     if (limitsAllModes(config) && !limitsAllModes(this.config)) this.expireConnections(undefined);
     this.config = config;
@@ -271,10 +273,12 @@ export class Engine implements ProcessServices {
     this.login = login;
     const isTlsChanged = !isDeepStrictEqual(this.backendDeps.tls, backendDeps.tls);
     this.backendDeps = backendDeps;
+    if (hasMoved) this.clusters.replaceMain();
     for (const cluster of this.clusters) cluster.reconfigure();
     // Pooled connections may not satisfy the new TLS settings.
     if (isTlsChanged && config.backend_sslmode !== "") this.expireConnections(undefined);
     this.clients.each((client) => client.reconfigured(previous.get(client.cluster) ?? config));
+    this.clients.moves.onReload(this.clusters);
   }
 
   #tick(): void {

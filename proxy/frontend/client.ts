@@ -39,6 +39,7 @@ import {
   type LeaseHost,
   type SharedAccess,
 } from "../transaction_pool/client_leases.ts";
+import type { UserPools } from "../transaction_pool/user_pools.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
@@ -54,7 +55,7 @@ import { StatementRecorder } from "./statement_recorder.ts";
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly clients: { remove(client: Client): void };
+  readonly clients: { remove(client: Client): void; replace(previous: Client, next: Client): void };
   /** Handles SHOW pool_* and PGPOOL commands. */
   answer(client: Client, analysis: StatementAnalysis): AdminResponse;
 }
@@ -148,6 +149,45 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     for (const chunk of rest) this.onData(chunk);
   }
 
+  /**
+   * Hands the socket to a new `Client` that uses `pools`, without a round trip. The client must be
+   * movable; see client_move.ts.
+   */
+  moveTo(engine: ClientServices, request: StartupRequest, pools: UserPools): void {
+    const { conn, source, startedAt, slot, session, leases } = this;
+    if (leases === undefined) throw new Error("a client without leases cannot move");
+    const log = engine.log.as(source, source);
+    const access = leases.accessTo(pools);
+    const next = new Client(engine, { conn, source, log, startedAt, request, slot, access });
+    next.#inherit(this, leases);
+    const input = [...session.stream.unhandled, ...(this.pausedMessages?.take() ?? [])];
+
+    this.#done = true;
+    this.#reconnection?.end(new ChannelClosed("the client has moved"));
+    session.finish({ kind: "terminate" });
+    this.recorder.end();
+    leases.end();
+    this.set.close();
+
+    engine.clients.replace(this, next);
+    conn.handler = next;
+    conn.resume();
+    for (const chunk of input) next.onData(chunk);
+  }
+
+  #inherit(previous: Client, leases: ClientLeases): void {
+    const { config, cancelKeys } = this.#engine;
+    this.leases?.inherit(leases);
+    this.session.requests.inherit?.(previous.session.router);
+    const overrides = previous.#sessionConfig;
+    this.configure(overrides ? rebase(overrides, previous.#engine.config, config) : config);
+    for (const backend of this.set.backends) if (backend !== undefined) this.#attach(backend);
+    this.lastReceivedAt = previous.lastReceivedAt;
+    this.busySeenAt = previous.busySeenAt;
+    this.#cancelKey = previous.#cancelKey;
+    if (this.#cancelKey !== undefined) cancelKeys.transfer(this.#cancelKey, this);
+  }
+
   // ---------------------------------------------------------------- configuration
 
   get cluster(): ClientServices {
@@ -197,7 +237,8 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     const engine = this.#engine;
     this.lastReceivedAt = engine.coarseNow;
     try {
-      if (engine.gate.isAnyPaused && this.#bufferIfPaused(chunk)) return;
+      const paused = engine.gate.isAnyPaused ? this.ensurePausedMessages() : this.pausedMessages;
+      if (paused?.tryBuffer(chunk)) return;
       this.meter.fromClient(chunk);
     } catch (error) {
       this.session.fail(error);
@@ -220,10 +261,9 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     this.session.end({ kind: "broken", reason: "the client closed the connection" });
   }
 
-  /** Returns whether the chunk was consumed. */
-  #bufferIfPaused(chunk: Uint8Array): boolean {
+  ensurePausedMessages(): PausedMessages {
     this.pausedMessages ??= new PausedMessages(this, this.#engine.gate, this.#engine.clock);
-    return this.pausedMessages.tryBuffer(chunk);
+    return this.pausedMessages;
   }
 
   /** Whether messages are blocked by PAUSE. */

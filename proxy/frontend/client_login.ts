@@ -61,6 +61,7 @@ interface ClientList {
   onSlotAcquired(slot: Slot, login: ClientLogin): void;
   /** Replaces a completed login with its session. */
   admit(login: ClientLogin, client: Client): void;
+  replace(previous: Client, next: Client): void;
   /** Called after the client's connection has closed. */
   remove(client: ClientLogin | Client): void;
 }
@@ -278,11 +279,18 @@ export class ClientLogin implements ConnHandler {
       await serveConsole(channel, startup, engine, { admit, signal, pid: this.source.pid });
       return false;
     }
+    if (request !== undefined) {
+      await this.#awaitResume(request);
+      // A reload during the pause may have changed or removed the pool.
+      request = resolveRequest(engine.config, startup);
+    }
     if (request === undefined) {
       await this.#awaitLoginDelay(startup);
       return await rejectUnlisted(engine.login, channel, startup);
     }
-    await this.#awaitResume(request);
+    this.request = request;
+    engine = engine.clusterOf(request.pool.server);
+    this.#engine = engine;
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
     await this.#awaitLoginDelay(request.client);
@@ -309,17 +317,16 @@ export class ClientLogin implements ConnHandler {
 
   /** Authenticates the client and acquires its server connections. */
   async #connect(channel: Channel, request: StartupRequest, slot: Slot): Promise<void> {
-    const engine = this.#engine;
     const { set, former } = await this.#authenticateAndRun(
       channel,
       request,
       async (authenticator) => {
-        const former = engine.state.primary;
+        const former = this.#engine.state.primary;
         this.set = await this.#acquireSet(authenticator, request, slot);
         return { set: this.set, former };
       },
     );
-    const { primary } = engine.state;
+    const { primary } = this.#engine.state;
     if (primary !== undefined && primary !== former) set.backends[primary]?.onPromoted();
     this.#admit(request, set);
   }
@@ -357,10 +364,10 @@ export class ClientLogin implements ConnHandler {
     }
     clients.acquireSharedSlot(this);
     return await this.#authenticateAndRun(channel, request, async (authenticator) => {
-      const node = request.standby ?? primaryOrMain(engine.state);
+      const node = request.standby ?? primaryOrMain(this.#engine.state);
       if (node === undefined) throw allNodesDown();
       const startup = sharedStartup(request);
-      const pools = engine.sharedPools.of(startup, request);
+      const pools = this.#engine.sharedPools.of(startup, request);
       pools.clientCount++;
       this.#sharedPools = pools;
       return {
@@ -388,10 +395,18 @@ export class ClientLogin implements ConnHandler {
       await this.#awaitResume(request);
       await this.#awaitPrimary();
     }
+    this.#followAddressChange(request);
     const result = await enter(authenticator);
     // A failover or a drain may have begun meanwhile.
     if (mayWaitAgain) await this.#awaitPrimary();
     return result;
+  }
+
+  /** The old server may be down by now. `ClientMoves` applies other changes after the login. */
+  #followAddressChange(request: StartupRequest): void {
+    const current = resolveRequest(this.#engine.config, request.client);
+    if (current?.key === request.key && request.standby === undefined)
+      this.#engine = this.#engine.clusterOf(current.pool.server);
   }
 
   async #acquireSet(

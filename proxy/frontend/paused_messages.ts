@@ -1,4 +1,4 @@
-/** Buffers a client's messages while its database is paused. Open transactions may finish. */
+/** Buffers a client's messages while its database is paused or moved. Open transactions may finish. */
 
 import type { PoolMode } from "../../core/config/pool_modes.ts";
 import { int32At } from "../../core/wire/bytes.ts";
@@ -24,6 +24,8 @@ interface PausedClient {
 export class PausedMessages {
   /** Arrival time of the first buffered message. */
   since = 0;
+  /** Set while the client must move to another server. Returns whether to buffer new requests. */
+  awaitsMove: (() => boolean) | undefined;
   readonly #client: PausedClient;
   readonly #gate: Gate;
   readonly #clock: () => number;
@@ -37,6 +39,16 @@ export class PausedMessages {
 
   get isEmpty(): boolean {
     return this.#chunks.length === 0;
+  }
+
+  /** Empties the buffer, for the client's session on another server. */
+  take(): readonly Uint8Array[] {
+    return this.#chunks.splice(0);
+  }
+
+  cancelMove(): void {
+    this.awaitsMove = undefined;
+    this.resume();
   }
 
   /** Returns false if the caller must forward the chunk. */
@@ -58,6 +70,7 @@ export class PausedMessages {
 
   get #mayResume(): boolean {
     const { session, request, leases } = this.#client;
+    if (this.awaitsMove?.()) return isUnfinished(session);
     if (request.replication || !this.#gate.isPaused(request.pool.name)) return true;
     if (this.#gate.exemptsSessions && (leases?.mode ?? "session") === "session") return true;
     return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);

@@ -113,6 +113,18 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
     });
   }
 
+  /** The client's login, for its move to other pools. */
+  accessTo(pools: UserPools): SharedAccess {
+    return { mode: this.mode, pools, login: { ...this.#login, reported: this.#reported } };
+  }
+
+  /** Continues a client that has moved here from other pools. */
+  inherit({ pools, settings, sessionState }: ClientLeases): void {
+    this.pools.admitMoved(pools);
+    this.settings = settings;
+    if (sessionState !== undefined) this.ensureSessionState().inherit(sessionState);
+  }
+
   /** Must be called on disconnect, before the connections are closed. */
   end(): void {
     this.pools.clientCount--;

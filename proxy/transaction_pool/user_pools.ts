@@ -384,6 +384,19 @@ export class UserPools {
     return AbortSignal.timeout(isHeld ? SESSION_ACQUIRE_TIMEOUT_MS : ACQUIRE_TIMEOUT_MS);
   }
 
+  /**
+   * Admits a client that a reload has moved here. Its secret opens connections until the next
+   * login, which this server must verify.
+   */
+  admitMoved(from: UserPools): void {
+    this.clientCount++;
+    if (this.#access !== undefined) return;
+    this.#access = from.#access;
+    this.#mustReauthenticate = true;
+    this.mayReadCode = from.mayReadCode;
+    this.implicitCode.isInReads ||= from.implicitCode.isInReads;
+  }
+
   get #hasLoginTrigger(): boolean {
     return this.#loginInfo?.hasLoginTrigger === true;
   }

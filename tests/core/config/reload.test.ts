@@ -108,11 +108,18 @@ describe("a reload of backends", () => {
     expect(config.backends.map(({ hostname }) => hostname)).toEqual(["a", "b"]);
   });
 
-  test("never moves a node in use, and lists changes that need a restart", () => {
-    const { config, messages, changed } = reload(
-      one,
-      "backend_hostname0 = 'x' backend_port0 = 1111 backend_weight0 = 1",
-    );
+  const moved = "backend_hostname0 = 'x' backend_port0 = 1111 backend_weight0 = 1";
+  const second = "\nbackend_hostname1 = 'b' backend_port1 = 5433";
+
+  test("changes the address of the only server, unless it also adds one", () => {
+    const { config, messages } = reload(one, moved);
+    expect(config.backends[0]).toMatchObject({ hostname: "x", port: 1111 });
+    expect(messages).toEqual([]);
+    expect(reload(one, moved + second).config.backends[0]?.hostname).toBe("a");
+  });
+
+  test("never moves one of several nodes, and lists changes that need a restart", () => {
+    const { config, messages, changed } = reload(one + second, moved + second);
     expect(config.backends[0]).toMatchObject({ hostname: "a", port: 5432 });
     expect(changed).toEqual([]);
     expect(messages).toEqual(
