@@ -7,6 +7,7 @@ import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import type { Loaded } from "../../core/config/load.ts";
 import { findLoginBlocker } from "../../core/config/login_blocker.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
+import { serverOf } from "../../core/config/pools/resolve.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
 import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
@@ -99,6 +100,14 @@ export async function tryDiscoverServers(
 
 /** The distinct password queries: `auth_query` and its per-database overrides. */
 function authQueriesOf(config: Config): readonly AuthQuerySpec[] {
+  if (config.pools !== undefined) {
+    const listed = [...config.pools.databases]
+      .filter(([, entry]) => serverOf(config, entry) === undefined)
+      .map(([name]) => (name === "*" ? config.sr_check_database || "postgres" : name))
+      .flatMap((name) => authQuerySpecOf(config, name) ?? []);
+    // One database per query, since thousands of logins would overload the server.
+    return [...new Map(listed.map((spec) => [`${spec.user}\0${spec.sql}`, spec])).values()];
+  }
   const { user, query, dbname } = config.databaseAuth;
   // sr_check_database represents all databases without overrides.
   const databases = new Set([

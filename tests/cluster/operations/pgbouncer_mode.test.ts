@@ -97,6 +97,16 @@ describe.each([1, 2])("workers = %d", (workers) => {
     expect(await pooler.command("check", "--connect")).toMatchObject({ code: 0 });
   });
 
+  test("check --connect runs an entry's auth_query", async () => {
+    pooler.configure(
+      `alias = ${pooler.address} dbname=test auth_user=ann auth_query='TABLE absent'`,
+    );
+    expect(await pooler.command("check", "--connect")).toMatchObject({
+      code: 1,
+      stdout: expect.stringContaining("absent"),
+    });
+  });
+
   test("the console refuses other users, and pgbouncer over TCP", async () => {
     await expect(pooler.login("pgbouncer")).rejects.toThrow("not allowed");
     await expect(pooler.login("pgbouncer", "pgbouncer")).rejects.toThrow("authentication");
