@@ -2,6 +2,7 @@
 
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Config } from "../../core/config/schema.ts";
+import type { ClientTimeouts } from "../frontend/client_timeouts.ts";
 
 type Limits = Pick<
   Config,
@@ -17,6 +18,8 @@ export type IdleClient = {
   readonly busySeenAt: number;
   /** Whether it has messages blocked by PAUSE. */
   readonly isPaused: boolean;
+  /** A user's client_idle_timeout replaces client_idle_limit. */
+  readonly timeouts?: Pick<ClientTimeouts, "settings"> | undefined;
   /** Set in transaction pooling. */
   readonly leases: { readonly mode?: string; readonly pinReason: string | undefined } | undefined;
 };
@@ -25,7 +28,7 @@ export type IdleClient = {
  * Returns an error if the client must be terminated. `isQuiescing` is true during online recovery.
  */
 export function idleTimeoutError(
-  { config, session, lastReceivedAt, busySeenAt, isPaused, leases }: IdleClient,
+  { config, session, lastReceivedAt, busySeenAt, isPaused, leases, timeouts }: IdleClient,
   now: number,
   isQuiescing: boolean,
 ): ClientIdle | undefined {
@@ -41,7 +44,8 @@ export function idleTimeoutError(
       return overLimit(`client_idle_limit_in_recovery:${inRecovery}`);
   }
   if (isPaused) return undefined;
-  if (exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
+  const hasUserTimeout = timeouts?.settings.clientIdleTimeoutMs !== undefined;
+  if (!hasUserTimeout && exceeds(idleMs, limit)) return overLimit(`client_idle_limit:${limit}`);
   if (leases?.mode === "session") return undefined;
   if (leases?.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
   return new ClientIdle("terminating idle connection that pinned a server connection", {
@@ -49,8 +53,8 @@ export function idleTimeoutError(
   });
 }
 
-/** A limit of 0 seconds is no limit. */
-const exceeds = (idleMs: number, limit: number) => limit > 0 && idleMs > limit * 1000;
+/** 0 is no limit. Activity has the time of the previous tick, so `idleMs` is up to 1 s too high. */
+const exceeds = (idleMs: number, limit: number) => limit > 0 && idleMs >= (limit + 1) * 1000;
 
 class ClientIdle extends PgpoolError {
   override readonly sqlstate = "57000";

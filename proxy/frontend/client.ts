@@ -30,7 +30,7 @@ import type { Slot, SlotActivity, SlotHolder } from "../pool/slots.ts";
 import { routingRules } from "../routing/rules.ts";
 import { UNINSPECTED } from "../session/forwarding/failover/node_changes.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
-import type { NodeLink } from "../session/protocol/pending_response.ts";
+import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import { Meter } from "../stats/meter.ts";
@@ -43,9 +43,11 @@ import type { UserPools } from "../transaction_pool/user_pools.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
+import { ClientTimeouts, hasTimeout } from "./client_timeouts.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { PausedMessages } from "./paused_messages.ts";
 import { rulesFor, standbyLost } from "./pool_target.ts";
+import { resolveRequest } from "./pool_request.ts";
 import { Reconnection } from "./reconnection.ts";
 import { ServerHandler } from "./server_handler.ts";
 import { type NoticeRecipient, SessionLog } from "./session_log.ts";
@@ -103,6 +105,8 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   #sessionConfig: Config | undefined;
   #cancelKey: CancelKey | undefined;
   pausedMessages: PausedMessages | undefined;
+  /** Undefined until a timeout is configured. */
+  timeouts: ClientTimeouts | undefined;
   /** Created when a server is lost. */
   #reconnection: Reconnection | undefined;
   #done = false;
@@ -128,6 +132,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     }
     this.session = newSession(this, engine);
     this.meter = new Meter(this.session, engine.meters, request.pool.name);
+    this.#updateTimeouts();
   }
 
   /** Starts the session. `channel` may hold data pipelined after the login. */
@@ -213,6 +218,17 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     if (this.#sessionConfig !== undefined)
       this.configure(rebase(this.#sessionConfig, base, this.#engine.config));
     else this.session.observer = this.recorder.observer;
+    this.#updateTimeouts();
+  }
+
+  #updateTimeouts(): void {
+    const { pool, replication } =
+      resolveRequest(this.#engine.config, this.request.client) ?? this.request;
+    if (this.timeouts !== undefined) this.timeouts.settings = pool;
+    else if (hasTimeout(pool) && !replication) {
+      this.timeouts = new ClientTimeouts(this, this.#engine, pool);
+      this.timeouts.start();
+    }
   }
 
   // ---------------------------------------------------------------- status for SHOW
@@ -229,13 +245,14 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 
   // ---------------------------------------------------------------- client socket
 
-  get client(): Conn {
-    return this.conn;
+  get client(): ByteSink {
+    return this.timeouts ?? this.conn;
   }
 
   onData(chunk: Uint8Array): void {
     const engine = this.#engine;
     this.lastReceivedAt = engine.coarseNow;
+    this.timeouts?.onClientData();
     try {
       const paused = engine.gate.isAnyPaused ? this.ensurePausedMessages() : this.pausedMessages;
       if (paused?.tryBuffer(chunk)) return;
@@ -284,6 +301,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
     this.leases?.tick(this.request.standby === undefined ? live : []);
+    this.timeouts?.tick();
     this.#release?.tick(this.#engine.coarseNow);
   }
 
@@ -435,6 +453,10 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     return this.#done ? undefined : this.session;
   }
 
+  get awaitsServer(): boolean {
+    return this.leases?.isWaiting === true || this.#reconnection?.isSearching === true;
+  }
+
   get awaitsDrain(): boolean {
     return this.#reconnection?.isSearching === true && isDraining(this.#engine.state);
   }
@@ -534,14 +556,19 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
 
   /** A driver that times out may disconnect before its cancel request arrives. */
   #revoke(key: CancelKey, end: SessionEnd): void {
-    const { leases, session, set } = this;
     const { cancelKeys, backendDeps } = this.#engine;
-    const running = (end.kind === "terminate" ? [] : session.currentLinks()).flatMap((link) => {
+    const running = end.kind === "terminate" ? [] : this.runningBackends();
+    if (running.length === 0) cancelKeys.revoke(key);
+    else cancelKeys.revokeLater(key, orphanedStatements(running, backendDeps));
+  }
+
+  /** The server connections that are running the client's statement. */
+  runningBackends(): readonly Backend[] {
+    const { leases, session, set } = this;
+    return session.currentLinks().flatMap((link) => {
       if (link?.isCancellable !== true) return [];
       return (leases === undefined ? set.backends[link.id] : leases.activeBackend(link.id)) ?? [];
     });
-    if (running.length === 0) cancelKeys.revoke(key);
-    else cancelKeys.revokeLater(key, orphanedStatements(running, backendDeps));
   }
 
   onReleased(): void {

@@ -268,6 +268,13 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     if (!this.stream.isBusy) this.nodesChanged();
   }
 
+  refreshClientSink(): boolean {
+    this.fastPath = undefined;
+    this.#extended.stateless.learner.clear();
+    this.responses.client = this.ports.client;
+    return !this.responses.midMessage;
+  }
+
   clearRequestCache(): void {
     this.catchUp();
     this.fastPath = undefined;

@@ -52,7 +52,7 @@ const GARBAGE_PER_RESPONSE = 1024;
 const empty = new Uint8Array(0);
 
 export class Responses extends PendingQueue {
-  readonly #client: ByteSink;
+  client: ByteSink;
   readonly #transaction: ClientTransaction;
   /** The client reads too slowly, so the sockets of nodes are paused. */
   #clientFull = false;
@@ -79,7 +79,7 @@ export class Responses extends PendingQueue {
     super(events);
     this.#transaction = transaction;
     transaction.servers = this;
-    this.#client = client;
+    this.client = client;
   }
 
   /** Whether the client is applying backpressure. */
@@ -104,7 +104,7 @@ export class Responses extends PendingQueue {
   /** Writes to the client. Requires that no earlier response is pending. */
   toClient(bytes: Uint8Array): void {
     this.tap?.(bytes);
-    if (!this.#client.send(bytes)) this.pauseForClient();
+    if (!this.client.send(bytes)) this.pauseForClient();
   }
 
   /** Applies backpressure from a slow client. */

@@ -146,6 +146,8 @@ interface HandlerLifecycle {
   recordLastStatements(): void;
   /** Frees the cached requests of a client that has long been idle. */
   clearRequestCache(): void;
+  /** `ports.client` has changed. Returns whether the next output starts at a message boundary. */
+  refreshClientSink(): boolean;
   /** Enables `read_consistency` in a session that started without a standby. */
   startWriteTracking?(deps: CacheDeps): void;
   /** Whether a request is partly handled, so that no other session could continue it. */

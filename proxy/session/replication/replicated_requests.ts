@@ -270,6 +270,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.#fastPath.deferredState.recordLastStatements();
   }
 
+  /** `ClientOutput` does not cache the sink, and sends only whole messages. */
+  refreshClientSink(): boolean {
+    return true;
+  }
+
   clearRequestCache(): void {
     this.#fastPath.cached.clear();
   }

@@ -17,11 +17,13 @@ const idle: IdleClient = {
   leases: undefined,
 };
 const keeping = { ...idle, config: none, leases: { pinReason: "LISTEN" } };
+const disabled = { queryTimeoutMs: 0, idleTransactionTimeoutMs: 0, transactionTimeoutMs: 0 };
+const perUser = { ...idle, timeouts: { settings: { ...disabled, clientIdleTimeoutMs: 100_000 } } };
 const rushed = { ...idle, config: { ...none, client_idle_limit_in_recovery: -1 } };
 
 const cases: readonly [string, IdleClient, number, boolean, string | undefined][] = [
-  ["at its limit a client may stay", idle, 10_000, false, undefined],
-  ["above it not", idle, 10_001, false, "client_idle_limit:10"],
+  ["a late tick does not terminate a client early", idle, 10_001, false, undefined],
+  ["the next tick terminates it", idle, 11_000, false, "client_idle_limit:10"],
   ["a busy one may", { ...idle, session: { busy: true } }, 99_000, true, undefined],
   [
     "a client whose messages are held back may",
@@ -34,7 +36,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
   ["but not in recovery", { ...idle, config: none }, 99_000, true, "in_recovery:10"],
   ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
   ["and nobody else", rushed, 99_000, false, undefined],
-  ["nobody keeps a shared connection for long", keeping, 10_001, false, "LISTEN"],
+  ["nobody keeps a shared connection for long", keeping, 11_000, false, "LISTEN"],
   ["unless it waits for RESUME", { ...keeping, isPaused: true }, 99_000, false, undefined],
   [
     "the time of a statement does not count",
@@ -43,6 +45,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
     true,
     undefined,
   ],
+  ["client_idle_timeout overrides client_idle_limit", perUser, 99_000, false, undefined],
   ["but for a while", keeping, 10_000, false, undefined],
 ];
 

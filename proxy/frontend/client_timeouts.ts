@@ -1,0 +1,105 @@
+/**
+ * Enforces query_timeout, idle_transaction_timeout, transaction_timeout and client_idle_timeout.
+ * It sits between the session and the socket, and only for clients that have one of them.
+ */
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import { replicates } from "../../core/base/state.ts";
+import { ResponseScanner } from "../../core/wire/response_scanner.ts";
+import type { Backend } from "../backend/backend.ts";
+import { cancelOn } from "../backend/cancel_keys.ts";
+import type { ByteSink } from "../session/protocol/pending_response.ts";
+import type { Session } from "../session/session.ts";
+import { type Activity, ActivityTimer, type Timeouts } from "./activity_timer.ts";
+import type { EngineServices } from "./engine_services.ts";
+
+interface TimedClient {
+  readonly conn: ByteSink;
+  readonly session: Session;
+  readonly log: Log;
+  readonly isPaused: boolean;
+  /** Whether a request waits for a server connection or a primary. */
+  readonly awaitsServer: boolean;
+  runningBackends(): readonly Backend[];
+  terminate(error: PgpoolError): void;
+}
+
+export const hasTimeout = (timeouts: Timeouts): boolean =>
+  timeouts.queryTimeoutMs > 0 ||
+  timeouts.idleTransactionTimeoutMs > 0 ||
+  timeouts.transactionTimeoutMs > 0 ||
+  timeouts.clientIdleTimeoutMs !== undefined;
+
+export class ClientTimeouts implements ByteSink {
+  settings: Timeouts;
+  readonly #client: TimedClient;
+  readonly #engine: EngineServices;
+  #timer: ActivityTimer | undefined;
+  #scanner: ResponseScanner | undefined;
+  /** A replicated session may outlive its timeout, to finish a write on all nodes. */
+  #hasExpired = false;
+
+  constructor(client: TimedClient, engine: EngineServices, settings: Timeouts) {
+    this.#client = client;
+    this.#engine = engine;
+    this.settings = settings;
+  }
+
+  /** Scanning must start at a message boundary. After a reload, `tick` retries until there is one. */
+  start(): void {
+    const { session } = this.#client;
+    if (session.run(() => session.requests.refreshClientSink()) !== true) return;
+    this.#timer = new ActivityTimer(this.#engine.steadyClock, session.inTransaction);
+    this.#scanner = new ResponseScanner(this.#timer);
+  }
+
+  onClientData(): void {
+    this.#timer?.onProgress();
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    if (this.#hasExpired || this.#client.session.ended) return;
+    if (this.#timer === undefined) this.start();
+    const error = this.#timer?.tick(this.#activity, this.settings);
+    if (error !== undefined) this.#expire(error);
+  }
+
+  get #activity(): Activity {
+    const { session, isPaused, awaitsServer } = this.#client;
+    if (session.busy) return awaitsServer ? "waiting" : "running";
+    return isPaused ? "waiting" : "idle";
+  }
+
+  /** The connections are never reused, so a late cancel request cannot hit another client. */
+  #expire(error: PgpoolError): void {
+    const client = this.#client;
+    const { state, backendDeps } = this.#engine;
+    this.#hasExpired = true;
+    // A replicated session cancels its own statements, unless the nodes would diverge.
+    for (const backend of replicates(state) ? [] : client.runningBackends()) {
+      // A hung server would never close the connection, which counts toward the pool size.
+      void cancelOn(backend, backendDeps, client.log).then(() => backend.conn.destroy());
+    }
+    client.terminate(error);
+  }
+
+  // ---------------------------------------------------------------- ByteSink
+
+  send(bytes: Uint8Array): boolean {
+    this.#scanner?.push(bytes);
+    return this.#client.conn.send(bytes);
+  }
+
+  pause(): void {
+    this.#client.conn.pause();
+  }
+
+  resume(): void {
+    this.#client.conn.resume();
+  }
+
+  get reportsHangup(): boolean {
+    return this.#client.conn.reportsHangup === true;
+  }
+}
