@@ -6,6 +6,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { missing, Scope } from "../cluster/harness/harness.ts";
 import { findPostgres } from "../cluster/harness/postgres.ts";
+import { excerpt } from "../report.ts";
 import {
   type Comparison,
   compareRuns,
@@ -67,7 +68,7 @@ describe.skipIf(typeof suite === "string")(`PostgreSQL's own tests${title}`, () 
         const { run, pipelines } = await runAll(await startDeployment(scope, way));
         const found = await compareRuns(scope, way, direct.run, run);
         const different = found.filter(({ kind }) => kind === "different");
-        expect(different.map(({ diff }) => diff).join("\n")).toBe("");
+        expect(different.flatMap(({ diff }) => excerpt(diff, 30)).join("\n")).toBe("");
         expect(pipelines).toEqual(direct.pipelines);
       },
       deadlineMs,

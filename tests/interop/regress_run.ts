@@ -159,8 +159,12 @@ async function runGroups(
       ...[`--outputdir=${folder}/output`, `--dlpath=${folder}/lib`],
       ...[`--schedule=${folder}/schedule`],
     ],
-    { cwd: folder, owner: scope.owner, deadlineMs: 300_000 },
+    { cwd: folder, owner: scope.owner, deadlineMs: 20_000 + 1500 * groups.flat().length },
   );
+  if (result.signal !== null) {
+    // For a parallel group, the last line lists the tests that have finished.
+    throw await killedError(place, `pg_regress got ${result.signal} at: ${tail(result.stdout, 1)}`);
+  }
   const outcomes = new Map<string, Outcome>();
   const log = result.stdout + result.stderr;
   for (const [, test = "", verdict] of log.matchAll(/^(?:test)? +(\S+) +\.\.\. (ok|FAILED)/gm)) {
@@ -169,6 +173,34 @@ async function runGroups(
     outcomes.set(test, { ok: verdict === "ok", output });
   }
   return { outcomes, log };
+}
+
+/** Omits pooled connections, whose last statement is the reset query. */
+const activitySql = `SELECT pid, application_name, state, wait_event,
+    pg_blocking_pids(pid)::text AS blockers, left(query, 100) AS query
+  FROM pg_stat_activity
+  WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
+    AND (state <> 'idle' OR query !~ '^ *(DISCARD ALL)?$')
+  ORDER BY xact_start, state_change DESC LIMIT 10`;
+
+/** Describes pgpool and the servers' waits after a program was killed, usually by its timeout. */
+async function killedError({ separate, pgpool }: Deployment, message: string): Promise<Error> {
+  const describe = (name: string, query: Promise<readonly object[]>) =>
+    query.then(
+      (rows) => rows.map((row) => `${name}: ${JSON.stringify(Object.values(row))}`),
+      (error: unknown) => [`${name}: ${String(error)}`],
+    );
+  const lines = [message];
+  for (const [id, server] of separate.entries())
+    lines.push(...(await describe(`node ${id}`, server.sql(activitySql))));
+  if (pgpool !== undefined) {
+    const sessions = pgpool
+      .show("pool_processes")
+      .then((rows) => rows.filter(({ status }) => status !== "Wait for connection"));
+    lines.push(tail(pgpool.log(), 15));
+    lines.push(...(await describe(`pgpool (${pgpool.end ?? "running"})`, sessions)));
+  }
+  return new Error(lines.join("\n"));
 }
 
 /**
@@ -321,9 +353,13 @@ export async function runPipelines(
     // A trace with a million lines is quick to write to a file, and slow to read from a pipe.
     const output = join(scope.dir, `${place.way}-${test}.said`);
     const argv = [program, "-r", "700", ...options, test, target];
-    const { code } = await runCommand(["sh", "-c", 'exec "$@" > "$0" 2>&1', output, ...argv], {
-      deadlineMs: 240_000, // uniqviol sends until it would have to wait, which may take long
-    });
+    const { code, signal } = await runCommand(
+      ["sh", "-c", 'exec "$@" > "$0" 2>&1', output, ...argv],
+      {
+        deadlineMs: 240_000, // uniqviol sends until it would have to wait, which may take long
+      },
+    );
+    if (signal !== null) throw await killedError(place, `libpq_pipeline ${test} got ${signal}`);
     runs.push({
       test,
       code,
