@@ -9,17 +9,21 @@ export function killAll(dir: string): void {
   for (const { pid } of pidFiles(dir)) if (isRunning(pid)) process.kill(pid, "SIGKILL");
 }
 
-/**
- * Removes the pid files of killed servers, which pg_ctl would wait for, and their System V shared
- * memory segments (line 7 of postmaster.pid). Without ipcrm the segments leak.
- */
+/** Removes the shared memory of killed servers, and their pid files, which pg_ctl would wait for. */
 export function cleanUpKilled(dir: string): void {
-  for (const { path, lines } of pidFiles(dir).filter(({ pid }) => !isRunning(pid))) {
+  releaseSharedMemory(dir);
+  for (const { path } of stalePidFiles(dir)) rmSync(path, { force: true });
+}
+
+/** Removes the System V segments of killed servers (line 7 of postmaster.pid). Requires ipcrm. */
+export function releaseSharedMemory(dir: string): void {
+  for (const { lines } of stalePidFiles(dir)) {
     const id = /^\s*\d+\s+(\d+)/.exec(lines[6] ?? "")?.[1];
     if (id !== undefined) spawnSync("ipcrm", ["-m", id], { stdio: "ignore" });
-    rmSync(path, { force: true });
   }
 }
+
+const stalePidFiles = (dir: string) => pidFiles(dir).filter(({ pid }) => !isRunning(pid));
 
 const isRunning = (pid: number): boolean => pid > 0 && isAlive(pid);
 

@@ -1,5 +1,7 @@
 /** Shared by all demos: the installation, query helpers and output. */
 import { spawn } from "node:child_process";
+import { existsSync, readFileSync } from "node:fs";
+import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import type { ClusteringMode } from "../../core/base/state.ts";
@@ -114,6 +116,20 @@ export function heading(text: string): void {
 
 export function show(...statements: readonly string[]): void {
   for (const sql of statements) console.log(`  ${sql};`);
+}
+
+/** The log of the pgpool installed in `dir`. */
+export function readLog(dir: string): string {
+  const path = join(dir, "log/pgpool.log");
+  return existsSync(path) ? readFileSync(path, "utf8") : "";
+}
+
+/** For failures, since the log is removed on exit. Omits the statement log. */
+export function printLogTail(dir: string): void {
+  const lines = readLog(dir)
+    .split("\n")
+    .filter((line) => line !== "" && !line.includes(" statement: "));
+  if (lines.length > 0) console.log([`--- log of ${dir}`, ...lines.slice(-12)].join("\n"));
 }
 
 type RunOptions = {

@@ -18,7 +18,7 @@ import {
 import { setupModes } from "../setup/files.ts";
 import { serverOwner } from "../setup/owner.ts";
 import { cleanUpKilled, killAll } from "./cleanup.ts";
-import { colorize, type DemoContext, heading, nodeCount, run } from "./context.ts";
+import { colorize, type DemoContext, heading, nodeCount, printLogTail, run } from "./context.ts";
 import { showFailover } from "./failover.ts";
 import { tour } from "./tour.ts";
 import { showWatchdog } from "./watchdog.ts";
@@ -132,6 +132,7 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
     if (exitCode !== 0 || signal.aborted) return 1;
     const problems = await (values.failover === true ? showFailover(context) : tour(context));
     if (signal.aborted) return 1;
+    if (problems.length > 0) printLogTail(context.dir);
     if (values.check !== true) {
       for (const problem of problems) console.error(`check failed: ${problem}`);
       await waitForInterrupt(context, hintsOf(context));
@@ -140,6 +141,7 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
     return reportResult(values, problems);
   } catch (error) {
     if (signal.aborted) return 1;
+    printLogTail(context.dir);
     throw error;
   } finally {
     await tearDown(context);

@@ -5,7 +5,7 @@
 import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { parsePid } from "../cli/pid_file.ts";
-import { cleanUpKilled } from "./cleanup.ts";
+import { releaseSharedMemory } from "./cleanup.ts";
 import { Reader, Writer } from "./clients.ts";
 import {
   colorize,
@@ -15,6 +15,7 @@ import {
   poolNodes,
   portOfNode,
   query,
+  readLog,
   run,
   show,
   showNodes,
@@ -84,13 +85,8 @@ async function prepare(context: DemoContext): Promise<void> {
   // pgpool logs this when it has read synchronous_standby_names of the primary.
   const readyPattern = /if node 0 is lost a standby will be promoted[\s\S]*synchronous with ANY 1/;
   await waitFor(context, "pgpool to detect synchronous replication", () =>
-    readyPattern.test(log(context)),
+    readyPattern.test(readLog(context.dir)),
   );
-}
-
-function log(context: DemoContext): string {
-  const path = join(context.dir, "log/pgpool.log");
-  return existsSync(path) ? readFileSync(path, "utf8") : "";
 }
 
 /** Kills the primary, and prints what happens until a write succeeds and the other standby follows. */
@@ -99,7 +95,7 @@ async function killPrimary(context: DemoContext, writer: Writer): Promise<void> 
   const pid = parsePid(readFileSync(pidFile, "latin1").split("\n")[0] ?? "");
   if (pid === undefined) throw new Error("the primary has no pid");
   heading(`kill -9 ${pid}: killing the primary`);
-  const logged = log(context).length;
+  const logged = readLog(context.dir).length;
   const oldPort = portOfNode(context, 0);
   const killedAt = performance.now();
   process.kill(pid, "SIGKILL");
@@ -111,7 +107,7 @@ async function killPrimary(context: DemoContext, writer: Writer): Promise<void> 
   };
   const poll = () => {
     for (const { at, message } of writer.failed) report(`a write fails: ${message}`, at);
-    const newLog = log(context).slice(logged);
+    const newLog = readLog(context.dir).slice(logged);
     for (const [pattern, text] of logPatterns) {
       const match = pattern.exec(newLog);
       if (match !== null) report(text(match[1] ?? ""));
@@ -203,7 +199,8 @@ async function recoverOldPrimary(context: DemoContext): Promise<readonly string[
     console.log("  So it stays down.");
     return [];
   }
-  cleanUpKilled(context.dir); // the recovery removes the pid file, which names the shared memory
+  // Keep the pid file: recovery needs it to remove the socket lock file of a zombie postmaster.
+  releaseSharedMemory(context.dir);
   const pcp = ["-h", "localhost", "-p", String(context.port + 1), "-U", context.user, "-w"];
   console.log(`  pcp_recovery_node ${pcp.join(" ")} -n 0`);
   const startedAt = performance.now();

@@ -16,7 +16,7 @@ import {
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { SqlClient } from "../cli/sql_client.ts";
-import { colorize, type DemoContext, heading, run, waitFor } from "./context.ts";
+import { colorize, type DemoContext, heading, printLogTail, run, waitFor } from "./context.ts";
 import { HostNetwork, netnsUnavailableReason } from "./network.ts";
 
 const count = 3;
@@ -53,7 +53,7 @@ export async function showWatchdog(
     await waitForInterrupt(hintsOf(cluster));
     return problems;
   } catch (error) {
-    if (!context.signal.aborted) for (const id of ids) printLogTail(cluster, id);
+    if (!context.signal.aborted) for (const id of ids) printLogTail(home(cluster, id));
     throw error;
   } finally {
     await tearDown(cluster);
@@ -75,7 +75,7 @@ async function runScenario(cluster: Cluster): Promise<readonly string[]> {
   for (const id of ids) start(cluster, id);
   const leader = await waitForLeader(cluster, ids);
   printInfo(cluster, leader);
-  const first = await connectAnywhere(cluster);
+  const first = await connectWithRetry(cluster);
   await first.query("CREATE TABLE visits (number int)");
   first.close();
 
@@ -221,6 +221,16 @@ async function connectAnywhere({ context, network }: Cluster): Promise<SqlClient
   throw last;
 }
 
+/** A new leader may not have the delegate IP or accept clients yet. */
+async function connectWithRetry(cluster: Cluster): Promise<SqlClient> {
+  const { promise, resolve } = Promise.withResolvers<SqlClient>();
+  await waitFor(cluster.context, "a connection", async () => {
+    resolve(await connectAnywhere(cluster));
+    return true;
+  });
+  return await promise;
+}
+
 /** Inserts 1, 2, 3, … and reconnects when the connection is lost. */
 class Writer {
   readonly acked: { readonly number: number; readonly at: number }[] = [];
@@ -292,7 +302,7 @@ async function killLeader(cluster: Cluster, leader: number, writer: Writer): Pro
 }
 
 async function reportWrites(cluster: Cluster, writer: Writer): Promise<readonly string[]> {
-  const sql = await connectAnywhere(cluster);
+  const sql = await connectWithRetry(cluster);
   const { rows } = await sql.query("SELECT number, count(*) FROM visits GROUP BY number");
   sql.close();
   const found = new Map(rows.map(([number, times]) => [Number(number), Number(times)]));
@@ -302,12 +312,6 @@ async function reportWrites(cluster: Cluster, writer: Writer): Promise<readonly 
     `  ${writer.acked.length} acknowledged writes, ${missing} missing, ${duplicates} duplicated; ${writer.sessionsLost} session lost`,
   );
   return missing + duplicates === 0 ? [] : ["writes were lost or duplicated"];
-}
-
-function printLogTail(cluster: Cluster, id: number): void {
-  const path = join(home(cluster, id), "log/pgpool.log");
-  const lines = existsSync(path) ? readFileSync(path, "utf8").trimEnd().split("\n") : [];
-  console.log([`--- ${path}`, ...lines.slice(-8)].join("\n"));
 }
 
 const hintsOf = (cluster: Cluster): readonly string[] => {

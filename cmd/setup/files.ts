@@ -324,7 +324,7 @@ export const baseBackupScript = (plan: SetupPlan): string =>
  */
 const removeOld = ({ postgresBin, socketDirs }: SetupPlan): readonly string[] => [
   'pid=$(head -n 1 "$dest/postmaster.pid" 2> /dev/null)',
-  'runs() { [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null && ! grep -qs "^State:.*Z" "/proc/$pid/status"; }',
+  'runs() { [ -n "$pid" ] && ! grep -qs "^State:.*Z" "/proc/$pid/status" && kill -0 "$pid" 2> /dev/null; }',
   `! runs || ${postgresBin}/pg_ctl -D "$dest" -m immediate stop || exit 1`,
   ...socketDirs
     .map((dir) => `${dir}/.s.PGSQL.$port.lock`)

@@ -4,6 +4,7 @@ import { copyFileSync, existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   type CommandOptions,
+  type CommandResult,
   findPostgres,
   mustRun,
   repositoryRoot,
@@ -18,10 +19,11 @@ const systemTest = await testNeeding("postgres (system)");
 const demoTest = (title: string, body: () => Promise<void>) => anyTest(title, body, 120_000);
 
 const demo = [process.execPath, join(repositoryRoot, "cmd/demo/demo.ts")] as const;
+const keepZombies = join(import.meta.dirname, "../harness/keep_zombies.ts");
 
 /** Only the first test builds the binary, and works in the usual temporary directory. */
 const runDemo = (words: readonly string[], options: CommandOptions = {}) =>
-  runCommand([...demo, "--no-build", ...words], {
+  runCommand([demo[0], `--preload=${keepZombies}`, demo[1], "--no-build", ...words], {
     ...options,
     env: { TMPDIR: scratchDir, ...options.env },
   });
@@ -29,15 +31,20 @@ const runDemo = (words: readonly string[], options: CommandOptions = {}) =>
 /** The directory it worked in, by what it said. */
 const directoryOf = (output: string): string => / and a pgpool in (\S+)\n/.exec(output)?.[1] ?? "";
 
+function expectExit(expected: number, { code, stdout, stderr }: Omit<CommandResult, "signal">) {
+  if (code !== expected) throw new Error(`exit code ${code}\n${stderr}\n${stdout.slice(-6000)}`);
+}
+
 async function expectNothingLeft(directory: string): Promise<void> {
   expect(directory).toContain("pgpool-demo-");
   expect(existsSync(directory)).toBe(false);
-  expect(await mustRun(["ps", "-eo", "args"])).not.toContain(directory);
+  const processes = (await mustRun(["ps", "-eo", "args"])).split("\n");
+  expect(processes.filter((args) => args.includes(directory))).toEqual([]);
 }
 
 demoTest("--check shows the tour, exits 0 and leaves nothing", async () => {
   const { code, stdout, stderr } = await runCommand([...demo, "--check"], { deadlineMs: 100_000 });
-  if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+  expectExit(0, { code, stdout, stderr });
   expect(stderr).not.toContain("check failed");
   expect(stdout).toContain("Building the binary");
   expect(stdout).toContain("10 reads, each in a new session");
@@ -52,7 +59,7 @@ systemTest(
   async () => {
     const words = ["--mode", "native", "--check"];
     const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 150_000 });
-    if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+    expectExit(0, { code, stdout, stderr });
     expect(stderr).not.toContain("check failed");
     expect(stdout).toMatch(/went to every node; the response is from port \d+: node 0 \(main\)/);
     expect(stdout).toMatch(/pgbench_accounts +100000 rows, sum -?\d+ on all 3/);
@@ -65,8 +72,8 @@ systemTest(
   "--mode logical: rows reach every server by publication and subscription",
   async () => {
     const words = ["--mode", "logical", "--check"];
-    const { code, stdout } = await runDemo(words, { deadlineMs: 100_000 });
-    expect(code).toBe(0);
+    const { code, stdout, stderr } = await runDemo(words, { deadlineMs: 100_000 });
+    expectExit(0, { code, stdout, stderr });
     expect(stdout).toMatch(/went to port \d+: node 0 \(primary\)\n {2}and all 3 nodes have it/);
     await expectNothingLeft(directoryOf(stdout));
   },
@@ -77,7 +84,7 @@ demoTest(
   "without --check it keeps running, prints how to connect, and cleans up on Ctrl-C",
   async () => {
     let seen = "";
-    const { code, stdout } = await runDemo([], {
+    const { code, stdout, stderr } = await runDemo([], {
       deadlineMs: 100_000,
       onStart: (child) => {
         child.stdout?.on("data", (chunk: Buffer) => {
@@ -87,7 +94,7 @@ demoTest(
         });
       },
     });
-    expect(code).toBe(0);
+    expectExit(0, { code, stdout, stderr });
     expect(stdout).toMatch(/psql -h localhost -p \d+ -U \S+ test\n/);
     await expectNothingLeft(directoryOf(stdout));
   },
@@ -97,7 +104,7 @@ demoTest("--watchdog --check: writes continue when the leader of three dies", as
   const { code, stdout, stderr } = await runDemo(["--watchdog", "--check"], {
     deadlineMs: 115_000,
   });
-  if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+  expectExit(0, { code, stdout, stderr });
   expect(stderr).not.toContain("check failed");
   expect(stdout).toMatch(/kill -9 \d+: the leader, pgpool \d, is gone/);
   expect(stdout).toMatch(/^ {2}\d+\.\d\d s {2}the client has reconnected and is writing$/m);
@@ -150,7 +157,7 @@ systemTest(
         });
       },
     });
-    if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+    expectExit(0, { code, stdout, stderr });
     expect(stderr).not.toContain("check failed");
     expectHealed(stdout);
     expect(stdout.split("Bringing the old primary back")[1]).toMatch(/ 0 .*\| up +\|.*\| standby /);
@@ -175,7 +182,7 @@ systemTest(
       env: { PGBIN: few },
       deadlineMs: 100_000,
     });
-    if (code !== 0) throw new Error(`exit code ${code}\n${stdout.slice(-3000)}\n${stderr}`);
+    expectExit(0, { code, stdout, stderr });
     expectHealed(stdout);
     expect(stdout).toContain(
       "That needs pg_rewind or pg_basebackup, and this PostgreSQL has neither",
@@ -187,7 +194,7 @@ systemTest(
 
 demoTest("Ctrl-C during a failover stops everything", async () => {
   let seen = "";
-  const { code, stdout } = await runDemo(["--failover"], {
+  const { code, stdout, stderr } = await runDemo(["--failover"], {
     deadlineMs: 100_000,
     onStart: (child) => {
       child.stdout?.on("data", (chunk: Buffer) => {
@@ -197,7 +204,7 @@ demoTest("Ctrl-C during a failover stops everything", async () => {
       });
     },
   });
-  expect(code).toBe(1);
+  expectExit(1, { code, stdout, stderr });
   expect(stdout).not.toMatch(/^ {2}done in /m); // the last that is said of the old primary's return
   await expectNothingLeft(directoryOf(stdout));
 });
