@@ -6,6 +6,7 @@
 import type { ClusterState, NodeId } from "../base/state.ts";
 import type { HealthCheckView } from "../cluster/health.ts";
 import type { Config } from "../config/schema.ts";
+import type { RouteReason } from "../routing/reasons.ts";
 
 export type AdminView = {
   /** Includes the session's overrides. */
@@ -30,6 +31,8 @@ export type AdminView = {
   /** Clients waiting for a slot. */
   readonly waiting: () => readonly WaitingView[];
   readonly times: () => TimesView;
+  /** Collected while track_statements is on. */
+  readonly statements: () => readonly StatementView[];
   /** Failed logins since startup, by SQLSTATE. */
   readonly loginFailures: () => ReadonlyMap<string, number>;
   /** Login throttling state. */
@@ -116,6 +119,33 @@ export type DatabaseTraffic = {
   readonly queryMs: number;
   readonly transactionMs: number;
   readonly waitMs: number;
+};
+
+/** Totals of one normalized statement, user and database. */
+export type StatementView = {
+  readonly database: string;
+  readonly user: string;
+  /** A hash of the normalized text, equal in all workers. */
+  readonly id: string;
+  /** Has `$n` for constants and no comments. Truncated if long. */
+  readonly query: string;
+  /** Includes the calls that failed. */
+  readonly calls: number;
+  readonly errors: number;
+  readonly totalMs: number;
+  readonly maxMs: number;
+  /** Time waiting for a pooled connection; included in `totalMs` and `maxMs`. */
+  readonly waitMs: number;
+  readonly standbyCalls: number;
+  readonly cachedCalls: number;
+  /** Calls with their own unnamed Parse, which auto_prepare could serve. */
+  readonly unpreparedCalls: number;
+  /** By syntax alone. */
+  readonly isRead: boolean;
+  /** Calls on the primary. */
+  readonly primaryReasons: Partial<Record<RouteReason, number>>;
+  /** The functions that it calls. */
+  readonly functions: readonly string[];
 };
 
 /** Totals over all sessions since startup. */

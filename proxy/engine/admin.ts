@@ -109,6 +109,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
         since: wallTime(engine, each.since),
       })),
     times: () => engine.meters,
+    statements: () => [],
     gate: engine.gate,
     loginFailures: () => engine.loginFailures,
     loginDelays: () => engine.loginDelays.view(),

@@ -99,6 +99,22 @@ export const loggingParams = {
     context: "session",
     brief: "Log client statements",
   },
+  log_min_duration_statement: {
+    type: "int",
+    initial: -1,
+    min: -1,
+    unit: "ms",
+    context: "reload",
+    since: "0.3",
+    brief: "Log statements that take at least this long; 0 logs all, -1 none",
+  },
+  track_statements: {
+    type: "bool",
+    initial: false,
+    context: "reload",
+    since: "0.3",
+    brief: "Collect statistics per normalized statement for SHOW pool_statements",
+  },
   log_per_node_statement: {
     type: "bool",
     initial: false,

@@ -132,6 +132,7 @@ export const view: AdminView = {
   }),
   gate: { isPaused: () => false, isDisabled: () => false, named: [] },
   loginFailures: () => new Map(),
+  statements: () => [],
   loginDelays: () => ({ delayedCount: 0, waitingCount: 0, origins: [] }),
   deleteCached: () => false,
 };
