@@ -46,8 +46,8 @@ import { type ClientSource, logDisconnection, logError, logInternalError } from 
 import { ClientTimeouts, hasTimeout } from "./client_timeouts.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { PausedMessages } from "./paused_messages.ts";
-import { rulesFor, standbyLost } from "./pool_target.ts";
 import { resolveRequest } from "./pool_request.ts";
+import { rulesFor, standbyLost } from "./pool_target.ts";
 import { Reconnection } from "./reconnection.ts";
 import { ServerHandler } from "./server_handler.ts";
 import { type NoticeRecipient, SessionLog } from "./session_log.ts";

@@ -83,6 +83,7 @@ async function startHaproxy(
     argv: [program, "-db", "-f", path],
     logPath: `${path}.log`,
   });
+  scope.defer(async () => void (await server.stop("SIGTERM"))); // SIGQUIT does not stop HAProxy
   await server.untilReady(async () => {
     await RawClient.session(tcp, { user: superuser, database: "test" }, (client) =>
       client.rows("SELECT 1"),

@@ -4,7 +4,8 @@ import { type ProxyHeader, parseProxyHeader } from "../../../core/auth/proxy_pro
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 
 const v1 = (fields: string) => Buffer.from(`PROXY ${fields}\r\n`);
-const v2 = (hex: string) => Buffer.from(`0d0a0d0a000d0a515549540a${hex.replaceAll(" ", "")}`, "hex");
+const v2 = (hex: string) =>
+  Buffer.from(`0d0a0d0a000d0a515549540a${hex.replaceAll(" ", "")}`, "hex");
 const sslRequest = encodeFrontend({ kind: "SSLRequest" });
 const ipv4 = { host: "192.0.2.1", port: 50_000 };
 const ipv6 = { host: "2001:db8::1", port: 50_000 };
@@ -46,7 +47,11 @@ test.each([
 });
 
 test("only a cancel request may omit the header", () => {
-  const cancel = encodeFrontend({ kind: "CancelRequest", processId: 1, secretKey: new Uint8Array(4) });
+  const cancel = encodeFrontend({
+    kind: "CancelRequest",
+    processId: 1,
+    secretKey: new Uint8Array(4),
+  });
   expect(parseProxyHeader(cancel)).toEqual({ size: 0, source: undefined });
   for (const packet of [sslRequest, Uint8Array.of(0x16, ...cancel.subarray(1))])
     expect(() => parseProxyHeader(packet)).toThrow("missing PROXY protocol header");
