@@ -34,7 +34,6 @@ import {
   CertificateRejected,
   plainBytesBeforeTls,
   postgresqlAlpn,
-  protocolOptionsOf,
   secureOptionsOf,
   tlsFailure,
 } from "./handshake.ts";
@@ -401,9 +400,13 @@ function serverOptions(options: ServerTls): TlsOptions {
     crl: options.crl,
     ciphers: options.ciphers,
     ecdhCurve: options.ecdhCurve,
+    minVersion: minVersionOf(options),
     secureOptions: secureOptionsOf(options),
   };
 }
+
+const minVersionOf = ({ requiresTls13 }: ClientTls | ServerTls): TlsOptions["minVersion"] =>
+  requiresTls13 === true ? "TLSv1.3" : "TLSv1.2";
 
 function clientOptions(options: ClientTls) {
   return {
@@ -414,7 +417,7 @@ function clientOptions(options: ClientTls) {
     cert: options.cert,
     key: options.key,
     ciphers: options.ciphers,
-    secureOptions: protocolOptionsOf(options),
+    minVersion: minVersionOf(options),
     servername: options.serverName,
     ...(options.isDirect === true && { ALPNProtocols: [postgresqlAlpn] }),
   };

@@ -58,7 +58,7 @@ export function serverTlsOf(
         ? undefined
         : revocationListsOf(textOf(config, "ssl_crl_file", readFile)),
     ciphers: config.ssl_ciphers || undefined,
-    requiresTls13: requiresTls13(config, "ssl_min_protocol_version"),
+    requiresTls13: config.ssl_min_protocol_version === "TLSv1.3",
     honorCipherOrder: config.ssl_prefer_server_ciphers,
     ecdhCurve: config.ssl_ecdh_curve || undefined,
     rejectionMessage,
@@ -124,19 +124,19 @@ export function backendTlsOf(
   return {
     ...{ mode, isDirect, sendsSni: config.backend_sslsni !== false, ca, crl, ...pair },
     ciphers: backendCiphersOf(config),
-    requiresTls13: requiresTls13(config, "backend_ssl_min_protocol_version"),
+    requiresTls13: config.backend_ssl_min_protocol_version === "TLSv1.3",
   };
-}
-
-function requiresTls13(config: TlsConfig, parameter: Parameter): boolean {
-  if (config[parameter] !== "TLSv1.3") return false;
-  if ("Deno" in globalThis) throw parameterError(config, parameter, "not supported under Deno");
-  return true;
 }
 
 function backendCiphersOf(config: TlsConfig): string | undefined {
   const ciphers = config.backend_ssl_ciphers;
   if (!ciphers) return undefined;
+  if ("Deno" in globalThis)
+    throw parameterError(
+      config,
+      "backend_ssl_ciphers",
+      "cipher lists are not supported under Deno",
+    );
   try {
     createSecureContext({ ciphers });
   } catch (error) {
