@@ -196,7 +196,9 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
       await client.rows("SET default_transaction_read_only = off");
       expect(await rowOf(client, "INSERT INTO w VALUES (1)")).toBe("25006");
       await client.rows("BEGIN");
-      expect(await rowOf(client, `/*NO LOAD BALANCE*/ ${PORT}; SELECT 1`)).toBe(String(standby.port));
+      expect(await rowOf(client, `/*NO LOAD BALANCE*/ ${PORT}; SELECT 1`)).toBe(
+        String(standby.port),
+      );
       expect((await client.extended("DELETE FROM w")).errors[0]?.C).toBe("25006");
     });
   });
@@ -237,12 +239,57 @@ test("native replication runs connect_query for each session", async () => {
   }
 });
 
+test("a reload replaces the connections of a changed entry and closes those of a removed one", async () => {
+  await using own = new Scope();
+  await primary.createRole("rotated", "first");
+  const listed = "[databases]\ntest = dbname=test\n";
+  const withEntry = (password: string, tenant: number) =>
+    `${listed}app = dbname=test user=rotated password=${password} connect_query='SET app.tenant = ${tenant}'`;
+  const files = { "pools.ini": withEntry("first", 1) };
+  const pgpool = await start(own, { backends: [primary], hba, files });
+  const reload = (text: string) => {
+    files["pools.ini"] = text;
+    pgpool.reload();
+  };
+  const untilTenant = (tenant: string) =>
+    eventually(async () => (await run(pgpool, to("app"), "SHOW app.tenant")) === tenant);
+  const connections = "FROM pg_stat_activity WHERE usename = 'rotated'";
+  const untilClosed = (filter: string) =>
+    eventually(
+      async () => (await primary.sql(`SELECT pid ${connections} AND ${filter}`)).length === 0,
+    );
+  await untilTenant("1");
+
+  await primary.sql(
+    `ALTER ROLE rotated PASSWORD 'second'; SELECT pg_terminate_backend(pid) ${connections}`,
+  );
+  await untilClosed("true");
+  reload(withEntry("second", 1));
+  await untilTenant("1");
+
+  const pid = await run(pgpool, to("app"), "SELECT pg_backend_pid()");
+  reload(withEntry("second", 2));
+  await untilTenant("2");
+  await untilClosed(`pid = ${pid}`);
+
+  reload(listed);
+  await untilClosed("true");
+  expect(await run(pgpool, to("app"))).toContain("no such database");
+});
+
 // Promotes the standby, so it must come last.
 test("target=standby never falls back to a primary", async () => {
   await using own = new Scope();
   const config = { pool_mode: "transaction", workers: 2, backend_flag1: "ALLOW_TO_FAILOVER" };
   const files = { "pools.ini": "[databases]\ntest = dbname=test\nro = dbname=test target=standby" };
   const pgpool = await start(own, { config, files });
+  await RawClient.session(pgpool.tcp, to("ro"), async (client) => {
+    await client.rows("BEGIN; SELECT 1");
+    await standby.stop("immediate");
+    await standby.start();
+    await eventually(async () => (await client.query("ROLLBACK; SELECT 1")).status === undefined);
+  });
+  await pgpool.pcp(["attach-node", "-n", "1"]);
   const losses = [() => pgpool.pcp(["detach-node", "-n", "1"]), () => standby.promote()];
   for (const lose of losses) {
     const client = await eventually(() => RawClient.login(pgpool.tcp, to("ro")));
