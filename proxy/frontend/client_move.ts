@@ -24,7 +24,10 @@ export function moveBlocker({ leases, request }: Client, to: PoolSettings): stri
   if (to.user !== request.user) return "The pool now connects as another user.";
   if (leases === undefined || request.pool.mode === "session" || to.mode === "session")
     return "Only clients in transaction or statement pooling can be moved.";
-  if (to.target === "standby") return "A standby is chosen only at login.";
+  if (to.target === "standby" || request.standby !== undefined)
+    return "A standby is chosen only at login.";
+  if (to.connectQuery !== request.pool.connectQuery)
+    return "The session has the settings of the previous connect_query.";
   if (leases.listener?.isShared) return "The session has run LISTEN.";
   return leases.pinReason && `The session is pinned: ${leases.pinReason}.`;
 }

@@ -277,6 +277,21 @@ test("a reload replaces the connections of a changed entry and closes those of a
   expect(await run(pgpool, to("app"))).toContain("no such database");
 });
 
+test("a client does not take the settings of an old connect_query to another database", async () => {
+  await using own = new Scope();
+  const entry = (name: string) =>
+    `[databases]\ntest = dbname=${name} connect_query='SET app.tenant = ${name}'`;
+  const files = { "pools.ini": entry("test") };
+  const config = { pool_mode: "transaction" };
+  const pgpool = await start(own, { backends: [primary], config, files });
+  await RawClient.session(pgpool.tcp, to("test"), async (client) => {
+    files["pools.ini"] = entry("postgres");
+    pgpool.reload();
+    await eventually(async () => (await run(pgpool, to("test"), "SHOW app.tenant")) === "postgres");
+    expect(await rowOf(client, "SHOW app.tenant")).toBe("57P01");
+  });
+});
+
 // Promotes the standby, so it must come last.
 test("target=standby never falls back to a primary", async () => {
   await using own = new Scope();
@@ -287,7 +302,7 @@ test("target=standby never falls back to a primary", async () => {
     await client.rows("BEGIN; SELECT 1");
     await standby.stop("immediate");
     await standby.start();
-    await eventually(async () => (await client.query("ROLLBACK; SELECT 1")).status === undefined);
+    await eventually(async () => (await client.query("ROLLBACK")).status === undefined);
   });
   await pgpool.pcp(["attach-node", "-n", "1"]);
   const losses = [() => pgpool.pcp(["detach-node", "-n", "1"]), () => standby.promote()];
