@@ -4,6 +4,7 @@
  */
 
 import { z } from "zod";
+import { statementReport, statementsQuery } from "../../core/admin/statement_report.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { frameOf, replySplitter } from "../../core/pcp/frame.ts";
 import {
@@ -67,6 +68,8 @@ async function handleGet(
     await services.refresh();
     return json(sessionsOf(services.view(), sessionsQuery.parse(input)));
   }
+  if (name === "statements")
+    return json(statementReport(services.view(), statementsQuery.parse(input)));
   if (!Object.hasOwn(getEndpoints, name)) return notFound(name);
   const endpoint: GetEndpoint = getEndpoints[name as keyof typeof getEndpoints];
   const params = endpoint.input.parse(input);

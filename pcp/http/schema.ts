@@ -1,6 +1,9 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 import { z } from "zod";
+import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
+
+export type { StatementRow, StatementSort, Statements } from "../../core/admin/statement_report.ts";
 
 const nodeId = z.int().min(0).max(127).describe("node ID");
 const database = z.string().min(1);
@@ -117,6 +120,10 @@ export const actions = {
   })),
   invalidate_query_cache: action("clear the query cache", emptyInput, () => ({
     kind: "invalidate_cache",
+  })),
+  reset_statements: action("reset the statement statistics", emptyInput, () => ({
+    kind: "console",
+    argument: "RESET pool_statements",
   })),
   stop_pgpool: action(
     "stop pgpool",
@@ -266,6 +273,11 @@ export function description(): object {
         brief: "client sessions and their statements",
         input: input(sessionsQuery),
         answer: z.toJSONSchema(sessionsSchema),
+      },
+      "/api/statements": {
+        brief: "statement statistics",
+        input: input(statementsQuery),
+        answer: z.toJSONSchema(statementsSchema),
       },
     },
     POST: entries(actions),
