@@ -20,6 +20,10 @@ export type Client = {
   readonly statements: readonly { readonly node: number; readonly text: string }[];
   /** The server processes it is currently connected to. */
   readonly servers: readonly (ServerProcessView & { readonly node: number })[];
+  /** For these three, see `PooledClientView`. */
+  readonly server?: string | undefined;
+  readonly heldSince?: number | undefined;
+  readonly pinReason?: string | undefined;
 };
 
 export const WAITING_FOR_SERVER = "Wait for server connection";
@@ -45,6 +49,8 @@ function clientsInSlot({ pid, status, pools }: ProcessView): readonly Client[] {
       connectedAt: pool.clientConnectedAt ?? 0,
       lastActivityAt: pool.clientActivityAt,
       status,
+      server: pool.server,
+      heldSince: pool.clientConnectedAt,
       statements: backends.flatMap((backend, at) =>
         backend === undefined || backend.statement === ""
           ? []

@@ -8,6 +8,8 @@ export type ClusterEvent = {
   /** Undefined when the event concerns the whole cluster. */
   readonly node: NodeId | undefined;
   readonly text: string;
+  /** Such as a failed health check or an operator command. */
+  readonly cause?: string | undefined;
 };
 
 /** Node status changes and primary changes. */

@@ -1,5 +1,6 @@
 /** Merges the admin views of the worker processes. */
 import type { NodeId } from "../base/state.ts";
+import { poolKey } from "./pool_usage.ts";
 import type {
   AdminView,
   DatabaseTraffic,
@@ -126,7 +127,7 @@ function mergeMaps<V>(
 /** Each worker has a separate pool for the same user, database and node. */
 function mergePools(pools: readonly ServerPoolView[]): readonly ServerPoolView[] {
   const named = pools.map((pool) => {
-    return new Map([[JSON.stringify([pool.server, pool.node, pool.database, pool.user]), pool]]);
+    return new Map([[poolKey(pool), pool]]);
   });
   return [...mergeMaps(named, mergePool).values()];
 }
@@ -135,6 +136,7 @@ const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   ...a,
   clients: a.clients + b.clients,
   inUse: a.inUse + b.inUse,
+  pinned: a.pinned + b.pinned,
   idle: a.idle + b.idle,
   waiting: a.waiting + b.waiting,
   longestWaitSeconds: Math.max(a.longestWaitSeconds, b.longestWaitSeconds),
@@ -146,6 +148,15 @@ const mergeTimes = (all: readonly TimesView[]): TimesView => ({
   requests: mergeHistograms(all.map(({ requests }) => requests)),
   overhead: mergeHistograms(all.map(({ overhead }) => overhead)),
   waits: mergeHistograms(all.map(({ waits }) => waits)),
+  poolWaits: mergeMaps(
+    all.map(({ poolWaits }) => poolWaits),
+    (a, b) => ({
+      ...a,
+      waits: a.waits + b.waits,
+      waitSeconds: a.waitSeconds + b.waitSeconds,
+      timeouts: a.timeouts + b.timeouts,
+    }),
+  ),
   databases: mergeTraffic(all.map(({ databases }) => databases)),
   perSecond: mergeTraffic(all.map(({ perSecond }) => perSecond)),
 });

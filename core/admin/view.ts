@@ -103,11 +103,30 @@ export type TimesView = {
   readonly requests: Histogram;
   /** The part of that latency spent in pgpool. */
   readonly overhead: Histogram;
-  /** Time spent waiting for a client slot. */
+  /** Time spent waiting for a client slot or a pooled connection. */
   readonly waits: Histogram;
+  /** By `poolKey`. Includes pools that have been removed. */
+  readonly poolWaits: ReadonlyMap<string, PoolWaits>;
   readonly databases: ReadonlyMap<string, DatabaseTraffic>;
   /** Rates over the last full minute, or since startup if that is shorter. */
   readonly perSecond: ReadonlyMap<string, DatabaseTraffic>;
+};
+
+export type PoolId = {
+  /** See `PoolView`. */
+  readonly server?: string | undefined;
+  /** Undefined for client slots, which connect to all nodes. */
+  readonly node?: NodeId | undefined;
+  readonly database: string;
+  readonly user: string;
+};
+
+/** The waits that have ended, with or without a connection. */
+export type PoolWaits = PoolId & {
+  readonly waits: number;
+  readonly waitSeconds: number;
+  /** Waits that hit query_wait_timeout. */
+  readonly timeouts: number;
 };
 
 /** `received` is bytes from clients, `sent` is bytes from servers. */
@@ -255,6 +274,8 @@ export type PooledClientView = {
   readonly tls: string;
   /** The last statement that was sent to each server. */
   readonly statements: readonly { readonly node: NodeId; readonly text: string }[];
+  /** When it acquired the oldest connection that it holds. */
+  readonly heldSince?: number | undefined;
   /** Why the client is pinned to its server connection. */
   readonly pinReason: string | undefined;
 };
@@ -267,7 +288,11 @@ export type ServerPoolView = {
   readonly database: string;
   readonly user: string;
   readonly clients: number;
+  /** The configured size, for all workers together. */
+  readonly size: number;
   readonly inUse: number;
+  /** Included in `inUse`. */
+  readonly pinned: number;
   readonly idle: number;
   readonly waiting: number;
   readonly longestWaitSeconds: number;

@@ -10,6 +10,10 @@ export type RouteReason =
   | KindReason
   | "raw_mode"
   | "load_balanced"
+  | "primary_selected"
+  | "no_standby"
+  | "target_primary"
+  | "target_standby"
   | "load_balance_off"
   | "not_a_read"
   | "old_protocol"
@@ -119,6 +123,10 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
   unreadable_catalogs: "The catalog lookup for its tables failed or is not permitted.",
+  primary_selected: "Load balancing selected the primary, by backend_weight or a redirect list.",
+  no_standby: "It is read-only, but no standby is available to the session.",
+  target_primary: "The database has target=primary in pools_file.",
+  target_standby: "The database has target=standby in pools_file.",
 };
 
 /** All reasons in the order of the table. */

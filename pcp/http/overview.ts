@@ -7,6 +7,8 @@ import {
   WAITING_FOR_SERVER,
   waitersOf,
 } from "../../core/admin/clients.ts";
+import { type PoolUsage, pinsOf, poolUsageOf } from "../../core/admin/pool_usage.ts";
+import { readRoutesOf } from "../../core/admin/read_routes.ts";
 import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
 import { roleOf } from "../../core/base/state.ts";
 import { truncateBytes } from "../../core/base/truncate.ts";
@@ -14,13 +16,14 @@ import { productVersion } from "../../core/base/version.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import type { PcpServices } from "../services.ts";
-import type { Overview, OverviewNode, SessionRow, Sessions } from "./schema.ts";
+import type { Overview, OverviewNode, OverviewPool, SessionRow, Sessions } from "./schema.ts";
 
 export async function overviewOf(services: PcpServices, now: number): Promise<Overview> {
   await services.refresh();
   const current = services.view();
   const processes = current.processes();
-  const view = { ...current, processes: () => processes };
+  const pooled = current.pooledClients();
+  const view = { ...current, processes: () => processes, pooledClients: () => pooled };
   const { cluster, gate } = view;
   const times = view.times();
   const all = [...times.databases.values()];
@@ -41,6 +44,10 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     sent_bytes: sum("sent"),
     requests: histogramJson(times.requests),
     own: histogramJson(times.overhead),
+    waits: histogramJson(times.waits),
+    pools: poolUsageOf(view, now).map(poolJson),
+    pins: pinsOf(view),
+    reads: readRoutesOf(view),
     cache:
       cache === undefined
         ? null
@@ -51,7 +58,12 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
             bytes: cache.usedSize,
           },
     watchdog: view.config.use_watchdog ? await watchdogOf(services) : null,
-    events: services.events().map(({ at, node, text }) => ({ at, node_id: node ?? null, text })),
+    events: services.events().map(({ at, node, text, cause }) => ({
+      at,
+      node_id: node ?? null,
+      text,
+      cause: cause ?? null,
+    })),
   };
 }
 
@@ -59,6 +71,22 @@ const histogramJson = ({ bounds, counts, sum }: Histogram): Overview["requests"]
   bounds,
   counts: [...bounds, 0].map((_, at) => counts[at] ?? 0),
   sum,
+});
+
+const poolJson = (pool: PoolUsage): OverviewPool => ({
+  database: pool.database,
+  user: pool.user,
+  node_id: pool.server === undefined ? (pool.node ?? null) : null,
+  server: pool.server ?? null,
+  size: pool.size,
+  in_use: pool.inUse,
+  idle: pool.idle,
+  pinned: pool.pinned,
+  waiting: pool.waiting,
+  longest_wait_seconds: pool.longestWaitSeconds,
+  waits: pool.waits,
+  wait_seconds: pool.waitSeconds,
+  timeouts: pool.timeouts,
 });
 
 function nodesOf(view: AdminView): readonly OverviewNode[] {
@@ -136,8 +164,17 @@ export function sessionsOf(
   const wanted = search.toLowerCase();
   const matches = (text: string): boolean => text.toLowerCase().includes(wanted);
   const matchesClient = (client: Client): boolean => {
-    const { pid, database, user, applicationName, host, status, statements } = client;
-    const texts = [String(pid), database, user, applicationName, host, status];
+    const {
+      pid,
+      database,
+      user,
+      applicationName,
+      host,
+      status,
+      statements,
+      pinReason = "",
+    } = client;
+    const texts = [String(pid), database, user, applicationName, host, status, pinReason];
     // Redaction is slow, so apply it only to statements that match.
     return (
       texts.some(matches) ||
@@ -147,7 +184,11 @@ export function sessionsOf(
   const all = clientsOf(view);
   const found = wanted === "" ? [...all] : all.filter(matchesClient);
   const rank = ({ status }: Client) => RANKS.indexOf(status);
-  found.sort((a, b) => rank(a) - rank(b) || a.lastActivityAt - b.lastActivityAt);
+  const pinned = ({ pinReason }: Client) => Number(pinReason !== undefined);
+  // Pinned clients come first, or the clients that wait for them could fill the list.
+  found.sort(
+    (a, b) => pinned(b) - pinned(a) || rank(a) - rank(b) || a.lastActivityAt - b.lastActivityAt,
+  );
   return { total: found.length, sessions: found.slice(0, limit).map(rowOf) };
 }
 
@@ -160,6 +201,10 @@ const rowOf = (client: Client): SessionRow => ({
   state: client.status,
   since: client.connectedAt,
   heard_at: client.lastActivityAt,
+  server: client.server ?? null,
+  connections: client.servers.map(({ node, pid }) => ({ node_id: node, pid })),
+  held_since: client.heldSince ?? null,
+  pin_reason: client.pinReason ?? null,
   statements: client.statements.map(({ node, text }) => {
     return { node_id: node, text: truncateBytes(redactPasswords(text), STATEMENT_SIZE_MAX) };
   }),

@@ -183,6 +183,32 @@ const histogramSchema = z.object({
   sum: count,
 });
 
+const poolSchema = z.object({
+  database: z.string(),
+  user: z.string(),
+  node_id: count.nullable().describe("null for client slots and for a standalone server"),
+  server: z.string().nullable().describe("standalone server"),
+  size: count.describe("without the reserve; num_init_children for client slots"),
+  in_use: count.describe("includes pinned connections"),
+  idle: count,
+  pinned: count,
+  waiting: count,
+  longest_wait_seconds: count,
+  waits: count.describe("total since startup, like the following counters"),
+  wait_seconds: count,
+  timeouts: count,
+});
+export type OverviewPool = z.infer<typeof poolSchema>;
+
+const readsSchema = z.object({
+  standby: count,
+  primary: count,
+  reasons: z
+    .array(z.object({ reason: z.string(), count, text: z.string() }))
+    .readonly()
+    .describe("why reads used the primary, most frequent first"),
+});
+
 export const overviewSchema = z.object({
   version: z.string(),
   started_at: time,
@@ -206,6 +232,13 @@ export const overviewSchema = z.object({
   sent_bytes: count,
   requests: histogramSchema.describe("request latency"),
   own: histogramSchema.describe("request processing time in pgpool"),
+  waits: histogramSchema.describe("time waiting for a client slot or a pooled connection"),
+  pools: z.array(poolSchema).readonly().describe("busiest first"),
+  pins: z
+    .array(z.object({ reason: z.string(), clients: count }))
+    .readonly()
+    .describe("pinned clients, most frequent reason first"),
+  reads: readsSchema.describe("totals since startup"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({
@@ -217,7 +250,14 @@ export const overviewSchema = z.object({
     })
     .nullable(),
   events: z
-    .array(z.object({ at: time, node_id: count.nullable(), text: z.string() }))
+    .array(
+      z.object({
+        at: time,
+        node_id: count.nullable(),
+        text: z.string(),
+        cause: z.string().nullable(),
+      }),
+    )
     .readonly()
     .describe("oldest first"),
 });
@@ -233,6 +273,13 @@ const sessionSchema = z.object({
   state: z.string(),
   since: time,
   heard_at: time,
+  server: z.string().nullable().describe("standalone server; if set, node IDs do not apply"),
+  connections: z
+    .array(z.object({ node_id: count, pid: count }))
+    .readonly()
+    .describe("server connections that the client holds"),
+  held_since: time.nullable().describe("when it acquired the oldest of them, within a second"),
+  pin_reason: z.string().nullable(),
   statements: z
     .array(z.object({ node_id: count, text: z.string() }))
     .readonly()
@@ -266,7 +313,7 @@ export function description(): object {
     GET: {
       ...entries(getEndpoints),
       "/api/overview": {
-        brief: "summary of nodes, clients, latency and events",
+        brief: "summary of nodes, clients, pools, read routing, latency and events",
         answer: z.toJSONSchema(overviewSchema),
       },
       "/api/sessions": {

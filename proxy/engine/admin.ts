@@ -259,6 +259,11 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
         return text === undefined ? [] : [{ node, text }];
       });
     },
+    get heldSince() {
+      const held = leases.nodesInUse.flatMap((node) => leases.serverOf(node) ?? []);
+      const times = held.map((each) => each.acquiredAt(engine.clock()));
+      return held.length === 0 ? undefined : wallTime(engine, Math.min(...times));
+    },
     pinReason: leases.pinReason,
   };
 }

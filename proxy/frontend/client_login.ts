@@ -22,7 +22,6 @@ import { checkIdle } from "../backend/idle_check.ts";
 import type { BackendSet } from "../pool/pool.ts";
 import { awaitPrimary } from "../pool/primary_search.ts";
 import type { Slot } from "../pool/slots.ts";
-import { add, TRAFFIC } from "../stats/counter_arrays.ts";
 import type { SharedAccess } from "../transaction_pool/client_leases.ts";
 import { sharedStartup } from "../transaction_pool/startup_settings.ts";
 import type { UserPools } from "../transaction_pool/user_pools.ts";
@@ -463,7 +462,8 @@ export class ClientLogin implements ConnHandler {
     const { conn, source, startedAt, slot } = this;
     this.#aborting?.signal.throwIfAborted();
     this.#endAttempt(undefined);
-    add(engine.meters.of(request.pool.name), TRAFFIC.waitMs, this.#waitedMs);
+    const { name: database, clientUser: user } = request.pool;
+    if (this.#waitedMs > 0) engine.meters.waitCounterOf({ database, user })(this.#waitedMs);
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
     if (this.#channel !== undefined) this.#channel.onClosed = undefined;
@@ -517,9 +517,17 @@ export class ClientLogin implements ConnHandler {
     const { slots } = this.#engine;
     if (slots.freeCount === 0) requireFreeDescriptor();
     const waitStart = this.#engine.clock();
-    const slot = await this.#wait(() => slots.acquire(this.#abort.signal, this, waitStart));
-    this.#assignSlot(slot, this.#engine.clock() - waitStart);
-    return slot;
+    const acquired = slots.acquire(this.#abort.signal, this, waitStart);
+    const waitedMs = () => (acquired instanceof Promise ? this.#engine.clock() - waitStart : 0);
+    try {
+      const slot = await this.#wait(() => acquired);
+      this.#assignSlot(slot, waitedMs());
+      return slot;
+    } catch (error) {
+      // Not counted per pool, since the client's names are not authenticated.
+      this.#engine.meters.waits.add(waitedMs() / 1000);
+      throw error;
+    }
   }
 
   /** Waiting does not count toward authentication_timeout. */

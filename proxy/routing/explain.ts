@@ -147,6 +147,10 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
       return `backend_clustering_mode = ${cluster.mode}`;
     case "replicated":
       return `backend_clustering_mode = ${cluster.mode}, ${setting(params, "replicate_select")}`;
+    case "target_primary":
+    case "target_standby":
+    case "no_standby":
+    case "primary_selected":
     case "load_balanced":
       return loadBalanceRule(context);
     case "load_balance_off":

@@ -2,7 +2,14 @@
  * Low-overhead latency and traffic statistics. Bytes and requests are counted per database, but
  * only about 500 requests per second are timed, each weighted by those skipped before it.
  */
-import type { DatabaseTraffic, Histogram, TimesView } from "../../core/admin/view.ts";
+import { poolKey } from "../../core/admin/pool_usage.ts";
+import type {
+  DatabaseTraffic,
+  Histogram,
+  PoolId,
+  PoolWaits,
+  TimesView,
+} from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 import { RequestSample } from "./request_sample.ts";
@@ -27,12 +34,15 @@ class Distribution implements Histogram {
   }
 }
 
+export type WaitCounter = (ms: number, isTimeout?: boolean) => void;
+
 /** Per-engine statistics. Times are monotonic milliseconds. */
 export class Meters implements TimesView {
   readonly now: () => number;
   readonly requests = new Distribution();
   readonly overhead = new Distribution();
   readonly waits = new Distribution();
+  readonly poolWaits = new Map<string, { -readonly [K in keyof PoolWaits]: PoolWaits[K] }>();
   readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;
@@ -64,6 +74,23 @@ export class Meters implements TimesView {
       this.#databases.set(database, traffic);
     }
     return traffic;
+  }
+
+  /** Counts waits for the pool and its database. The caller adds them to the histogram. */
+  waitCounterOf(id: PoolId): WaitCounter {
+    const key = poolKey(id);
+    let totals = this.poolWaits.get(key);
+    return (ms, isTimeout) => {
+      // Created on first use, so that failed logins add no entries.
+      if (totals === undefined) {
+        totals = this.poolWaits.get(key) ?? { ...id, waits: 0, waitSeconds: 0, timeouts: 0 };
+        this.poolWaits.set(key, totals);
+      }
+      totals.waits++;
+      totals.waitSeconds += ms / 1000;
+      if (isTimeout) totals.timeouts++;
+      add(this.of(id.database), TRAFFIC.waitMs, ms);
+    };
   }
 
   /** The next request's sample weight; 0 if it is not sampled. */

@@ -31,6 +31,7 @@ export interface LeaseOwner {
   /** Whether the client must not reuse plans cached for another client. */
   readonly needsOwnPlans: boolean;
   readonly listener?: LeaseListener | undefined;
+  isPinned?(node: NodeId): boolean;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
   /**
@@ -249,6 +250,10 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   get awaitsDrain(): boolean {
     return this.#owner.awaitsDrain === true;
+  }
+
+  get isPinned(): boolean {
+    return this.#owner.isPinned?.(this.node) === true;
   }
 
   get holdsOther(): boolean {

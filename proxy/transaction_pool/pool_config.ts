@@ -13,6 +13,8 @@ export class PoolConfig {
   readonly source: Config;
   readonly settings: PoolSettings;
   readonly limits: PoolLimits;
+  /** The pool size for all workers together. */
+  readonly totalSize: number;
   readonly #caps: readonly CapSpec[];
 
   /** The `previous` settings remain if a reload has removed the entry or changed its user. */
@@ -25,6 +27,7 @@ export class PoolConfig {
     const reserve = shareOf(settings.reserveSize, share);
     this.source = config;
     this.settings = settings;
+    this.totalSize = total;
     this.limits = {
       size,
       min: shareOf(settings.minSize, share),

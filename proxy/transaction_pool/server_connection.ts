@@ -89,6 +89,8 @@ export class ServerConnection implements FunctionReader {
   readonly statements = new StatementCache();
   /** Identifies the latest acquire; 0 before the first. */
   acquireId = 0;
+  #sampledAcquireId = -1;
+  #sampledAt = 0;
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
   /** Whether to close it on release. */
@@ -112,6 +114,13 @@ export class ServerConnection implements FunctionReader {
     this.#cache = cache;
     this.#baseline = this.reported;
     cache.reported.set(noSettings, this.#baseline);
+  }
+
+  /** When the current `acquireId` was first seen. Sampled on each tick to keep the clock off the hot path. */
+  acquiredAt(now: number): number {
+    if (this.#sampledAcquireId !== this.acquireId) this.#sampledAt = now;
+    this.#sampledAcquireId = this.acquireId;
+    return this.#sampledAt;
   }
 
   /** Records the reported parameters as matching `settings`. */

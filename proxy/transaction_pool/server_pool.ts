@@ -35,6 +35,7 @@ export interface Borrower extends Waiter {
   readonly awaitsDrain?: boolean;
   /** The client holds a connection to another server. */
   readonly holdsOther: boolean;
+  readonly isPinned?: boolean;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }
@@ -90,6 +91,8 @@ type PoolDeps = {
   check(server: ServerConnection): Promise<boolean>;
   /** Watches an idle connection, and calls `drop` if the server closes it. */
   watch(server: ServerConnection): void;
+  /** Called when a borrower leaves the queue, with or without a connection. */
+  onWaitEnded?(ms: number, isTimeout: boolean): void;
   /** Cancels the running statement. */
   cancel(server: ServerConnection): void;
 };
@@ -124,8 +127,6 @@ export class ServerPool {
   /** Incremented by `recycle`, to invalidate connections that are still being opened. */
   #generation = 0;
   #probedAt = Number.NEGATIVE_INFINITY;
-  /** Total wait time since the caller last reset it. */
-  waitedMs = 0;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
   /** Number of query_wait_timeout errors since startup. */
@@ -239,7 +240,7 @@ export class ServerPool {
   }
 
   cancelWait(borrower: Borrower): void {
-    this.#waiting.remove(borrower);
+    this.#endWait(borrower, this.now);
   }
 
   /**
@@ -356,7 +357,7 @@ export class ServerPool {
       isReachable && (expectsRelease || (isTooManyConnections(error) && !shouldFailFast));
     if (this.#isRefused) return;
     const all = this.#waiting.all();
-    for (const borrower of all) this.#waiting.remove(borrower);
+    for (const borrower of all) this.#endWait(borrower, now);
     for (const borrower of all) borrower.refused(error);
   }
 
@@ -410,9 +411,11 @@ export class ServerPool {
     return first;
   }
 
-  #endWait(waiter: Borrower, now: number): void {
-    this.waitedMs += now - (this.#waiting.sinceOf(waiter) ?? now);
+  #endWait(waiter: Borrower, now: number, isTimeout = false): void {
+    const since = this.#waiting.sinceOf(waiter);
+    if (since === undefined) return;
     this.#waiting.remove(waiter);
+    this.#deps.onWaitEnded?.(now - since, isTimeout);
   }
 
   #isExcess(server: ServerConnection): boolean {
@@ -515,7 +518,7 @@ export class ServerPool {
     while (limits.waitMs > 0) {
       const { first: borrower, since = now } = this.#waiting;
       if (borrower === undefined || now - since < limits.waitMs) break;
-      this.#endWait(borrower, now);
+      this.#endWait(borrower, now, true);
       this.timeouts++;
       const cap = this.size < limits.size ? this.#deps.caps?.reachedLimit(this) : undefined;
       borrower.refused(acquireTimeout(limits, cap));
@@ -553,7 +556,7 @@ export class ServerPool {
   refuseOneHolder(): boolean {
     const borrower = this.#waiting.all().findLast((each) => each.holdsOther);
     if (borrower === undefined) return false;
-    this.#waiting.remove(borrower);
+    this.#endWait(borrower, this.now);
     borrower.refused(deadlock(this.#deps.caps?.reachedLimit(this)));
     return true;
   }

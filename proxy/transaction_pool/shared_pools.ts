@@ -7,7 +7,6 @@ import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { processViewOf } from "../backend/process_view.ts";
-import { add, TRAFFIC } from "../stats/counter_arrays.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
 import { CodeSummaries } from "./code/code_summaries.ts";
 import { ImplicitCode } from "./code/implicit_code.ts";
@@ -115,7 +114,9 @@ export class SharedPools {
       database: pools.name,
       user: pools.user,
       clients: pools.clientCount,
+      size: pools.totalSize,
       inUse: pool.leasedCount,
+      pinned: pool.borrowers.filter(({ isPinned }) => isPinned).length,
       idle: pool.idleCount,
       waiting: pool.waitingCount,
       longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
@@ -137,12 +138,12 @@ export class SharedPools {
 
   tick(): void {
     const { state, config } = this.#engine;
+    const now = this.#engine.clock();
     for (const { pools, pool } of this.all()) {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
       pool.listenConnections.tick(state, config);
-      if (pool.waitedMs > 0) add(this.#engine.meters.of(pools.name), TRAFFIC.waitMs, pool.waitedMs);
-      pool.waitedMs = 0;
+      if (pool.leasedCount > 0) for (const server of pool.connections()) server.acquiredAt(now);
     }
     const unused = new Set(this.#implicitCode.keys());
     for (const [key, pools] of this.#all) {

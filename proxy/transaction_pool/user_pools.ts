@@ -171,6 +171,10 @@ export class UserPools {
     return this.#config;
   }
 
+  get totalSize(): number {
+    return this.#currentConfig.totalSize;
+  }
+
   get #limits(): PoolLimits {
     const { limits } = this.#currentConfig;
     return this.#isTemplate ? templateLimits(limits, this.clientCount) : limits;
@@ -180,7 +184,14 @@ export class UserPools {
     let pool = this.#pools[node];
     if (pool === undefined) {
       const deps = this.#deps;
+      const { meters, server } = deps.engine;
+      const id = { server: server?.key, node, database: this.name, user: this.user };
+      const countWait = meters.waitCounterOf(id);
       pool = new ServerPool({
+        onWaitEnded: (ms, isTimeout) => {
+          meters.waits.add(ms / 1000);
+          countWait(ms, isTimeout);
+        },
         limits: () => this.#limits,
         clock: () => deps.engine.steadyClock(),
         caps: deps.caps,

@@ -35,9 +35,10 @@ export class WaitQueue<T extends Waiter> {
     return this.#waiters[this.#head + offset];
   }
 
-  /** Enqueue time of a queued waiter. */
-  sinceOf({ position = -1 }: T): number | undefined {
-    return this.#times[position - this.#dropped];
+  /** Enqueue time; undefined if the waiter is not queued. */
+  sinceOf(waiter: T): number | undefined {
+    const at = (waiter.position ?? -1) - this.#dropped;
+    return at >= 0 && this.#waiters[at] === waiter ? this.#times[at] : undefined;
   }
 
   all(): T[] {

@@ -61,10 +61,18 @@ export function activityOf({ loginFailures, meters, loginDelays }: Engine): numb
   return total;
 }
 
-const timesOf = ({ requests, overhead, waits, databases, perSecond }: TimesView): TimesView => ({
+const timesOf = ({
+  requests,
+  overhead,
+  waits,
+  poolWaits,
+  databases,
+  perSecond,
+}: TimesView): TimesView => ({
   requests: histogramOf(requests),
   overhead: histogramOf(overhead),
   waits: histogramOf(waits),
+  poolWaits,
   databases,
   perSecond,
 });

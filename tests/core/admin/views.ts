@@ -128,6 +128,7 @@ export const view: AdminView = {
     overhead: never,
     waits: never,
     databases: new Map(),
+    poolWaits: new Map(),
     perSecond: new Map(),
   }),
   gate: { isPaused: () => false, isDisabled: () => false, named: [] },
