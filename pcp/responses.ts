@@ -1,5 +1,7 @@
 /** Builds PCP responses about nodes, processes, health checks and settings. */
 
+import { pinsOf, poolUsageOf } from "../core/admin/pool_usage.ts";
+import { readRoutesOf } from "../core/admin/read_routes.ts";
 import { healthCheckStatsById } from "../core/admin/show_nodes.ts";
 import { showPoolPools } from "../core/admin/show_processes.ts";
 import { showPoolStatus } from "../core/admin/show_status.ts";
@@ -8,7 +10,12 @@ import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
 import { productVersion } from "../core/base/version.ts";
 import { PcpError } from "../core/pcp/frame.ts";
-import { CACHE_TAG, type OverviewShared, SHARED_TAG } from "../core/pcp/overview.ts";
+import {
+  CACHE_TAG,
+  type OverviewShared,
+  SHARED_TAG,
+  type StatusDetails,
+} from "../core/pcp/overview.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { requireInteger } from "../core/pcp/request.ts";
@@ -108,19 +115,28 @@ export const poolStatus = (view: AdminView): Frames =>
 /**
  * An extension to Pgpool-II's protocol: the version, start time, and recent events as (time, node,
  * text) triples. The query cache adds a triple with node `cache` and JSON text. Transaction pooling
- * adds a similar one.
+ * adds a similar one. A final field, which older clients ignore, has `StatusDetails` as JSON.
  */
 export function status(services: PcpServices): Frames {
   const view = services.view();
   const { startedAt, cluster } = view;
   const cache = view.cache();
   const seconds = (ms: number) => String(Math.floor(ms / 1000));
-  const events = services
-    .events()
-    .flatMap(({ at, node, text }) => [seconds(at), node === undefined ? "" : String(node), text]);
+  const history = services.events();
+  const events = history.flatMap(({ at, node, text }) => [
+    seconds(at),
+    node === undefined ? "" : String(node),
+    text,
+  ]);
   const stats = [...taggedJson(CACHE_TAG, cache), ...taggedJson(SHARED_TAG, poolingStats(view))];
   const fields = [productVersion, seconds(startedAt), cluster.mode, ...events, ...stats];
-  return [encodeTexts("s", fields)];
+  const details: StatusDetails = {
+    pools: poolUsageOf(view, Date.now()),
+    pins: pinsOf(view),
+    reads: readRoutesOf(view),
+    causes: history.map(({ cause }) => cause ?? null),
+  };
+  return [encodeTexts("s", [...fields, JSON.stringify(details)])];
 }
 
 const taggedJson = (mark: string, stats: object | undefined): readonly string[] =>

@@ -31,6 +31,7 @@ import {
   withCachedPassword,
 } from "./connect.ts";
 import { reportFailure } from "./pcp.ts";
+import { pinLines, poolTable, printable, readLines } from "./status_usage.ts";
 
 const { json, help } = reportFlags;
 const statusFlags = {
@@ -175,6 +176,7 @@ export function screenText(overview: Overview, screen: Pick<Screen, "now" | "col
   const sections = [
     `${header}    ${formatTime(now)}`,
     nodeTable(overview.nodes, screen.colors),
+    ...(overview.pools.length === 0 ? [] : [poolTable(overview)]),
     [
       `sessions   ${sessions.busy} of ${sessions.places}${listed(activities)}`,
       ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
@@ -186,6 +188,8 @@ export function screenText(overview: Overview, screen: Pick<Screen, "now" | "col
             `pool       session mode: ${pool.inUse} in use, ${pool.used - pool.inUse} idle, limit ${pool.places}`,
           ]),
       ...(shared ? [transactionPoolLine(shared)] : []),
+      ...pinLines(overview),
+      ...readLines(overview),
       ...(overview.cache === undefined ? [] : [cacheLine(overview.cache)]),
     ].join("\n"),
     ...(server === undefined ? [] : [eventLines(overview)]),
@@ -206,18 +210,16 @@ function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCa
   return `cache      ${entries} results in ${bytes(size)}, hit ratio ${ratio} % of ${lookups} reads, ${invalidatedCount} invalidated`;
 }
 
-/** Prevents terminal escape injection through user and database names. */
-const printable = (name: string): string => name.replace(/\p{Cc}/gu, "?");
-
 const listed = (parts: readonly string[]): string =>
   parts.length === 0 ? "" : `: ${parts.join(", ")}`;
 
 function eventLines({ events }: Overview): string {
   if (events.length === 0) return "no events since startup";
   const latest = events.slice(-EVENTS_SHOWN).reverse();
-  return ["last events", ...latest.map(({ at, text }) => `${formatTime(at * 1000)}  ${text}`)].join(
-    "\n",
-  );
+  const lines = latest.map(({ at, text, cause }) => {
+    return `${formatTime(at * 1000)}  ${text}${cause === undefined ? "" : ` (${printable(cause)})`}`;
+  });
+  return ["last events", ...lines].join("\n");
 }
 
 const nodeColumns = [

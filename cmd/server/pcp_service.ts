@@ -124,7 +124,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     log,
   } = deps;
   const history = new EventHistory(cluster.state);
-  cluster.subscribe((state) => history.record(state, Date.now()));
+  cluster.subscribe((state, cause) => history.record(state, Date.now(), cause));
   return {
     refresh: () => clients.refresh(),
     view: () => clients.view(),

@@ -66,8 +66,8 @@ export class EventHistory {
   }
 
   /** Records the differences from the previous state. */
-  record(state: ClusterState, at: number): void {
-    const events = eventsBetween(this.#state, state, at);
+  record(state: ClusterState, at: number, cause?: string): void {
+    const events = eventsBetween(this.#state, state, at).map((event) => ({ ...event, cause }));
     const { lost } = changeOf(this.#state, state);
     const previous = this.#lastPrimary;
     this.#lastPrimary = state.primary ?? previous;

@@ -7,7 +7,8 @@ import type { ClusterChanges } from "./events.ts";
 import type { Labels, Metric, Sample } from "./metric.ts";
 import { exporterMetrics } from "./metrics_exporter.ts";
 import { type WatchdogMetricsInfo, watchdogMetrics } from "./metrics_watchdog.ts";
-import type { AdminView, Histogram } from "./view.ts";
+import { pinsOf, poolUsageOf } from "./pool_usage.ts";
+import type { AdminView, Histogram, PoolId } from "./view.ts";
 
 export type ProcessInfo = {
   /** Milliseconds since the epoch. */
@@ -23,12 +24,14 @@ export type ProcessInfo = {
 
 export function metricsOf(view: AdminView, info: ProcessInfo): readonly Metric[] {
   const processes = view.processes();
-  const snapshot = { ...view, processes: () => processes };
+  const pooled = view.pooledClients();
+  const snapshot = { ...view, processes: () => processes, pooledClients: () => pooled };
   return [
     ...exporterMetrics(snapshot),
     ...clientMetrics(snapshot, info.now),
     ...timeMetrics(snapshot),
     connectionMetric(snapshot),
+    ...poolMetrics(snapshot, info.now),
     ...nodeMetrics(snapshot),
     ...cacheMetrics(snapshot),
     ...(info.watchdog === undefined ? [] : watchdogMetrics(info.watchdog)),
@@ -126,7 +129,11 @@ function timeMetrics(view: AdminView): readonly Metric[] {
   return [
     histogram("pgpool_request_seconds", "Request latency", requests),
     histogram("pgpool_request_own_seconds", "Request processing time in pgpool", overhead),
-    histogram("pgpool_client_wait_seconds", "Time spent waiting for a client slot", waits),
+    histogram(
+      "pgpool_client_wait_seconds",
+      "Time spent waiting for a client slot or a pooled connection",
+      waits,
+    ),
     counter(
       "pgpool_queries_total",
       "Client queries",
@@ -173,6 +180,50 @@ function connectionMetric(view: AdminView): Metric {
     ].filter(({ value }) => value > 0),
   );
   return gauge("pgpool_server_connections", "Connections to servers", samples);
+}
+
+function poolMetrics(view: AdminView, now: number): readonly Metric[] {
+  const byPool = <K extends string>(pools: readonly (PoolId & Record<K, number>)[], key: K) =>
+    pools.map((pool): Sample => {
+      const { database, user, server, node } = pool;
+      return { labels: { database, user, node: server ?? node ?? "all" }, value: pool[key] };
+    });
+  // A client that waits for a slot is not authenticated, so its names must not become labels.
+  const shared = poolUsageOf(view, now).filter(({ node }) => node !== undefined);
+  const totals = [...view.times().poolWaits.values()];
+  return [
+    gauge("pgpool_pool_size", "Pool size, without the reserve", byPool(shared, "size")),
+    gauge(
+      "pgpool_pool_pinned_connections",
+      "Connections held by pinned clients",
+      byPool(shared, "pinned"),
+    ),
+    gauge(
+      "pgpool_pool_waiting_clients",
+      "Clients waiting for a pooled connection",
+      byPool(shared, "waiting"),
+    ),
+    counter(
+      "pgpool_pool_waits_total",
+      "Waits for a pooled connection, or for a client slot (node: all)",
+      byPool(totals, "waits"),
+    ),
+    counter(
+      "pgpool_pool_wait_seconds_total",
+      "Time spent waiting for a pooled connection or a client slot",
+      byPool(totals, "waitSeconds"),
+    ),
+    counter(
+      "pgpool_pool_timeouts_total",
+      "Waits that exceeded query_wait_timeout",
+      byPool(totals, "timeouts"),
+    ),
+    gauge(
+      "pgpool_clients_pinned",
+      "Pinned clients by reason",
+      pinsOf(view).map(({ reason, clients }) => ({ labels: { reason }, value: clients })),
+    ),
+  ];
 }
 
 function nodeMetrics(view: AdminView): readonly Metric[] {

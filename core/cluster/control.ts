@@ -28,7 +28,7 @@ export interface ClusterControl {
   healthOf(node: NodeId): NodeHealth;
   /** These resolve once the command is executed or refused. They never reject. */
   detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<AdminResult>;
-  attachNode(node: NodeId): Promise<AdminResult>;
+  attachNode(node: NodeId, cause?: string): Promise<AdminResult>;
   promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult>;
   /**
    * Resolves once no transition is in progress. Requests are queued until `release`; only the lock

@@ -50,3 +50,28 @@ export type FailoverRequest =
    * primary.
    */
   | { readonly kind: "find"; readonly lost: NodeId | undefined };
+
+export const OPERATOR_COMMAND = "operator command";
+
+/** The cause that events show, unless the sender of the request gives one. */
+export function causeOf(request: FailoverRequest): string {
+  switch (request.kind) {
+    case "detach":
+    case "quarantine":
+      return request.why;
+    case "attach":
+    case "restore":
+      return "the server is available again";
+    case "promote":
+    case "switchover":
+      return OPERATOR_COMMAND;
+    case "adopt":
+      return "status received from another pgpool";
+    case "resume":
+      return "resumed the failover of the previous watchdog leader";
+    case "succeed":
+      return "server roles changed outside pgpool";
+    case "find":
+      return "search for the primary";
+  }
+}

@@ -6,7 +6,7 @@
 import { z } from "zod";
 import { type NodeRecord, type ProcessRecord, roleNames, statusName } from "./records.ts";
 
-export type Overview = {
+export type Overview = Omit<StatusDetails, "causes"> & {
   /** Undefined for Pgpool-II. */
   readonly server:
     | { readonly version: string; readonly startedAt: number; readonly mode: string }
@@ -88,11 +88,38 @@ const cacheStatistics = z
 
 export type OverviewCache = Readonly<z.infer<typeof cacheStatistics>>;
 
+const listOf = <T extends z.ZodType>(item: T) => z.array(item).readonly().catch([]);
+
+/** See `PoolUsage`, `PinCount` and `ReadRoutes`. Empty for Pgpool-II and older releases. */
+const statusDetails = z.object({
+  pools: listOf(
+    z.object({
+      ...{ database: z.string(), user: z.string() },
+      ...{ node: z.number().optional(), server: z.string().optional() },
+      ...{ size: count, inUse: count, idle: count, pinned: count, waiting: count },
+      ...{ longestWaitSeconds: count, waits: count, waitSeconds: count, timeouts: count },
+    }),
+  ),
+  pins: listOf(z.object({ reason: z.string(), clients: count })),
+  reads: z
+    .object({
+      standby: count,
+      primary: count,
+      reasons: listOf(z.object({ reason: z.string(), count, text: z.string() })),
+    })
+    .optional(),
+  /** One for each event. */
+  causes: listOf(z.string().nullable()),
+});
+
+export type StatusDetails = Readonly<z.infer<typeof statusDetails>>;
+
 /** `at` is in seconds since the epoch. */
 type OverviewEvent = {
   readonly at: number;
   readonly node: number | undefined;
   readonly text: string;
+  readonly cause?: string | undefined;
 };
 
 /** `own` is the response to the pgpool-specific status request; undefined for Pgpool-II. */
@@ -106,6 +133,8 @@ export function overviewOf(
   const used = [...sets.values()].filter(isUsed);
   const [version = "", startedAt = "", mode = "", ...events] = own ?? [];
   const shared = sharedStats.optional().parse(taggedJson(events, SHARED_TAG));
+  const details = events.length % 3 === 1 ? events.pop() : undefined;
+  const { pools, pins, reads, causes } = statusDetails.parse(JSON.parse(details ?? "{}"));
   return {
     server: own && { version, startedAt: Number(startedAt), mode },
     nodes: nodes.map((node, id) => overviewNode(node, id, processes, shared?.nodes[id])),
@@ -113,7 +142,11 @@ export function overviewOf(
     pool: { places: sets.size, used: used.length, inUse: used.filter(isConnected).length },
     shared,
     cache: cacheStatistics.optional().parse(taggedJson(events, CACHE_TAG)),
-    events: eventsOf(events),
+    events: eventsOf(events).map((event, at) => ({ ...event, cause: causes[at] ?? undefined })),
+    // --json prints undefined keys as null, and omits missing ones.
+    pools: pools.map((pool) => ({ ...pool, node: pool.node, server: pool.server })),
+    pins,
+    reads,
   };
 }
 

@@ -136,3 +136,7 @@ export const routeReasons = Object.keys(REASON_TEXTS) as readonly (RouteReason |
 export const REASON_INDEX = Object.fromEntries(
   routeReasons.map((reason, index) => [reason, index]),
 ) as { readonly [R in RouteReason | ProxyReason]: number };
+
+/** Whether nothing in the statement or its transaction requires the primary. */
+export const isBalanced = (why: RouteReason): boolean =>
+  why === "load_balanced" || why === "primary_selected" || why === "no_standby";

@@ -25,7 +25,7 @@ import type {
   TransitionLock,
   WatchdogPeers,
 } from "../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
+import { type FailoverRequest, OPERATOR_COMMAND } from "../../core/cluster/failover_request.ts";
 import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
 import { staleReason } from "../../core/cluster/refusals.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
@@ -42,7 +42,7 @@ import {
 } from "../backend/connection.ts";
 import type { DisconnectKind, EngineControl } from "../backend/engine_control.ts";
 import { runCommand } from "./command.ts";
-import { Controller, type StatusStore } from "./controller.ts";
+import { Controller, type StatusStore, type Subscriber } from "./controller.ts";
 import { Failover } from "./failover.ts";
 import { HealthChecks, type ProbeResult } from "./health_check.ts";
 import { StreamingCheck, srCheckLogin } from "./probes.ts";
@@ -169,12 +169,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
       after,
       log: healthLog,
       attempt: (node, timeoutMs, signal) => this.#probe(node, timeoutMs, signal),
-      detach: (node, why, switchover) => this.#detach(node, why, switchover),
+      detach: (node, why, switchover) => this.#detach(node, "health check failed", why, switchover),
       attach: (node, restore) => {
         // the node may have missed a write, so an operator has to decide
         if (restore && replicates(this.state)) return;
         const request = { kind: restore ? "restore" : "attach", node } as const;
-        void this.#failover.request(request, { confirmed: true });
+        const cause = restore ? "health check succeeded" : "auto_failback";
+        void this.#failover.request(request, { confirmed: true, cause });
       },
     });
     this.#reattacher = new Reattacher({
@@ -218,7 +219,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /** Called with every subsequent snapshot. */
-  subscribe(subscriber: (state: ClusterState) => void): void {
+  subscribe(subscriber: Subscriber): void {
     this.#controller.subscribe(subscriber);
   }
 
@@ -270,12 +271,12 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   /** Called after a reload, once `deps.config()` returns the new configuration. */
-  reconfigured(): void {
+  reconfigured(cause = "configuration reload"): void {
     const config = this.#options.deps.config();
     const moved = movedServer(this.#config, config);
     this.#config = config;
     if (moved !== undefined) this.#replaceServer(moved);
-    this.#controller.reconfigure(config.backends);
+    this.#controller.reconfigure(config.backends, cause);
     this.#streaming.clusterChanged();
     this.#health.check(this.state.nodes.map(({ id }) => id));
   }
@@ -301,10 +302,11 @@ export class ControlPlane implements ClusterControl, EngineControl {
     while (this.state.primary === node && isUsed() && !signal.aborted)
       await sleep(SUCCESSOR_POLL_MS, signal);
     if (!isUsed() || signal.aborted) return;
-    const { kind } = await this.detachNode(node, { gracefully: true });
+    const cause = "cluster_source no longer lists the server";
+    const { kind } = await this.detachNode(node, { gracefully: true, cause });
     if (kind !== "refused") return;
     if (this.state.primary === node) await this.removeNode(node);
-    else await this.detachNode(node, { gracefully: false });
+    else await this.detachNode(node, { gracefully: false, cause });
   }
 
   /** Applies the leader and replication lags reported by Patroni. */
@@ -336,7 +338,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   suspect(node: NodeId, why: string): void {
     this.#health.markUnreachable(node);
     this.#checkSoon(node);
-    this.#detach(node, why);
+    this.#detach(node, "connection failed", why);
   }
 
   /** No vote is needed, since only this pgpool saw the mismatched responses. */
@@ -384,15 +386,21 @@ export class ControlPlane implements ClusterControl, EngineControl {
         result = await this.#probe(node, timeoutMs, signal);
       }
       if (result.kind === "failed" && !signal.aborted) {
-        this.#detach(node, `${why}; then: ${result.why}`);
+        this.#detach(node, "connection lost", `${why}; then: ${result.why}`);
       }
     } finally {
       this.#suspected.delete(node);
     }
   }
 
-  #detach(node: NodeId, why: string, switchover = node !== this.state.primary): void {
-    void this.#failover.request({ kind: "detach", nodes: [node], why }, { switchover });
+  #detach(
+    node: NodeId,
+    failure: string,
+    why: string,
+    switchover = node !== this.state.primary,
+  ): void {
+    const cause = `${failure}: ${why}`;
+    void this.#failover.request({ kind: "detach", nodes: [node], why }, { switchover, cause });
   }
 
   /**
@@ -406,8 +414,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
   // ---------------------------------------------------------------- watchdog requests
 
   /** Executes a request without a vote. */
-  async execute(request: FailoverRequest): Promise<AdminResult> {
-    return await this.#failover.request(request, { decided: true });
+  async execute(request: FailoverRequest, cause?: string): Promise<AdminResult> {
+    return await this.#failover.request(request, { decided: true, cause });
   }
 
   /**
@@ -424,13 +432,16 @@ export class ControlPlane implements ClusterControl, EngineControl {
 
   // ---------------------------------------------------------------- admin commands
 
-  async detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<AdminResult> {
+  async detachNode(
+    node: NodeId,
+    options: { readonly gracefully: boolean; readonly cause?: string },
+  ): Promise<AdminResult> {
     const why = "requested by an administrator";
     const request = { kind: "detach", nodes: [node], why, byOperator: true } as const;
-    return await this.#runAdminCommand(request, options.gracefully);
+    return await this.#runAdminCommand(request, options.gracefully, options.cause);
   }
 
-  async attachNode(node: NodeId): Promise<AdminResult> {
+  async attachNode(node: NodeId, cause?: string): Promise<AdminResult> {
     const others = this.state.nodes.some((each) => isLive(each) && each.id !== node);
     if (replicates(this.state) && others) {
       const message = `node ${node} is attached without recovery and may be missing writes`;
@@ -438,7 +449,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       this.#options.log.write("WARNING", message, { hint });
     }
     this.#streaming.allowAsPrimary(node);
-    return await this.#runAdminCommand({ kind: "attach", node }, false);
+    return await this.#runAdminCommand({ kind: "attach", node }, false, cause);
   }
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {
@@ -486,9 +497,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return await this.#failover.lockTransitions();
   }
 
-  async #runAdminCommand(request: FailoverRequest, gracefully: boolean): Promise<AdminResult> {
+  async #runAdminCommand(
+    request: FailoverRequest,
+    gracefully: boolean,
+    cause = OPERATOR_COMMAND,
+  ): Promise<AdminResult> {
     const switchover = request.kind === "detach";
-    const details = { confirmed: true, isAwaited: true, switchover, gracefully };
+    const details = { confirmed: true, isAwaited: true, switchover, gracefully, cause };
     if (!gracefully) return await this.#failover.request(request, details);
     const refusal = this.#failover.refusalOf(request);
     if (refusal !== undefined) return { kind: "refused", why: refusal };

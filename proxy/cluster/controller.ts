@@ -48,6 +48,9 @@ export type NodeReport = Pick<
   | "walPosition"
 >;
 
+/** `cause` explains a change of a node status or of the primary to operators. */
+export type Subscriber = (state: ClusterState, cause?: string) => void;
+
 /** Retry delay after a failed write of pgpool_status. */
 const RETRY_MS = 1000;
 
@@ -56,7 +59,7 @@ export class Controller {
   readonly #clock: Clock;
   readonly #store: StatusStore;
   readonly #areAwaited: boolean;
-  readonly #subscribers: ((state: ClusterState) => void)[] = [];
+  readonly #subscribers: Subscriber[] = [];
   #state: ClusterState;
   #retry: ReturnType<typeof setTimeout> | undefined;
 
@@ -83,7 +86,7 @@ export class Controller {
   }
 
   /** Called with every subsequent snapshot. */
-  subscribe(subscriber: (state: ClusterState) => void): void {
+  subscribe(subscriber: Subscriber): void {
     this.#subscribers.push(subscriber);
   }
 
@@ -136,24 +139,27 @@ export class Controller {
     const isDown = status === "down";
     const isAwaited = isDown && this.#areAwaited;
     const change = { status, isRetired: isDown && !isAwaited, isAwaited };
-    this.#publish(withNode(this.#state, id, change, this.#clock()));
+    this.#publish(withNode(this.#state, id, change, this.#clock()), "read from pgpool_status");
   }
 
   /** Marks a node `up` on its first connection. */
   connected(id: NodeId): void {
-    if (this.#state.nodes[id]?.status === "waiting") this.#setStatus(id, "up");
+    if (this.#state.nodes[id]?.status === "waiting") this.#setStatus(id, "up", "first connection");
   }
 
   /** Applies a transition's changes atomically. */
-  change({
-    statuses,
-    byOperator,
-    awaited,
-    primary,
-    lostPrimary,
-    quarantinedPrimary,
-    ongoing,
-  }: StateChange): void {
+  change(
+    {
+      statuses,
+      byOperator,
+      awaited,
+      primary,
+      lostPrimary,
+      quarantinedPrimary,
+      ongoing,
+    }: StateChange,
+    cause?: string,
+  ): void {
     const now = this.#clock();
     let nodes = this.#state.nodes;
     for (const [id, status] of statuses ?? []) {
@@ -163,15 +169,18 @@ export class Controller {
       nodes = withNode({ ...this.#state, nodes }, id, change, now).nodes;
     }
     const base = primary === undefined ? this.#state : withPrimary(this.#state, primary.is);
-    this.#publish({
-      ...base,
-      version: this.#state.version + 1,
-      nodes,
-      ...(lostPrimary !== undefined && { lostPrimary }),
-      quarantinedPrimary:
-        quarantinedPrimary === undefined ? this.#state.quarantinedPrimary : quarantinedPrimary.is,
-      ongoing: ongoing === undefined ? this.#state.ongoing : ongoing.is,
-    });
+    this.#publish(
+      {
+        ...base,
+        version: this.#state.version + 1,
+        nodes,
+        ...(lostPrimary !== undefined && { lostPrimary }),
+        quarantinedPrimary:
+          quarantinedPrimary === undefined ? this.#state.quarantinedPrimary : quarantinedPrimary.is,
+        ongoing: ongoing === undefined ? this.#state.ongoing : ongoing.is,
+      },
+      cause,
+    );
   }
 
   /** Called when the primary search ends. The main node is then used instead. */
@@ -182,7 +191,7 @@ export class Controller {
   }
 
   setPrimary(id: NodeId | undefined): void {
-    this.#publish(withPrimary(this.#state, id));
+    this.#publish(withPrimary(this.#state, id), "streaming replication check");
   }
 
   /** Applies the results of a check. A new snapshot is published only after a change. */
@@ -197,17 +206,20 @@ export class Controller {
   /** The only node has a new address. It is usable at once, even if the old server was down. */
   replaceServer(backend: BackendConfig): void {
     const { version, mode, nodes, ongoing } = this.#state;
-    this.#publish({
-      version: version + 1,
-      mode,
-      nodes: nodes.with(backend.id, initialNode(backend, mode, this.#clock())),
-      primary: hasPrimary(this.#state) ? backend.id : undefined,
-      ongoing,
-    });
+    this.#publish(
+      {
+        version: version + 1,
+        mode,
+        nodes: nodes.with(backend.id, initialNode(backend, mode, this.#clock())),
+        primary: hasPrimary(this.#state) ? backend.id : undefined,
+        ongoing,
+      },
+      "a reload changed the server address",
+    );
   }
 
   /** New weights, addresses and nodes; a new server starts down. */
-  reconfigure(backends: readonly BackendConfig[]): void {
+  reconfigure(backends: readonly BackendConfig[], cause?: string): void {
     const now = this.#clock();
     const nodes = backends.map((backend): BackendNode => {
       const node = this.#state.nodes[backend.id];
@@ -223,7 +235,7 @@ export class Controller {
     const primaryNode = primary === undefined ? undefined : nodes[primary];
     const isPrimaryLive = primaryNode !== undefined && isLive(primaryNode);
     const base = isPrimaryLive ? this.#state : withPrimary(this.#state, undefined);
-    this.#publish({ ...base, version: this.#state.version + 1, nodes });
+    this.#publish({ ...base, version: this.#state.version + 1, nodes }, cause);
     this.saveStatus();
   }
 
@@ -238,15 +250,15 @@ export class Controller {
     } as const;
   }
 
-  #setStatus(id: NodeId, status: NodeStatus): void {
-    this.#publish(withNode(this.#state, id, { status }, this.#clock()));
+  #setStatus(id: NodeId, status: NodeStatus, cause: string): void {
+    this.#publish(withNode(this.#state, id, { status }, this.#clock()), cause);
     this.saveStatus();
   }
 
-  #publish(state: ClusterState): void {
+  #publish(state: ClusterState, cause?: string): void {
     if (state === this.#state) return;
     this.#state = state;
-    for (const subscriber of this.#subscribers) subscriber(state);
+    for (const subscriber of this.#subscribers) subscriber(state, cause);
   }
 
   /** Writes pgpool_status. When all nodes are down the file stays as it is, since it would be useless. */

@@ -20,7 +20,7 @@ import {
   type FollowCommand,
   type LostPrimary,
 } from "../../core/cluster/failover.ts";
-import type { FailoverRequest } from "../../core/cluster/failover_request.ts";
+import { causeOf, type FailoverRequest } from "../../core/cluster/failover_request.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
 import { isSameRequest, mayUndo, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
 import type { Controller } from "./controller.ts";
@@ -56,6 +56,8 @@ export type FailoverPorts = {
 export type RequestOptions = Partial<RequestDetails> & {
   /** No vote is needed, or there was one already. */
   readonly decided?: boolean;
+  /** Overrides `causeOf` in events. */
+  readonly cause?: string | undefined;
 };
 
 /** Same limit as in Pgpool-II. */
@@ -83,6 +85,7 @@ const IS_CLUSTER_WIDE: { readonly [K in FailoverRequest["kind"]]: boolean } = {
 
 type QueuedRequest = {
   readonly request: FailoverRequest;
+  readonly cause: string | undefined;
   /** Identifies the leader term in which the request was accepted. */
   readonly leaderSince: number | undefined;
   readonly done: Promise<AdminResult>;
@@ -139,7 +142,7 @@ export class Failover {
     const last = this.#queue.findLast((item) => isSame(item) || mayUndo(item.request, approved));
     if (last !== undefined && isSame(last)) return await last.done;
     if (this.#queue.length >= QUEUE_MAX) return refused("too many failover requests are waiting");
-    return await this.#enqueue(approved);
+    return await this.#enqueue(approved, options.cause);
   }
 
   /**
@@ -175,7 +178,7 @@ export class Failover {
         const refusal = this.refusalOf(request);
         if (refusal !== undefined) return refused(refusal);
         const agreed = await this.#getConsensus(request, { confirmed: true });
-        return "done" in agreed ? agreed.done : await this.#execute(agreed);
+        return "done" in agreed ? agreed.done : await this.#execute(agreed, "online recovery");
       },
       release: () => {
         if (!held) return;
@@ -233,12 +236,12 @@ export class Failover {
     }
   }
 
-  #enqueue(request: FailoverRequest): Promise<AdminResult> {
+  #enqueue(request: FailoverRequest, cause: string | undefined): Promise<AdminResult> {
     if (request.kind !== "adopt" && request.kind !== "succeed") {
       this.#ports.log.write("LOG", `received ${describeRequest(request, this.#ports.pid)}`);
     }
     const { promise: done, resolve: settle } = Promise.withResolvers<AdminResult>();
-    const item = { request, leaderSince: this.#ports.leaderSince(), done, settle };
+    const item = { request, cause, leaderSince: this.#ports.leaderSince(), done, settle };
     this.#queue.push(item);
     this.#interrupt.abort(); // the primary search resumes after this request
     this.#runNext();
@@ -278,7 +281,7 @@ export class Failover {
   }
 
   async #begin(item: QueuedRequest): Promise<AdminResult> {
-    if (this.#isValid(item)) return await this.#execute(item.request);
+    if (this.#isValid(item)) return await this.#execute(item.request, item.cause);
     const { log, pid } = this.#ports;
     log.write("LOG", `${describeRequest(item.request, pid)} is canceled`, { detail: NOT_LEADER });
     return refused(NOT_LEADER);
@@ -291,7 +294,7 @@ export class Failover {
     return !IS_CLUSTER_WIDE[request.kind] || leaderSince === this.#ports.leaderSince();
   }
 
-  async #execute(request: FailoverRequest): Promise<AdminResult> {
+  async #execute(request: FailoverRequest, cause = causeOf(request)): Promise<AdminResult> {
     const { controller, rules } = this.#ports;
     if (request.kind === "adopt") {
       // The leader searches for the new primary.
@@ -302,7 +305,7 @@ export class Failover {
     try {
       const steps = executeTransition(request, controller.state, rules());
       let step = steps.next();
-      while (step.done !== true) step = steps.next(await this.#applyEffect(step.value));
+      while (step.done !== true) step = steps.next(await this.#applyEffect(step.value, cause));
       if (request.kind === "adopt" && request.isSearching !== true) controller.clearLostPrimary();
       return step.value === "done" ? { kind: "done" } : refused(REFUSALS[step.value]);
     } catch (error) {
@@ -315,7 +318,7 @@ export class Failover {
     }
   }
 
-  async #applyEffect(effect: FailoverEffect): Promise<EffectResult> {
+  async #applyEffect(effect: FailoverEffect, cause: string): Promise<EffectResult> {
     const { controller, log } = this.#ports;
     let primary: NodeId | undefined;
     switch (effect.kind) {
@@ -323,7 +326,7 @@ export class Failover {
         log.write(effect.severity, effect.message, { detail: effect.detail });
         break;
       case "change":
-        controller.change(effect);
+        controller.change(effect, cause);
         break;
       case "record":
         controller.saveStatus();

@@ -141,7 +141,7 @@ export class OnlineRecovery {
       const detail = `node ${plan.source}, from which it was copied, is not the primary any more`;
       throw new RecoveryFailed("process recovery request failed", detail);
     }
-    const result = await control.attachNode(plan.node);
+    const result = await control.attachNode(plan.node, "online recovery");
     if (result.kind === "refused" && !isInUse())
       throw new RecoveryFailed(result.why, result.detail);
   }

@@ -46,7 +46,10 @@ export function rulesFor({ pool }: StartupRequest, rules: RoutingRules): Routing
   if (pool.target === "any") return rules;
   let unbalanced = unbalancedRules.get(rules);
   if (unbalanced === undefined) {
-    unbalanced = routingRules({ ...rules.params, load_balance_mode: false });
+    unbalanced = {
+      ...routingRules({ ...rules.params, load_balance_mode: false }),
+      unbalancedReason: "target_primary",
+    };
     unbalancedRules.set(rules, unbalanced);
   }
   return unbalanced;

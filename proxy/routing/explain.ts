@@ -23,6 +23,7 @@ import type {
   RelationInfo,
 } from "./catalog_lookups.ts";
 import { isWriter } from "./functions.ts";
+import { standbyProblem, unusedStandbys } from "./primary_reads.ts";
 import type { NodesRoute, Route } from "./routes.ts";
 import type { RoutingParams, RoutingRules } from "./rules.ts";
 import { isTraced, type RoutingSession } from "./session_routing.ts";
@@ -148,9 +149,13 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
     case "replicated":
       return `backend_clustering_mode = ${cluster.mode}, ${setting(params, "replicate_select")}`;
     case "target_primary":
+      return "target = primary";
     case "target_standby":
+      return "target = standby";
     case "no_standby":
+      return noStandbyRule(context);
     case "primary_selected":
+      return [loadBalanceRule(context), ...unusedStandbys(session, view)].join("; ");
     case "load_balanced":
       return loadBalanceRule(context);
     case "load_balance_off":
@@ -250,6 +255,14 @@ function loadBalanceRule({ session, view }: ExplainContext): string {
   return `${name}_redirect_preference_list: ${redirect.node}(${redirect.ratio}), ${drawn}`;
 }
 
+function noStandbyRule({ session, view }: ExplainContext): string {
+  const standbyCount = view.cluster.nodes.filter(({ port }) => port !== 0).length - 1;
+  if (standbyCount === 0) return "no standby is configured";
+  const unused = unusedStandbys(session, view);
+  if (unused.length === standbyCount) return unused.join("; ");
+  return "no standby was available when the session selected its load balance node";
+}
+
 function notReadRule(analysis: StatementAnalysis, params: RoutingParams): string {
   if (analysis.readBits === 0) return "kind of statement";
   if (analysis.readBits === READ_WITH_HINT) return "routing hint in a comment";
@@ -306,11 +319,14 @@ function recentWriteRule({ analysis, view }: ExplainContext): string {
   return table === undefined ? what : `${what}; written: ${table.name}`;
 }
 
-function delayRule(session: RoutingSession, { cluster, rules }: RoutingView): string {
+function delayRule(session: RoutingSession, view: RoutingView): string {
+  const { cluster, rules } = view;
   const id = session.loadBalanceNode;
   const node = id === undefined ? undefined : cluster.nodes[id];
   if (node === undefined) return "";
   const { params } = rules;
+  if (node.noLoadBalance || node.isSuperseded)
+    return `node ${id} ${standbyProblem(node, session, view)}`;
   if (node.delay === Number.POSITIVE_INFINITY) return `the delay of node ${id} is not known`;
   return node.delayByTime
     ? `${setting(params, "delay_threshold_by_time")}; node ${id}: ${node.delay / 1_000_000} s`
@@ -352,6 +368,8 @@ const usesFunctionLists = (rules: RoutingRules): boolean =>
 /** Reasons for which these lists are used. */
 const listReasons: ReadonlySet<RouteReason | ProxyReason> = new Set([
   "load_balanced",
+  "primary_selected",
+  "no_standby",
   "not_replayed",
   "other_standby",
   "delayed",

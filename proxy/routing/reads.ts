@@ -16,6 +16,7 @@ import { executedFunctionLookups, functionEffects } from "./executed_functions.t
 import { fallbackStandby } from "./fallback_standby.ts";
 import { callsWriter, isWriter } from "./functions.ts";
 import { mayBroadcastLocalSettings } from "./local_settings.ts";
+import { primaryReadReason } from "./primary_reads.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
@@ -48,7 +49,8 @@ export function decideRead(
     if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");
     node = reselectReadNode(session, view);
   }
-  const visibility = node === primary ? "fresh" : (view.freshness?.of(analysis, node) ?? "fresh");
+  if (node === primary) return rules.routes.one(primary, primaryReadReason(session, view));
+  const visibility = view.freshness?.of(analysis, node) ?? "fresh";
   if (visibility === "fresh") return rules.routes.one(node, "load_balanced");
   if (visibility === "stale") {
     const other = fallbackStandby(node, session, view);
@@ -99,7 +101,7 @@ function primaryReasonFromSession(
 ): RouteReason | undefined {
   const { rules } = view;
   if (session.writing && rules.onWrite === "always") return "wrote_earlier";
-  if (!rules.loadBalance) return "load_balance_off";
+  if (!rules.loadBalance) return rules.unbalancedReason;
   if (!isRead(analysis, rules)) return "not_a_read";
   if (session.protocolMajor < 3) return "old_protocol";
   if (analysis.readsSessionState) return "asks_session";

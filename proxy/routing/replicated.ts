@@ -66,7 +66,7 @@ export function decideReplicated(
     return rules.routes.one(main, "transaction_id");
   }
   if (rules.replicateSelect || writes) return routeToAll(view, "replicated");
-  if (!rules.loadBalance) return rules.routes.one(main, "load_balance_off");
+  if (!rules.loadBalance) return rules.routes.one(main, rules.unbalancedReason);
   const pinReason = mainNodeReason(session, view);
   return pinReason === undefined ? balancedRoute(session, view) : rules.routes.one(main, pinReason);
 }

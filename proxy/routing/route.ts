@@ -40,7 +40,10 @@ export function decideRoute(
   if (isPoolShow(statement)) return rules.routes.showPool;
   switch (cluster.mode) {
     case "raw":
-      return rules.routes.one(primaryOf(cluster), "raw_mode");
+      return rules.routes.one(
+        primaryOf(cluster),
+        cluster.isStandbyView ? "target_standby" : "raw_mode",
+      );
     case "streaming_replication":
     case "logical_replication":
     case "slony":

@@ -40,6 +40,8 @@ export type RoutingParams = Pick<
 
 export type RoutingRules = {
   readonly loadBalance: boolean;
+  /** The route reason of reads while `loadBalance` is false. */
+  readonly unbalancedReason: "load_balance_off" | "target_primary";
   readonly statementLevel: boolean;
   /** Which bit of `StatementAnalysis.readBits` says that a statement is a read. */
   readonly readBit: number;
@@ -85,6 +87,7 @@ export function routingRules(params: RoutingParams): RoutingRules {
   const onWrite = params.disable_load_balance_on_write;
   return {
     loadBalance: params.load_balance_mode,
+    unbalancedReason: "load_balance_off",
     statementLevel: params.statement_level_load_balance,
     readBit: readBitOf(params),
     readOnlyFunctions: readOnlyFunctions.length > 0 ? readOnlyFunctions : undefined,

@@ -422,7 +422,10 @@ export class Watchdog implements WatchdogPeers {
         if (!this.#service.isConfirmedLeader) return;
         const { quorum, quarantined } = this.#service.view;
         for (const id of attachAfterQuorum(quorum, quarantined).nodes) {
-          void cluster.execute({ kind: "restore", node: nodeId(id) });
+          void cluster.execute(
+            { kind: "restore", node: nodeId(id) },
+            "the watchdog ended the quarantine",
+          );
         }
         return;
       }
@@ -435,7 +438,8 @@ export class Watchdog implements WatchdogPeers {
   #onDecision(name: FailoverFunction, nodes: readonly number[], flags: number): void {
     const server = this.#server;
     if (server === undefined) return;
-    for (const request of requestsOf(name, nodes, flags)) void server.cluster.execute(request);
+    for (const request of requestsOf(name, nodes, flags))
+      void server.cluster.execute(request, "requested through the watchdog");
   }
 
   // --- Backends ---

@@ -159,11 +159,9 @@ export class Placement {
   #guess(analysis: StatementAnalysis): readonly NodeLink[] {
     const { nodes, router } = this.#session;
     this.isGuess = true;
-    this.reason = "load_balanced";
-    return this.#inTransaction(
-      analysis,
-      nodes.linksOf([router.loadBalanceNode ?? router.routedPrimary]),
-    );
+    const node = router.loadBalanceNode ?? router.routedPrimary;
+    this.reason = node === router.routedPrimary ? "primary_selected" : "load_balanced";
+    return this.#inTransaction(analysis, nodes.linksOf([node]));
   }
 
   /**

@@ -6,6 +6,7 @@
 import type { Log, Random } from "../../../core/base/ports.ts";
 import { writableSet } from "../../../core/base/shared_empty.ts";
 import { type ClusterState, type NodeId, roleOf } from "../../../core/base/state.ts";
+import { isBalanced } from "../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
@@ -261,7 +262,7 @@ export class SessionRouter extends SqlDecoder {
     }
     // A view's function may create a temporary table, regardless of why the read goes to the
     // primary.
-    if (route.kind === "nodes" && route.why !== "load_balanced" && analysis.readTables.length > 0)
+    if (route.kind === "nodes" && !isBalanced(route.why) && analysis.readTables.length > 0)
       this.catalog.recheckTemporaries();
     if (route.kind !== "lookup") this.lookups.afterDecision();
     // The result may be cached until the next write, which therefore must not take the fast path.

@@ -1,0 +1,48 @@
+/** Explains why load balancing left a read on the primary. */
+
+import { type BackendNode, isLive } from "../../core/base/state.ts";
+import { isLagging, primaryOf, type Reader } from "./balance.ts";
+import type { RoutingView } from "./view.ts";
+
+/** Why the session cannot read from this standby; undefined if it can. */
+export function standbyProblem(
+  node: BackendNode,
+  reader: Reader,
+  { cluster, rules }: RoutingView,
+): string | undefined {
+  if (!isLive(node)) return node.status === "quarantine" ? "is in quarantine" : "is down";
+  if (node.noLoadBalance) return "is excluded from load balancing by cluster_source";
+  if (node.isSuperseded) return "does not follow the current primary";
+  if (isLagging(cluster, rules, node.id))
+    return Number.isFinite(node.delay) ? "exceeds the delay threshold" : "has an unknown delay";
+  if (reader.lostNodes.has(node.id)) return "has no connection for this session";
+  return reader.nodesWithoutSettings.has(node.id) ? "lacks this session's settings" : undefined;
+}
+
+/** Must not depend on the user or application name, since sessions share cached routes. */
+export function primaryReadReason(
+  reader: Reader,
+  view: RoutingView,
+): "no_standby" | "primary_selected" {
+  const { cluster, rules } = view;
+  const primary = primaryOf(cluster);
+  let standbyWeight: number | undefined;
+  for (const node of cluster.nodes)
+    if (node.id !== primary && standbyProblem(node, reader, view) === undefined)
+      standbyWeight = (standbyWeight ?? 0) + node.weight;
+  if (standbyWeight === undefined) return "no_standby";
+  const { user, database, appName } = rules.redirects;
+  if (user.length + database.length + appName.length > 0) return "primary_selected";
+  // A primary with weight 0 was a fallback, which the session has kept.
+  const isFallback = standbyWeight > 0 && cluster.nodes[primary]?.weight === 0;
+  return isFallback ? "no_standby" : "primary_selected";
+}
+
+/** One phrase for each standby that gets none of the session's reads. */
+export const unusedStandbys = (reader: Reader, view: RoutingView): readonly string[] =>
+  view.cluster.nodes.flatMap((node) => {
+    if (node.id === primaryOf(view.cluster) || node.port === 0) return [];
+    const problem = standbyProblem(node, reader, view);
+    if (problem !== undefined) return [`node ${node.id} ${problem}`];
+    return node.weight === 0 ? [`node ${node.id} has weight 0`] : [];
+  });
