@@ -472,7 +472,7 @@ class Server {
         predecessor?.requirePrimary(cluster);
         this.#members?.watch({
           changed: () => {
-            cluster.reconfigured();
+            cluster.reconfigured("cluster_source changed the members");
             clients.reconfigure(this.#config, engine.login, engine.backendDeps);
           },
           leave: (node) => cluster.removeNode(node),

@@ -16,7 +16,7 @@ export type PoolUsage = PoolWaits & {
 export const poolKey = ({ server, node, database, user }: PoolId): string =>
   JSON.stringify([server, node, database, user]);
 
-/** The pools that exist now, the busiest first. */
+/** The pools that exist now, the busiest first. Omits unused ones. */
 export function poolUsageOf(view: AdminView, now: number): readonly PoolUsage[] {
   const { poolWaits } = view.times();
   const rows = new Map<string, { -readonly [K in keyof PoolUsage]: PoolUsage[K] }>();
@@ -45,9 +45,9 @@ export function poolUsageOf(view: AdminView, now: number): readonly PoolUsage[] 
     row.waiting++;
     row.longestWaitSeconds = Math.max(row.longestWaitSeconds, (now - client.since) / 1000);
   }
-  return [...rows.values()].sort(
-    (a, b) => b.waiting - a.waiting || b.inUse / b.size - a.inUse / a.size,
-  );
+  return [...rows.values()]
+    .filter(({ inUse, idle, waiting, waits }) => inUse + idle + waiting + waits > 0)
+    .sort((a, b) => b.waiting - a.waiting || b.inUse / b.size - a.inUse / a.size);
 }
 
 export type PinCount = { readonly reason: string; readonly clients: number };

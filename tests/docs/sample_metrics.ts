@@ -1,6 +1,12 @@
 /** Metrics without samples are omitted, so the reference needs a view with every feature in use. */
 import { metricsOf } from "../../core/admin/metrics.ts";
-import type { AdminView, CacheView, DatabaseTraffic } from "../../core/admin/view.ts";
+import type {
+  AdminView,
+  CacheView,
+  DatabaseTraffic,
+  PooledClientView,
+} from "../../core/admin/view.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { AT, cluster, view } from "../core/admin/views.ts";
 
 const cache: CacheView = {
@@ -28,6 +34,18 @@ const traffic: DatabaseTraffic = {
   waitMs: 0,
 };
 
+const pool = {
+  ...{ node: nodeId(0), database: "app", user: "ann", clients: 1, connections: [] },
+  ...{ size: 1, inUse: 1, pinned: 1, idle: 0, waiting: 0, longestWaitSeconds: 0 },
+  ...{ waits: 0, waitSeconds: 0, timeouts: 0 },
+};
+
+const pinned: PooledClientView = {
+  ...{ pid: 1, database: "app", user: "ann", applicationName: "", host: "", port: "", tls: "" },
+  ...{ connectedAt: AT, lastActivityAt: AT, idleSeconds: 0, mode: "transaction" },
+  ...{ status: "Idle", nodes: [], servers: [], statements: [], pinReason: "LISTEN" },
+};
+
 const fullView: AdminView = {
   ...view,
   cluster: {
@@ -35,7 +53,13 @@ const fullView: AdminView = {
     nodes: cluster.nodes.map((node) => ({ ...node, delayByTime: node.id === 1 })),
   },
   cache: () => cache,
-  times: () => ({ ...view.times(), databases: new Map([["app", traffic]]) }),
+  times: () => ({
+    ...view.times(),
+    databases: new Map([["app", traffic]]),
+    poolWaits: new Map([["app", pool]]),
+  }),
+  serverPools: () => [pool],
+  pooledClients: () => [pinned],
   loginFailures: () => new Map([["28P01", 1]]),
 };
 

@@ -259,7 +259,11 @@ describe("information requests", () => {
     const at = AT / 1000;
     const own = [productVersion, String(at), "streaming_replication"];
     const received = [String(at), "1", "node 1 is down, was up", String(at + 1), "", "no primary"];
-    expect(reply?.texts).toEqual([...own, ...received]);
+    expect(reply?.texts.slice(0, -1)).toEqual([...own, ...received]);
+    expect(JSON.parse(reply?.texts.at(-1) ?? "")).toMatchObject({
+      pools: [{ database: "app", user: "ann", size: 2, inUse: 1 }],
+      causes: [null, null],
+    });
   });
 
   test("watchdog, by number", async () => {

@@ -44,6 +44,7 @@ class Fixture {
   opened = 0;
   /** The servers have no room for this user. */
   refusedUser: string | undefined;
+  readonly meters = new Meters(() => this.now);
   readonly shared: SharedPools;
   readonly #clients: Client[] = [];
   readonly #engine;
@@ -67,7 +68,7 @@ class Fixture {
       config,
       limits: config,
       state: clusterOf([{}, {}]),
-      meters: new Meters(() => this.now),
+      meters: this.meters,
       slowStandbys: { isSlow: () => false },
       gate: { isPaused: () => false },
       accessValidator: { capture: async () => undefined },
@@ -377,4 +378,21 @@ test("a wall clock jump expires no wait or connection", async () => {
   const [view] = fixture.shared.view();
   expect(view).toMatchObject({ connections: [{ openedAt: 3_600_000 }] });
   expect(view?.longestWaitSeconds).toBeCloseTo(0.5, 1);
+});
+
+test("cancelled and timed-out waits are counted once", async () => {
+  const fixture = new Fixture({ default_pool_size: "1", query_wait_timeout: "1" });
+  const [pool] = await fixture.enter("app@shop");
+  fixture.client(pool, 10_000);
+  await fixture.run(1000);
+  const [cancelled, timedOut] = [new Client(pool, 1), new Client(pool, 1)];
+  pool.wait(cancelled);
+  pool.wait(timedOut);
+  await fixture.run(250);
+  pool.cancelWait(cancelled);
+  pool.cancelWait(cancelled);
+  await fixture.run(750);
+  const { poolWaits, waits } = fixture.meters;
+  expect([...poolWaits.values()]).toMatchObject([{ waits: 2, waitSeconds: 1.25, timeouts: 1 }]);
+  expect(waits.sum).toBe(1.25);
 });
