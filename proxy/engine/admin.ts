@@ -109,7 +109,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
         since: wallTime(engine, each.since),
       })),
     times: () => engine.meters,
-    statements: () => [],
+    statements: () => engine.meters.statements.view(),
     gate: engine.gate,
     loginFailures: () => engine.loginFailures,
     loginDelays: () => engine.loginDelays.view(),

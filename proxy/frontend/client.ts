@@ -53,6 +53,7 @@ import { ServerHandler } from "./server_handler.ts";
 import { type NoticeRecipient, SessionLog } from "./session_log.ts";
 import { newSession, nodeAttachedError, type SessionOwner } from "./session_start.ts";
 import { StatementRecorder } from "./statement_recorder.ts";
+import { needsTracker, StatementTracker } from "./statement_tracker.ts";
 
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
@@ -107,6 +108,9 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   pausedMessages: PausedMessages | undefined;
   /** Undefined until a timeout is configured. */
   timeouts: ClientTimeouts | undefined;
+  /** Undefined unless statements are timed. */
+  tracker: StatementTracker | undefined;
+  #isTrackerStale = false;
   /** Created when a server is lost. */
   #reconnection: Reconnection | undefined;
   #done = false;
@@ -130,6 +134,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       this.leases = new ClientLeases(access, this);
       this.set = this.leases.openAll(request, engine);
     }
+    if (this.#needsTracker) this.tracker = new StatementTracker(this, engine);
     this.session = newSession(this, engine);
     this.meter = new Meter(this.session, engine.meters, request.pool.name);
     this.#updateTimeouts();
@@ -219,6 +224,25 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
       this.configure(rebase(this.#sessionConfig, base, this.#engine.config));
     else this.session.observer = this.recorder.observer;
     this.#updateTimeouts();
+    this.#isTrackerStale = this.#needsTracker !== (this.tracker !== undefined);
+  }
+
+  get #needsTracker(): boolean {
+    return needsTracker(this.#engine.config) && !this.request.replication;
+  }
+
+  /** Tracking must start between requests, so a reload takes effect at the next one. */
+  #updateTracker(): void {
+    const { session } = this;
+    if (session.busy) return;
+    session.run(() => {
+      const { requests, stream } = session;
+      if (stream.hasUnhandled || stream.isMidMessage || requests.expects !== "request") return;
+      if (requests.segmentState !== "closed" || !requests.refreshClientSink()) return;
+      this.tracker = this.#needsTracker ? new StatementTracker(this, this.#engine) : undefined;
+      this.#isTrackerStale = false;
+      requests.refreshClientSink();
+    });
   }
 
   #updateTimeouts(): void {
@@ -246,13 +270,14 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   // ---------------------------------------------------------------- client socket
 
   get client(): ByteSink {
-    return this.timeouts ?? this.conn;
+    return this.tracker ?? this.timeouts ?? this.conn;
   }
 
   onData(chunk: Uint8Array): void {
     const engine = this.#engine;
     this.lastReceivedAt = engine.coarseNow;
     this.timeouts?.onClientData();
+    if (this.#isTrackerStale) this.#updateTracker();
     try {
       const paused = engine.gate.isAnyPaused ? this.ensurePausedMessages() : this.pausedMessages;
       if (paused?.tryBuffer(chunk)) return;
@@ -550,6 +575,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     conn.end(end.kind === "terminate");
     if (this.#cancelKey !== undefined) this.#revoke(this.#cancelKey, end);
     this.recorder.end();
+    this.tracker?.end(end.kind !== "terminate");
     if (config.log_disconnections)
       logDisconnection(this.log, request.client, conn.peer, clock() - startedAt);
   }

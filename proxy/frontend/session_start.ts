@@ -113,6 +113,7 @@ function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | u
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
     majorOf: ({ id }) => backends[id]?.major ?? 0,
     recordHit: (sql) => {
+      owner.tracker?.onCacheHit();
       if (!owner.config.log_per_node_statement) return;
       const detail = `query result fetched from cache. statement: ${engine.redact(sql)}`;
       owner.log.write("LOG", "fetch from memory cache", { detail });

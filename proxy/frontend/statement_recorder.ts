@@ -14,6 +14,7 @@ import { forDisplay } from "../../core/wire/encodings.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { BackendSet } from "../pool/pool.ts";
 import type {
+  CallTracker,
   NodeStatementLabel,
   Observer,
   StatementCounter,
@@ -37,6 +38,7 @@ interface RecordedClient {
   readonly set: BackendSet;
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
+  readonly tracker: CallTracker | undefined;
   readonly session: Pick<Session, "recordLastStatements">;
   /** Sends an asynchronous message to the client. */
   notice(notice: Uint8Array): void;
@@ -107,6 +109,7 @@ export class StatementRecorder implements StatementEvents {
       const { counters } = this.#engine;
       counters.statement(id, analysis.counter);
       counters.routed(id, why);
+      this.#client.tracker?.onSent(id, sql, analysis, why);
       const waited = this.waits.take();
       if (waited > 0) counters.waited(id, why, waited);
     }

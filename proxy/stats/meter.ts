@@ -13,6 +13,7 @@ import type {
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 import { RequestSample } from "./request_sample.ts";
+import { StatementStats } from "./statement_stats.ts";
 
 /** Bucket upper bounds in seconds. */
 const BOUNDS: readonly number[] = [
@@ -43,6 +44,7 @@ export class Meters implements TimesView {
   readonly overhead = new Distribution();
   readonly waits = new Distribution();
   readonly poolWaits = new Map<string, { -readonly [K in keyof PoolWaits]: PoolWaits[K] }>();
+  readonly statements = new StatementStats();
   readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;

@@ -26,7 +26,7 @@ import type {
 import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
 import { ClientStatements, type StatementUser } from "./client_statements.ts";
-import { Lease, type LeaseOwner } from "./lease.ts";
+import { Lease, type LeaseOwner, type WaitTimer } from "./lease.ts";
 import { type ReleasingClient, release } from "./lease_release.ts";
 import { LeasedBackend } from "./leased_backend.ts";
 import { Listener } from "./listen/listener.ts";
@@ -51,6 +51,7 @@ export interface LeaseHost {
   readonly session: Session;
   /** Undefined after the session has ended. */
   readonly activeSession: Session | undefined;
+  readonly tracker?: WaitTimer | undefined;
   readonly awaitsDrain?: boolean;
   /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
@@ -336,6 +337,10 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
 
   get awaitedPool(): ServerPool | undefined {
     return this.#awaited?.waitsFor;
+  }
+
+  get waitTimer(): WaitTimer | undefined {
+    return this.host.tracker;
   }
 
   get awaitsDrain(): boolean {

@@ -21,7 +21,14 @@ interface LeaseListener {
   restore(server: ServerConnection): Promise<void>;
 }
 
+/** Measures the time that a statement waits for a connection. */
+export interface WaitTimer {
+  beginWait(): void;
+  endWait(): void;
+}
+
 export interface LeaseOwner {
+  readonly waitTimer?: WaitTimer | undefined;
   readonly settings: SessionSettings;
   /** The running query for the client's session settings, if any. */
   readonly pendingInspection: Promise<void> | undefined;
@@ -274,24 +281,30 @@ export class Lease implements Conn, Borrower, ConnHandler {
       return;
     }
     this.#state = "waiting";
+    this.#owner.waitTimer?.beginWait();
     this.#pool.wait(this);
   }
 
   cancelWait(): void {
     if (this.#state !== "waiting") return;
-    this.#state = "idle";
+    this.#endWait();
     this.#pool.cancelWait(this);
   }
 
   onGranted(server: ServerConnection): void {
-    this.#state = "idle";
+    this.#endWait();
     this.#prepare(server);
     if (!this.isBusy) this.#owner.onAcquired(this);
   }
 
   refused(error: Error): void {
-    this.#state = "idle";
+    this.#endWait();
     this.#owner.refused(this, error);
+  }
+
+  #endWait(): void {
+    this.#state = "idle";
+    this.#owner.waitTimer?.endWait();
   }
 
   #prepare(server: ServerConnection): void {

@@ -21,12 +21,12 @@ const escapeString = /[eE]'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** Without standard_conforming_strings a backslash escapes in these strings too. */
 const anyEscapeString = /[eEnN]?'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** A string continues after whitespace that contains a newline. */
-const continuation =
+export const continuation =
   /(?:[^\S\n\r]|--[^\n\r]*(?![^\n\r]))*[\n\r](?:\s|--[^\n\r]*(?![^\n\r]))*(?=')/y;
 const plainRest = /'(?:[^']|'')*'/y;
 const escapeRest = /'(?:[^'\\]|''|\\[\s\S])*'/y;
 
-function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined {
+export function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined {
   pattern.lastIndex = at;
   return pattern.test(sql) ? pattern.lastIndex : undefined;
 }
@@ -44,7 +44,7 @@ function skipWhitespace(sql: string, from: number): number {
 /**
  * The index after the comment. Comments can be nested. One without an end includes the rest of the text.
  */
-function commentEnd(sql: string, open: number): number {
+export function commentEnd(sql: string, open: number): number {
   let depth = 1;
   let at = open + 2;
   while (at < sql.length && depth > 0) {
@@ -73,7 +73,7 @@ function stringEnd(sql: string, at: number, standardStrings: boolean): number | 
 }
 
 /** A string that is not closed takes the rest of the text. */
-function dollarEnd(sql: string, at: number): number | undefined {
+export function dollarEnd(sql: string, at: number): number | undefined {
   const open = matchEnd(dollarQuote, sql, at);
   if (open === undefined) return undefined;
   const close = sql.indexOf(sql.slice(at, open), open);

@@ -8,7 +8,7 @@ import { copyOfChunk } from "../../transport/garbage.ts";
 import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
-import type { Observer } from "./ports.ts";
+import type { CallTracker, Observer } from "./ports.ts";
 
 /**
  * What the client may send next. `request`: anything. `data`: only COPY messages, since COPY FROM
@@ -60,6 +60,7 @@ export interface MessageReader {
 interface SessionDeps {
   readonly ports: {
     readonly client: { pause(): void; resume(): void; readonly reportsHangup?: boolean };
+    readonly tracker?: CallTracker | undefined;
     readonly leases?: { readonly isWaiting?: boolean } | undefined;
   };
   readonly requests: MessageReader;
@@ -181,6 +182,7 @@ export class ClientStream {
     const state = this.#state;
     if (state === "ended" || state === "closing") return;
     this.chunkCount++;
+    this.#session.ports.tracker?.fromClient(chunk);
     if (state !== "ready") {
       this.#backlog = withItem(this.#backlog, copyOfChunk(chunk));
       this.#limitBacklog();

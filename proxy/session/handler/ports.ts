@@ -61,7 +61,31 @@ export interface SessionPorts {
   /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
   executeCommand(sql: string, analysis: StatementAnalysis): AdminResponse;
   readonly recorder: StatementEvents;
+  /** Set while statements are timed. A change requires `refreshClientSink`. */
+  readonly tracker?: CallTracker | undefined;
 }
+
+/** Receives each client byte once: through `fromClient`, or as part of a fast path request. */
+export interface CallTracker {
+  fromClient(chunk: Uint8Array): void;
+  /** A deferred BEGIN has no route. */
+  onFastPath(request: RepeatedRequest, route?: RepeatedRoute): void;
+  onSent(node: NodeId, sql: string, analysis: StatementAnalysis, reason: RouteReason): void;
+  onCacheHit(): void;
+}
+
+export type RepeatedRequest = {
+  /** Empty for a Query that the route has stored. */
+  readonly sql: string;
+  readonly analysis: StatementAnalysis;
+  readonly parse: Uint8Array | undefined;
+};
+
+export type RepeatedRoute = {
+  readonly link: NodeLink;
+  readonly reason: RouteReason;
+  readonly request: Uint8Array;
+};
 
 /** A session's connections under transaction pooling. */
 export interface PooledConnections {

@@ -8,6 +8,7 @@
  * queries. This path touches about five per-client objects, the general path thirty.
  */
 import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
+import type { CallTracker } from "../../handler/ports.ts";
 import {
   type ByteSink,
   IDLE,
@@ -62,6 +63,7 @@ export class FastPath {
   /** Set if the request follows a pipelined BEGIN. */
   #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
+  readonly #tracker: CallTracker | undefined;
   /** Set only under transaction pooling. */
   readonly #hiddenCode: HiddenCode | undefined;
   /** The session tracks what its client has read, so it must see every read and response. */
@@ -73,12 +75,14 @@ export class FastPath {
     readonly host: FastPathHost;
     readonly routes: FastPathRoutes;
     readonly client: ByteSink;
+    readonly tracker: CallTracker | undefined;
     readonly hiddenCode: HiddenCode | undefined;
     readonly reportsEachRead: boolean;
   }) {
     this.#host = options.host;
     this.routes = options.routes;
     this.#client = options.client;
+    this.#tracker = options.tracker;
     this.#hiddenCode = options.hiddenCode;
     this.#reportsEachRead = options.reportsEachRead;
   }
@@ -176,6 +180,8 @@ export class FastPath {
       this.#onDeferredBegin(begin, pendingBegin.begin, boundary, true);
     }
     this.#store(cached, route, bytes);
+    if (pendingBegin) this.#tracker?.fromClient(pendingBegin.responses.pipelined.messages);
+    this.#tracker?.onFastPath(cached, route);
     if (isAcquired) this.#send(route, bytes);
     else this.#state = "waiting";
     if (pendingBegin !== undefined) this.#ackBeginIfReady();
@@ -187,6 +193,7 @@ export class FastPath {
     if (!this.#host.mayDeferBegin(route)) return false;
     this.#last = route;
     this.#onDeferredBegin(cached, route, begin, false);
+    this.#tracker?.onFastPath({ sql: begin.sql, analysis: cached.analysis, parse: cached.parse });
     this.#respond(begin.response);
     return true;
   }

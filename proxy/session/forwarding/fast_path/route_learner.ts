@@ -194,6 +194,7 @@ export class RouteLearner {
       host: new FastPathSession(this.#sender, routes),
       routes,
       client: ports.client,
+      tracker: ports.tracker,
       hiddenCode: ports.leases?.hiddenCode,
       reportsEachRead: cache !== undefined,
     });

@@ -178,8 +178,11 @@ export class ReplicationFastPath {
   #recordSent(query: NodeQuery, replica: Replica, at: number): void {
     const counter = query instanceof CachedQuery ? query.counters?.[at] : undefined;
     replica.lastCounted = counter && query;
-    if (counter !== undefined) counter.add();
-    else this.#session.ports.recorder.sent(replica, "", query.sql, query.analysis, query.why);
+    const { ports } = this.#session;
+    if (counter !== undefined) {
+      counter.add();
+      if (at === 0) ports.tracker?.onSent(replica.id, query.sql, query.analysis, query.why);
+    } else ports.recorder.sent(replica, "", query.sql, query.analysis, query.why);
   }
 
   /** Returns false if a script must handle this response. */

@@ -1,0 +1,198 @@
+/**
+ * Normalizes SQL for statement statistics. Unlike `normalizeQuery`, which leaves doubtful input
+ * unchanged for the parser, this omits it: the result is shown to other users.
+ */
+import { hash } from "node:crypto";
+import { forDisplay } from "../../wire/encodings.ts";
+import { charKind, isWord, kindOf } from "./characters.ts";
+import { commentEnd, continuation, dollarEnd, matchEnd } from "./tokens.ts";
+
+export type Fingerprint = {
+  /** Ignores constants, comments, whitespace, keyword case and list lengths. */
+  readonly id: string;
+  readonly query: string;
+};
+
+export const QUERY_LENGTH_MAX = 2048;
+const TOKENS_MAX = 20_000;
+/** No other token starts with a quote. */
+const CONSTANT = "'";
+const ELLIPSIS = "...";
+
+/** `key` is compared and hashed; `text` is shown. */
+type Token = { readonly key: string; readonly text: string; readonly isSpaced: boolean };
+/** An open parenthesis or bracket, with token indexes. `isList`: it follows IN or ARRAY. */
+type Group = { readonly start: number; readonly isList: boolean; itemStart: number };
+
+const number = /(?:[eE][+-]\d|[\w.])+/y;
+const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
+const lineComment = /--[^\n\r]*/y;
+const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
+const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "pgpool"]);
+
+/** After a syntax error, such as a stray quote, any word may be part of a constant. */
+export const unparsableFingerprint: Fingerprint = { id: idOf("?"), query: "<unparsable>" };
+
+/** Unless the SQL `isParsed`, its quoting is unverified, so the text ends at the first string. */
+export function fingerprintOf(sql: string, isParsed: boolean): Fingerprint {
+  const list = new TokenList();
+  let isSpaced = false;
+  for (let at = 0; at < sql.length; ) {
+    const skipped = whitespaceEnd(sql, at);
+    if (skipped !== undefined) {
+      at = skipped;
+      isSpaced = true;
+      continue;
+    }
+    const string = stringEnd(sql, at);
+    const isUnsafe = !isParsed && (string !== undefined || list.lastKey === "password");
+    const constant = string ?? numberEnd(sql, at);
+    const end = constant ?? tokenEnd(sql, at);
+    if (isUnsafe || end === undefined || list.tokens.length >= TOKENS_MAX) {
+      list.add(ELLIPSIS, isSpaced);
+      break;
+    }
+    list.add(constant === undefined ? sql.slice(at, end) : CONSTANT, isSpaced);
+    at = end;
+    isSpaced = false;
+  }
+  const { tokens } = list;
+  while (list.lastKey === ";") tokens.pop();
+  // Queries that share an analysis must share an id, and `normalizeQuery` keeps three constants.
+  const keys = tokens.map(({ key }) => key).join(" ");
+  return { id: idOf(keys.replace(/'(?: , '){3,}/g, "' , ' , '")), query: format(tokens) };
+}
+
+function idOf(keys: string): string {
+  return hash("sha256", keys, "hex").slice(0, 16);
+}
+
+function format(tokens: readonly Token[]): string {
+  let query = "";
+  let count = 0;
+  for (const { key, text, isSpaced } of tokens) {
+    if (isSpaced && query !== "") query += " ";
+    query += key === CONSTANT ? `$${++count}` : text;
+    if (query.length <= QUERY_LENGTH_MAX) continue;
+    query = query.slice(0, QUERY_LENGTH_MAX - ELLIPSIS.length) + ELLIPSIS;
+    break;
+  }
+  // Copy it, since slices would retain the source.
+  return Buffer.from(forDisplay(query)).toString();
+}
+
+/** Masks unquoted values and drops repeated list items and rows as tokens are added. */
+class TokenList {
+  readonly tokens: Token[] = [];
+  readonly #groups: Group[] = [];
+  #verb = "";
+  #setting: "none" | "name" | "value" = "none";
+
+  get lastKey(): string {
+    return this.tokens.at(-1)?.key ?? "";
+  }
+
+  add(text: string, isSpaced: boolean): void {
+    const { tokens, lastKey } = this;
+    const word = text[0] === '"' ? text : text.toLowerCase();
+    const key = this.#isValue(word) ? CONSTANT : word;
+    this.#trackStatement(key);
+    if (key === CONSTANT && lastKey === "-" && beforeUnaryMinus.test(tokens.at(-2)?.key ?? "")) {
+      tokens.push({ key, text, isSpaced: tokens.pop()?.isSpaced === true });
+      return;
+    }
+    if (key === ")" || key === "]") {
+      this.#close({ key, text, isSpaced });
+      return;
+    }
+    if (key === ",") this.#endItem();
+    if (key === "(" || key === "[") {
+      const isList = lastKey === (key === "(" ? "in" : "array");
+      this.#groups.push({ start: tokens.length, isList, itemStart: tokens.length + 1 });
+    }
+    tokens.push({ key, text, isSpaced });
+  }
+
+  #isValue(key: string): boolean {
+    if (key[0] !== '"' && kindOf(key.charCodeAt(0)) !== charKind.letter) return false;
+    const { lastKey } = this;
+    if (this.#setting === "value") return true;
+    if (key === "null" || key === "true" || key === "false")
+      return lastKey !== "is" && lastKey !== "not";
+    // Drivers generate a new name each time.
+    if (this.#verb === "deallocate") return key !== "all" && key !== "prepare";
+    return lastKey === "savepoint";
+  }
+
+  #trackStatement(key: string): void {
+    this.#verb = key === ";" ? "" : this.#verb || key;
+    if (key === ";" || key === ")") this.#setting = "none";
+    else if (key === "set" && settingVerbs.has(this.#verb)) this.#setting = "name";
+    else if (this.#setting === "name" && (key === "to" || key === "=")) this.#setting = "value";
+  }
+
+  #endItem(): void {
+    const group = this.#groups.at(-1);
+    if (group?.isList !== true) return;
+    this.#dropIfRepeated(group.itemStart);
+    group.itemStart = this.tokens.length + 1;
+  }
+
+  #close(token: Token): void {
+    const { tokens } = this;
+    this.#endItem();
+    const group = this.#groups.pop();
+    if (group?.isList && tokens[group.start + 1]?.key === CONSTANT)
+      tokens.push({ key: ELLIPSIS, text: `, ${ELLIPSIS}`, isSpaced: false });
+    tokens.push(token);
+    if (group !== undefined) this.#dropIfRepeated(group.start);
+  }
+
+  /** Drops the tokens from `start` and the comma before them, if they repeat the previous item. */
+  #dropIfRepeated(start: number): void {
+    const { tokens } = this;
+    const distance = tokens.length - start + 1;
+    if (distance <= 1 || tokens[start - 1]?.key !== ",") return;
+    for (let at = start; at < tokens.length; at++)
+      if (tokens[at]?.key !== tokens[at - distance]?.key) return;
+    tokens.length = start - 1;
+  }
+}
+
+// `tokensOf` is too slow for bulk statements, and reads an unterminated string as words.
+
+function whitespaceEnd(sql: string, at: number): number | undefined {
+  if (kindOf(sql.charCodeAt(at)) === charKind.space) return at + 1;
+  if (sql[at] === "-") return matchEnd(lineComment, sql, at);
+  return sql[at] === "/" && sql[at + 1] === "*" ? commentEnd(sql, at) : undefined;
+}
+
+function stringEnd(sql: string, from: number): number | undefined {
+  if (sql[from] === "$") return dollarEnd(sql, from);
+  const open = sql[from] === "'" ? from : matchEnd(stringPrefix, sql, from);
+  if (open === undefined) return undefined;
+  const hasEscapes = sql[from] === "e" || sql[from] === "E";
+  for (let at = open + 1; at < sql.length; at++) {
+    if (hasEscapes && sql[at] === "\\") at++;
+    else if (sql[at] === "'") {
+      const reopened = sql[at + 1] === "'" ? at + 1 : matchEnd(continuation, sql, at + 1);
+      if (reopened === undefined) return at + 1;
+      at = reopened;
+    }
+  }
+  return sql.length;
+}
+
+/** Also matches a parameter. */
+function numberEnd(sql: string, from: number): number | undefined {
+  const at = sql[from] === "$" || sql[from] === "." ? from + 1 : from;
+  return kindOf(sql.charCodeAt(at)) === charKind.digit ? matchEnd(number, sql, at) : undefined;
+}
+
+/** Undefined for an unterminated quoted identifier. */
+function tokenEnd(sql: string, from: number): number | undefined {
+  let at = from + 1;
+  if (sql[from] === '"') return sql.indexOf('"', at) + 1 || undefined;
+  if (kindOf(sql.charCodeAt(from)) === charKind.letter) while (isWord(sql.charCodeAt(at))) at++;
+  return at;
+}

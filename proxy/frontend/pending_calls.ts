@@ -1,0 +1,324 @@
+/**
+ * Pairs a client's messages with the responses that it receives. Internal queries, retries and
+ * additional nodes are invisible at this boundary, so each call is seen once in every mode.
+ */
+import type { NodeId } from "../../core/base/state.ts";
+import type { RouteReason } from "../../core/routing/reasons.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { BACKEND, FRONTEND, TARGET } from "../../core/wire/codes.ts";
+import { TEXT_LENGTH_MAX } from "../parser/parser.ts";
+import type { RepeatedRequest } from "../session/handler/ports.ts";
+import { cstringEnd, text } from "../session/protocol/messages.ts";
+import type { SessionRouter } from "../session/routing/router.ts";
+import type { CompletedCall } from "../stats/statement_stats.ts";
+
+type Statement = { readonly sql: string; readonly analysis: StatementAnalysis | undefined };
+
+/** The type of a fast path request, which stands for all its messages up to ReadyForQuery. */
+const REQUEST = 0;
+const NAMES_SIZE_MAX = 1024;
+/** Bounds the memory of a pipeline without Sync. */
+const BATCH_SIZE_MAX = 1000;
+
+export function requestPrefixSize(type: number): number {
+  if (type === FRONTEND.Query || type === FRONTEND.Parse) return TEXT_LENGTH_MAX;
+  return type === FRONTEND.CopyData ? 0 : NAMES_SIZE_MAX;
+}
+
+/** A client message that awaits its response. */
+export class Call implements CompletedCall {
+  readonly type: number;
+  readonly statement: Statement | undefined;
+  analysis: StatementAnalysis | undefined;
+  next: Call | undefined;
+  /** The statement name of a Parse. */
+  name = "";
+  /** Holds the undecoded Query of a fast path request. */
+  stored: { readonly request: Uint8Array } | undefined;
+  hasFailed = false;
+  isContinuation = false;
+  isUnprepared = false;
+  servedBy: CompletedCall["servedBy"];
+  node: NodeId | undefined;
+  reason: RouteReason | undefined;
+
+  constructor(type: number, statement: Statement | undefined) {
+    this.type = type;
+    this.statement = statement;
+    this.analysis = statement?.analysis;
+  }
+
+  get sql(): string {
+    const query = this.stored?.request;
+    return query === undefined ? (this.statement?.sql ?? "") : text(query, 5, query.length - 1);
+  }
+
+  get executes(): boolean {
+    return this.type === REQUEST || this.type === FRONTEND.Query || this.type === FRONTEND.Execute;
+  }
+}
+
+const endsWithReady = ({ type }: Call): boolean =>
+  type === REQUEST ||
+  type === FRONTEND.Query ||
+  type === FRONTEND.Sync ||
+  type === FRONTEND.FunctionCall;
+
+const hasNoResponse = (type: number | undefined): boolean =>
+  type === FRONTEND.Flush || type === FRONTEND.CopyDone;
+
+function nameAt(bytes: Uint8Array, from: number, to: number): string {
+  return bytes[from] === 0 ? "" : text(bytes, from, Math.max(from, cstringEnd(bytes, from, to)));
+}
+
+const afterName = (bytes: Uint8Array, from: number, to: number): number =>
+  cstringEnd(bytes, from, to) + 1 || to;
+
+export interface CallListener {
+  readonly router: SessionRouter;
+  /** A message arrived while none was pending. */
+  onBusy(): void;
+  /** The calls up to a Sync or Flush have completed. There may be none. */
+  onBatch(calls: readonly Call[]): void;
+}
+
+const noCalls: readonly Call[] = [];
+
+export class PendingCalls {
+  readonly #listener: CallListener;
+  #head: Call | undefined;
+  #tail: Call | undefined;
+  /** The last pending call whose route is known. */
+  lastRouted: Call | undefined;
+  #batch: Call[] | undefined;
+  /** The server ignores everything up to Sync after an error, and ignores Sync during COPY FROM. */
+  #state: "normal" | "failed" | "copying" = "normal";
+  /** Named statements whose Parse is pending. The session knows the others. */
+  #parsing: Map<string, Statement> | undefined;
+  #unnamed: Statement | undefined;
+  #isUnnamedNew = false;
+  /** The last Bind or Execute of each portal. */
+  #portal: Call | undefined;
+  #portals: Map<string, Call> | undefined;
+  /** The last statement executed since Sync. An error at commit belongs to it. */
+  #executed: Statement | undefined;
+
+  constructor(listener: CallListener) {
+    this.#listener = listener;
+  }
+
+  get head(): Call | undefined {
+    return this.#head;
+  }
+
+  /** The execution whose response comes next, after those of its Parse and Bind. */
+  get running(): Call | undefined {
+    let call = this.#head;
+    if (call?.type === FRONTEND.Parse) call = call.next;
+    if (call?.type === FRONTEND.Bind) call = call.next;
+    return call?.executes ? call : undefined;
+  }
+
+  // ---------------------------------------------------------------- requests
+
+  addRepeated(request: RepeatedRequest): Call {
+    const call = this.#push(REQUEST, request);
+    call.isUnprepared = request.parse !== undefined;
+    if (call.isUnprepared) this.#unnamed = request;
+    this.#isUnnamedNew = false;
+    this.#executed = undefined;
+    this.#portal = call;
+    return call;
+  }
+
+  onRequest(type: number, bytes: Uint8Array, from: number, to: number): void {
+    if (this.#state === "failed" && this.#head === undefined && type !== FRONTEND.Sync) return;
+    switch (type) {
+      case FRONTEND.Query:
+        this.#push(type, this.#decode(bytes, from, to));
+        this.#unnamed = this.#executed = undefined;
+        break;
+      case FRONTEND.Parse:
+        this.#parse(nameAt(bytes, from, to), this.#decode(bytes, afterName(bytes, from, to), to));
+        break;
+      case FRONTEND.Bind:
+        this.#bind(nameAt(bytes, from, to), nameAt(bytes, afterName(bytes, from, to), to));
+        break;
+      case FRONTEND.Execute:
+        this.#execute(nameAt(bytes, from, to));
+        break;
+      case FRONTEND.Close:
+        if (bytes[from] === TARGET.Portal) this.#portals?.delete(nameAt(bytes, from + 1, to));
+        break;
+      case FRONTEND.Sync:
+        if (this.#state === "copying") break;
+        this.#push(type, this.#executed).isContinuation = true;
+        this.#executed = undefined;
+        this.#isUnnamedNew = false;
+        break;
+      case FRONTEND.FunctionCall:
+        this.#push(type, undefined);
+        break;
+      case FRONTEND.Flush:
+        if (this.#tail?.type === FRONTEND.Execute) this.#push(type, undefined);
+        break;
+      case FRONTEND.CopyDone:
+      case FRONTEND.CopyFail:
+        this.#endCopy();
+    }
+  }
+
+  #decode(bytes: Uint8Array, from: number, to: number): Statement {
+    const { router } = this.#listener;
+    const end = cstringEnd(bytes, from, to);
+    if (end >= 0) return { sql: router.decodeSql(bytes, from, end), analysis: undefined };
+    const sql = router.decodePrefix(bytes, from, to);
+    return { sql, analysis: router.analyzePrefix(sql) };
+  }
+
+  #parse(name: string, statement: Statement): void {
+    this.#push(FRONTEND.Parse, statement).name = name;
+    if (name === "") {
+      this.#unnamed = statement;
+      this.#isUnnamedNew = true;
+    } else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
+  }
+
+  #bind(portal: string, name: string): void {
+    const known = name === "" ? this.#unnamed : this.#parsing?.get(name);
+    const call = this.#push(FRONTEND.Bind, known ?? this.#listener.router.statements.parsed(name));
+    call.isUnprepared = name === "" && this.#isUnnamedNew;
+    this.#isUnnamedNew = false;
+    this.#setPortal(portal, call);
+  }
+
+  #execute(portal: string): void {
+    const previous = portal === "" ? this.#portal : this.#portals?.get(portal);
+    const call = this.#push(FRONTEND.Execute, previous?.statement);
+    this.#executed = call.statement;
+    if (previous === undefined) return;
+    call.isContinuation = previous.executes;
+    call.isUnprepared = previous.isUnprepared;
+    this.#setPortal(portal, call);
+  }
+
+  #setPortal(name: string, call: Call): void {
+    if (name === "") this.#portal = call;
+    else this.#portals = (this.#portals ?? new Map()).set(name, call);
+  }
+
+  #endCopy(): void {
+    if (this.#state === "copying") this.#state = "normal";
+    else if (this.#tail !== undefined && this.#tail.type !== FRONTEND.CopyDone)
+      this.#push(FRONTEND.CopyDone, undefined);
+  }
+
+  #push(type: number, statement: Statement | undefined): Call {
+    const call = new Call(type, statement);
+    if (this.#tail === undefined) {
+      this.#head = call;
+      this.#listener.onBusy();
+    } else this.#tail.next = call;
+    this.#tail = call;
+    return call;
+  }
+
+  // ---------------------------------------------------------------- responses
+
+  onResponse(type: number): void {
+    const head = this.#head;
+    if (head === undefined) return;
+    switch (type) {
+      case BACKEND.ParseComplete:
+        if (head.type === FRONTEND.Parse) this.#complete(head);
+        break;
+      case BACKEND.BindComplete:
+        if (head.type === FRONTEND.Bind) this.#complete(head);
+        break;
+      case BACKEND.CommandComplete:
+      case BACKEND.EmptyQueryResponse:
+      case BACKEND.PortalSuspended:
+        if (head.type === FRONTEND.Execute) this.#complete(head);
+        break;
+      case BACKEND.ErrorResponse:
+        this.#fail(head);
+        break;
+      case BACKEND.CopyInResponse:
+        this.#beginCopy(head);
+    }
+  }
+
+  onReady(isIdle: boolean): void {
+    this.#state = "normal";
+    while (this.#head !== undefined && !endsWithReady(this.#head)) this.#shift(this.#head);
+    if (this.#head !== undefined) this.#complete(this.#head);
+    if (isIdle && this.#head === undefined)
+      this.#portal = this.#portals = this.#parsing = undefined;
+  }
+
+  /** The session has ended. A statement that a server is still running counts too. */
+  end(isAborted: boolean): void {
+    const call = this.running;
+    if (call !== undefined && (call.hasFailed || call.node !== undefined)) {
+      call.hasFailed ||= isAborted;
+      this.#addToBatch(call);
+    }
+    this.#head = this.#tail = undefined;
+    this.#endBatch();
+  }
+
+  #complete(call: Call): void {
+    this.#shift(call);
+    if (call.executes || call.hasFailed) this.#addToBatch(call);
+    const isFlushed = this.#head?.type === FRONTEND.Flush;
+    while (this.#head !== undefined && hasNoResponse(this.#head.type)) this.#shift(this.#head);
+    const next = this.#head;
+    if (next === undefined || endsWithReady(call) || this.#batch?.length === BATCH_SIZE_MAX)
+      this.#endBatch();
+    else if (isFlushed && next.type !== FRONTEND.Sync) this.#endBatch();
+  }
+
+  #fail(head: Call): void {
+    if (this.#state === "failed") return;
+    const { running } = this;
+    const call = running !== undefined && running.statement === head.statement ? running : head;
+    call.hasFailed = true;
+    this.#state = "normal";
+    if (endsWithReady(head)) return;
+    this.#state = "failed";
+    this.#addToBatch(call);
+    while (this.#head && this.#head.type !== FRONTEND.Sync && this.#head.type !== REQUEST)
+      this.#shift(this.#head);
+    if (this.#head === undefined) this.#endBatch();
+  }
+
+  /** libpq sends a Sync before it knows that the statement is a COPY. */
+  #beginCopy(copy: Call): void {
+    while (copy.next?.type === FRONTEND.Sync || copy.next?.type === FRONTEND.Flush)
+      copy.next = copy.next.next;
+    if (copy.next !== undefined) return;
+    this.#tail = copy;
+    this.#state = "copying";
+  }
+
+  #shift(head: Call): void {
+    this.#head = head.next;
+    head.next = undefined;
+    if (this.#head === undefined) this.#tail = undefined;
+    if (this.lastRouted === head) this.lastRouted = undefined;
+    if (head.name !== "" && this.#parsing?.get(head.name) === head.statement)
+      this.#parsing?.delete(head.name);
+  }
+
+  #addToBatch(call: Call): void {
+    if (call.statement === undefined) return;
+    if (this.#batch === undefined) this.#batch = [call];
+    else this.#batch.push(call);
+  }
+
+  #endBatch(): void {
+    const batch = this.#batch ?? noCalls;
+    this.#batch = undefined;
+    this.#listener.onBatch(batch);
+  }
+}
