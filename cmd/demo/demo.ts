@@ -20,6 +20,7 @@ import { serverOwner } from "../setup/owner.ts";
 import { cleanUpKilled, killAll } from "./cleanup.ts";
 import { colorize, type DemoContext, heading, nodeCount, printLogTail, run } from "./context.ts";
 import { showFailover } from "./failover.ts";
+import { startLoad } from "./load.ts";
 import { tour } from "./tour.ts";
 import { showWatchdog } from "./watchdog.ts";
 
@@ -47,7 +48,8 @@ const demoCommand: Command<typeof flags> = defineCommand({
   usage: ["[--check] [--mode MODE]", "--failover [--check]", "--watchdog [--check]"],
   flags,
   notes: `Builds the binary, starts three PostgreSQL servers and pgpool on free ports, runs example queries,
-and prints connection details. Ctrl-C stops everything and removes the temporary directory.
+and prints connection details and the dashboard's login. A light load then fills the dashboard.
+Ctrl-C stops everything and removes the temporary directory.
 PostgreSQL is found through $PGBIN, pg_config or /usr/lib/postgresql, or else installed from
 conda-forge with micromamba, mamba or conda. Under root, the servers run as postgres or nobody.
 
@@ -135,6 +137,8 @@ async function demo(values: Values<typeof flags>, letter: string): Promise<numbe
     if (problems.length > 0) printLogTail(context.dir);
     if (values.check !== true) {
       for (const problem of problems) console.error(`check failed: ${problem}`);
+      heading("Starting a light load in the database shop, for the dashboard");
+      await startLoad(context);
       await waitForInterrupt(context, hintsOf(context));
       return 0;
     }
@@ -165,7 +169,7 @@ function hintsOf({ dir, port, user }: DemoContext): readonly string[] {
     `psql -h localhost -p ${port} -U ${user} test`,
     `postgresql://${user}@localhost:${port}/test`,
     `PCPPASSFILE=${dir}/pcppass ${binary} pcp status ${pcp} --watch`,
-    `dashboard: http://localhost:${httpPort(port)}/ (user and password: ${user})`,
+    `dashboard: http://localhost:${httpPort(port)}/ (user ${user}, password ${user})`,
     `log: ${dir}/log/pgpool.log`,
   ];
 }

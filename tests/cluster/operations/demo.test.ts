@@ -96,6 +96,7 @@ demoTest(
     });
     expectExit(0, { code, stdout, stderr });
     expect(stdout).toMatch(/psql -h localhost -p \d+ -U \S+ test\n/);
+    expect(stdout).toMatch(/dashboard: http:\/\/localhost:\d+\/ \(user \S+, password \S+\)/);
     await expectNothingLeft(directoryOf(stdout));
   },
 );
