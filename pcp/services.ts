@@ -1,5 +1,6 @@
 /** The interface between PCP and the rest of the program: data to show, and actions. cmd/ implements it. */
 
+import type { ActivitySample } from "../core/admin/activity.ts";
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { ConsoleInfo } from "../core/admin/console_show.ts";
 import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
@@ -35,6 +36,8 @@ export interface PcpServices {
   /** Oldest first. */
   events(): readonly ClusterEvent[];
   changes(): ClusterChanges;
+  /** The last minutes, oldest first. Empty without http_port. */
+  activity(): readonly ActivitySample[];
   /** Queries a server's role. Never rejects, and times out after a few seconds. */
   probe(node: NodeId): Promise<NodeProbe>;
   /** Why neither recovery nor a stop is possible now, such as `failover is in progress`. */

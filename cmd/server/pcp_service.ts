@@ -3,6 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
+import { ActivityHistory } from "../../core/admin/activity.ts";
 import { ConsoleError } from "../../core/admin/console_command.ts";
 import type { ConsoleInfo } from "../../core/admin/console_show.ts";
 import { EventHistory } from "../../core/admin/events.ts";
@@ -24,6 +25,7 @@ import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
+import { sampleActivity } from "./activity_sampler.ts";
 import { errorDetails } from "./process/control.ts";
 import { connOps, ListenSockets } from "./process/listen_sockets.ts";
 import type { Watchdog } from "./watchdog/service.ts";
@@ -125,6 +127,8 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
   } = deps;
   const history = new EventHistory(cluster.state);
   cluster.subscribe((state, cause) => history.record(state, Date.now(), cause));
+  const activity = new ActivityHistory();
+  if (deps.config().http_port !== 0) void sampleActivity(clients, activity);
   return {
     refresh: () => clients.refresh(),
     view: () => clients.view(),
@@ -134,6 +138,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
         ? history.events
         : [...history.events, { at: Date.now(), ...event }];
     },
+    activity: () => activity.samples,
     changes: () => history.changes,
     probe: (node) => probe(probeDeps, node),
     busyReason: () => {

@@ -2,6 +2,7 @@
  * A worker process (`workers`). The main process accepts clients, reads pgpool.conf, tracks the
  * backend status and writes the log.
  */
+
 import { mergedView } from "../../core/admin/merged_view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
@@ -11,6 +12,7 @@ import { createLog, logSettingsOf } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
+import { activityCounters } from "../../proxy/engine/activity.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
@@ -265,6 +267,7 @@ class Worker {
       },
       act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
       killClient: (pid) => engine.clients.kill(pid),
+      activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),
       giveSlots: (count) => {
         const given = engine.clients.giveSlots(count);

@@ -27,6 +27,7 @@ import {
   description,
   type GetEndpoint,
   getEndpoints,
+  type History,
   sessionsQuery,
 } from "./schema.ts";
 import { securityHeaders } from "./text_response.ts";
@@ -64,6 +65,7 @@ async function handleGet(
   const input = Object.fromEntries(searchParams);
   if (name === "") return json(description());
   if (name === "overview") return json(await overviewOf(services, Date.now()));
+  if (name === "history") return json({ samples: services.activity() } satisfies History);
   if (name === "sessions") {
     await services.refresh();
     return json(sessionsOf(services.view(), sessionsQuery.parse(input)));

@@ -297,6 +297,24 @@ export const sessionsQuery = z.strictObject({
   limit: z.coerce.number().int().min(1).max(1000).default(100),
 });
 
+const latency = count.nullable().describe("null if there was no request");
+const sampleSchema = z.object({
+  at: time,
+  queries_per_second: count.describe("over ten seconds, like the other rates and the latencies"),
+  transactions_per_second: count,
+  node_statements_per_second: z.array(count).readonly().describe("by node ID"),
+  median_ms: latency,
+  p95_ms: latency,
+  overhead_ms: latency,
+  connected: count.describe("clients, like the following counts"),
+  active: count,
+  waiting: count,
+});
+export const historySchema = z.object({
+  samples: z.array(sampleSchema).readonly().describe("one every two seconds, oldest first"),
+});
+export type History = z.infer<typeof historySchema>;
+
 /** The description of the whole API, for `GET /api`. */
 export function description(): object {
   const input = (type: z.ZodType) => z.toJSONSchema(type, { io: "input", unrepresentable: "any" });
@@ -315,6 +333,10 @@ export function description(): object {
       "/api/overview": {
         brief: "summary of nodes, clients, pools, read routing, latency and events",
         answer: z.toJSONSchema(overviewSchema),
+      },
+      "/api/history": {
+        brief: "throughput, latency and clients of the last five minutes",
+        answer: z.toJSONSchema(historySchema),
       },
       "/api/sessions": {
         brief: "client sessions and their statements",

@@ -3,6 +3,7 @@
  * engine in this process, or several in worker processes (`workers/`).
  */
 
+import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { AdminView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
@@ -15,6 +16,7 @@ import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
 import type { Gate } from "../pool/gate.ts";
 import type { AcceptedSocket, Conn, RawSockets } from "../transport/conn.ts";
+import { activityCounters } from "./activity.ts";
 import { adminView } from "./admin.ts";
 import { executeDatabaseAction } from "./database_actions.ts";
 import type { Engine } from "./engine.ts";
@@ -63,6 +65,8 @@ export interface ClientService {
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
   view(): AdminView;
+  /** One entry per process that serves clients. Much cheaper than `refresh`. */
+  activity(): Promise<readonly ActivityCounters[]>;
   /** Resolves when the action is done. Rejects with an error for the operator. */
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   /** Terminates the client with this pid. False if not found. */
@@ -107,6 +111,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   invalidatePools: (analysis) => engine.invalidatePools(analysis),
   refresh: async () => {},
   view: () => adminView(engine),
+  activity: async () => [activityCounters(engine)],
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   killClient: async (pid) => engine.clients.kill(pid),
   rejectWaiting: () => engine.clients.rejectWaiting(),

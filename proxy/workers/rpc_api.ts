@@ -1,5 +1,6 @@
 /** RPC interfaces between the main process and workers. */
 
+import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { WorkerReport } from "../../core/admin/merged_view.ts";
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
@@ -68,6 +69,7 @@ export interface WorkerApi {
   act(action: DatabaseAction, database: string | undefined, signal: AbortSignal): Promise<void>;
   killClient(pid: number): boolean;
   report(detail: ReportDetail): WorkerReport;
+  activity(): ActivityCounters;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves with a free slot once this worker's earlier waiters are served. */
   giveNextFreeSlot(): Promise<SlotRecord>;

@@ -3,6 +3,7 @@
  * and broadcasts shared state.
  */
 
+import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import { mergedView } from "../../core/admin/merged_view.ts";
 import type { AdminView } from "../../core/admin/view.ts";
@@ -426,6 +427,10 @@ export class Workers implements ClientService {
 
   async refresh(): Promise<void> {
     await this.#reports.refresh();
+  }
+
+  activity(): Promise<readonly ActivityCounters[]> {
+    return Promise.all(this.#serving.map(({ calls }) => calls.call("activity", [])));
   }
 
   view(): AdminView {

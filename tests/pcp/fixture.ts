@@ -118,6 +118,7 @@ export class Fixture {
     this.services = {
       refresh: async () => {},
       view: () => ({ ...view, cluster, ...changes.view, config }),
+      activity: () => [],
       changes: () => ({ lostNodes: 0, primaries: 0 }),
       events: () => [],
       probe: async () => ({ pgStatus: "up", serverRole: "standby" }),

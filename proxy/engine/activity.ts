@@ -1,0 +1,30 @@
+/** Reads the counters for the activity history. It runs periodically, so it builds no client views. */
+import type { ActivityCounters } from "../../core/admin/activity.ts";
+import type { Histogram } from "../../core/admin/view.ts";
+import type { Engine } from "./engine.ts";
+
+export function activityCounters({ clients, cluster, meters }: Engine): ActivityCounters {
+  let active = 0;
+  let waiting = clients.waiting.length;
+  for (const { session, leases, isPaused } of clients.inSession) {
+    if (session.busy ? leases?.isWaiting : isPaused) waiting++;
+    else if (session.busy) active++;
+  }
+  const traffic = [...meters.databases.values()];
+  return {
+    queries: sum(traffic.map(({ queries }) => queries)),
+    transactions: sum(traffic.map(({ transactions }) => transactions)),
+    nodeStatements: cluster.state.nodes.map(({ id }) => {
+      const { panic, fatal, error, ...statements } = cluster.counters.of(id);
+      return sum(Object.values(statements));
+    }),
+    requests: copyOf(meters.requests),
+    overhead: copyOf(meters.overhead),
+    clients: { connected: clients.count, active, waiting },
+  };
+}
+
+const sum = (values: readonly number[]): number => values.reduce((a, b) => a + b, 0);
+
+const copyOf = ({ bounds, counts, sum }: Histogram): Histogram =>
+  structuredClone({ bounds, counts, sum });
