@@ -7,6 +7,9 @@ import type { Page } from "../../pcp/http/handler.ts";
 const fileOf = (name: string): string =>
   fileURLToPath(import.meta.resolve(`../../pcp/http/page/${name}`));
 
+const readUplotFile = (name: string): Promise<string> =>
+  readFile(fileURLToPath(import.meta.resolve(`uplot/${name}`)), "utf8");
+
 let cached: Promise<Page> | undefined;
 
 export function dashboard(): Promise<Page> {
@@ -22,9 +25,12 @@ async function buildPage(): Promise<Page> {
   });
   // HTML ends a script at `</script`, even within a string.
   const script = (await outputs[0]?.text())?.trim().replaceAll("</", "<\\/") ?? "";
-  const style = await readFile(fileOf("style.css"), "utf8");
+  const style =
+    (await readUplotFile("dist/uPlot.min.css")) + (await readFile(fileOf("style.css"), "utf8"));
+  const license = await readUplotFile("LICENSE");
   const template = await readFile(fileOf("index.html"), "utf8");
   const html = template
+    .replace("<!-- licenses -->", () => `<!-- This page includes uPlot.\n\n${license}\n-->`)
     .replace("/* style.css */", () => style)
     .replace("/* main.ts */", () => script);
   return { html, policy: policyOf(script, style) };

@@ -1,13 +1,24 @@
 /** The page's requests to pgpool, and the dialog that confirms each action. */
 
 import { parseProgress, type RecoveryProgress } from "../../../core/cluster/recovery_progress.ts";
-import type { ActionInput, ActionName, Overview, Sessions } from "../schema.ts";
-import { byId, h } from "./dom.ts";
+import type {
+  ActionInput,
+  ActionName,
+  History,
+  Overview,
+  Sessions,
+  StatementSort,
+  Statements,
+} from "../schema.ts";
+import { byId, type Child, h } from "./dom.ts";
 import { duration } from "./units.ts";
 
 export const fetchOverview = (): Promise<Overview> => get("overview") as Promise<Overview>;
 export const fetchSessions = (search: string): Promise<Sessions> =>
   get(`sessions?${new URLSearchParams({ search })}`) as Promise<Sessions>;
+export const fetchHistory = (): Promise<History> => get("history") as Promise<History>;
+export const fetchStatements = (sort: StatementSort, limit: number): Promise<Statements> =>
+  get(`statements?sort=${sort}&limit=${limit}`) as Promise<Statements>;
 
 async function get(path: string): Promise<unknown> {
   return await read(
@@ -109,8 +120,19 @@ async function progressOf({ action, input }: Confirmation): Promise<RecoveryProg
   }
 }
 
+export function showDetails(
+  title: string,
+  details: readonly (readonly [name: string, value: Child])[],
+  buttons: readonly HTMLElement[] = [],
+): void {
+  const entries = details.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]);
+  const close = h("button", { type: "button", click: () => dialog.close() }, "Close");
+  showDialog(title, h("dl", {}, ...entries), h("div", { class: "bar" }, ...buttons, close));
+  close.focus();
+}
+
 /** Fills the dialog and opens it. */
-export function showDialog(title: string, ...children: readonly (Node | undefined)[]): void {
+function showDialog(title: string, ...children: readonly (Node | undefined)[]): void {
   dialog.replaceChildren(
     h("h2", { id: "dialog-title" }, title),
     ...children.filter((child) => child !== undefined),

@@ -4,10 +4,12 @@ import type { Overview, OverviewNode } from "../schema.ts";
 import { svg } from "./dom.ts";
 import { bytes, formatCount } from "./units.ts";
 
-const BOX = { width: 200, height: 78 } as const;
-const GAP = { x: 16, y: 34 } as const;
+const BOX = { width: 176, height: 76 } as const;
+const GAP = { x: 16, y: 26 } as const;
 /** Left margin for the connector to lower rows. */
 const MARGIN = 12;
+/** Fits two boxes. A narrower screen scales the diagram down. */
+const WIDTH_MIN = 2 * (BOX.width + MARGIN) + GAP.x;
 
 type Point = { readonly x: number; readonly y: number };
 
@@ -15,10 +17,11 @@ type Point = { readonly x: number; readonly y: number };
 export function diagram(
   overview: Overview,
   rates: ReadonlyMap<number, number>,
-  width: number,
+  availableWidth: number,
   onNode: (node: OverviewNode) => void,
 ): SVGElement {
-  const perRow = Math.max(1, Math.floor((width - 2 * MARGIN + GAP.x) / (BOX.width + GAP.x)));
+  const width = Math.max(WIDTH_MIN, availableWidth);
+  const perRow = Math.floor((width - 2 * MARGIN + GAP.x) / (BOX.width + GAP.x));
   const rowHeight = BOX.height + GAP.y;
   const primaries = overview.nodes.filter(({ role }) => role === "primary" || role === "main");
   const others = overview.nodes.filter((node) => !primaries.includes(node));
@@ -126,13 +129,13 @@ function nodeBox(
     click: open,
     keydown: open,
   };
-  const bar = ((BOX.width - 24) * rate) / maxRate;
+  const bar = ((BOX.width - 72) * rate) / maxRate;
   return box(position, statusClasses[status] ?? "", attributes, [
     text(`node ${node_id} · ${role}`, 20, "title"),
     text(truncate(`${hostname}:${port}`), 37, "small"),
     text(`${status}${lag}`, 54, "small state"),
     svg("rect", { class: "load", x: 14, y: BOX.height - 14, width: bar, height: 4, rx: 2 }),
-    rate === 0 ? undefined : text(`${formatCount(rate)}/s`, 20, "small", BOX.width - 8),
+    rate === 0 ? undefined : text(`${formatCount(rate)}/s`, 68, "small", BOX.width - 8),
   ]);
 }
 

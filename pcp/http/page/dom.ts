@@ -1,6 +1,6 @@
 /** Creates DOM elements. Strings are never interpreted as HTML. */
 
-type Child = Node | string | undefined;
+export type Child = Node | string | undefined;
 type Attributes = {
   readonly [name: string]: string | number | boolean | undefined | ((event: Event) => void);
 };
@@ -46,7 +46,7 @@ export function replaceContent(container: Element, ...children: readonly Child[]
   if (key === null || key === undefined) return;
   for (const element of container.querySelectorAll("[data-key]")) {
     if (element.getAttribute("data-key") !== key) continue;
-    (element as HTMLElement | SVGElement).focus();
+    (element as HTMLElement | SVGElement).focus({ preventScroll: true });
     return;
   }
 }

@@ -3,9 +3,15 @@
 export function formatCount(value: number): string {
   if (value >= 10_000_000) return `${Math.round(value / 1_000_000)}M`;
   if (value >= 10_000) return `${Math.round(value / 1000)}k`;
-  if (value >= 100 || Number.isInteger(value)) return String(Math.round(value));
+  if (value >= 10 || Number.isInteger(value)) return String(Math.round(value));
   return value.toPrecision(2);
 }
+
+export const counted = (count: number, noun: string): string =>
+  `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+export const percent = (share: number): string =>
+  share > 0 && share < 0.01 ? "<1%" : `${Math.round(share * 100)}%`;
 
 export function bytes(value: number): string {
   const units = ["B", "kB", "MB", "GB", "TB"];
@@ -28,9 +34,12 @@ export function duration(ms: number): string {
 }
 
 export function milliseconds(ms: number): string {
-  if (ms >= 1000) return `${(ms / 1000).toPrecision(2)} s`;
+  if (ms >= 60_000) return duration(ms);
+  if (ms >= 1000) return `${(ms / 1000).toFixed(1)} s`;
   return `${ms >= 10 ? Math.round(ms) : Number(ms.toPrecision(2))} ms`;
 }
+
+export const formatMinute = (at: number): string => new Date(at).toTimeString().slice(0, 5);
 
 export const formatTime = (at: number): string => {
   const time = new Date(at);

@@ -1,0 +1,65 @@
+/** The dialog with a node's details and actions. */
+
+import type { OverviewNode } from "../schema.ts";
+import { type Confirmation, confirmAction, showDetails } from "./actions.ts";
+import { lagText } from "./diagram.ts";
+import { h } from "./dom.ts";
+import { formatCount, formatTime } from "./units.ts";
+
+export function showNode(node: OverviewNode, refresh: () => void): void {
+  const { node_id, role, status, hostname, port } = node;
+  const details: readonly (readonly [string, string])[] = [
+    ["Address", `${hostname}:${port}`],
+    ["State", `${status}, since ${formatTime(node.last_status_change)}`],
+    ["Role", role],
+    ["Replication lag", role === "standby" ? lagText(node) : "none"],
+    ["Replication", [node.replication_state, node.replication_sync_state].join(" ").trim() || "–"],
+    ["Read weight", `${Math.round(node.weight * 100)} %`],
+    ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
+    ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],
+  ];
+  const buttons = nodeActions(node).map((confirmation) =>
+    h(
+      "button",
+      { type: "button", click: () => confirmAction(confirmation, refresh) },
+      `${confirmation.verb}…`,
+    ),
+  );
+  showDetails(`Node ${node_id}`, details, buttons);
+}
+
+function nodeActions({ node_id, role, status }: OverviewNode): readonly Confirmation[] {
+  const input = { node_id };
+  const isLive = status === "up" || status === "waiting";
+  const recover: Confirmation = {
+    title: `Recover node ${node_id}?`,
+    text: "Its data is replaced with a copy of the primary. This can take a long time.",
+    verb: "Recover",
+    action: "recovery_node",
+    input,
+  };
+  if (!isLive) {
+    const text = "Statements will be routed to this node again.";
+    const title = `Attach node ${node_id}?`;
+    return [{ title, text, verb: "Attach", action: "attach_node", input }, recover];
+  }
+  const isPrimary = role === "primary";
+  const detach: Confirmation = {
+    title: `Detach node ${node_id}?`,
+    text: isPrimary
+      ? "It is the primary: writes fail until a standby is promoted."
+      : "It receives no statements until it is attached again.",
+    verb: "Detach",
+    action: "detach_node",
+    input,
+  };
+  if (role !== "standby") return [detach];
+  const promote: Confirmation = {
+    title: `Promote node ${node_id}?`,
+    text: "Detaches the current primary and runs a failover to promote this node.",
+    verb: "Promote",
+    action: "promote_node",
+    input: { node_id, switchover: true },
+  };
+  return [detach, promote];
+}
