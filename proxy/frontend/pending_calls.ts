@@ -171,9 +171,13 @@ export class PendingCalls {
   #decode(bytes: Uint8Array, from: number, to: number): Statement {
     const { router } = this.#listener;
     const end = cstringEnd(bytes, from, to);
-    if (end >= 0) return { sql: router.decodeSql(bytes, from, end), analysis: undefined };
-    const sql = router.decodePrefix(bytes, from, to);
-    return { sql, analysis: router.analyzePrefix(sql) };
+    if (end < 0) {
+      const sql = router.decodePrefix(bytes, from, to);
+      return { sql, analysis: router.analyzePrefix(sql) };
+    }
+    const sql = router.decodeSql(bytes, from, end);
+    // standard_conforming_strings may be on again when the call completes.
+    return { sql, analysis: router.standardStrings ? undefined : router.analysis(sql) };
   }
 
   #parse(name: string, statement: Statement): void {

@@ -176,7 +176,7 @@ test("records pool waits, streamed SQL and pipelined time, and logs slow stateme
   const waiting = run(waiter, "SELECT 77 AS x_waiting");
   await eventually(
     () => holder.rows("SHOW pool_server_pools"),
-    ([pool]) => pool?.waiting === "1",
+    (pools) => pools.some(({ waiting }) => waiting === "1"),
   );
   await run(holder, "CREATE ROLE r PASSWORD 'hunter2'; SELECT pg_sleep(0.1)", "ROLLBACK");
   await waiting;
@@ -190,5 +190,8 @@ test("records pool waits, streamed SQL and pipelined time, and logs slow stateme
 
   await run(holder, `SELECT 1 AS x_long, length('${"secret ".repeat(700_000)}')`, "COMMIT");
   expect(await rowsOf("x_long")).toMatchObject([{ query: "SELECT $1 AS x_long, length(..." }]);
+  await run(holder, "SET standard_conforming_strings = off");
+  await run(holder, "SELECT 1 AS x_legacy, 'a\\' secret --'\n; RESET standard_conforming_strings");
+  expect(await rowsOf("x_legacy")).toMatchObject([{ query: "SELECT $1 AS x_legacy, ..." }]);
   for (const client of [holder, waiter]) await client.terminate();
 });
