@@ -82,6 +82,7 @@ export class Meters implements TimesView {
   waitCounterOf(id: PoolId): WaitCounter {
     const key = poolKey(id);
     let totals = this.poolWaits.get(key);
+    let traffic: Float64Array | undefined;
     return (ms, isTimeout) => {
       // Created on first use, so that failed logins add no entries.
       if (totals === undefined) {
@@ -91,7 +92,8 @@ export class Meters implements TimesView {
       totals.waits++;
       totals.waitSeconds += ms / 1000;
       if (isTimeout) totals.timeouts++;
-      add(this.of(id.database), TRAFFIC.waitMs, ms);
+      traffic ??= this.of(id.database);
+      add(traffic, TRAFFIC.waitMs, ms);
     };
   }
 
