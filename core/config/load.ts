@@ -51,6 +51,8 @@ export type ConfigSource = {
 export type Converted = {
   readonly mode: PgbouncerMode;
   readonly pools: Pools;
+  /** The settings for the address of backend 0. */
+  readonly address: readonly Setting[];
   /** The contents of pool_hba.conf and pool_ident.conf. */
   readonly rules: { readonly hba: string; readonly ident: string };
   readonly warnings: readonly ConfigMessage[];

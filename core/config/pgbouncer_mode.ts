@@ -40,11 +40,20 @@ export function pgbouncerSource(
   // A truncated file would otherwise reset every setting and remove every database.
   const isIncomplete =
     configErrors.length === 0 && !parseIni(file, readFile, ["pgbouncer"]).sections.has("pgbouncer");
+  const entries = withExplicitHosts(buildPools(pools).pools, settings);
+  // A new backend 0 replaces the pools, and the new ones would not count the open sessions.
+  const address =
+    before && usesServer(entries, before.address) ? before.address : settings.filter(isAddress);
   return {
     ...source,
-    builtIn: [...DISABLED.map((name) => ({ name, value: "", file, line: 0 })), ...settings],
+    builtIn: [
+      ...DISABLED.map((name) => ({ name, value: "", file, line: 0 })),
+      ...address,
+      ...settings.filter((setting) => !isAddress(setting)),
+    ],
     converted: {
-      pools: withExplicitHosts(buildPools(pools).pools, settings),
+      pools: entries,
+      address,
       mode: { authFile, settings: shownSettings(general, before?.mode) },
       rules: { hba, ident },
       warnings,
@@ -85,12 +94,26 @@ export const consoleOrigin = (name: string): string => `SET ${name}`;
  * even if backend 0 is overridden or a reload cannot change it.
  */
 function withExplicitHosts(pools: Pools, settings: readonly Setting[]): Pools {
-  const get = (parameter: string) => settings.find(({ name }) => name === parameter)?.value ?? "";
-  const address = { host: [get("backend_hostname0")], port: Number(get("backend_port0")) };
+  const address = addressOf(settings);
   const databases = new Map(pools.databases);
   for (const [name, entry] of databases)
     if (!entry.host) databases.set(name, { ...entry, ...address });
   return { ...pools, databases };
+}
+
+const isAddress = ({ name }: Setting): boolean =>
+  name === "backend_hostname0" || name === "backend_port0";
+
+function addressOf(settings: readonly Setting[]): { host: readonly string[]; port: number } {
+  const get = (parameter: string) => settings.find(({ name }) => name === parameter)?.value ?? "";
+  return { host: [get("backend_hostname0")], port: Number(get("backend_port0")) };
+}
+
+function usesServer({ databases }: Pools, settings: readonly Setting[]): boolean {
+  const address = addressOf(settings);
+  return databases
+    .values()
+    .some(({ host, port = 5432 }) => host?.[0] === address.host[0] && port === address.port);
 }
 
 function shownSettings(

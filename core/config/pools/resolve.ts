@@ -2,7 +2,8 @@
 
 import { INT_MAX } from "../parameters/param.ts";
 import type { PoolMode } from "../pool_modes.ts";
-import { type Config, isUsed } from "../schema.ts";
+import type { Config } from "../schema.ts";
+import { onlyServerOf } from "../server_move.ts";
 import type { DatabaseEntry, UserEntry } from "./pools_file.ts";
 
 /** A server outside the cluster of pgpool.conf. */
@@ -135,10 +136,9 @@ const toMs = (seconds: number): number => Math.round(seconds * 1e6) / 1000;
 export function serverOf(config: Config, entry: DatabaseEntry): PoolServer | undefined {
   const { host: hosts, port = 5432 } = entry;
   if (hosts === undefined) return undefined;
-  const [only, ...others] =
-    config.cluster_source === "static" ? config.backends.filter(isUsed) : [];
+  const only = onlyServerOf(config);
   const address = hosts.join(",");
-  if (others.length === 0 && only?.hostname === address && only.port === port) return undefined;
+  if (only?.hostname === address && only.port === port) return undefined;
   const loadBalanceHosts = hosts.length === 1 || entry.load_balance_hosts !== "disable";
   const key = `${address}:${port}${loadBalanceHosts ? "" : " (in order)"}`;
   return { key, hosts, port, loadBalanceHosts };

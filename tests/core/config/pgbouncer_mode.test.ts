@@ -43,3 +43,10 @@ test("no changeable setting needs a restart", () => {
     .flatMap(({ message }) => /"(\w+)" cannot be changed without/.exec(message)?.[1] ?? []);
   expect(pending).toEqual([]);
 });
+
+test("a reload changes backend 0 only when no entry uses it", () => {
+  const added = reload(INI.replace("app", "first = host=other\napp")).config;
+  expect(added.backends[0]?.hostname).toBe("db");
+  expect(added.pools?.databases.get("first")?.host).toEqual(["other"]);
+  expect(reload(INI.replace("=db", "=other")).config.backends[0]?.hostname).toBe("other");
+});
