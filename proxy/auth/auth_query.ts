@@ -83,6 +83,8 @@ export class AuthQuery implements ServerPasswords {
   readonly #deps: AuthQueryDeps;
   /** The connections by server, role and database. */
   readonly #connections = new Map<string, LookupConnection>();
+  /** Resolves when a lookup ends, which may leave its connection idle. */
+  #nextIdle = Promise.withResolvers<void>();
   readonly #passwords: ResultCache<AuthQueryResult>;
   readonly #roles: ResultCache<readonly string[]>;
 
@@ -178,6 +180,7 @@ export class AuthQuery implements ServerPasswords {
     if (node === undefined) throw new Error("no primary server is available");
     const { hostname, port } = this.#deps.addressOf(node);
     const key = JSON.stringify([node, hostname, port, spec]);
+    while (!this.#connections.has(key) && !this.#makeRoom()) await this.#nextIdle.promise;
     let connection = this.#connections.get(key);
     if (connection === undefined) {
       connection = new LookupConnection(
@@ -187,7 +190,20 @@ export class AuthQuery implements ServerPasswords {
       );
       this.#connections.set(key, connection);
     }
-    return await connection.lookup(user);
+    try {
+      return await connection.lookup(user);
+    } finally {
+      this.#nextIdle.resolve();
+      this.#nextIdle = Promise.withResolvers();
+    }
+  }
+
+  /** Logins to many databases must not use up the connections that max_server_connections leaves. */
+  #makeRoom(): boolean {
+    if (this.#deps.config().max_server_connections === 0) return true;
+    for (const connection of this.#connections.values())
+      if (this.#connections.size >= CONNECTIONS_MAX) connection.closeIfIdle();
+    return this.#connections.size < CONNECTIONS_MAX;
   }
 
   async #open(node: NodeId, { user, database }: AuthQuerySpec): Promise<Backend> {
@@ -270,6 +286,7 @@ export class ResultCache<Result> {
 
 /** Fixed so that a database owner cannot shadow built-in functions or catalogs. */
 const SEARCH_PATH = "pg_catalog";
+const CONNECTIONS_MAX = 4;
 const TIMEOUT_MS = 10_000;
 /** Shorter than the time DROP DATABASE waits for other sessions. */
 const IDLE_TIMEOUT_MS = 2000;
@@ -316,7 +333,7 @@ class LookupConnection {
       }
     }
     this.#isBusy = false;
-    this.#idleTimer = setTimeout(() => this.#closeIfIdle(), IDLE_TIMEOUT_MS);
+    this.#idleTimer = setTimeout(() => this.closeIfIdle(), IDLE_TIMEOUT_MS);
     this.#idleTimer.unref();
   }
 
@@ -355,8 +372,9 @@ class LookupConnection {
     this.#backend = undefined;
   }
 
-  #closeIfIdle(): void {
+  closeIfIdle(): void {
     if (this.#isBusy) return;
+    clearTimeout(this.#idleTimer);
     this.#close();
     this.#onIdle();
   }

@@ -211,3 +211,23 @@ test("workers share pool_size, and refuse a reload that they could not enforce",
   await workers.logged(/max_db_connections = 1 requires a restart, as 2 workers/);
   await disconnect(...clients);
 });
+
+test("max_server_connections bounds the auth_query connections of many entries", async () => {
+  await using own = new Scope();
+  // The limit leaves room for closed connections whose processes have yet to exit.
+  await primary.sql("CREATE USER lookup CONNECTION LIMIT 16");
+  const names = Array.from({ length: 24 }, (_, index) => `tenant${index}`);
+  const entries = names.map(
+    (name) => `${name} = dbname=test auth_query='SELECT $1::text, ''pw'' AS ${name}'`,
+  );
+  const tenants = await Pgpool.create(own, {
+    backends: [primary],
+    config: { pools_file: "pools.ini", auth_user: "lookup", max_server_connections: 4 },
+    files: { "pools.ini": ["[databases]", "test =", ...entries].join("\n") },
+    hba: ["host all ann all md5", "host all all all trust"],
+  });
+  await tenants.untilServing();
+  await Promise.all(names.map((name) => connect(name, { password: "pw" }, tenants)));
+  expect(clients.size).toBe(names.length);
+  await disconnect(...clients);
+});
