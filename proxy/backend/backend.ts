@@ -42,6 +42,8 @@ export type BackendAddress = {
   readonly hostname: string;
   readonly port: number;
   readonly connectTimeoutMs: number;
+  /** The `host` of a pools_file entry, for which `id` means nothing to the user. */
+  readonly isStandalone?: boolean;
   /** If set, it chooses the host, and `hostname` is only for messages. */
   readonly hostList?: HostList | undefined;
 };

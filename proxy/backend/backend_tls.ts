@@ -8,15 +8,21 @@ import { type Channel, ChannelClosed, HandshakeFailed } from "../transport/chann
 import type { BackendTls } from "../transport/handshake.ts";
 import { CertificateRejected, isTlsOptional, postgresqlAlpn } from "../transport/handshake.ts";
 
-type Server = { readonly id: NodeId; readonly hostname: string; readonly port: number };
+type Server = {
+  readonly id: NodeId;
+  readonly hostname: string;
+  readonly port: number;
+  readonly isStandalone?: boolean;
+};
 
 /**
  * The server is up, but its TLS setup does not match ours. Like a wrong password, this must not cause a
  * failover.
  */
 export class BackendTlsFailed extends AuthenticationFailed {
-  constructor({ id, hostname, port }: Server, problem: string, reason: string, hint: string) {
-    super(`could not connect to server ${id}: ${problem}`, {
+  constructor(server: Server, problem: string, reason: string, hint: string) {
+    const { id, hostname, port, isStandalone } = server;
+    super(`could not connect to server ${isStandalone ? `${hostname}:${port}` : id}: ${problem}`, {
       detail: `host "${hostname}" port ${port}: ${reason}`,
       hint,
       sqlstate: "08001",
@@ -75,7 +81,7 @@ async function handshake(channel: Channel, tls: BackendTls, server: Server): Pro
   } catch (error) {
     if (!(error instanceof HandshakeFailed && error.cause instanceof CertificateRejected))
       throw error;
-    const hint = certificateHint(error.cause.code, tls, server.id);
+    const hint = certificateHint(error.cause.code, tls, server);
     throw new BackendTlsFailed(server, "certificate verification failed", error.message, hint);
   }
 }
@@ -92,9 +98,10 @@ async function directHandshake(channel: Channel, tls: BackendTls, server: Server
   throw new HandshakeFailed(`the server did not negotiate the PostgreSQL ALPN protocol, ${direct}`);
 }
 
-function certificateHint(code: string, { mode }: BackendTls, node: NodeId): string {
+function certificateHint(code: string, { mode }: BackendTls, server: Server): string {
+  const host = server.isStandalone ? "the entry's host" : `backend_hostname${server.id}`;
   if (code === "ERR_TLS_CERT_ALTNAME_INVALID")
-    return `Set backend_hostname${node} to a name in the server's certificate, or reissue the certificate.`;
+    return `Set ${host} to a name in the server's certificate, or reissue the certificate.`;
   if (code === "CERT_REVOKED") return "Replace the server's certificate.";
   if (code === "CERT_HAS_EXPIRED" || code === "CERT_NOT_YET_VALID")
     return "Renew the server's or the CA's certificate, or correct the system clock.";

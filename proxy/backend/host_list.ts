@@ -1,9 +1,10 @@
 /** Chooses the host for each new connection when a pools_file entry lists several. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import { BackendUnavailable } from "../../core/base/errors.ts";
+import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { BackendTlsFailed } from "./backend_tls.ts";
 
 /** How long a failed host is tried last. The default of PgBouncer's server_login_retry. */
 const RETRY_AFTER_MS = 15_000;
@@ -86,8 +87,9 @@ export class HostList {
   }
 }
 
-/** The host is unreachable, starting or shutting down. */
-const isHostFailure = (error: unknown): error is BackendRefused | BackendUnavailable =>
-  error instanceof BackendRefused
-    ? error.code?.startsWith("57P") === true
-    : error instanceof BackendUnavailable && resourceErrorOf(error) === undefined;
+/** The host is unreachable, starting or shutting down, or fails the TLS requirements. */
+function isHostFailure(error: unknown): error is PgpoolError {
+  if (error instanceof BackendTlsFailed) return true;
+  if (error instanceof BackendRefused) return error.code?.startsWith("57P") === true;
+  return error instanceof BackendUnavailable && resourceErrorOf(error) === undefined;
+}

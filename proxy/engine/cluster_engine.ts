@@ -249,6 +249,7 @@ export class ClusterEngine implements LoginEngine {
         hostname: this.server.hosts.join(","),
         port: this.server.port,
         connectTimeoutMs: this.config.connect_timeout,
+        isStandalone: true,
         hostList: this.#hostList,
       };
     }

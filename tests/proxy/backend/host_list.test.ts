@@ -1,5 +1,7 @@
 import { expect, test } from "bun:test";
 import { AuthenticationFailed, BackendUnavailable } from "../../../core/base/errors.ts";
+import { nodeId } from "../../../core/base/state.ts";
+import { BackendTlsFailed } from "../../../proxy/backend/backend_tls.ts";
 import { HostList } from "../../../proxy/backend/host_list.ts";
 
 /** Each letter of `hosts` is a host. */
@@ -84,4 +86,12 @@ test("a rejected or interrupted authentication is not repeated on another host",
     return Promise.reject(new BackendUnavailable(host));
   }, 0);
   await expect(interrupted).rejects.toThrow("a");
+});
+
+test("a host that fails TLS verification is skipped, and the error names the last one", async () => {
+  const opening = fixture("ab", false).list.open((hostname) => {
+    const server = { id: nodeId(0), hostname, port: 5432, isStandalone: true };
+    return Promise.reject(new BackendTlsFailed(server, "certificate expired", "", ""));
+  }, 0);
+  await expect(opening).rejects.toThrow("could not connect to server b:5432");
 });
