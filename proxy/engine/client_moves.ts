@@ -113,12 +113,13 @@ export class ClientMoves {
       (mainNode(target.state) === undefined || target.isBlocked
         ? "The new server is not accepting clients."
         : undefined);
-    if (blocker === undefined) {
-      const pools = target.sharedPools.of(sharedStartup(request), request);
-      client.moveTo(target, request, pools);
-    } else if (mayStay(client, target, request.pool)) {
+    const prefersToStay = blocker !== undefined || client.leases?.mode === "session";
+    if (prefersToStay && mayStay(client, target, request.pool)) {
       this.#pending.delete(client);
       client.pausedMessages?.cancelMove();
+    } else if (blocker === undefined) {
+      const pools = target.sharedPools.of(sharedStartup(request), request);
+      client.moveTo(target, request, pools);
     } else client.terminate(poolChanged(client, blocker));
   }
 }

@@ -404,7 +404,9 @@ export class ClientLogin implements ConnHandler {
   /** The old server may be down by now. `ClientMoves` applies other changes after the login. */
   #followAddressChange(request: StartupRequest): void {
     const current = resolveRequest(this.#engine.config, request.client);
-    if (current?.key === request.key && request.standby === undefined)
+    const isSameLogin =
+      current?.key === request.key && current.pool.password === request.pool.password;
+    if (isSameLogin && request.standby === undefined)
       this.#engine = this.#engine.clusterOf(current.pool.server);
   }
 

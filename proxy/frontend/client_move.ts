@@ -22,8 +22,8 @@ export function moveReadiness({ session, leases }: Client): "ready" | "busy" | "
 /** Why the client cannot continue in this pool; undefined if it can. */
 export function moveBlocker({ leases, request }: Client, to: PoolSettings): string | undefined {
   if (to.user !== request.user) return "The pool now connects as another user.";
-  if (leases === undefined || request.pool.mode === "session" || to.mode === "session")
-    return "Only clients in transaction or statement pooling can be moved.";
+  if (leases === undefined) return "The session has dedicated server connections.";
+  if ((leases.mode === "session") !== (to.mode === "session")) return "The pool mode has changed.";
   if (to.target === "standby" || request.standby !== undefined)
     return "A standby is chosen only at login.";
   if (to.connectQuery !== request.pool.connectQuery)

@@ -148,10 +148,11 @@ export class ConnectionOpener {
   }
 
   #configuredSecret(): BackendSecret | undefined {
-    const { config, login } = this.#deps.engine;
+    const { config, login, server } = this.#deps.engine;
     const { name, clientUser, user } = this.#login.pool;
     const current = resolvePool(config, { database: name, user: clientUser });
-    return current?.user === user ? configuredSecret(current, login) : undefined;
+    const isSameLogin = current?.user === user && current.server?.key === server?.key;
+    return isSameLogin ? configuredSecret(current, login) : undefined;
   }
 
   /** A standby that exceeds connect_timeout is skipped until it responds again. */

@@ -11,6 +11,7 @@ import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Limits } from "../../core/config/workers.ts";
+import { configuredSecret } from "../auth/forced_user.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
 import { checkIdle } from "../backend/idle_check.ts";
@@ -403,6 +404,12 @@ export class UserPools {
     this.clientCount++;
     if (this.#access !== undefined) return;
     this.#access = from.#access;
+    // An entry's password must reach only that entry's server.
+    if (this.#access !== undefined && from.settings.password !== this.settings.password)
+      this.#access = {
+        ...this.#access,
+        secret: configuredSecret(this.settings, this.engine.login),
+      };
     this.#mustReauthenticate = true;
     this.mayReadCode = from.mayReadCode;
     this.implicitCode.isInReads ||= from.implicitCode.isInReads;

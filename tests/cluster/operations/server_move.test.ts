@@ -135,6 +135,10 @@ const moves: Record<string, (server: Postgres) => Layout> = {
   "the only server": (server) => ({ main: server }),
   "an entry that leaves the cluster": (server) => ({ main: a, entries: [`test = ${at(server)}`] }),
   "an entry that joins the cluster": (server) => ({ main: b, entries: [`test = ${at(server)}`] }),
+  "an entry in session mode": (server) => ({
+    main: a,
+    entries: [`test = ${at(server)} pool_mode=session`],
+  }),
 };
 
 for (const [name, layout] of Object.entries(moves)) {
@@ -210,7 +214,7 @@ test("clients that cannot move are disconnected, and their paused writes run now
     await operator.rows("RESUME");
     await expectDisconnected(pinned, "pinned: temporary table");
     await expectDisconnected(listening, "LISTEN");
-    await expectDisconnected(session, "transaction or statement pooling");
+    await expectDisconnected(session, "dedicated server connections");
     await expectDisconnected(bound, "extended query");
     expect(await serverOf(await login)).toBe("b");
     expect([await writesOn(a, "lost"), await writesOn(b, "lost")]).toEqual([0, 0]);
@@ -237,7 +241,31 @@ test("one reload moves the cluster, and leaves, changes or removes other entries
 
     await reload({ main: b, entries: ["* = dbname=test"] });
     await expectDisconnected(pinned, "pinned");
-    await expectDisconnected(session, "transaction or statement pooling");
+    await expectDisconnected(session, "pool mode has changed");
+  });
+});
+
+test("a session-mode client does not move without its locks or channels", () =>
+  withPgpool({ main: a, entries: ["test = pool_mode=session"] }, {}, async (fixture) => {
+    const [locking, listening] = [await fixture.connect(), await fixture.connect()];
+    await locking.rows("SELECT pg_advisory_lock(1)");
+    await listening.rows("LISTEN events");
+    await fixture.reload({ main: b, entries: ["test = pool_mode=session"] });
+    await expectDisconnected(locking, "advisory lock");
+    await expectDisconnected(listening, "LISTEN");
+  }));
+
+test("an entry's old password is not sent to its new server", async () => {
+  for (const server of [a, b]) await server.createRole("forced", `pw${server.port}`);
+  const layout = (server: Postgres) => ({
+    main: a,
+    entries: ["test =", `forced = ${at(server)} user=forced password=pw${server.port}`],
+  });
+  await withPgpool(layout(a), {}, async ({ connect, reload }) => {
+    const client = await connect({ database: "forced" });
+    await reload(layout(b));
+    expect(await values(client, query("SELECT inet_server_port()"))).toEqual([String(b.port)]);
+    expect(b.log()).not.toContain('authentication failed for user "forced"');
   });
 });
 
