@@ -8,6 +8,7 @@ import {
 } from "../core/admin/console_command.ts";
 import { consoleTable } from "../core/admin/console_show.ts";
 import { encodeTypedTable } from "../core/admin/table.ts";
+import { resolvePool } from "../core/config/pools/resolve.ts";
 import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 
@@ -79,6 +80,9 @@ export async function executeConsoleCommand(
 ): Promise<void> {
   switch (command.kind) {
     case "database":
+      // Other actions must still work for an entry that a reload has removed.
+      if (command.action === "pause" || command.action === "disable")
+        requireListed(command.database, services);
       return await services.onDatabase(command.action, command.database, signal);
     case "kill_client":
       return await services.killClient(command.client);
@@ -89,4 +93,9 @@ export async function executeConsoleCommand(
         return services.pgbouncer.stopAfterRelease();
       return services.stop(command.waitsFor ? "smart" : "fast", "local");
   }
+}
+
+function requireListed(database: string | undefined, services: PcpServices): void {
+  if (database !== undefined && !resolvePool(services.view().config, { database, user: "" }))
+    throw new ConsoleError(`no such database: ${database}`);
 }

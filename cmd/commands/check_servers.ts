@@ -2,6 +2,7 @@
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
+import { nodeId } from "../../core/base/state.ts";
 import { type AuthQuerySpec, authQuerySpecOf, hasAuthUser } from "../../core/config/auth_query.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import type { Loaded } from "../../core/config/load.ts";
@@ -11,7 +12,11 @@ import { serverOf } from "../../core/config/pools/resolve.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
 import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
-import type { BackendAuthMethod, BackendDeps } from "../../proxy/backend/backend.ts";
+import type {
+  BackendAddress,
+  BackendAuthMethod,
+  BackendDeps,
+} from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { BackendTlsFailed } from "../../proxy/backend/backend_tls.ts";
 import {
@@ -20,6 +25,7 @@ import {
   type ProbeDeps,
   reasonOf,
   withBackend,
+  withServer,
 } from "../../proxy/backend/connection.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
@@ -51,8 +57,9 @@ export async function checkLogins(
   const serverMethods: BackendAuthMethod[] = [];
   const checks = backends.flatMap((backend) => [
     ...loginsOf(config, backend).map((login) => checkLogin(deps, backend, login, serverMethods)),
-    ...authQueriesOf(config).map((authQuery) => checkAuthQuery(deps, backend, authQuery)),
+    ...authQueriesOf(config).map((spec) => checkAuthQuery(deps, deps.addressOf(backend.id), spec)),
   ]);
+  checks.push(...checkStandaloneServers(deps));
   const found = [...(await Promise.all(checks)), ...checkClientLogin(config, files, serverMethods)];
   if (!config.use_watchdog || config.wd_store !== "etcd") return found;
   const pathOf = (name: string) => resolvePath(directoryOf(files.configFile), name);
@@ -76,11 +83,12 @@ function checkClientLogin(
   return obstacle === undefined ? [] : [obstacle];
 }
 
-export const backendName = (backend: {
+type NamedServer = Pick<BackendAddress, "hostname" | "port" | "isStandalone"> & {
   readonly id: number;
-  readonly hostname: string;
-  readonly port: number;
-}): string => `backend ${backend.id} (${backend.hostname}:${backend.port})`;
+};
+
+export const backendName = ({ id, hostname, port, isStandalone }: NamedServer): string =>
+  isStandalone ? `server ${hostname}:${port}` : `backend ${id} (${hostname}:${port})`;
 
 /** Adds the discovered servers. On failure, returns the original configuration and the error. */
 export async function tryDiscoverServers(
@@ -101,12 +109,11 @@ export async function tryDiscoverServers(
 /** The distinct password queries: `auth_query` and its per-database overrides. */
 function authQueriesOf(config: Config): readonly AuthQuerySpec[] {
   if (config.pools !== undefined) {
-    const listed = [...config.pools.databases]
-      .filter(([, entry]) => serverOf(config, entry) === undefined)
-      .map(([name]) => (name === "*" ? config.sr_check_database || "postgres" : name))
-      .flatMap((name) => authQuerySpecOf(config, name) ?? []);
-    // One database per query, since thousands of logins would overload the server.
-    return [...new Map(listed.map((spec) => [`${spec.user}\0${spec.sql}`, spec])).values()];
+    const entries = [...config.pools.databases].filter(([, entry]) => !serverOf(config, entry));
+    return authQueriesOfEntries(
+      config,
+      entries.map(([name]) => name),
+    );
   }
   const { user, query, dbname } = config.databaseAuth;
   // sr_check_database represents all databases without overrides.
@@ -120,10 +127,51 @@ function authQueriesOf(config: Config): readonly AuthQuerySpec[] {
   return [...new Map(all.map((authQuery) => [JSON.stringify(authQuery), authQuery])).values()];
 }
 
+/** One database per query, since thousands of logins would overload the server. */
+function authQueriesOfEntries(config: Config, names: readonly string[]): readonly AuthQuerySpec[] {
+  const database = config.sr_check_database || "postgres";
+  const specs = names
+    .flatMap((name) => authQuerySpecOf(config, name) ?? [])
+    .map((spec) => (spec.database === "*" ? { ...spec, database } : spec));
+  return [...new Map(specs.map((spec) => [`${spec.user}\0${spec.sql}`, spec])).values()];
+}
+
+/** Each host of the pools file that is outside the cluster. */
+function checkStandaloneServers(deps: ProbeDeps): readonly Promise<Finding>[] {
+  const config = deps.config();
+  const servers = new Map<string, { address: BackendAddress; names: string[] }>();
+  const common = { id: nodeId(0), connectTimeoutMs: config.connect_timeout, isStandalone: true };
+  for (const [name, entry] of config.pools?.databases ?? []) {
+    const { hosts = [], port = 0 } = serverOf(config, entry) ?? {};
+    for (const hostname of hosts) {
+      const key = `${hostname}:${port}`;
+      if (!servers.has(key))
+        servers.set(key, { address: { ...common, hostname, port }, names: [] });
+      servers.get(key)?.names.push(name);
+    }
+  }
+  return [...servers.values()].flatMap(({ address, names }) => {
+    const queries = authQueriesOfEntries(config, names);
+    if (queries.length === 0) return [checkReachable(deps, address)];
+    return queries.map((authQuery) => checkAuthQuery(deps, address, authQuery));
+  });
+}
+
+/** Sends no credentials: a server that rejects the empty user name has passed the TLS checks. */
+async function checkReachable(deps: ProbeDeps, address: BackendAddress): Promise<Finding> {
+  const login = { ...srCheckLogin(deps.config()), user: "", password: "" };
+  try {
+    await withServer(deps, address, login, timeoutOf(address), async () => {});
+  } catch (error) {
+    if (isConnectionFailure(error)) return loginFailure(address, login, error);
+  }
+  return { severity: "LOG", message: `${backendName(address)} is reachable` };
+}
+
 /** Runs auth_query for the password of auth_user itself, which every server must return. */
 async function checkAuthQuery(
   deps: ProbeDeps,
-  backend: BackendConfig,
+  backend: BackendAddress,
   authQuery: AuthQuerySpec,
 ): Promise<Finding> {
   const { user, sql, database } = authQuery;
@@ -133,7 +181,8 @@ async function checkAuthQuery(
     password: deps.config().auth_password,
   };
   try {
-    const rows = await withBackend(deps, backend.id, login, timeoutOf(backend), async (open) => {
+    const target = { ...deps, addressOf: () => backend };
+    const rows = await withBackend(target, backend.id, login, timeoutOf(backend), async (open) => {
       await applyRoleSearchPath(open, sql);
       return await queryRows(open, sql, undefined, [user]);
     });
@@ -159,8 +208,8 @@ async function checkAuthQuery(
   }
 }
 
-const timeoutOf = ({ connect_timeout }: BackendConfig) => ({
-  timeoutMs: Math.min(connect_timeout || MAX_LOGIN_TIMEOUT_MS, MAX_LOGIN_TIMEOUT_MS),
+const timeoutOf = ({ connectTimeoutMs }: BackendAddress) => ({
+  timeoutMs: Math.min(connectTimeoutMs || MAX_LOGIN_TIMEOUT_MS, MAX_LOGIN_TIMEOUT_MS),
   signal: new AbortController().signal,
 });
 
@@ -217,8 +266,12 @@ async function checkLogin(
   login: InternalLogin,
   serverMethods: BackendAuthMethod[],
 ): Promise<Finding> {
+  const address = deps.addressOf(backend.id);
+  // Raw mode has no primary to detect, so it needs no sr_check_user.
+  if (login.user === "" && deps.config().backend_clustering_mode === "raw")
+    return await checkReachable(deps, address);
   try {
-    const [row] = await withBackend(deps, backend.id, login, timeoutOf(backend), (open) => {
+    const [row] = await withBackend(deps, backend.id, login, timeoutOf(address), (open) => {
       serverMethods.push(open.demand);
       return queryRows(open, "SELECT pg_catalog.pg_is_in_recovery()");
     });
@@ -236,7 +289,7 @@ const isConnectionFailure = (error: unknown): boolean =>
   classifyFailure(error) !== "alive" || error instanceof BackendTlsFailed;
 
 export function loginFailure(
-  backend: BackendConfig,
+  backend: NamedServer,
   login: InternalLogin,
   error: unknown,
 ): ConfigMessage {

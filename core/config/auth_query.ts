@@ -27,19 +27,25 @@ export const hasAuthUser = ({ auth_user, databaseAuth, pools }: Config): boolean
   databaseAuth.user.size > 0 ||
   [...(pools?.databases.values() ?? [])].some((entry) => entry.auth_user !== undefined);
 
+/** Selects the lookup for console users. A client's database name is never empty. */
+export const CONSOLE_LOOKUP = "";
+
 /** `database` is the name that the client used. Undefined when it has no `auth_user`. */
 export function authQuerySpecOf(config: Config, database: string): AuthQuerySpec | undefined {
-  const pool = resolvePool(config, { database, user: "" });
-  const spec = pool
-    ? { user: pool.authUser, sql: pool.authQuery, database: pool.authDbname }
-    : globalSpecOf(config, database);
-  return spec.user === "" ? undefined : spec;
+  const spec = database === CONSOLE_LOOKUP ? consoleSpecOf(config) : poolSpecOf(config, database);
+  return spec?.user === "" ? undefined : spec;
 }
 
-/** Console users are looked up in a database that pools_file need not list. */
-function globalSpecOf(config: Config, database: string): AuthQuerySpec {
-  const { auth_user: user, auth_query: sql, auth_dbname: name, pools } = config;
-  return { user, sql, database: (pools?.databases.get(name)?.dbname ?? name) || database };
+function poolSpecOf(config: Config, database: string): AuthQuerySpec | undefined {
+  const pool = resolvePool(config, { database, user: "" });
+  return pool && { user: pool.authUser, sql: pool.authQuery, database: pool.authDbname };
+}
+
+/** Ignores the options of pools_file entries, which may belong to another server or tenant. */
+function consoleSpecOf(config: Config): AuthQuerySpec | undefined {
+  const { auth_dbname: name, pools } = config;
+  const auth_dbname = pools?.databases.get(name)?.dbname ?? name;
+  return poolSpecOf({ ...config, auth_dbname, pools: undefined }, "postgres");
 }
 
 export type DatabaseAuthList =

@@ -5,6 +5,7 @@
 
 import { ConsoleError } from "../../core/admin/console_command.ts";
 import { CanceledWhileWaiting, PgpoolError } from "../../core/base/errors.ts";
+import { CONSOLE_LOOKUP } from "../../core/config/auth_query.ts";
 import type { Config } from "../../core/config/schema.ts";
 import {
   authenticationOk,
@@ -76,7 +77,7 @@ const parameters = {
 function loginDepsOf({ login }: ConsoleDeps): LoginDeps {
   const { serverPasswords } = login;
   if (serverPasswords === undefined) return login;
-  const elsewhere = ({ user }: { readonly user: string }) => ({ user, database: "postgres" });
+  const elsewhere = ({ user }: { readonly user: string }) => ({ user, database: CONSOLE_LOOKUP });
   return {
     ...login,
     serverPasswords: {

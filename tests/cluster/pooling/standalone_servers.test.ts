@@ -10,6 +10,7 @@ import {
   type PgpoolOptions,
   Postgres,
   RawClient,
+  runCommand,
   Scope,
   superuser,
 } from "../harness/harness.ts";
@@ -173,6 +174,10 @@ describe.each<Record<string, ConfigValue>>([
     );
   });
 
+  test.each(["PAUSE", "DISABLE"])("%s refuses an unlisted database", async (command) => {
+    await expect(admin(`${command} otter`)).rejects.toThrow("no such database: otter");
+  });
+
   test("KILL closes the clients and connections of one entry", async () => {
     const [kept, killed] = [await begin("test"), await begin("other")];
     await asApp("other", "other password");
@@ -204,4 +209,48 @@ test("a server is used while the cluster is down, and again after its own restar
     expect(await originOf(client)).toBe("other");
   });
   expect(await pgpool.stop("smart")).toBe("exit 0");
+});
+
+describe("an auth_user only for another server", () => {
+  let pgpool: Pgpool;
+  beforeAll(async () => {
+    const pools = `[databases]
+test =
+dead = host=${scope.dir}/none
+* = host=${other.host} port=${other.port} auth_user=${superuser}`;
+    pgpool = await Pgpool.create(scope, {
+      backends: [main],
+      hba,
+      files: { "pools.ini": pools },
+      config: {
+        pools_file: "pools.ini",
+        admin_users: "app",
+        backend_clustering_mode: "raw",
+        sr_check_user: "",
+        health_check_user: "",
+      },
+    });
+    await pgpool.untilServing();
+  }, 120_000);
+  afterAll(() => pgpool.stop());
+
+  test("is not used on the cluster to look up console users", async () => {
+    const login = { user: "app", database: "pgbouncer", password: "main password" };
+    await expect(RawClient.session(pgpool.tcp, login, async () => {})).rejects.toThrow("28P01");
+  });
+
+  test("is tested by check --connect, like every host", async () => {
+    const { code, stdout, stderr } = await runCommand([
+      pgpool.argv[0],
+      "check",
+      "--connect",
+      "-f",
+      pgpool.configPath,
+    ]);
+    const output = stdout + stderr;
+    expect(output).toContain(`auth_query succeeded on server ${other.host}:${other.port}`);
+    expect(output).toContain(`could not connect to server ${scope.dir}/none:5432`);
+    expect(output).toContain(`backend 0 (${main.host}:${main.port}) is reachable\n`);
+    expect(code).toBe(1);
+  });
 });
