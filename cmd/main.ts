@@ -109,6 +109,10 @@ const programs: readonly Program[] = [
     ...lazyCommand(async () => (await import("./pcp/pcp.ts")).pcpCommand(name)),
   })),
   {
+    words: ["pcp", "statements"],
+    ...lazyCommand(async () => (await import("./pcp/statements.ts")).statementsCommand),
+  },
+  {
     words: ["pcp", "status"],
     ...lazyCommand(async () => (await import("./pcp/status.ts")).statusCommand),
   },

@@ -19,6 +19,7 @@ import {
   poolStatus,
   processInfo,
   processList,
+  statementStats,
   status,
 } from "./responses.ts";
 import type { PcpServices } from "./services.ts";
@@ -57,6 +58,8 @@ export async function executePcpCommand(
       return { frames: poolStatus(services.view()) };
     case "status":
       return { frames: status(services) };
+    case "statements":
+      return { frames: await statementStats(services, command.argument) };
     case "watchdog_info": {
       const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };

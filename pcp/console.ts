@@ -61,7 +61,9 @@ async function show(
   if (what !== "help") {
     await services.refresh();
     const info = await services.consoleInfo({ withHosts: what === "dns_hosts" });
-    return encodeTypedTable(consoleTable(what, services.view(), info));
+    const statements = what === "pool_statements" ? await services.statements() : [];
+    const view = { ...services.view(), statements: () => statements };
+    return encodeTypedTable(consoleTable(what, view, info));
   }
   const usage = {
     severity: "NOTICE" as const,
@@ -86,6 +88,8 @@ export async function executeConsoleCommand(
       return await services.onDatabase(command.action, command.database, signal);
     case "kill_client":
       return await services.killClient(command.client);
+    case "reset":
+      return await services.resetStatements();
     case "reload":
       return await services.reload("local");
     case "shutdown":

@@ -5,6 +5,7 @@ import { readRoutesOf } from "../core/admin/read_routes.ts";
 import { healthCheckStatsById } from "../core/admin/show_nodes.ts";
 import { showPoolPools } from "../core/admin/show_processes.ts";
 import { showPoolStatus } from "../core/admin/show_status.ts";
+import { statementReport, statementsQuery } from "../core/admin/statement_report.ts";
 import type { Table } from "../core/admin/table.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
@@ -154,4 +155,18 @@ function poolingStats(view: AdminView): OverviewShared | undefined {
     idle: sum("idle", id),
   }));
   return { clients: view.pooledClients().length, waiting: sum("waiting"), nodes };
+}
+
+/** JSON records: the totals, then each statement. One document could exceed the frame size limit. */
+export async function statementStats(services: PcpServices, argument: string): Promise<Frames> {
+  const [sort, limit] = argument.split(" ");
+  const query = statementsQuery.safeParse({ sort, limit }).data;
+  if (query === undefined) {
+    const detail = `"${argument}" is not a sort column and a limit`;
+    throw new PcpError("invalid PCP request", { detail });
+  }
+  const all = await services.statements();
+  const { statements, ...totals } = statementReport(all, services.view().config, query);
+  const records = [totals, ...statements].map((record) => [JSON.stringify(record)]);
+  return encodeArray("statements", records);
 }

@@ -4,7 +4,7 @@ import type { ActivitySample } from "../core/admin/activity.ts";
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { ConsoleInfo } from "../core/admin/console_show.ts";
 import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
-import type { AdminView } from "../core/admin/view.ts";
+import type { AdminView, StatementView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
@@ -33,6 +33,9 @@ export interface PcpServices {
   refresh(): Promise<void>;
   /** The server state, without session-level settings. */
   view(): AdminView;
+  /** Fetches the statement statistics of all processes. They are too large for `refresh`. */
+  statements(): Promise<readonly StatementView[]>;
+  resetStatements(): Promise<void>;
   /** Oldest first. */
   events(): readonly ClusterEvent[];
   changes(): ClusterChanges;

@@ -19,10 +19,11 @@ export const pcpNames = [
   "watchdog_info",
 ] as const;
 
-/** Commands of PgBouncer's console, which are called as `pgpool pcp NAME` only. */
+/** Console commands, which are called as `pgpool pcp NAME` only. */
 export const consoleNames = [
   ...(["pause", "resume", "disable", "enable", "kill", "kill_client", "reconnect"] as const),
   "wait_close",
+  "reset_statements",
 ] as const;
 
 const otherNames = ["pg_md5", "pg_enc", "pgpool_setup", "watchdog_setup", "wd_cli"] as const;

@@ -28,7 +28,7 @@ import {
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
 import { readServerInfo } from "./doctor_queries.ts";
-import { findInstance, type Instance, instanceAdvice, testLogin } from "./doctor_running.ts";
+import { checkAsClient, findInstance, type Instance, instanceAdvice } from "./doctor_running.ts";
 
 const flags = {
   "config-file": { short: "f", arg: "FILE", brief: "pgpool.conf" },
@@ -53,7 +53,8 @@ export const doctorCommand = defineCommand({
   notes: `Uses the pool_hba.conf and pcp.conf of the running pgpool, or else those beside pgpool.conf. The
 password for -U comes from PGPASSWORD or pool_passwd. --compare reads every table in full, and clears
 the warning about an unclean stop if the nodes match. The exit code is 1 after a finding under Outage,
-Data integrity or Failover.
+Data integrity or Failover. Advice on statements needs track_statements, and covers those that the
+user sees in SHOW pool_statements.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
@@ -133,7 +134,9 @@ async function runChecks(
     const client: Options = options.compare ? {} : options;
     const mustAuthenticate = client.username !== undefined;
     const listen = instance.state?.listen ?? config;
-    advice.push(...(await testLogin(deps, listen, loginOf(config, client), { mustAuthenticate })));
+    advice.push(
+      ...(await checkAsClient(deps, listen, loginOf(config, client), { mustAuthenticate })),
+    );
   }
   if (isReplicated) advice.push(...(await consistencyAdvice(deps, files, options)));
   return advice;

@@ -20,6 +20,7 @@ import { type ConfigLocation, configSource, pidFileOf } from "../cli/load_config
 import { readPidFile } from "../cli/pid_file.ts";
 import { type RuntimeState, readRuntimeState } from "../server/process/runtime_state.ts";
 import { backendName } from "./check_servers.ts";
+import { analyzeWorkload, readWorkload, type WorkloadResult } from "./doctor_workload.ts";
 
 export type Instance =
   | { readonly kind: "running"; readonly state: RuntimeState | undefined }
@@ -118,10 +119,10 @@ const LOOPBACK: Readonly<Record<string, string>> = {
 };
 
 /**
- * Logs in as a client and runs a query. Without `mustAuthenticate` a rejection is only a note, because
- * sr_check_user need not be allowed as a client.
+ * Logs in as a client, runs a query and analyzes the workload. Without `mustAuthenticate` a rejection
+ * is only a note, because sr_check_user need not be allowed as a client.
  */
-export async function testLogin(
+export async function checkAsClient(
   deps: ProbeDeps,
   listen: RuntimeState["listen"],
   login: InternalLogin,
@@ -130,7 +131,7 @@ export async function testLogin(
   const untested = (reason: string): Advice => ({
     harm: "note",
     message: `could not test a login through pgpool: ${reason}`,
-    cure: "Specify an application's user and database with -U and -d.",
+    cure: "Specify an application's user and database with -U and -d. The workload analysis also needs this login.",
   });
   if (login.user === "") return [untested("sr_check_user is not set")];
   const { port } = listen;
@@ -140,20 +141,25 @@ export async function testLogin(
   const limit = { timeoutMs: LOGIN_TIMEOUT_MS, signal: new AbortController().signal };
   // The TLS settings for PostgreSQL do not apply to pgpool's own certificate.
   const asClient = { ...deps, backendDeps: () => ({ ...deps.backendDeps(), tls: {} }) };
+  const advice: Advice[] = [];
+  let workload: WorkloadResult | undefined;
   try {
-    await withServer(asClient, address, login, limit, (pgpool) => queryRows(pgpool, "SELECT 1"));
-    return [];
+    await withServer(asClient, address, login, limit, async (pgpool) => {
+      // First, because it needs no server connection, and so can explain a timeout of the query.
+      workload = await readWorkload(pgpool);
+      await queryRows(pgpool, "SELECT 1");
+    });
   } catch (error) {
     const reason = reasonWithDetail(error);
     if (!mustAuthenticate && isAuthenticationError(error)) return [untested(reason)];
-    return [
-      {
-        harm: "outage",
-        message: `login of user "${login.user}" through pgpool (${hostname}:${port}) failed: ${reason}`,
-        cure: "See the pgpool log for the cause. After a timeout, check whether all client slots are in use or the database is paused.",
-      },
-    ];
+    advice.push({
+      harm: "outage",
+      message: `login of user "${login.user}" through pgpool (${hostname}:${port}) failed: ${reason}`,
+      cure: "See the pgpool log for the cause. After a timeout, check whether all client slots are in use or the database is paused.",
+    });
   }
+  if (workload !== undefined) advice.push(...(await analyzeWorkload(workload, deps, login)));
+  return advice;
 }
 
 function isAuthenticationError(error: unknown): boolean {

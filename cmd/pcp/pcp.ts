@@ -131,6 +131,12 @@ const programs: readonly Program[] = [
   consoleProgram("reconnect", "close server connections as they are released"),
   consoleProgram("wait_close", "wait until reconnect has closed all old connections"),
   {
+    name: "reset_statements",
+    brief: "reset the statement statistics",
+    flags: {},
+    request: () => ({ kind: "console", argument: "RESET pool_statements" }),
+  },
+  {
     name: "attach_node",
     brief: "attach a node to the cluster",
     flags: nodeFlag,

@@ -132,6 +132,11 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
   return {
     refresh: () => clients.refresh(),
     view: () => clients.view(),
+    statements: () => clients.statements(),
+    resetStatements: async () => {
+      await clients.resetStatements();
+      log.write("LOG", "statement statistics were reset");
+    },
     events: () => {
       const { event } = recovery;
       return event === undefined

@@ -4,6 +4,7 @@
  */
 
 import { mergedView } from "../../core/admin/merged_view.ts";
+import type { StatementView } from "../../core/admin/view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
@@ -210,9 +211,13 @@ class Worker {
       answer: (client, analysis) => {
         const { user } = client.request;
         const local = adminView(engine, client);
-        const detail = detailFor(analysis);
-        const response = detail && this.#fetchReports(user, detail);
-        const view = response === undefined ? local : mergedView(local, response.reports);
+        const statements = needsStatements(analysis) ? local.statements() : undefined;
+        const detail = statements ? "full" : detailFor(analysis);
+        const response = detail && this.#fetchReports(user, detail, statements);
+        const view =
+          response === undefined
+            ? local
+            : { ...mergedView(local, response.reports), statements: () => response.statements };
         return adminResponse(view, client, analysis, () => response?.readsAllStats === true);
       },
       cancelElsewhere: (key) => main.call("cancel", [key]),
@@ -269,6 +274,8 @@ class Worker {
       killClient: (pid) => engine.clients.kill(pid),
       activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),
+      statements: () => adminView(engine).statements(),
+      resetStatements: () => engine.meters.statements.reset(),
       giveSlots: (count) => {
         const given = engine.clients.giveSlots(count);
         this.#loadChanged();
@@ -315,10 +322,15 @@ class Worker {
   }
 
   /** Reports from all workers. Without a response, only local clients are shown. */
-  #fetchReports(user: string, detail: ReportDetail): AllReports | undefined {
+  #fetchReports(
+    user: string,
+    detail: ReportDetail,
+    statements?: readonly StatementView[],
+  ): AllReports | undefined {
     this.#reports = this.#blockingRequest.send({
       user,
       detail,
+      statements,
       report: reportOf(this.#engine, detail),
     });
     if (this.#reports === undefined) {
@@ -368,6 +380,9 @@ const localShowCommands: readonly string[] = [
 ];
 
 const clientShowCommands: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
+
+const needsStatements = ({ statement }: StatementAnalysis): boolean =>
+  statement.kind === "show" && ["pool_statements", "pool_workload"].includes(statement.name);
 
 /** The report detail needed from other workers, if any. */
 function detailFor({ statement }: StatementAnalysis): ReportDetail | undefined {

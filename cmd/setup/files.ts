@@ -73,6 +73,7 @@ export function pgpoolSettings(plan: SetupPlan): string {
     "logging_collector = off",
     "log_line_prefix = '%m: %a pid %p: '",
     "log_per_node_statement = on",
+    "track_statements = on",
     `sr_check_user = '${user}'`,
     `sr_check_password = '${user}'`,
     `recovery_user = '${user}'`,

@@ -5,7 +5,7 @@ import { PgpoolError } from "../base/errors.ts";
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],
   ...["databases", "users", "lists", "config", "version", "state", "mem", "dns_hosts"],
-  ...["peers", "help"],
+  ...["peers", "pool_statements", "help"],
 ] as const;
 export type ConsoleShow = (typeof consoleShows)[number];
 
@@ -32,6 +32,8 @@ export type ConsoleCommand =
   /** `client` is the `id` column of SHOW CLIENTS. */
   | { readonly kind: "kill_client"; readonly client: number }
   | { readonly kind: "reload" }
+  /** Resets the statement statistics. */
+  | { readonly kind: "reset" }
   | { readonly kind: "set"; readonly name: string; readonly value: string }
   | { readonly kind: "shutdown"; readonly waitsFor?: "clients" | "servers" };
 
@@ -79,6 +81,8 @@ function parseOtherCommand(name: string, argument: string | undefined): ConsoleC
     }
     case "reload":
       return argument === undefined ? { kind: "reload" } : undefined;
+    case "reset":
+      return argument === "pool_statements" ? { kind: "reset" } : undefined;
     case "shutdown":
       if (argument === undefined) return { kind: "shutdown" };
       if (argument === "wait_for_clients") return { kind: "shutdown", waitsFor: "clients" };
@@ -98,6 +102,8 @@ export const CONSOLE_HELP = `
 \tSHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
 \tSHOW LISTS|MEM|STATE|DNS_HOSTS|PEERS
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
+\tSHOW POOL_STATEMENTS
+\tRESET POOL_STATEMENTS
 \tSET <key> = <value>
 \tRELOAD
 \tPAUSE [<db>]

@@ -10,6 +10,7 @@ import { defaultText } from "../config/sample.ts";
 import { clientsOf, connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ConsoleShow } from "./console_command.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
+import { showPoolStatements } from "./show_statements.ts";
 import { INT4, INT8, NUMERIC, type Table, TEXT } from "./table.ts";
 import type { AdminView, DatabaseTraffic, ServerProcessView } from "./view.ts";
 
@@ -57,6 +58,7 @@ const shows: {
   servers: (view) => table(socketSchema, servers(view)),
   pools,
   stats,
+  pool_statements: (view) => showPoolStatements(view.statements()),
   stats_totals: statsTotals,
   stats_averages: statsAverages,
   totals,

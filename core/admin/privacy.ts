@@ -2,7 +2,15 @@
  * Redacts other users' sessions. As in pg_stat_activity, statements and addresses are visible only
  * to superusers, members of pg_read_all_stats, and the session's user.
  */
-import type { LoginDelaysView, PooledClientView, PoolView, ProcessView } from "./view.ts";
+import { type PoolSettings, resolvePool } from "../config/pools/resolve.ts";
+import type { Config } from "../config/schema.ts";
+import type {
+  LoginDelaysView,
+  PooledClientView,
+  PoolView,
+  ProcessView,
+  StatementView,
+} from "./view.ts";
 
 /** The text that pg_stat_activity shows. */
 const HIDDEN = "<insufficient privilege>";
@@ -31,6 +39,23 @@ export const redactLoginDelays = (viewer: Viewer, delays: LoginDelaysView): Logi
   ...delays,
   origins: delays.origins.filter((origin) => mayRead(viewer, origin)),
 });
+
+/** In other pools, the client's user name may belong to someone else than the cluster's role. */
+const usesClusterRole = (pool: PoolSettings | undefined): boolean =>
+  pool !== undefined && pool.server === undefined && !pool.isUserForced;
+
+/** Users see their own statement statistics; admin_users and stats_users see all. */
+export function visibleStatements(
+  statements: readonly StatementView[],
+  viewer: PoolSettings,
+  config: Config,
+): readonly StatementView[] {
+  const { clientUser, name } = viewer;
+  const own = statements.filter(({ user }) => user === clientUser);
+  if (!usesClusterRole(viewer)) return own.filter(({ database }) => database === name);
+  if ([...config.admin_users, ...config.stats_users].includes(clientUser)) return statements;
+  return own.filter((statement) => usesClusterRole(resolvePool(config, statement)));
+}
 
 /** Copies only the public fields. */
 const redactPool = (pool: PoolView): PoolView => ({

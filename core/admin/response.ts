@@ -17,9 +17,11 @@ import {
 import { showPoolClients, showPoolServerPools } from "./show_pooling.ts";
 import { showPoolPools, showPoolProcesses } from "./show_processes.ts";
 import { showPoolCache, showPoolCacheStats, showPoolVersion } from "./show_single_row.ts";
+import { showPoolStatements } from "./show_statements.ts";
 import { showPoolStatus } from "./show_status.ts";
 import { encodeTable, type Table } from "./table.ts";
 import type { AdminView } from "./view.ts";
+import { showPoolWorkload } from "./workload.ts";
 
 const SHOWS = {
   pool_nodes: showPoolNodes,
@@ -35,6 +37,8 @@ const SHOWS = {
   pool_clients: showPoolClients,
   pool_server_pools: showPoolServerPools,
   pool_login_delays: showPoolLoginDelays,
+  pool_statements: (view) => showPoolStatements(view.statements()),
+  pool_workload: showPoolWorkload,
 } as const satisfies { readonly [name: string]: (view: AdminView) => Table };
 
 export type PoolShowName = keyof typeof SHOWS;

@@ -1,8 +1,9 @@
 /** Statement statistics as SHOW, the HTTP API and `pgpool pcp` present them. */
 
 import { z } from "zod";
+import type { Config } from "../config/schema.ts";
 import { REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
-import type { AdminView, StatementView } from "./view.ts";
+import type { StatementView } from "./view.ts";
 
 const share = z.number().describe("share of the calls, 0 to 1");
 
@@ -46,14 +47,19 @@ export const statementsQuery = z.strictObject({
 });
 export type StatementsQuery = z.infer<typeof statementsQuery>;
 
+export const TRACKING_OFF = "statements are not counted while track_statements is off";
+
+export const sortedRows = (statements: readonly StatementView[], sort: StatementSort) =>
+  statements.map(rowOf).sort((a, b) => b[sort] - a[sort] || b.total_ms - a.total_ms);
+
 export function statementReport(
-  view: Pick<AdminView, "base" | "statements">,
+  statements: readonly StatementView[],
+  config: Config,
   { sort, limit }: StatementsQuery,
 ): Statements {
-  const rows = view.statements().map(rowOf);
-  rows.sort((a, b) => b[sort] - a[sort] || b.total_ms - a.total_ms);
+  const rows = sortedRows(statements, sort);
   return {
-    enabled: view.base.track_statements,
+    enabled: config.track_statements,
     total: rows.length,
     total_ms: rounded(rows.reduce((sum, row) => sum + row.total_ms, 0)),
     statements: rows.slice(0, limit),

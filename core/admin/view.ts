@@ -20,6 +20,7 @@ export type AdminView = {
   readonly version: string;
   /** Milliseconds since the epoch. */
   readonly startedAt: number;
+  readonly now: () => number;
   readonly node: (id: NodeId) => NodeView;
   /** One per client slot, in order. */
   readonly processes: () => readonly ProcessView[];
@@ -31,8 +32,10 @@ export type AdminView = {
   /** Clients waiting for a slot. */
   readonly waiting: () => readonly WaitingView[];
   readonly times: () => TimesView;
-  /** Collected while track_statements is on. */
+  /** Collected while track_statements is on. Those of workers are fetched separately. */
   readonly statements: () => readonly StatementView[];
+  /** Calls of the statements that the session's user may not see. */
+  readonly hiddenCalls?: () => number;
   /** Failed logins since startup, by SQLSTATE. */
   readonly loginFailures: () => ReadonlyMap<string, number>;
   /** Login throttling state. */

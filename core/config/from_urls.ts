@@ -117,6 +117,10 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
         },
       },
       ...(servers.length === 1 ? [SINGLE_SERVER] : REPLICATION),
+      {
+        comment: "Statistics for SHOW pool_statements and pgpool doctor.",
+        values: { track_statements: "on" },
+      },
     ],
     hba: password === undefined ? loopbackHba(user) : PASSWORD_HBA,
     poolPasswd: password === undefined ? "" : `${escapeField(user)}:TEXT${escapeField(password)}\n`,

@@ -44,6 +44,8 @@ const argumentCodes = {
   P: "process_info",
   /** Extension: a console command such as `PAUSE appdb`. */
   Q: "console",
+  /** Extension: statement statistics. The argument is a sort column and a limit: `calls 20`. */
+  U: "statements",
   W: "watchdog_info",
 } as const;
 type ArgumentKind = (typeof argumentCodes)[keyof typeof argumentCodes];

@@ -70,8 +70,10 @@ async function handleGet(
     await services.refresh();
     return json(sessionsOf(services.view(), sessionsQuery.parse(input)));
   }
-  if (name === "statements")
-    return json(statementReport(services.view(), statementsQuery.parse(input)));
+  if (name === "statements") {
+    const query = statementsQuery.parse(input);
+    return json(statementReport(await services.statements(), services.view().config, query));
+  }
   if (!Object.hasOwn(getEndpoints, name)) return notFound(name);
   const endpoint: GetEndpoint = getEndpoints[name as keyof typeof getEndpoints];
   const params = endpoint.input.parse(input);

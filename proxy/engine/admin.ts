@@ -8,6 +8,7 @@ import {
   redactLoginDelays,
   redactProcess,
   type Viewer,
+  visibleStatements,
 } from "../../core/admin/privacy.ts";
 import {
   type AdminCommand,
@@ -23,6 +24,7 @@ import type {
   ProcessView,
   WaitingView,
 } from "../../core/admin/view.ts";
+import { totalCalls } from "../../core/admin/workload.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { compatibleVersion } from "../../core/base/version.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -58,7 +60,16 @@ export function adminResponse(
     return view.pooledClients().map((each) => redactClient(viewer, each));
   };
   const loginDelays = () => redactLoginDelays(viewerOf(), view.loginDelays());
-  const filtered = { ...view, processes, pooledClients: sharingClients, loginDelays };
+  const statements = () => visibleStatements(view.statements(), client.request.pool, view.base);
+  const hiddenCalls = () => totalCalls(view.statements()) - totalCalls(statements());
+  const filtered = {
+    ...view,
+    processes,
+    pooledClients: sharingClients,
+    loginDelays,
+    statements,
+    hiddenCalls,
+  };
   const response = executeAdmin(commandOf(analysis), filtered);
   if (response.kind === "done") client.configure(response.config);
   if (response.kind === "error") client.logFrontendError(response.error);
@@ -92,6 +103,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
     loadBalanceNode: isStandalone ? undefined : client?.session.router.loadBalanceNode,
     version: compatibleVersion,
     startedAt: wallTime(engine, engine.startedAt),
+    now: () => wallTime(engine, engine.clock()),
     node: (id) => nodeViewOf(engine, id),
     processes: () => engine.slots.all.map((slot) => processOf(engine, slot)),
     pooledClients: () => {

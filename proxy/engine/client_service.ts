@@ -5,7 +5,7 @@
 
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import type { AdminView } from "../../core/admin/view.ts";
+import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/control.ts";
 import type { Config } from "../../core/config/schema.ts";
@@ -65,6 +65,9 @@ export interface ClientService {
   /** Brings `view` up to date. */
   refresh(): Promise<void>;
   view(): AdminView;
+  /** Fetches the statement statistics of all processes. They are too large for `refresh`. */
+  statements(): Promise<readonly StatementView[]>;
+  resetStatements(): Promise<void>;
   /** One entry per process that serves clients. Much cheaper than `refresh`. */
   activity(): Promise<readonly ActivityCounters[]>;
   /** Resolves when the action is done. Rejects with an error for the operator. */
@@ -112,6 +115,8 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   refresh: async () => {},
   view: () => adminView(engine),
   activity: async () => [activityCounters(engine)],
+  statements: async () => adminView(engine).statements(),
+  resetStatements: async () => engine.meters.statements.reset(),
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   killClient: async (pid) => engine.clients.kill(pid),
   rejectWaiting: () => engine.clients.rejectWaiting(),

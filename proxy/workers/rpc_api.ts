@@ -3,6 +3,7 @@
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { WorkerReport } from "../../core/admin/merged_view.ts";
+import type { StatementView } from "../../core/admin/view.ts";
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import type { LogSeverity } from "../../core/base/ports.ts";
@@ -70,6 +71,8 @@ export interface WorkerApi {
   killClient(pid: number): boolean;
   report(detail: ReportDetail): WorkerReport;
   activity(): ActivityCounters;
+  statements(): readonly StatementView[];
+  resetStatements(): void;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves with a free slot once this worker's earlier waiters are served. */
   giveNextFreeSlot(): Promise<SlotRecord>;
@@ -111,11 +114,15 @@ export type ReportRequest = {
   readonly report: WorkerReport;
   readonly detail: ReportDetail;
   readonly user: string;
+  /** Sent to get the statements of all workers. `detail` must then be `full`. */
+  readonly statements?: readonly StatementView[] | undefined;
 };
 export type AllReports = {
   readonly reports: readonly WorkerReport[];
   /** By node id. */
   readonly health: readonly NodeHealth[];
+  /** Empty unless requested. */
+  readonly statements: readonly StatementView[];
   readonly readsAllStats: boolean;
 };
 

@@ -6,7 +6,7 @@
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import { mergedView } from "../../core/admin/merged_view.ts";
-import type { AdminView } from "../../core/admin/view.ts";
+import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
@@ -124,8 +124,8 @@ export class Workers implements ClientService {
       onReturned: (clients) => {
         for (const client of clients) this.#dispatch(client);
       },
-      respond: async ({ report, detail, user }) => ({
-        reports: await this.#reports.collectFor(worker, report, detail),
+      respond: async ({ user, ...request }) => ({
+        ...(await this.#reports.collectFor(worker, request)),
         health: engine.state.nodes.map(({ id }) => engine.cluster.control.healthOf(id)),
         readsAllStats: this.#options.readsAllStats(user),
       }),
@@ -435,6 +435,15 @@ export class Workers implements ClientService {
 
   view(): AdminView {
     return mergedView(adminView(this.#engine), this.#reports.all);
+  }
+
+  statements(): Promise<readonly StatementView[]> {
+    return this.#reports.statements();
+  }
+
+  async resetStatements(): Promise<void> {
+    this.#broadcast((calls) => calls.notify("resetStatements"));
+    await this.#reports.confirmStatementsReset();
   }
 
   /** This process has no clients, but checks whether the action is possible. */

@@ -163,6 +163,8 @@ const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_pools: "Server connections of each client slot (session pooling)",
   pool_backend_stats: "Statements and errors per node",
   pool_route_stats: "Statements per node and [route reason](route_reasons.md)",
+  pool_statements: "[Statement statistics](../statements.md), by total time",
+  pool_workload: "A JSON summary for `pgpool doctor`; its format may change",
   pool_health_check_stats: "Health check results",
   pool_cache: "Query cache hits and size",
   pool_cache_stats: "Query cache insertions, evictions and invalidations",

@@ -117,6 +117,8 @@ export class Fixture {
       };
     this.services = {
       refresh: async () => {},
+      statements: async () => [],
+      resetStatements: async () => void this.calls.push(["reset statements"]),
       view: () => ({ ...view, cluster, ...changes.view, config }),
       activity: () => [],
       changes: () => ({ lostNodes: 0, primaries: 0 }),

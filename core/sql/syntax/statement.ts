@@ -395,6 +395,8 @@ const poolShows: ReadonlySet<string> = new Set([
   "pool_clients",
   "pool_server_pools",
   "pool_login_delays",
+  "pool_statements",
+  "pool_workload",
 ]);
 
 export function isPoolShow(statement: Statement): boolean {

@@ -69,10 +69,12 @@ test("a worker that needs no list of clients gets none, and does not wait for on
     return { response, calls: { call: mock(() => response.promise) } };
   });
   const reports = new Reports(() => [brief, full] as never);
-  const toBrief = reports.collectFor(brief as never, reportWith(), "brief");
-  const toFull = reports.collectFor(full as never, reportWith("ann"), "full");
-  expect(await toBrief).toMatchObject([{ pooledClients: [] }, { pooledClients: [] }]);
+  const toBrief = reports.collectFor(brief as never, { report: reportWith(), detail: "brief" });
+  const toFull = reports.collectFor(full as never, { report: reportWith("ann"), detail: "full" });
+  expect((await toBrief).reports).toMatchObject([{ pooledClients: [] }, { pooledClients: [] }]);
   expect(full?.calls.call).toHaveBeenCalledWith("report", ["brief"]);
   brief?.response.resolve(reportWith("bob"));
-  expect((await toFull).flatMap(({ pooledClients }) => pooledClients).join()).toBe("ann,bob");
+  expect((await toFull).reports.flatMap(({ pooledClients }) => pooledClients).join()).toBe(
+    "ann,bob",
+  );
 });

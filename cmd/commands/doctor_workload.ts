@@ -1,0 +1,100 @@
+/** The part of `pgpool doctor` that reads the running pgpool's statistics and checks pg_proc. */
+
+import { type Workload, workloadSchema } from "../../core/admin/workload.ts";
+import {
+  type CheckedFunction,
+  type FunctionUsage,
+  functionsToCheck,
+  workloadAdvice,
+} from "../../core/admin/workload_advice.ts";
+import { BackendRefused } from "../../core/auth/client.ts";
+import { printableLine } from "../../core/base/printable.ts";
+import type { Advice } from "../../core/cluster/diagnosis.ts";
+import { isUsed } from "../../core/config/schema.ts";
+import type { Backend } from "../../proxy/backend/backend.ts";
+import { queryRows } from "../../proxy/backend/backend_query.ts";
+import {
+  type InternalLogin,
+  type ProbeDeps,
+  reasonOf,
+  withBackend,
+} from "../../proxy/backend/connection.ts";
+
+const UNDEFINED_OBJECT = "42704";
+const LOOKUP_TIMEOUT_MS = 10_000;
+
+export type WorkloadResult = Workload | "other_version";
+
+export async function readWorkload(pgpool: Backend): Promise<WorkloadResult> {
+  try {
+    const [row] = await queryRows(pgpool, "SHOW pool_workload");
+    return workloadSchema.safeParse(JSON.parse(row?.[0] ?? "null")).data ?? "other_version";
+  } catch (error) {
+    // An older pgpool forwards the command to PostgreSQL.
+    if (error instanceof BackendRefused && error.code === UNDEFINED_OBJECT) return "other_version";
+    throw error;
+  }
+}
+
+export async function analyzeWorkload(
+  workload: WorkloadResult,
+  deps: ProbeDeps,
+  login: InternalLogin,
+): Promise<readonly Advice[]> {
+  if (workload === "other_version") {
+    const message = "the workload was not analyzed: the running pgpool is another version";
+    return [{ harm: "note", message, cure: 'Run "pgpool upgrade", or restart it.' }];
+  }
+  const candidates = functionsToCheck(workload);
+  const checked: CheckedFunction[] = [];
+  const failures: Advice[] = [];
+  for (const database of new Set(candidates.map((each) => each.database))) {
+    const functions = candidates.filter((each) => each.database === database);
+    try {
+      checked.push(...(await checkFunctions(functions, deps, { ...login, database })));
+    } catch (error) {
+      const message = `could not read pg_proc in database "${database}": ${reasonOf(error)}`;
+      const cure = "Specify a user who can connect to it with -U.";
+      failures.push({ harm: "note", message: printableLine(message), cure });
+    }
+  }
+  return [...workloadAdvice(workload, login.user, checked), ...failures];
+}
+
+/** Omits built-in and extension functions, which users should not alter. */
+const VOLATILE_QUERY = `
+  SELECT p.oid::regprocedure::text
+  FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+  WHERE $1::text IN (p.proname::text, n.nspname || '.' || p.proname)
+    AND p.provolatile = 'v' AND p.oid >= 16384
+    AND NOT EXISTS (SELECT FROM pg_depend
+                    WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
+  ORDER BY 1`;
+
+/** Uses the first server that responds, since standbys have the same catalog. */
+async function checkFunctions(
+  functions: readonly FunctionUsage[],
+  deps: ProbeDeps,
+  login: InternalLogin,
+): Promise<readonly CheckedFunction[]> {
+  const check = async (server: Backend) => {
+    // Qualifies the signatures, and excludes operators that the database owner defined.
+    await queryRows(server, "SET search_path = pg_catalog");
+    const checked: CheckedFunction[] = [];
+    for (const usage of functions) {
+      const rows = await queryRows(server, VOLATILE_QUERY, undefined, [usage.name]);
+      checked.push({ ...usage, signatures: rows.flatMap(([signature]) => signature ?? []) });
+    }
+    return checked;
+  };
+  const limit = { timeoutMs: LOOKUP_TIMEOUT_MS, signal: new AbortController().signal };
+  let failure: unknown;
+  for (const { id } of deps.config().backends.filter(isUsed)) {
+    try {
+      return await withBackend(deps, id, login, limit, check);
+    } catch (error) {
+      failure = error;
+    }
+  }
+  throw failure;
+}

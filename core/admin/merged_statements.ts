@@ -1,0 +1,35 @@
+/** Merges the statement statistics of the worker processes. */
+
+import { primaryCallsOf, STATEMENT_ROWS_MAX } from "./statement_report.ts";
+import type { StatementView } from "./view.ts";
+
+/** The result has the same bound as each worker's list; the rarest statements are dropped. */
+export function mergeStatements(all: readonly StatementView[]): readonly StatementView[] {
+  const merged = new Map<string, StatementView>();
+  for (const statement of all) {
+    const key = `${statement.database}\0${statement.user}\0${statement.id}`;
+    const existing = merged.get(key);
+    merged.set(key, existing === undefined ? statement : sumOf(existing, statement));
+  }
+  return [...merged.values()]
+    .sort((a, b) => b.calls - a.calls || b.totalMs - a.totalMs)
+    .slice(0, STATEMENT_ROWS_MAX);
+}
+
+function sumOf(a: StatementView, b: StatementView): StatementView {
+  const primaryReasons = { ...a.primaryReasons };
+  for (const [reason, calls] of primaryCallsOf(b))
+    primaryReasons[reason] = (primaryReasons[reason] ?? 0) + calls;
+  return {
+    ...a,
+    calls: a.calls + b.calls,
+    errors: a.errors + b.errors,
+    totalMs: a.totalMs + b.totalMs,
+    maxMs: Math.max(a.maxMs, b.maxMs),
+    waitMs: a.waitMs + b.waitMs,
+    standbyCalls: a.standbyCalls + b.standbyCalls,
+    cachedCalls: a.cachedCalls + b.cachedCalls,
+    unpreparedCalls: a.unpreparedCalls + b.unpreparedCalls,
+    primaryReasons,
+  };
+}

@@ -1,0 +1,192 @@
+/** The rules by which `pgpool doctor` advises from the statistics of a running pgpool. */
+
+import { printableLine } from "../base/printable.ts";
+import type { Advice } from "../cluster/diagnosis.ts";
+import { REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
+import { totalCalls, type Workload } from "./workload.ts";
+
+/** Smaller samples are dominated by migrations and manual queries. */
+const CALLS_MIN = 1000;
+/** Monitoring alone reaches any count eventually. */
+const QUERIES_PER_SECOND_MIN = 1;
+const FUNCTION_SHARE_MIN = 0.1;
+const REASON_SHARE_MIN = 0.25;
+/** Half of what one standby gets with equal weights. */
+const HEALTHY_STANDBY_SHARE = 0.25;
+const UNPREPARED_SHARE_MIN = 0.25;
+const UNPREPARED_CALLS_MIN = 100;
+/** Planning is a small part of slower statements. */
+const UNPREPARED_MEAN_MS_MAX = 50;
+const WAITS_MIN = 100;
+const WAIT_SECONDS_MIN = 10;
+/** Relative to query time, so that an old burst stops counting. */
+const WAIT_SHARE_MIN = 0.2;
+const CURRENT_WAIT_SECONDS_MIN = 1;
+const PINNED_SHARE_MIN = 0.8;
+const CONGESTED_PINNED_SHARE_MIN = 0.5;
+
+const EXAMPLES_MAX = 3;
+const QUERY_LENGTH_MAX = 100;
+
+export type FunctionUsage = Workload["functions"][number];
+/** `signatures` are its user-defined VOLATILE overloads in pg_proc. */
+export type CheckedFunction = FunctionUsage & { readonly signatures: readonly string[] };
+
+const isActive = ({ queries, uptimeSeconds }: Workload): boolean =>
+  queries >= Math.max(CALLS_MIN, uptimeSeconds * QUERIES_PER_SECOND_MIN);
+
+const percent = (part: number, total: number): string => `${Math.round((100 * part) / total)}%`;
+
+/** The functions that are worth a lookup in pg_proc. */
+export function functionsToCheck(workload: Workload): readonly FunctionUsage[] {
+  if (!isActive(workload) || workload.reads < CALLS_MIN) return [];
+  return workload.functions.filter(({ calls }) => calls >= workload.reads * FUNCTION_SHARE_MIN);
+}
+
+/** `user` is the one who read the statistics. */
+export function workloadAdvice(
+  workload: Workload,
+  user: string,
+  functions: readonly CheckedFunction[],
+): readonly Advice[] {
+  const advice = workload.pools.flatMap(poolAdvice);
+  if (isActive(workload)) {
+    const volatile = functions.filter(({ signatures }) => signatures.length > 0);
+    advice.push(
+      ...volatile.map((each) => functionAdvice(each, workload)),
+      ...reasonAdvice(workload, totalCalls(volatile)),
+      ...prepareAdvice(workload),
+      ...missingDataAdvice(workload, user),
+    );
+  }
+  return advice.map((each) => ({ ...each, message: printableLine(each.message) }));
+}
+
+function missingDataAdvice(workload: Workload, user: string): readonly Advice[] {
+  const note = (message: string, fix: string): readonly Advice[] => [
+    { harm: "note", message, cure: `${fix}, run "pgpool reload", and run doctor again.` },
+  ];
+  if (!workload.isTracking)
+    return note("statements were not analyzed: track_statements is off", "Turn it on");
+  if (workload.hiddenCalls < CALLS_MIN) return [];
+  const share = percent(workload.hiddenCalls, workload.hiddenCalls + workload.calls);
+  return note(
+    `${share} of the calls were not analyzed: user "${user}" sees only its own statements`,
+    `Specify the application's user with -U. Or add "${user}" to stats_users`,
+  );
+}
+
+function functionAdvice(
+  { name, database, calls, signatures }: CheckedFunction,
+  { reads }: Workload,
+): Advice {
+  const commands = signatures
+    .slice(0, EXAMPLES_MAX)
+    .map((signature) => `  ALTER FUNCTION ${printableLine(signature)} STABLE;`);
+  return {
+    harm: "load",
+    message: `function ${name} in database "${database}" keeps ${percent(calls, reads)} of reads on the primary because it is VOLATILE`,
+    cure: [
+      "If it has no side effects, and its result is constant within a statement, run:",
+      ...commands,
+    ].join("\n"),
+  };
+}
+
+const CHECK_LAG = "Check replication_delay in SHOW pool_nodes.";
+
+/** Other reasons follow from what the application does, and are only noted. */
+const FIXES: { readonly [R in RouteReason]?: string } = {
+  load_balance_off: "Set load_balance_mode = on.",
+  primary_selected: "Lower the primary's backend_weight, or set statement_level_load_balance = on.",
+  no_standby: "Check status and lb_weight in SHOW pool_nodes.",
+  not_a_read: "If the application adds comments, set allow_sql_comments = on.",
+  multi_statement: "Send the statements separately.",
+  wrote_earlier: "Use read_consistency with disable_load_balance_on_write = transaction.",
+  serializable: "Use REPEATABLE READ for read-only transactions, if that is sufficient.",
+  query_pattern: "Check whether the pattern is too broad.",
+  unreadable_catalogs: 'Look for "internal query failed" in the log.',
+  delayed: CHECK_LAG,
+  not_replayed: CHECK_LAG,
+};
+
+function reasonAdvice(
+  { reads, standbyReads, reasons }: Workload,
+  volatileCalls: number,
+): readonly Advice[] {
+  if (reads < CALLS_MIN || standbyReads >= reads * HEALTHY_STANDBY_SHARE) return [];
+  return reasons.flatMap(({ reason, calls, query }): readonly Advice[] => {
+    const unexplained = reason === "writing_function" ? calls - volatileCalls : calls;
+    if (unexplained < reads * REASON_SHARE_MIN) return [];
+    // A server of another version may report a reason that is in neither table.
+    const [text, fix] = [REASON_TEXTS, FIXES].map((table) => table[reason as RouteReason]);
+    const example = `Most frequent: ${printableLine(query, QUERY_LENGTH_MAX)}`;
+    return [
+      {
+        harm: fix === undefined ? "note" : "load",
+        message: `${percent(calls, reads)} of reads use the primary with route reason ${reason}`,
+        cure: [example, text, fix].filter(Boolean).join("\n"),
+      },
+    ];
+  });
+}
+
+function prepareAdvice({ unprepared, calls: allCalls }: Workload): readonly Advice[] {
+  const repeated = unprepared.filter(
+    ({ calls, meanMs }) => calls >= UNPREPARED_CALLS_MIN && meanMs <= UNPREPARED_MEAN_MS_MAX,
+  );
+  const total = totalCalls(repeated);
+  if (total < Math.max(CALLS_MIN, allCalls * UNPREPARED_SHARE_MIN)) return [];
+  const examples = repeated
+    .slice(0, EXAMPLES_MAX)
+    .map(({ calls, query }) => `  ${calls} calls: ${printableLine(query, QUERY_LENGTH_MAX)}`);
+  const fix = "Set auto_prepare = on, and compare mean_ms: a generic plan can also be slower.";
+  return [
+    {
+      harm: "note",
+      message: `${percent(total, allCalls)} of the calls are repeated unnamed statements, which PostgreSQL plans every time`,
+      cure: [fix, ...examples].join("\n"),
+    },
+  ];
+}
+
+type Pool = Workload["pools"][number];
+
+function poolAdvice(pool: Pool): readonly Advice[] {
+  const { size, pinned, pinReasons } = pool;
+  const congestion = congestionOf(pool);
+  const clients = `user "${pool.user}" and database "${pool.database}"`;
+  const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node}`}`;
+  const advise = (message: string, cure: string): Advice[] => [{ harm: "load", message, cure }];
+  if (pinned > 0 && pinned >= size * (congestion ? CONGESTED_PINNED_SHARE_MIN : PINNED_SHARE_MIN)) {
+    const reasons = pinReasons.slice(0, EXAMPLES_MAX).join(", ");
+    return advise(
+      `${pinned} of ${size} connections are pinned in ${name}${reasons && `: ${reasons}`}`,
+      "SHOW pool_clients lists the clients. Avoid that session state, set kept_connection_timeout, or raise the pool size.",
+    );
+  }
+  if (congestion === undefined) return [];
+  if (pool.node === undefined) {
+    return advise(
+      `too few client slots (${size}) for ${clients}: ${congestion}`,
+      "Raise num_init_children, or set pool_mode = transaction.",
+    );
+  }
+  return advise(
+    `${name} is too small (size ${size}): ${congestion}`,
+    "Check SHOW pool_clients for idle transactions. If the server has spare CPU and connections, raise default_pool_size, or pool_size in pools_file.",
+  );
+}
+
+/** The evidence that clients wait too long, if there is any. */
+function congestionOf(pool: Pool): string | undefined {
+  const { waits, waitSeconds, timeouts, waiting, longestWaitSeconds } = pool;
+  const isCostly = waitSeconds >= Math.max(WAIT_SECONDS_MIN, pool.querySeconds * WAIT_SHARE_MIN);
+  if (isCostly && (waits >= WAITS_MIN || timeouts > 0))
+    return `clients waited ${Math.round(waitSeconds)} s since startup (waits: ${waits}, timeouts: ${timeouts})`;
+  // Client slots are shared by all pools.
+  const isFull = pool.node === undefined || pool.inUse >= pool.size;
+  if (isFull && longestWaitSeconds >= CURRENT_WAIT_SECONDS_MIN)
+    return `${waiting} waiting now, for up to ${Math.round(longestWaitSeconds)} s`;
+  return undefined;
+}

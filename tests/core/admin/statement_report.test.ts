@@ -1,0 +1,54 @@
+import { expect, test } from "bun:test";
+import { mergeStatements } from "../../../core/admin/merged_statements.ts";
+import { visibleStatements } from "../../../core/admin/privacy.ts";
+import { STATEMENT_ROWS_MAX, sortedRows } from "../../../core/admin/statement_report.ts";
+import type { StatementView } from "../../../core/admin/view.ts";
+import { resolvePool } from "../../../core/config/pools/resolve.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { view } from "./views.ts";
+
+const statement = (changes: Partial<StatementView>): StatementView => ({
+  ...{ database: "shop", user: "app", id: "1", query: "SELECT $1", isRead: true, functions: [] },
+  ...{ calls: 8, errors: 1, totalMs: 16, maxMs: 5, waitMs: 3, primaryReasons: {} },
+  ...{ standbyCalls: 2, cachedCalls: 1, unpreparedCalls: 0, ...changes },
+});
+
+test("workers are merged by statement, user and database", () => {
+  const merged = mergeStatements([
+    statement({ user: "bob" }),
+    statement({ primaryReasons: { delayed: 3, sequence: 2 } }),
+    statement({ primaryReasons: { cold_start: 3, sequence: 2 }, maxMs: 9 }),
+  ]);
+  expect(sortedRows(merged, "calls")).toMatchObject([
+    {
+      ...{ calls: 16, errors: 2, total_ms: 32, mean_ms: 2, max_ms: 9, wait_ms: 6 },
+      ...{ standby_share: 0.25, cache_share: 0.125, primary_reason: "sequence" },
+    },
+    { user: "bob", calls: 8, primary_reason: null },
+  ]);
+});
+
+test("the merged list is bounded, and keeps frequent statements", () => {
+  const rare = Array.from({ length: STATEMENT_ROWS_MAX }, (_, at) => statement({ id: `r${at}` }));
+  const merged = mergeStatements([...rare, statement({}), statement({})]);
+  expect(merged).toHaveLength(STATEMENT_ROWS_MAX);
+  expect(merged[0]).toMatchObject({ id: "1", calls: 16 });
+});
+
+test.each([
+  ["app", "shop", "shop,blog"],
+  ["app", "remote", "remote"],
+  ["app", "forced", "forced"],
+  ["bob", "shop", ""],
+  ["monitor", "shop", "shop,blog,remote,forced"],
+  ["monitor", "remote", ""],
+  ["monitor", "forced", ""],
+])("%s in pool %s sees the statements of app in: %s", (user, database, expected) => {
+  const entries = { shop: {}, blog: {}, remote: { host: ["other"] }, forced: { user: "owner" } };
+  const pools = { databases: new Map(Object.entries(entries)), users: new Map(), peers: new Map() };
+  const config: Config = { ...view.base, stats_users: ["monitor"], pools: { ...pools, modes: new Set() } };
+  const all = Object.keys(entries).map((name) => statement({ database: name }));
+  const viewer = resolvePool(config, { user, database });
+  const visible = viewer && visibleStatements(all, viewer, config);
+  expect(visible?.map((each) => each.database).join()).toBe(expected);
+});

@@ -1,0 +1,79 @@
+import { expect, test } from "bun:test";
+import type { Workload } from "../../../core/admin/workload.ts";
+import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_advice.ts";
+
+const healthy: Workload = {
+  ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
+  ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
+  reasons: [{ reason: "primary_selected", calls: 5000, query: "SELECT $1" }],
+};
+
+const pool = (changes: Partial<Workload["pools"][number]>) => ({
+  pools: [
+    {
+      ...{ node: 0, database: "shop", user: "app", size: 10, inUse: 10, pinned: 0 },
+      ...{ pinReasons: ["temporary table"], waiting: 0, longestWaitSeconds: 0 },
+      ...{ waits: 0, waitSeconds: 0, timeouts: 0, querySeconds: 100, ...changes },
+    },
+  ],
+});
+const reason = (name: string, calls: number) => ({
+  standbyReads: 0,
+  reasons: [{ reason: name, calls, query: "SELECT $1" }],
+});
+const calling = (name: string, calls: number) => ({
+  ...reason("writing_function", calls),
+  functions: [{ database: "shop", name, calls }],
+});
+const unprepared = (calls: number, meanMs = 1, query = "SELECT $1") => ({
+  unprepared: [{ query, calls, meanMs }],
+});
+const waitingNow = { waiting: 3, longestWaitSeconds: 2 };
+
+function adviceFor(changes: Partial<Workload>): readonly string[] {
+  const workload = { ...healthy, ...changes };
+  const functions = functionsToCheck(workload).map((usage) => ({
+    ...usage,
+    signatures: usage.name === "price" ? ["public.price(integer)"] : [],
+  }));
+  return workloadAdvice(workload, "app", functions).map(
+    ({ harm, message, cure }) => `${harm}: ${message}\n${cure}`,
+  );
+}
+
+test.each<[string, Partial<Workload>]>([
+  ["a healthy system", {}],
+  ["few reads", { ...calling("price", 999), reads: 999 }],
+  ["a nearly idle system", { ...calling("price", 9000), uptimeSeconds: 86_400 }],
+  ["an idle system without tracking", { isTracking: false, queries: 20 }],
+  ["a rarely called function", calling("price", 999)],
+  ["a minor reason", reason("not_a_read", 2499)],
+  ["few unnamed statements", unprepared(2999)],
+  ["slow unnamed statements", unprepared(9000, 500)],
+  ["short waits", pool({ waits: 9000, waitSeconds: 9, waiting: 3, longestWaitSeconds: 0.1 })],
+  ["an old burst", pool({ waits: 900, waitSeconds: 60, timeouts: 1, querySeconds: 9000 })],
+  ["waits for a pool that is not full", pool({ ...waitingNow, inUse: 0 })],
+  ["some pinned clients", pool({ pinned: 7 })],
+])("no advice for %s", (_, changes) => {
+  expect(adviceFor(changes)).toEqual([]);
+});
+
+test.each<[RegExp, Partial<Workload>]>([
+  [
+    /price .* 40% of reads .*ALTER FUNCTION public.price\(integer\) STABLE/s,
+    calling("price", 4000),
+  ],
+  [/^note: 40% .* writing_function/, calling("nextval", 4000)],
+  [/^load: 90% .*allow_sql_comments = on/s, reason("not_a_read", 9000)],
+  [/50% .*auto_prepare.*6000 calls: SELECT " \[2J"/s, unprepared(6000, 1, 'SELECT\n"\x1b[2J"')],
+  [/too small \(size 10\): clients waited 30 s/, pool({ waits: 100, waitSeconds: 30 })],
+  [/timeouts: 1/, pool({ waits: 1, waitSeconds: 120, timeouts: 1 })],
+  [/too small .* 3 waiting now/, pool(waitingNow)],
+  [/num_init_children/, pool({ ...waitingNow, node: undefined })],
+  [/8 of 10 connections are pinned .*: temporary table/, pool({ pinned: 8 })],
+  [/5 of 10 connections are pinned/, pool({ ...waitingNow, pinned: 5 })],
+  [/track_statements is off/, { isTracking: false }],
+  [/25% .* add "app" to stats_users/s, { hiddenCalls: 4000 }],
+])("advises %p", (expected, changes) => {
+  expect(adviceFor(changes)).toEqual([expect.stringMatching(expected)]);
+});
