@@ -143,13 +143,16 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   mustClose(pool: ServerPool, server: ServerConnection): boolean {
+    if (!this.#members.has(pool)) return false;
     const now = this.#clock();
     const caps = this.#capsOf(pool);
     for (const cap of caps) cap.releasedAt = now;
     const mayYield = now - server.openedAt >= TIME_SLICE_MS;
-    return caps.some(
-      (cap) => cap.room < 0 || (mayYield && cap.room === 0 && this.#isReservedForOther(cap, pool)),
-    );
+    // A closure here would allocate on every release.
+    for (const cap of caps)
+      if (cap.room < 0 || (mayYield && cap.room === 0 && this.#isReservedForOther(cap, pool)))
+        return true;
+    return false;
   }
 
   admit(pool: ServerPool): void {
