@@ -154,8 +154,8 @@ async function watchdogOf(services: PcpServices): Promise<Overview["watchdog"]> 
 
 /** Statements are truncated to this many bytes. */
 const STATEMENT_SIZE_MAX = 500;
-/** The order of sessions by activity: busy ones first. */
-const RANKS = [WAITING_FOR_SERVER, "Execute command", "Idle in transaction", "Connecting", "Idle"];
+/** The order of sessions by activity. Holders of connections precede their many waiters. */
+const RANKS = ["Execute command", "Idle in transaction", WAITING_FOR_SERVER, "Connecting", "Idle"];
 
 export function sessionsOf(
   view: AdminView,

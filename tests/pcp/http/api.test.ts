@@ -46,6 +46,12 @@ test("a session is not found by a password that its statement hides", () => {
   expect(["alter role", "'ses"].map(total)).toEqual([1, 0]);
 });
 
+test("waiting clients do not displace an open transaction from the session list", () => {
+  const processes = () => [{ ...busy, status: "Wait for server connection" }, busy];
+  const { sessions } = sessionsOf({ ...view, processes }, { search: "", limit: 1 });
+  expect(sessions.map(({ state }) => state)).toEqual(["Idle in transaction"]);
+});
+
 test("an action runs with its validated input", async () => {
   const fixture = new Fixture();
   const post = (name: string, body: unknown) =>
