@@ -31,7 +31,7 @@ const applications: readonly Application[] = [
   {
     name: "storefront",
     clients: 4,
-    pauseMs: 80,
+    pauseMs: 60,
     statements: (id) => [
       `SELECT name, price FROM products WHERE id = ${id}`,
       `SELECT id, name FROM products WHERE name LIKE '%${id}%' LIMIT 10`,
@@ -41,8 +41,8 @@ const applications: readonly Application[] = [
   },
   {
     name: "checkout",
-    clients: 3,
-    pauseMs: 150,
+    clients: 2,
+    pauseMs: 500,
     statements: (id) => [
       "BEGIN",
       `UPDATE products SET sold = sold + 1 WHERE id = ${id}`,

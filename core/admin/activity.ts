@@ -2,7 +2,7 @@
 import type { Histogram } from "./view.ts";
 
 export const SAMPLE_INTERVAL_MS = 2000;
-export const HISTORY_MS = 5 * 60_000;
+const HISTORY_MS = 5 * 60_000;
 /** Rates and latencies cover this many intervals, since a p95 of few requests is noise. */
 const WINDOW = 5;
 

@@ -1,7 +1,7 @@
 /** The plots of the last minutes: throughput, latency and clients. */
 
 import uPlot from "uplot";
-import { type ActivitySample, HISTORY_MS } from "../../../core/admin/activity.ts";
+import type { ActivitySample } from "../../../core/admin/activity.ts";
 import { byId, h } from "./dom.ts";
 import { formatCount, formatMinute, milliseconds } from "./units.ts";
 
@@ -52,6 +52,8 @@ const specs: readonly PlotSpec[] = [
 ];
 
 const HEIGHT = 130;
+/** The time axis grows from this to the whole history. It always has two labels. */
+const SPAN_MIN_MS = 120_000;
 const FONT = "11px system-ui, sans-serif";
 const INTEGER_STEPS = [1, 10, 100, 1000, 10_000, 100_000].flatMap((n) => [n, 2 * n, 5 * n]);
 const tickFormat = new Intl.NumberFormat("en", {
@@ -125,7 +127,7 @@ function optionsOf({ unit, series, isInteger }: PlotSpec): uPlot.Options {
       x: {
         range: ({ data: [times] }) => {
           const end = times.at(-1) ?? Date.now();
-          return [end - HISTORY_MS, end];
+          return [Math.min(times[0] ?? end, end - SPAN_MIN_MS), end];
         },
       },
       y: { range: (_chart, _min, max) => [0, (max || 1) * 1.15] },

@@ -1,8 +1,10 @@
 /** The API of the built binary, and the dashboard in a real browser. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { historySchema } from "../../../pcp/http/schema.ts";
 import { Browser } from "../harness/browser.ts";
 import {
   type Cluster,
+  eventually,
   freePort,
   ourBinary,
   pcpAdmin,
@@ -30,6 +32,8 @@ beforeAll(async () => {
       config: {
         num_init_children: 8,
         http_port: port,
+        database_pool_mode_list: "postgres:transaction",
+        default_pool_size: 1,
         health_check_period: 1,
         health_check_user: superuser,
         backend_flag1: "ALLOW_TO_FAILOVER",
@@ -50,6 +54,13 @@ async function api(path: string, init: RequestInit = {}): Promise<readonly [numb
   });
   return [response.status, await response.json()];
 }
+
+const login = (database: string): Promise<RawClient> =>
+  RawClient.login(cluster.pgpool.tcp, {
+    user: superuser,
+    database,
+    parameters: { application_name: "<b>shop</b>" },
+  });
 
 describe("the API", () => {
   test("matches the output of the PCP tools", async () => {
@@ -82,6 +93,20 @@ describe("the API", () => {
     expect(await post(json)).toBe(200);
   });
 
+  test("records a history while no dashboard is open", async () => {
+    const client = await login("test");
+    const samples = await eventually(
+      async () => {
+        await client.rows("SELECT 1");
+        return historySchema.parse((await api("/history"))[1]).samples;
+      },
+      (all) => all.some((sample) => sample.connected === 1 && sample.p95_ms !== null),
+      { deadlineMs: 30_000, what: "a sample with the client's queries" },
+    );
+    expect(samples.at(-1)?.queries_per_second).toBeGreaterThan(0);
+    await client.terminate();
+  });
+
   test("explains invalid requests", async () => {
     const [status, document] = await api("/detach_node", {
       method: "POST",
@@ -97,14 +122,81 @@ describe("the API", () => {
 describe("the dashboard", () => {
   const node = (id: number) => `document.querySelector('[data-key=node-${id}]')`;
 
+  const contains = (selector: string, text: string) =>
+    `document.querySelector("${selector}")?.textContent.includes(${JSON.stringify(text)})`;
+  const click = (selector: string) => `document.querySelector("${selector}").click()`;
+
+  let opened: Browser | undefined;
+  async function openDashboard(): Promise<Browser> {
+    opened ??= await Browser.open(scope, `http://admin:secret@localhost:${port}/`);
+    return opened;
+  }
+  afterAll(() => opened?.close());
+
+  browserTest("draws the plots under the content security policy", async () => {
+    const browser = await openDashboard();
+    await browser.until(contains("#plots", "/s"));
+    expect(await browser.value(`document.querySelectorAll("#plots canvas").length`)).toBe(3);
+    expect(browser.complaints).toEqual([]);
+  });
+
+  browserTest("explains track_statements, then sorts and resets the statements", async () => {
+    const browser = await openDashboard();
+    await browser.until(contains("#statements", "track_statements = on"));
+    cluster.pgpool.reload({ track_statements: true });
+    await browser.until(`!${contains("#statements", "track_statements")}`);
+
+    const client = await login("test");
+    const markup = "<img src=x onerror=alert(1)>";
+    for (let call = 0; call < 20; call++) await client.rows(`SELECT ${call} AS "${markup}"`);
+    await expect(client.rows("SELECT 1 / 0 AS failing")).rejects.toThrow("division by zero");
+    await browser.until(contains("#statements", "AS failing"));
+    for (const [column, first] of [
+      ["Errors", "AS failing"],
+      ["Calls", `SELECT $1 AS "${markup}"`],
+    ] as const) {
+      await browser.value(click(`#statements [data-key=${column}]`));
+      await browser.until(contains("#statements [aria-sort]", column));
+      await browser.until(contains("#statements td", first));
+    }
+
+    await browser.value(click("#statements td button"));
+    expect(await browser.text("dialog")).toContain(markup);
+    expect(await browser.value("document.images.length")).toBe(0);
+    await browser.press("Escape");
+
+    await browser.look(360, 740, "dark");
+    await browser.until("document.documentElement.scrollWidth === 360");
+    await browser.look(1280, 800, "light");
+
+    await browser.value(click("#reset"));
+    await browser.value(click("dialog .main"));
+    await browser.until(contains("#statements", "No statements yet"));
+    await browser.press("Escape");
+    await client.terminate();
+  });
+
+  browserTest("shows a full pool, who pins it, and why a read used the primary", async () => {
+    const browser = await openDashboard();
+    const holder = await login("postgres");
+    const waiter = await login("postgres");
+    await holder.rows("CREATE TEMP TABLE cart (item int)");
+    await holder.rows("SELECT * FROM cart");
+    const queued = waiter.rows("CREATE TABLE orders (item int)");
+    for (const text of [`${superuser}@postgres`, "full", "1 pinned", "1 waiting"]) {
+      await browser.until(contains("#pools li", text));
+    }
+    await browser.until(contains("#sessions tbody tr", "pinned: temporary"));
+    await browser.until(contains("#reads", "It reads a temporary table"));
+    await holder.terminate();
+    await queued;
+    await waiter.terminate();
+  });
+
   browserTest("shows a failed server and detaches another on request", async () => {
-    const client = await RawClient.login(cluster.pgpool.tcp, {
-      user: superuser,
-      database: "test",
-      parameters: { application_name: "<b>shop</b>" },
-    });
+    const client = await login("test");
     await client.rows("SELECT '<img src=x onerror=alert(1)>'");
-    const browser = await Browser.open(scope, `http://admin:secret@localhost:${port}/`);
+    const browser = await openDashboard();
     await browser.until(`${node(2)}?.textContent.includes("up")`);
     // What users write is text.
     await browser.until(`document.querySelector("#sessions").textContent.includes("<img src=x")`);
@@ -113,7 +205,7 @@ describe("the dashboard", () => {
 
     await cluster.standbys[1]?.stop("immediate");
     await browser.until(`${node(2)}.textContent.includes("down")`);
-    expect(await browser.text("#events")).toContain("node 2");
+    expect(await browser.text("#events")).toMatch(/node 2 \S+ is down, was \w+cause: \w/);
 
     // By the keyboard alone, with a question before it happens.
     await browser.value(`${node(1)}.focus()`);
@@ -131,7 +223,6 @@ describe("the dashboard", () => {
     await browser.press("Escape");
     await browser.until(`!document.querySelector("dialog").open`);
     expect(browser.complaints).toEqual([]);
-    browser.close();
     await client.terminate();
   });
 });
