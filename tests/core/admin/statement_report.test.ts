@@ -46,7 +46,11 @@ test.each([
 ])("%s in pool %s sees the statements of app in: %s", (user, database, expected) => {
   const entries = { shop: {}, blog: {}, remote: { host: ["other"] }, forced: { user: "owner" } };
   const pools = { databases: new Map(Object.entries(entries)), users: new Map(), peers: new Map() };
-  const config: Config = { ...view.base, stats_users: ["monitor"], pools: { ...pools, modes: new Set() } };
+  const config: Config = {
+    ...view.base,
+    stats_users: ["monitor"],
+    pools: { ...pools, modes: new Set() },
+  };
   const all = Object.keys(entries).map((name) => statement({ database: name }));
   const viewer = resolvePool(config, { user, database });
   const visible = viewer && visibleStatements(all, viewer, config);
