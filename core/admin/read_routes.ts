@@ -1,7 +1,7 @@
 /** Summarizes where reads were routed since startup, and why they used the primary. */
 
 import { hasPrimary } from "../base/state.ts";
-import { REASON_INDEX, REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
+import { primaryReasonText, REASON_INDEX, type RouteReason } from "../routing/reasons.ts";
 import type { AdminView } from "./view.ts";
 
 const STANDBY_REASONS: readonly RouteReason[] = [
@@ -12,7 +12,7 @@ const STANDBY_REASONS: readonly RouteReason[] = [
 
 /** Omits reasons that also apply to writes, such as `multi_statement`. */
 const PRIMARY_REASONS: readonly RouteReason[] = [
-  "primary_selected",
+  "load_balanced",
   "no_standby",
   "target_primary",
   "load_balance_off",
@@ -54,20 +54,23 @@ export type ReadRoutes = {
   }[];
 };
 
-/** Counts by reason, since node roles change in a failover. Empty in modes without a primary. */
+/** `load_balanced` counts by the node's current role. Empty in modes without a primary. */
 export function readRoutesOf(view: AdminView): ReadRoutes {
-  const nodes = hasPrimary(view.cluster) ? view.cluster.nodes.map(({ id }) => view.node(id)) : [];
-  const countOf = (reason: RouteReason) =>
-    nodes.reduce((sum, { reasons }) => sum + (reasons[REASON_INDEX[reason]] ?? 0), 0);
-  const totalOf = (reasons: readonly RouteReason[]) =>
-    reasons.reduce((sum, reason) => sum + countOf(reason), 0);
+  const { cluster } = view;
+  const nodes = (hasPrimary(cluster) ? cluster.nodes : []).map(({ id }) => ({
+    role: id === cluster.primary ? "primary" : "standby",
+    counts: view.node(id).reasons,
+  }));
+  const countOf = (reason: RouteReason, role: "primary" | "standby") =>
+    nodes
+      .filter((node) => reason !== "load_balanced" || node.role === role)
+      .reduce((sum, { counts }) => sum + (counts[REASON_INDEX[reason]] ?? 0), 0);
+  const reasons = PRIMARY_REASONS.map((reason) => {
+    return { reason, count: countOf(reason, "primary"), text: primaryReasonText(reason) };
+  });
   return {
-    standby: totalOf(STANDBY_REASONS),
-    primary: totalOf(PRIMARY_REASONS),
-    reasons: PRIMARY_REASONS.map((reason) => {
-      return { reason, count: countOf(reason), text: REASON_TEXTS[reason] };
-    })
-      .filter(({ count }) => count > 0)
-      .sort((a, b) => b.count - a.count),
+    standby: STANDBY_REASONS.reduce((sum, reason) => sum + countOf(reason, "standby"), 0),
+    primary: reasons.reduce((sum, { count }) => sum + count, 0),
+    reasons: reasons.filter(({ count }) => count > 0).sort((a, b) => b.count - a.count),
   };
 }

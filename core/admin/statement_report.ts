@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import type { Config } from "../config/schema.ts";
-import { REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
+import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import type { StatementView } from "./view.ts";
 
 const share = z.number().describe("share of the calls, 0 to 1");
@@ -88,6 +88,6 @@ function rowOf(statement: StatementView): StatementRow {
     standby_share: perCall(statement.standbyCalls),
     cache_share: perCall(statement.cachedCalls),
     primary_reason: reason ?? null,
-    primary_reason_text: reason === undefined ? null : REASON_TEXTS[reason],
+    primary_reason_text: reason === undefined ? null : primaryReasonText(reason),
   };
 }

@@ -2,7 +2,7 @@
 
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis.ts";
-import { REASON_TEXTS, type RouteReason } from "../routing/reasons.ts";
+import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import { totalCalls, type Workload } from "./workload.ts";
 
 /** Smaller samples are dominated by migrations and manual queries. */
@@ -98,7 +98,7 @@ const CHECK_LAG = "Check replication_delay in SHOW pool_nodes.";
 /** Other reasons follow from what the application does, and are only noted. */
 const FIXES: { readonly [R in RouteReason]?: string } = {
   load_balance_off: "Set load_balance_mode = on.",
-  primary_selected: "Lower the primary's backend_weight, or set statement_level_load_balance = on.",
+  load_balanced: "Lower the primary's backend_weight, or set statement_level_load_balance = on.",
   no_standby: "Check status and lb_weight in SHOW pool_nodes.",
   not_a_read: "If the application adds comments, set allow_sql_comments = on.",
   multi_statement: "Send the statements separately.",
@@ -119,7 +119,8 @@ function reasonAdvice(
     const unexplained = reason === "writing_function" ? calls - volatileCalls : calls;
     if (unexplained < reads * REASON_SHARE_MIN) return [];
     // A server of another version may report a reason that is in neither table.
-    const [text, fix] = [REASON_TEXTS, FIXES].map((table) => table[reason as RouteReason]);
+    const text = primaryReasonText(reason as RouteReason);
+    const fix = FIXES[reason as RouteReason];
     const example = `Most frequent: ${printableLine(query, QUERY_LENGTH_MAX)}`;
     return [
       {

@@ -10,7 +10,6 @@ export type RouteReason =
   | KindReason
   | "raw_mode"
   | "load_balanced"
-  | "primary_selected"
   | "no_standby"
   | "target_primary"
   | "target_standby"
@@ -123,7 +122,6 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
   unreadable_catalogs: "The catalog lookup for its tables failed or is not permitted.",
-  primary_selected: "Load balancing selected the primary, by backend_weight or a redirect list.",
   no_standby: "It is read-only, but no standby is available to the session.",
   target_primary: "The database has target=primary in pools_file.",
   target_standby: "The database has target=standby in pools_file.",
@@ -137,6 +135,12 @@ export const REASON_INDEX = Object.fromEntries(
   routeReasons.map((reason, index) => [reason, index]),
 ) as { readonly [R in RouteReason | ProxyReason]: number };
 
+/** Explains why a statement used the primary. */
+export const primaryReasonText = (why: RouteReason): string =>
+  why === "load_balanced"
+    ? "Load balancing selected the primary: by weight, by a redirect list, or as the only node."
+    : REASON_TEXTS[why];
+
 /** Whether nothing in the statement or its transaction requires the primary. */
 export const isBalanced = (why: RouteReason): boolean =>
-  why === "load_balanced" || why === "primary_selected" || why === "no_standby";
+  why === "load_balanced" || why === "no_standby";

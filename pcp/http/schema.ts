@@ -238,7 +238,7 @@ export const overviewSchema = z.object({
     .array(z.object({ reason: z.string(), clients: count }))
     .readonly()
     .describe("pinned clients, most frequent reason first"),
-  reads: readsSchema.describe("totals since startup"),
+  reads: readsSchema.describe("totals since startup; load_balanced counts by current node role"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({

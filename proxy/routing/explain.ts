@@ -154,8 +154,6 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
       return "target = standby";
     case "no_standby":
       return noStandbyRule(context);
-    case "primary_selected":
-      return [loadBalanceRule(context), ...unusedStandbys(session, view)].join("; ");
     case "load_balanced":
       return loadBalanceRule(context);
     case "load_balance_off":
@@ -257,7 +255,6 @@ function loadBalanceRule({ session, view }: ExplainContext): string {
 
 function noStandbyRule({ session, view }: ExplainContext): string {
   const standbyCount = view.cluster.nodes.filter(({ port }) => port !== 0).length - 1;
-  if (standbyCount === 0) return "no standby is configured";
   const unused = unusedStandbys(session, view);
   if (unused.length === standbyCount) return unused.join("; ");
   return "no standby was available when the session selected its load balance node";
@@ -368,7 +365,6 @@ const usesFunctionLists = (rules: RoutingRules): boolean =>
 /** Reasons for which these lists are used. */
 const listReasons: ReadonlySet<RouteReason | ProxyReason> = new Set([
   "load_balanced",
-  "primary_selected",
   "no_standby",
   "not_replayed",
   "other_standby",

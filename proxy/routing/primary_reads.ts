@@ -23,19 +23,25 @@ export function standbyProblem(
 export function primaryReadReason(
   reader: Reader,
   view: RoutingView,
-): "no_standby" | "primary_selected" {
+): "no_standby" | "load_balanced" {
   const { cluster, rules } = view;
   const primary = primaryOf(cluster);
+  const { user, database, appName } = rules.redirects;
+  const hasRedirects = user.length + database.length + appName.length > 0;
   let standbyWeight: number | undefined;
   for (const node of cluster.nodes)
     if (node.id !== primary && standbyProblem(node, reader, view) === undefined)
       standbyWeight = (standbyWeight ?? 0) + node.weight;
-  if (standbyWeight === undefined) return "no_standby";
-  const { user, database, appName } = rules.redirects;
-  if (user.length + database.length + appName.length > 0) return "primary_selected";
+  if (standbyWeight === undefined) {
+    const hadCandidate = cluster.nodes.some(
+      ({ id, port, weight }) => id !== primary && port !== 0 && (weight > 0 || hasRedirects),
+    );
+    return hadCandidate ? "no_standby" : "load_balanced";
+  }
+  if (hasRedirects) return "load_balanced";
   // A primary with weight 0 was a fallback, which the session has kept.
   const isFallback = standbyWeight > 0 && cluster.nodes[primary]?.weight === 0;
-  return isFallback ? "no_standby" : "primary_selected";
+  return isFallback ? "no_standby" : "load_balanced";
 }
 
 /** One phrase for each standby that gets none of the session's reads. */

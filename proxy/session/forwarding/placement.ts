@@ -160,7 +160,7 @@ export class Placement {
     const { nodes, router } = this.#session;
     this.isGuess = true;
     const node = router.loadBalanceNode ?? router.routedPrimary;
-    this.reason = node === router.routedPrimary ? "primary_selected" : "load_balanced";
+    this.reason = "load_balanced";
     return this.#inTransaction(analysis, nodes.linksOf([node]));
   }
 

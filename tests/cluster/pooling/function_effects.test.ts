@@ -191,7 +191,7 @@ test("an extension's overloads and its own trigger cost no internal query", asyn
     for (const sql of ["SELECT transform(1)", "INSERT INTO plain VALUES (1)"]) await a.rows(sql);
   expect(lookups() - before).toBeLessThan(20);
   const route = await a.rows("PGPOOL EXPLAIN ROUTE SELECT transform(1)");
-  expect(route).toMatchObject([{ reason: "no_standby" }]);
+  expect(route).toMatchObject([{ reason: "load_balanced" }]);
 
   await b.rows(checking("SET work_mem = '7MB'"));
   for (let write = 0; write < 3; write++) {

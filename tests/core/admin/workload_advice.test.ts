@@ -5,7 +5,7 @@ import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_a
 const healthy: Workload = {
   ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
   ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
-  reasons: [{ reason: "primary_selected", calls: 5000, query: "SELECT $1" }],
+  reasons: [{ reason: "load_balanced", calls: 5000, query: "SELECT $1" }],
 };
 
 const pool = (changes: Partial<Workload["pools"][number]>) => ({

@@ -16,14 +16,15 @@ function explain(nodes: Parameters<typeof clusterOf>[0], lost: readonly number[]
 
 const up = { weight: 1 };
 
-test("the primary is selected by weight only if a standby is usable", () => {
-  expect(explain([up, up])).toBe("primary_selected");
-  expect(explain([up, { weight: 0 }])).toBe("primary_selected: node 1 has weight 0");
-  expect(explain([up, { ...up, status: "down" }, up])).toBe("primary_selected: node 1 is down");
+test("a primary that is selected by weight, or is the only node, is load_balanced", () => {
+  expect(explain([up])).toBe("load_balanced");
+  expect(explain([up, { weight: 0, status: "down" }])).toBe("load_balanced: node 1 is down");
+  expect(explain([up, up])).toBe("load_balanced");
+  expect(explain([up, { weight: 0 }])).toBe("load_balanced: node 1 has weight 0");
+  expect(explain([up, { ...up, status: "down" }, up])).toBe("load_balanced: node 1 is down");
 });
 
 test("otherwise the reason is no_standby", () => {
-  expect(explain([up])).toBe("no_standby");
   expect(explain([{ weight: 0 }, up])).toBe("no_standby");
   expect(explain([up, { ...up, delay: 101 }])).toBe(
     "no_standby: node 1 exceeds the delay threshold",
