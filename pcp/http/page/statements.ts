@@ -109,6 +109,6 @@ function statementButton(row: StatementRow): HTMLElement {
   return h(
     "button",
     { type: "button", "data-key": `${query_id} ${user} ${database}`, click },
-    query,
+    query || "(empty query)",
   );
 }
