@@ -58,7 +58,7 @@ const SECONDS: OptionType<number> = {
 };
 const HOST: OptionType<string> = {
   expected: "a host name, an IP address or a socket directory",
-  parse: (text) => (/^(?:[/@][^\0]*|[\p{L}\p{N}_.:%-]+)$/u.test(text) ? text : undefined),
+  parse: (text) => (/^(?:\/[^\0]*|[\p{L}\p{N}_.:%-]+)$/u.test(text) ? text : undefined),
 };
 const HOSTS: OptionType<readonly string[]> = {
   expected: `${HOST.expected}, or a comma-separated list of them`,

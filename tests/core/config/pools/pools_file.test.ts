@@ -50,6 +50,7 @@ describe("syntax", () => {
     ["app = pool_size=3;password=hunter2", "pool_size must be an integer"],
     ["app = poolsize=3", 'unrecognized option "poolsize"'],
     ["app = pool_mode=fast", "pool_mode must be one of"],
+    ["app = host=@abstract", "host must be"],
     ["app = port=5433", "port requires host"],
     ["app = host=db target=standby", "target cannot be combined with host"],
     ["pgbouncer =", "reserved for the console"],
