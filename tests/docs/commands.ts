@@ -35,6 +35,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^pcp_watchdog_info |^pgpool watchdog info/, "tests/cluster/watchdog/watchdog.test.ts"],
   [/ pgbouncer$/, "tests/cluster/operations/console.test.ts"],
   [/^pgpool serve -f \S*pgbouncer\.ini$/, "tests/interop/pgbouncer.test.ts"],
+  [/^pgpool check -f \S*pgbouncer\.ini$/, "tests/cluster/operations/pgbouncer_mode.test.ts"],
   [/^etcdctl /, "tests/cluster/watchdog/etcd_secure.test.ts"],
   [/^(apt-get|systemctl|patronictl|ssh|sudo) /, "they change the machine, or need several"],
   // on the machines of the example
