@@ -20,10 +20,11 @@ export type Client = {
   readonly statements: readonly { readonly node: number; readonly text: string }[];
   /** The server processes it is currently connected to. */
   readonly servers: readonly (ServerProcessView & { readonly node: number })[];
-  /** For these three, see `PooledClientView`. */
+  /** For the rest, see `PooledClientView`. */
   readonly server?: string | undefined;
   readonly heldSince?: number | undefined;
   readonly pinReason?: string | undefined;
+  readonly shareReason?: string | undefined;
 };
 
 export const WAITING_FOR_SERVER = "Wait for server connection";

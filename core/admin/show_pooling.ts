@@ -19,6 +19,7 @@ const clientColumns: readonly Column<PooledClientView>[] = [
   ["client_idle_duration", (client) => client.idleSeconds],
   ["backend_ids", (client) => client.nodes.map((node) => client.server ?? node).join(",")],
   ["keeps_connection_for", (client) => client.pinReason ?? ""],
+  ["shares_connection_for", (client) => client.shareReason ?? ""],
 ];
 
 export const showPoolClients = (view: AdminView): Table =>

@@ -281,6 +281,8 @@ export type PooledClientView = {
   readonly heldSince?: number | undefined;
   /** Why the client is pinned to its server connection. */
   readonly pinReason: string | undefined;
+  /** Set while the client shares a connection with other listeners. */
+  readonly shareReason?: "LISTEN" | undefined;
 };
 
 /** The connection pool for one node, database and user. */

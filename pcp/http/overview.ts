@@ -164,17 +164,9 @@ export function sessionsOf(
   const wanted = search.toLowerCase();
   const matches = (text: string): boolean => text.toLowerCase().includes(wanted);
   const matchesClient = (client: Client): boolean => {
-    const {
-      pid,
-      database,
-      user,
-      applicationName,
-      host,
-      status,
-      statements,
-      pinReason = "",
-    } = client;
-    const texts = [String(pid), database, user, applicationName, host, status, pinReason];
+    const { pid, database, user, applicationName, host, status, statements } = client;
+    const reason = client.pinReason ?? client.shareReason ?? "";
+    const texts = [String(pid), database, user, applicationName, host, status, reason];
     // Redaction is slow, so apply it only to statements that match.
     return (
       texts.some(matches) ||
@@ -205,6 +197,7 @@ const rowOf = (client: Client): SessionRow => ({
   connections: client.servers.map(({ node, pid }) => ({ node_id: node, pid })),
   held_since: client.heldSince ?? null,
   pin_reason: client.pinReason ?? null,
+  share_reason: client.shareReason ?? null,
   statements: client.statements.map(({ node, text }) => {
     return { node_id: node, text: truncateBytes(redactPasswords(text), STATEMENT_SIZE_MAX) };
   }),

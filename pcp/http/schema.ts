@@ -280,6 +280,10 @@ const sessionSchema = z.object({
     .describe("server connections that the client holds"),
   held_since: time.nullable().describe("when it acquired the oldest of them, within a second"),
   pin_reason: z.string().nullable(),
+  share_reason: z
+    .string()
+    .nullable()
+    .describe("LISTEN while it shares a connection with listeners"),
   statements: z
     .array(z.object({ node_id: count, text: z.string() }))
     .readonly()

@@ -277,6 +277,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
       return held.length === 0 ? undefined : wallTime(engine, Math.min(...times));
     },
     pinReason: leases.pinReason,
+    shareReason: leases.listener?.isShared ? "LISTEN" : undefined,
   };
 }
 

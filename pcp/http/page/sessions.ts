@@ -61,7 +61,8 @@ const columnsOf = (now: number, refresh: () => void): readonly Column<SessionRow
 ];
 
 function heldConnections(session: SessionRow, now: number): readonly Child[] {
-  const { connections, server, held_since } = session;
+  const { connections, server, held_since, share_reason } = session;
+  if (share_reason !== null) return [`shared: ${share_reason}`];
   if (connections.length === 0) return [note("none")];
   const where = server ?? nodeList(connections);
   return [

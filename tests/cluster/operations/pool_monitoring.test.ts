@@ -91,6 +91,24 @@ test.each(["transaction", "statement", "session"])("reports a wait in %s mode", 
   expect(await metric("pgpool_client_wait_seconds_sum")).toBeGreaterThan(before + 0.01);
 });
 
+test("reports who uses the shared LISTEN connection", async () => {
+  const listener = await connect("test");
+  await listener.query("LISTEN jobs");
+  await eventually(
+    async () => sessionsSchema.parse(await (await get("/api/sessions")).json()).sessions,
+    (sessions) => sessions.some((each) => each.share_reason === "LISTEN" && !each.pin_reason),
+    { what: "the shared connection" },
+  );
+  expect(await cluster.pgpool.show("pool_clients")).toContainEqual(
+    expect.objectContaining({ keeps_connection_for: "", shares_connection_for: "LISTEN" }),
+  );
+  await listener.terminate();
+  await eventually(
+    () => overview(),
+    ({ pools }) => pools.every(({ in_use }) => in_use === 0),
+  );
+});
+
 test("reports a wait for a client slot, across workers", async () => {
   const at = await freePort();
   const pgpool = await Pgpool.create(scope, {
