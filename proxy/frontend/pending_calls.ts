@@ -17,8 +17,11 @@ type Statement = { readonly sql: string; readonly analysis: StatementAnalysis | 
 /** The type of a fast path request, which stands for all its messages up to ReadyForQuery. */
 const REQUEST = 0;
 const NAMES_SIZE_MAX = 1024;
-/** Bounds the memory of a pipeline without Sync. */
+/** Portals are discarded when the client is idle, which a pipelining client may never be. */
+export const PORTALS_MAX = 1000;
+/** These bound the memory of a pipeline without Sync. */
 const BATCH_SIZE_MAX = 1000;
+const BATCH_TEXT_LENGTH_MAX = 1024 * 1024;
 
 export function requestPrefixSize(type: number): number {
   if (type === FRONTEND.Query || type === FRONTEND.Parse) return TEXT_LENGTH_MAX;
@@ -56,6 +59,11 @@ export class Call implements CompletedCall {
   get executes(): boolean {
     return this.type === REQUEST || this.type === FRONTEND.Query || this.type === FRONTEND.Execute;
   }
+
+  get prepares(): boolean {
+    const { type } = this;
+    return type === FRONTEND.Parse || type === FRONTEND.Bind || type === FRONTEND.Describe;
+  }
 }
 
 const endsWithReady = ({ type }: Call): boolean =>
@@ -91,6 +99,7 @@ export class PendingCalls {
   /** The last pending call whose route is known. */
   lastRouted: Call | undefined;
   #batch: Call[] | undefined;
+  #batchTextLength = 0;
   /** The server ignores everything up to Sync after an error, and ignores Sync during COPY FROM. */
   #state: "normal" | "failed" | "copying" = "normal";
   /** Named statements whose Parse is pending. The session knows the others. */
@@ -111,11 +120,13 @@ export class PendingCalls {
     return this.#head;
   }
 
-  /** The execution whose response comes next, after those of its Parse and Bind. */
+  /** The execution whose response comes next, after those of its Parse, Bind and Describe. */
   get running(): Call | undefined {
     let call = this.#head;
     if (call?.type === FRONTEND.Parse) call = call.next;
+    if (call?.type === FRONTEND.Describe) call = call.next;
     if (call?.type === FRONTEND.Bind) call = call.next;
+    if (call?.type === FRONTEND.Describe) call = call.next;
     return call?.executes ? call : undefined;
   }
 
@@ -143,6 +154,9 @@ export class PendingCalls {
         break;
       case FRONTEND.Bind:
         this.#bind(nameAt(bytes, from, to), nameAt(bytes, afterName(bytes, from, to), to));
+        break;
+      case FRONTEND.Describe:
+        this.#push(type, this.#tail?.prepares ? this.#tail.statement : undefined);
         break;
       case FRONTEND.Execute:
         this.#execute(nameAt(bytes, from, to));
@@ -208,7 +222,11 @@ export class PendingCalls {
 
   #setPortal(name: string, call: Call): void {
     if (name === "") this.#portal = call;
-    else this.#portals = (this.#portals ?? new Map()).set(name, call);
+    else {
+      const portals = (this.#portals ?? new Map<string, Call>()).set(name, call);
+      if (portals.size > PORTALS_MAX) portals.delete(portals.keys().next().value as string);
+      this.#portals = portals;
+    }
   }
 
   #endCopy(): void {
@@ -238,6 +256,10 @@ export class PendingCalls {
         break;
       case BACKEND.BindComplete:
         if (head.type === FRONTEND.Bind) this.#complete(head);
+        break;
+      case BACKEND.RowDescription:
+      case BACKEND.NoData:
+        if (head.type === FRONTEND.Describe) this.#complete(head);
         break;
       case BACKEND.CommandComplete:
       case BACKEND.EmptyQueryResponse:
@@ -274,12 +296,23 @@ export class PendingCalls {
   #complete(call: Call): void {
     this.#shift(call);
     if (call.executes || call.hasFailed) this.#addToBatch(call);
+    else if (call.prepares) this.#completePreparation(call);
     const isFlushed = this.#head?.type === FRONTEND.Flush;
     while (this.#head !== undefined && hasNoResponse(this.#head.type)) this.#shift(this.#head);
     const next = this.#head;
-    if (next === undefined || endsWithReady(call) || this.#batch?.length === BATCH_SIZE_MAX)
-      this.#endBatch();
+    if (next === undefined || endsWithReady(call) || this.#isBatchFull) this.#endBatch();
     else if (isFlushed && next.type !== FRONTEND.Sync) this.#endBatch();
+  }
+
+  /** Many drivers prepare in a separate round trip, which then has the pool and lock waits. */
+  #completePreparation(call: Call): void {
+    const next = this.#head;
+    if (next === undefined || next.statement !== call.statement) this.#addToBatch(call);
+    else if (next.prepares) next.node = call.node;
+  }
+
+  get #isBatchFull(): boolean {
+    return this.#batch?.length === BATCH_SIZE_MAX || this.#batchTextLength > BATCH_TEXT_LENGTH_MAX;
   }
 
   #fail(head: Call): void {
@@ -316,6 +349,7 @@ export class PendingCalls {
 
   #addToBatch(call: Call): void {
     if (call.statement === undefined) return;
+    this.#batchTextLength += call.statement.sql.length;
     if (this.#batch === undefined) this.#batch = [call];
     else this.#batch.push(call);
   }
@@ -323,6 +357,7 @@ export class PendingCalls {
   #endBatch(): void {
     const batch = this.#batch ?? noCalls;
     this.#batch = undefined;
+    this.#batchTextLength = 0;
     this.#listener.onBatch(batch);
   }
 }

@@ -112,7 +112,7 @@ export class StatementRecorder implements StatementEvents {
       this.#client.tracker?.onSent(id, sql, analysis, why);
       const waited = this.waits.take();
       if (waited > 0) counters.waited(id, why, waited);
-    }
+    } else this.#client.tracker?.onPrepareSent(id);
     if (why === "backend_pid" && /pg_terminate_backend/i.test(sql)) {
       const context = `for backend pid:${analysis.signalledPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${context}`);

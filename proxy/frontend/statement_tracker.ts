@@ -98,6 +98,11 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
       this.#setRoute(call, node, reason);
   }
 
+  onPrepareSent(node: NodeId): void {
+    const { head } = this.#calls;
+    if (head?.prepares) head.node ??= node;
+  }
+
   onCacheHit(): void {
     const call = this.#calls.running;
     if (call !== undefined) call.servedBy = "cache";
@@ -181,11 +186,12 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
     // Redact first: a truncated password would not be recognized.
     const texts = [...new Set(calls.map(({ sql }) => sql))].map((sql) => this.#engine.redact(sql));
     const text = texts.join("; ");
+    const label = calls.every(({ prepares }) => prepares) ? "prepare" : "statement";
     const fields = [
       `duration: ${elapsedMs.toFixed(3)} ms`,
       `node: ${[...nodes].join(",") || "none"}`,
       `pool wait: ${waitMs.toFixed(3)} ms`,
-      `statement: ${text.slice(0, LOGGED_LENGTH_MAX)}${text.length > LOGGED_LENGTH_MAX ? "…" : ""}`,
+      `${label}: ${text.slice(0, LOGGED_LENGTH_MAX)}${text.length > LOGGED_LENGTH_MAX ? "…" : ""}`,
     ];
     // The session's log could send the client a notice in the middle of this response.
     const { source } = this.#client;

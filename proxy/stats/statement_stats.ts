@@ -20,6 +20,8 @@ export type CompletedCall = {
   readonly hasFailed: boolean;
   /** A further fetch from a portal, or a failed implicit commit. It adds no call. */
   readonly isContinuation: boolean;
+  /** A Parse, Bind or Describe without an Execute. It adds a call only if it fails. */
+  readonly prepares: boolean;
   readonly isUnprepared: boolean;
   readonly servedBy: "primary" | "standby" | "cache" | undefined;
   readonly reason: RouteReason | undefined;
@@ -51,6 +53,7 @@ class Entry {
     this.waitMs += waitMs;
     if (elapsedMs > this.maxMs) this.maxMs = elapsedMs;
     if (call.hasFailed) this.errors++;
+    else if (call.prepares) return;
     // A reset may have removed the start of the call.
     if (call.isContinuation && this.calls > 0) return;
     this.calls++;

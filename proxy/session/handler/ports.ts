@@ -71,6 +71,8 @@ export interface CallTracker {
   /** A deferred BEGIN has no route. */
   onFastPath(request: RepeatedRequest, route?: RepeatedRoute): void;
   onSent(node: NodeId, sql: string, analysis: StatementAnalysis, reason: RouteReason): void;
+  /** A Parse or Bind was sent. */
+  onPrepareSent(node: NodeId): void;
   onCacheHit(): void;
 }
 

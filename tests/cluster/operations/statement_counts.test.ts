@@ -10,7 +10,7 @@ import {
   type RawClient,
   Scope,
 } from "../harness/harness.ts";
-import { bind, execute, flush, parse, sync } from "../harness/messages.ts";
+import { bind, describeStatement, execute, flush, parse, sync } from "../harness/messages.ts";
 import { pcpAdmin } from "../harness/pgpool.ts";
 import { cString, frame } from "../harness/raw_peer.ts";
 import { connect, run } from "../harness/replicated_fixture.ts";
@@ -193,5 +193,30 @@ test("records pool waits, streamed SQL and pipelined time, and logs slow stateme
   await run(holder, "SET standard_conforming_strings = off");
   await run(holder, "SELECT 1 AS x_legacy, 'a\\' secret --'\n; RESET standard_conforming_strings");
   expect(await rowsOf("x_legacy")).toMatchObject([{ query: "SELECT $1 AS x_legacy, ..." }]);
+  for (const client of [holder, waiter]) await client.terminate();
+});
+
+test("a lock wait in a separate Parse counts for the statement, and is logged", async () => {
+  await using own = new Scope();
+  const { pgpool, rowsOf } = await start(own, [primary], { log_min_duration_statement: 50 });
+  const [holder, waiter] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+  await run(holder, "BEGIN", "LOCK writes");
+  const parsing = request(
+    waiter,
+    parse("s", "DELETE FROM writes x_locked"),
+    describeStatement("s"),
+    sync,
+  );
+  await eventually(
+    () => primary.value("SELECT count(*) FROM pg_locks WHERE NOT granted"),
+    (count) => Number(count) > 0,
+  );
+  await run(holder, "SELECT pg_sleep(0.1)", "COMMIT");
+  await parsing;
+  await request(waiter, bind("s"), execute(), sync);
+  const [row] = await rowsOf("x_locked");
+  expect(row?.calls).toBe(1);
+  expect(row?.total_ms).toBeGreaterThan(90);
+  await pgpool.logged(/duration: .* node: 0 .* prepare: DELETE FROM writes x_locked/);
   for (const client of [holder, waiter]) await client.terminate();
 });

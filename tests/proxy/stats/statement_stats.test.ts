@@ -7,6 +7,7 @@ const parser = await StatementParser.load();
 const call = {
   hasFailed: false,
   isContinuation: false,
+  prepares: false,
   isUnprepared: false,
   servedBy: "primary",
   reason: "write",
