@@ -36,7 +36,6 @@ const applications: readonly Application[] = [
       `SELECT name, price FROM products WHERE id = ${id}`,
       `SELECT id, name FROM products WHERE name LIKE '%${id}%' LIMIT 10`,
       `SELECT name, price FROM products WHERE id = ${id + 1}`,
-      `SELECT discount(price) FROM products WHERE id = ${id}`,
     ],
   },
   {
@@ -44,6 +43,7 @@ const applications: readonly Application[] = [
     clients: 2,
     pauseMs: 500,
     statements: (id) => [
+      `SELECT discount(price) FROM products WHERE id = ${id}`,
       "BEGIN",
       `UPDATE products SET sold = sold + 1 WHERE id = ${id}`,
       `SELECT sold FROM products WHERE id = ${id}`,
@@ -94,11 +94,14 @@ async function createDatabase(context: DemoContext): Promise<void> {
 }
 
 async function configure(context: DemoContext): Promise<void> {
-  // The pool is small, so that clients sometimes wait.
-  const pooling = [`database_pool_mode_list = '${DATABASE}:transaction'`, "default_pool_size = 4"];
+  const streaming = [
+    `database_pool_mode_list = '${DATABASE}:transaction'`,
+    "default_pool_size = 4", // so that clients sometimes wait
+    "statement_level_load_balance = on", // so few sessions could all miss a standby
+  ];
   const settings = [
     "log_per_node_statement = off", // the load would flood the log
-    ...(context.mode === "streaming_replication" ? pooling : []),
+    ...(context.mode === "streaming_replication" ? streaming : []),
   ];
   const file = join(context.dir, "etc/pgpool.conf");
   appendFileSync(file, `\n${settings.join("\n")}\n`);
