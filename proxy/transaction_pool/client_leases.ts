@@ -84,6 +84,8 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   #rebalancing: Rebalancing | undefined;
   /** Created after the first LISTEN. */
   listener: Listener | undefined;
+  /** In session mode, the lease whose connection was idle when the client sent Terminate. */
+  #resettable: Lease | undefined;
 
   constructor({ mode, pools, login }: SharedAccess, host: LeaseHost) {
     this.mode = mode;
@@ -142,13 +144,20 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
   #releaseRetained(): void {
     const { id, isQuiescent, fatal } = this.host.session.primaryLink;
     const lease = this.#leases[id];
+    if (lease === undefined || lease.awaitsFirstResponse || !isQuiescent || fatal) return;
+    this.#resettable = lease;
+    if (!lease.isBusy) this.tryReset(lease);
+  }
+
+  tryReset(lease: Lease): boolean {
+    const { node, server } = lease;
     const { config } = this.pools.engine;
-    if (lease?.server === undefined || lease.isBusy || lease.awaitsFirstResponse) return;
-    if (!isQuiescent || fatal || !config.connection_cache) return;
-    if (this.sessionState?.hasPermanentState(id) === true) return;
-    const { server } = lease;
+    if (lease !== this.#resettable || server === undefined || !config.connection_cache)
+      return false;
+    if (server.isOutdated || this.sessionState?.hasPermanentState(node) === true) return false;
     lease.disown();
-    void resetAndRelease(server, this.pools.pool(id), config, this.host.log);
+    void resetAndRelease(server, this.pools.pool(node), config, this.host.log);
+    return true;
   }
 
   retains(node: NodeId): boolean {

@@ -29,6 +29,8 @@ export interface ReleasingClient {
   isPinned(node: NodeId): boolean;
   /** Whether the client keeps this connection even without session state. */
   retains(node: NodeId): boolean;
+  /** Resets and releases a retained connection, if the client has sent Terminate. */
+  tryReset(lease: Lease): boolean;
   /** Called for an idle connection. Defined if its channels should be shared now. */
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
   sendChangedParameters(session: Session, server: ServerConnection): void;
@@ -141,6 +143,7 @@ async function clean(context: ReleaseContext, mustInspect: boolean): Promise<voi
   // The server may be ending the connection, or be in the middle of a message.
   if (!isPinned && unsolicited.length > 0) server.isOutdated = true;
   if (lease.closed) {
+    if (unsolicited.length === 0 && client.tryReset(lease)) return;
     // Either the client disconnected and its session state must not leak, or the node was detached
     // and that state is lost.
     if (isPinned) server.isOutdated = true;

@@ -9,6 +9,7 @@ const POOLS = `[databases]
 test = pool_mode=transaction
 queue = dbname=test pool_size=1
 reset = dbname=test pool_size=1
+brief = dbname=test pool_size=1
 lazy = dbname=test pool_size=1
 options = dbname=test pool_size=1
 grow = dbname=test pool_size=1
@@ -90,6 +91,17 @@ test("session clients beyond pool_size log in, then wait in order for the connec
   await disconnect(holder);
   await Promise.all(sessions);
   expect(served).toEqual([1, 2, 3].map((position) => [position, pid]));
+});
+
+test("a connection is reset and reused if its client disconnects during an inspection", async () => {
+  const pids = new Set<unknown>();
+  for (let i = 0; i < 20; i++) {
+    const client = await connect("brief");
+    pids.add(await pidOf(client));
+    await client.rows("CREATE TEMP TABLE scratch ()");
+    await disconnect(client);
+  }
+  expect(pids.size).toBe(1);
 });
 
 test("clients that have sent no statement hold no connection", async () => {
