@@ -173,6 +173,10 @@ function failureAdvice(config: Config, backend: BackendConfig, error: unknown): 
   const needsPrimary =
     config.backend_clustering_mode === "streaming_replication" &&
     config.backends.filter(isUsed).length > 1;
+  if (failure.severity === "WARNING" && config.backend_clustering_mode === "raw") {
+    const hint = "To inspect the server's settings too, add -c sr_check_user=NAME.";
+    return adviceOf({ ...failure, hint, harm: "note" });
+  }
   const isOptional = failure.severity === "WARNING" && !needsPrimary;
   return adviceOf({ ...failure, harm: isOptional ? "blindness" : "outage" });
 }

@@ -114,6 +114,6 @@ function ruleOf(name: string): Rule {
   if (rule !== undefined) return rule;
   const suggestion = closestMatch(name, [...PGBOUNCER_SETTINGS.keys()]);
   throw new ConfigError(`unrecognized PgBouncer setting "${name}"`, {
-    hint: suggestion ? `Perhaps you meant "${suggestion}".` : "Remove it from [pgbouncer].",
+    hint: suggestion ? `Perhaps you meant "${suggestion}".` : undefined,
   });
 }
