@@ -7,7 +7,8 @@ import { PgpoolError } from "../../core/base/errors.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
-import type { ResponseListener } from "../../core/wire/response_scanner.ts";
+import type { TapListener } from "../../core/wire/message_tap.ts";
+import { latin1Text } from "../session/protocol/messages.ts";
 
 /** 0 disables a timeout. */
 export type Timeouts = Pick<
@@ -18,7 +19,19 @@ export type Timeouts = Pick<
 /** `waiting`: for a server connection, a primary or RESUME. */
 export type Activity = "idle" | "waiting" | "running";
 
-export class ActivityTimer implements ResponseListener {
+/** Enough for the longest transaction command tag. */
+const TAG_SIZE_MAX = "PREPARE TRANSACTION".length;
+
+export const activityListener: TapListener<ActivityTimer> = {
+  prefixSize: (type) =>
+    type === BACKEND.CommandComplete || type === BACKEND.ReadyForQuery ? TAG_SIZE_MAX : 0,
+  onMessage(timer, type, bytes, from, to) {
+    const end = bytes[to - 1] === 0 ? to - 1 : to;
+    timer.onMessage(type, from < end ? latin1Text(bytes, from, end) : "");
+  },
+};
+
+export class ActivityTimer {
   readonly #clock: Clock;
   #lastActiveAt: number;
   /** The first tick at which the current statement was running. */
@@ -41,6 +54,7 @@ export class ActivityTimer implements ResponseListener {
     this.#runningSince = undefined;
   }
 
+  /** `text` is the status of ReadyForQuery or the start of a command tag. */
   onMessage(type: number, text: string): void {
     switch (type) {
       case BACKEND.ReadyForQuery:

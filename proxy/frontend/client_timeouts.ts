@@ -5,12 +5,12 @@
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { replicates } from "../../core/base/state.ts";
-import { ResponseScanner } from "../../core/wire/response_scanner.ts";
+import { MessageTap } from "../../core/wire/message_tap.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import type { ByteSink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import { type Activity, ActivityTimer, type Timeouts } from "./activity_timer.ts";
+import { type Activity, ActivityTimer, activityListener, type Timeouts } from "./activity_timer.ts";
 import type { EngineServices } from "./engine_services.ts";
 
 interface TimedClient {
@@ -35,7 +35,7 @@ export class ClientTimeouts implements ByteSink {
   readonly #client: TimedClient;
   readonly #engine: EngineServices;
   #timer: ActivityTimer | undefined;
-  #scanner: ResponseScanner | undefined;
+  readonly #responses = new MessageTap(activityListener);
   /** A replicated session may outlive its timeout, to finish a write on all nodes. */
   #hasExpired = false;
 
@@ -50,7 +50,6 @@ export class ClientTimeouts implements ByteSink {
     const { session } = this.#client;
     if (session.run(() => session.requests.refreshClientSink()) !== true) return;
     this.#timer = new ActivityTimer(this.#engine.steadyClock, session.inTransaction);
-    this.#scanner = new ResponseScanner(this.#timer);
   }
 
   onClientData(): void {
@@ -87,7 +86,7 @@ export class ClientTimeouts implements ByteSink {
   // ---------------------------------------------------------------- ByteSink
 
   send(bytes: Uint8Array): boolean {
-    this.#scanner?.push(bytes);
+    if (this.#timer !== undefined) this.#responses.push(this.#timer, bytes);
     return this.#client.conn.send(bytes);
   }
 

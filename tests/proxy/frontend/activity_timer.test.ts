@@ -1,9 +1,10 @@
 /** Timeouts in virtual time. Each step is one second, and all timeouts are three. */
 import { describe, expect, test } from "bun:test";
-import { ResponseScanner } from "../../../core/wire/response_scanner.ts";
+import { MessageTap } from "../../../core/wire/message_tap.ts";
 import {
   type Activity,
   ActivityTimer,
+  activityListener,
   type Timeouts,
 } from "../../../proxy/frontend/activity_timer.ts";
 import { cString, frame } from "../../cluster/harness/raw_peer.ts";
@@ -28,13 +29,13 @@ const disabled: Timeouts = {
 function expiryOf(timeouts: Timeouts, steps: readonly Step[], chunkSize: number) {
   let second = 0;
   const timer = new ActivityTimer(() => second * 1000, false);
-  const scanner = new ResponseScanner(timer);
+  const tap = new MessageTap(activityListener);
   for (; second < 20; second++) {
     const [activity, ...events] = steps[second] ?? steps.at(-1) ?? idle;
     if (events.includes("client data")) timer.onProgress();
     const bytes = Buffer.concat(events.filter((event) => event !== "client data"));
     for (let at = 0; at < bytes.length; at += chunkSize)
-      scanner.push(bytes.subarray(at, at + chunkSize));
+      tap.push(timer, bytes.subarray(at, at + chunkSize));
     if (timer.tick(activity, timeouts) !== undefined) return second;
   }
   return undefined;
