@@ -61,7 +61,14 @@ test.each([
     await using own = new Scope();
     const pgpool = await Pgpool.create(own, {
       backends: [primary, { host: "127.0.0.1", port }],
-      config: { pool_mode, read_consistency, backend_weight0: 0, num_init_children: 10 },
+      config: {
+        pool_mode,
+        read_consistency,
+        backend_weight0: 0,
+        num_init_children: 10,
+        // Routing checks only the pool's next connection, which may lead to the diverged standby.
+        server_lifetime: 1,
+      },
     });
     await pgpool.untilServing();
     const clients = await Promise.all([1, 2, 3, 4].map(() => pgpool.loginAllNodes(app)));
