@@ -151,9 +151,9 @@ export class ClientLeases implements LeaseOwner, StatementUser, PooledConnection
 
   tryReset(lease: Lease): boolean {
     const { node, server } = lease;
+    if (lease !== this.#resettable || server === undefined) return false;
     const { config } = this.pools.engine;
-    if (lease !== this.#resettable || server === undefined || !config.connection_cache)
-      return false;
+    if (!config.connection_cache) return false;
     if (server.isOutdated || this.sessionState?.hasPermanentState(node) === true) return false;
     lease.disown();
     void resetAndRelease(server, this.pools.pool(node), config, this.host.log);
