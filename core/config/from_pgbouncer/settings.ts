@@ -54,7 +54,8 @@ const disableSimpleQuery: Convert = (value, { refuse }) => {
 
 const logFile: Convert = (path, { warn }) => {
   if (path === "" || path === "/dev/null" || path === "/dev/stderr") return {};
-  if (/^\/(?:dev|proc)\//.test(path)) {
+  // Devices and descriptors cannot be reopened as log files. /dev/shm holds regular files.
+  if (/^\/(?:dev\/(?!shm\/)|proc\/)/.test(path)) {
     warn("the log is written to standard error");
     return {};
   }

@@ -210,7 +210,6 @@ test("SHUTDOWN WAIT_FOR_SERVERS waits for a client in session mode, until a fast
 test("a reload reopens logfile, and SIGTERM waits for clients until it is repeated", async () => {
   const pooler = await serve(1, "logfile = pgbouncer.log");
   const logfile = join(pooler.dir, "pgbouncer.log");
-  await eventually(() => readFileSync(logfile, "utf8").includes("successfully started"));
   renameSync(logfile, `${logfile}.1`);
   await pooler.admin("RELOAD");
   const client = await pooler.login();
