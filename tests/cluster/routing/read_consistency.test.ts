@@ -472,10 +472,18 @@ test("strict: reads see writes that bypass pgpool", async () => {
     const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
     expect(rows).toEqual([[String(v)]]);
   }
-  for (const standby of standbys) await standby.catchUpWith(primary);
-  const before = await routed(pgpool, "load_balanced");
-  for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
-  expect((await routed(pgpool, "load_balanced")) - before).toBeGreaterThan(10);
+  await eventually(
+    async () => {
+      // Unflushed WAL, as from page pruning, keeps strict reads on the primary. A commit flushes it.
+      await primary.sql("UPDATE t SET v = v");
+      for (const standby of standbys) await standby.catchUpWith(primary);
+      const before = await routed(pgpool, "load_balanced");
+      for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
+      return (await routed(pgpool, "load_balanced")) - before;
+    },
+    (balanced) => balanced > 10,
+    { what: "reads on a standby" },
+  );
   const { columns, rows } = await client.query("SHOW pool_route_stats");
   const waited = columns.indexOf("waited_ms");
   const balanced = rows.filter((row) => row[4] === "load_balanced");
