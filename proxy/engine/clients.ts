@@ -14,8 +14,11 @@ import { ClientGrowth } from "./client_growth.ts";
 import { idleTimeoutError } from "./client_limits.ts";
 import { ClientMoves } from "./client_moves.ts";
 
-/** Applies when no slot is likely to be released. Below the 10 s after which drivers time out. */
-const SLOT_WAIT_TIMEOUT_MS = 7000;
+/**
+ * Applies when no slot is likely to be released. The error follows within two ticks, before the
+ * 10 s after which drivers time out.
+ */
+const SLOT_WAIT_TIMEOUT_MS = 6000;
 
 type Members<T> = Iterable<T> & { readonly size: number };
 
@@ -50,6 +53,8 @@ export class Clients {
   readonly #growth = new ClientGrowth();
   /** The last tick at which PAUSE blocked a slot holder that might otherwise have disconnected. */
   #pausedAt = Number.NEGATIVE_INFINITY;
+  /** Consecutive ticks at which an overdue waiter had no prospect of a slot. */
+  #starvedTicks = 0;
   #onEmpty: (() => void) | undefined;
 
   /** Net max_client_conn slots borrowed from other engines. */
@@ -316,6 +321,7 @@ export class Clients {
       client.tick(isManaged ? live : []);
     });
     if (slots.waitingCount > 0 && !slots.isBlocked) void this.#rejectStarvedWaiters();
+    else this.#starvedTicks = 0;
     if (config.child_life_time > 0) this.#recycleIdle(config.child_life_time);
   }
 
@@ -326,8 +332,13 @@ export class Clients {
   async #rejectStarvedWaiters(): Promise<void> {
     const { slots, others, config, coarseNow } = this.#engine;
     const before = coarseNow - SLOT_WAIT_TIMEOUT_MS;
-    if (!this.areAllSlotsLongLived() || slots.waitingSince >= before) return;
-    if ((await others?.areAllSlotsLongLived()) === false) return;
+    const isStarved =
+      this.areAllSlotsLongLived() &&
+      slots.waitingSince < before &&
+      (await others?.areAllSlotsLongLived()) !== false;
+    this.#starvedTicks = isStarved ? this.#starvedTicks + 1 : 0;
+    // One sample may fall between the end of a long statement and its client's disconnect.
+    if (this.#starvedTicks < 2) return;
     // Other logins are waiting for a drain or RESUME.
     const waiters = slots.waitersBefore(before);
     for (const login of this.#logins) {

@@ -58,6 +58,7 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
   };
   return {
     engine,
+    others,
     conn,
     output: () => Buffer.concat(output).toString("latin1"),
     requested: () => requested,
@@ -80,6 +81,26 @@ test("and refused when none does", async () => {
   engine.accept(conn);
   await until(() => engine.clientCount === 0);
   expect(output()).toContain("Sorry, too many clients already");
+  await end();
+});
+
+test("a waiter is not rejected between the end of another client's long statement and its disconnect", async () => {
+  const { engine, others, conn, output, end } = full(false, { num_init_children: "1" });
+  engine.clients.giveSlots(1);
+  engine.accept(conn);
+  conn.handler.onData(startup);
+  await until(() => engine.slots.waitingCount === 1);
+  engine.coarseNow += 10_000;
+  const tick = async (isHolderIdle: boolean) => {
+    others.areAllSlotsLongLived = async () => isHolderIdle;
+    engine.coarseNow += 1000;
+    engine.clients.tick(false);
+    await new Promise((resolve) => setImmediate(resolve));
+  };
+  for (const isHolderIdle of [false, true, false, true]) await tick(isHolderIdle);
+  expect(output()).toBe("");
+  await tick(true);
+  expect(output()).toContain("held by long-lived connections");
   await end();
 });
 
