@@ -28,7 +28,8 @@ const number = /(?:[eE][+-]\d|[\w.])+/y;
 const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
 const lineComment = /--[^\n\r]*/y;
 const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
-const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "pgpool"]);
+const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "create", "pgpool"]);
+const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ","]);
 
 /** After a syntax error, such as a stray quote, any word may be part of a constant. */
 export const unparsableFingerprint: Fingerprint = { id: idOf("?"), query: "<unparsable>" };
@@ -116,7 +117,7 @@ class TokenList {
   #isValue(key: string): boolean {
     if (key[0] !== '"' && kindOf(key.charCodeAt(0)) !== charKind.letter) return false;
     const { lastKey } = this;
-    if (this.#setting === "value") return true;
+    if (this.#setting === "value" && beforeSettingValue.has(lastKey)) return true;
     if (key === "null" || key === "true" || key === "false")
       return lastKey !== "is" && lastKey !== "not";
     // Drivers generate a new name each time.
@@ -126,9 +127,10 @@ class TokenList {
 
   #trackStatement(key: string): void {
     this.#verb = key === ";" ? "" : this.#verb || key;
+    const endsName = key === "to" || key === "=" || (key === "zone" && this.lastKey === "time");
     if (key === ";" || key === ")") this.#setting = "none";
     else if (key === "set" && settingVerbs.has(this.#verb)) this.#setting = "name";
-    else if (this.#setting === "name" && (key === "to" || key === "=")) this.#setting = "value";
+    else if (this.#setting === "name" && endsName) this.#setting = "value";
   }
 
   #endItem(): void {

@@ -30,6 +30,12 @@ test.each([
   ["ALTER ROLE r PASSWORD 'secret'", "ALTER ROLE r PASSWORD $1"],
   ["DO $x$ BEGIN PERFORM $$secret$$; END $x$", "DO $1"],
   ['SET app.key = secret; SET a TO "b"; TABLE t', "SET app.key = $1; SET a TO $2; TABLE t"],
+  ["SET app.zone TO secret", "SET app.zone TO $1"],
+  ['SET LOCAL TIME ZONE "Asia/Tokyo"', "SET LOCAL TIME ZONE $1"],
+  [
+    "CREATE PROCEDURE p() SET a.b = x, y SET c.d TO z LANGUAGE sql AS ''",
+    "CREATE PROCEDURE p() SET a.b = $1, $2 SET c.d TO $3 LANGUAGE sql AS $4",
+  ],
   ["ALTER ROLE r PASSWORD secret", "<unparsable>"],
   ["SELECT 'O'Secret'", "<unparsable>"],
   ["SELECT 1 /* secret", "<unparsable>"],
