@@ -201,7 +201,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
     });
     this.subscribe((state) => this.#reattacher.clusterChanged(state));
     this.#statsReaders = new StatsReaders({
-      targetNode: () => primaryOrMain(this.state),
+      targetNode: () =>
+        deps.config().sr_check_user === "" ? undefined : primaryOrMain(this.state),
       query: (node) => {
         const limit = { timeoutMs: STATS_READERS_TIMEOUT_MS, signal: this.#stop.signal };
         return withBackend(deps, node, srCheckLogin(deps.config()), limit, queryStatsReaders);

@@ -83,6 +83,14 @@ async function serve(workers: number, general = "") {
   };
 }
 
+test("startup causes no failed login on the server", async () => {
+  const logStart = server.log().length;
+  const pooler = await serve(1);
+  await pooler.identity();
+  expect(server.log().slice(logStart)).not.toContain("FATAL");
+  await pooler.child.stop("SIGTERM");
+});
+
 describe.each([1, 2])("workers = %d", (workers) => {
   let pooler: Awaited<ReturnType<typeof serve>>;
   beforeAll(async () => {
