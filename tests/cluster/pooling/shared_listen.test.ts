@@ -1,6 +1,7 @@
 /** Idle listeners of a transaction pool share one server connection. */
 
 import { expect, test } from "bun:test";
+import { primaryOf, withTestCluster } from "../harness/failover_fixture.ts";
 import {
   bind,
   cString,
@@ -10,7 +11,8 @@ import {
   type Pgpool,
   type Postgres,
   parse,
-  type RawClient,
+  RawClient,
+  superuser,
   sync,
 } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
@@ -236,4 +238,31 @@ test(
       await expectDisconnect(client, "the node was detached");
     },
   ),
+);
+
+test.each(["promote", "external"])(
+  "listeners are disconnected when the primary changes, with failover_method = %s",
+  (failover_method) =>
+    withTestCluster(1, { pool_mode: "transaction", failover_method }, async ({ nodes, pgpool }) => {
+      const [primary, standby] = nodes as [Postgres, Postgres];
+      const listen = async (server: Postgres) => {
+        const login = { user: superuser, database: "test" };
+        const client = await RawClient.login(pgpool.tcp, login, 60_000);
+        await client.rows("LISTEN jobs");
+        await untilShared({ pgpool, primary: server });
+        return client;
+      };
+      const before = await listen(primary);
+      // After an external promotion, the old primary keeps the shared connection open.
+      await (failover_method === "external" ? standby.promote() : primary.stop("fast"));
+      await expectDisconnect(before, "");
+      await eventually(
+        () => primaryOf(pgpool),
+        (node) => node === 1,
+      );
+      const after = await listen(standby);
+      await standby.sql("NOTIFY jobs, 'after'");
+      expect(await nextPayload(after)).toBe("after");
+      await after.terminate();
+    }),
 );
