@@ -91,7 +91,7 @@ test.each(["session", "transaction"])(
     const pgpool = await start(own, { pool_mode });
     const long = `SELECT length('${"x".repeat(5e6)}')`;
     const after = (send: (client: RawClient) => Promise<unknown>) =>
-      RawClient.session(pgpool.tcp, login, async (client) => {
+      pgpool.sessionAllNodes(login, async (client) => {
         await send(client);
         return client.rows(
           "SELECT current_setting('app.id', true) AS id, inet_server_port() AS port",

@@ -272,7 +272,8 @@ for (const signal of ["SIGINT", "SIGKILL"] as const)
     await launcher.untilReady(async () => launcher.log().includes("ready at"));
     const pids = processTree(launcher.pid);
     expect(pids.map(titleOf).join()).not.toContain("s3cret");
-    for (const pid of signal === "SIGINT" ? pids : [launcher.pid]) process.kill(pid, signal);
+    // Like Ctrl-C, SIGINT goes to the whole process group at once.
+    process.kill(signal === "SIGINT" ? -launcher.pid : launcher.pid, signal);
     await eventually(() => launcher.end && launcher.log().includes("shutting down by signal 2"));
     expect(launcher.log()).not.toContain("by signal 3");
   });

@@ -305,11 +305,16 @@ test("target=standby never falls back to a primary", async () => {
     await eventually(async () => (await client.query("ROLLBACK")).status === undefined);
   });
   await pgpool.pcp(["attach-node", "-n", "1"]);
-  const losses = [() => pgpool.pcp(["detach-node", "-n", "1"]), () => standby.promote()];
-  for (const lose of losses) {
+  const detach = () => pgpool.pcp(["detach-node", "-n", "1"]);
+  const promote = async (client: RawClient) => {
+    await standby.promote();
+    // The client's worker may learn of the promotion later than the one that refuses a login.
+    await eventually(() => client.ended);
+  };
+  for (const lose of [detach, promote]) {
     const client = await eventually(() => RawClient.login(pgpool.tcp, to("ro")));
     expect(await rowOf(client, PORT)).toBe(String(standby.port));
-    await lose();
+    await lose(client);
     await eventually(async () => (await run(pgpool, to("ro")))?.includes("no standby") === true);
     await eventually(async () => {
       const { errors, status } = await client.query("INSERT INTO w VALUES (-1)");

@@ -1,6 +1,7 @@
 /** currval() and lastval() on shared connections: a client gets its own value or an error. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { RESERVATION_MS } from "../../../proxy/transaction_pool/currval_usage.ts";
 import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { gatherResult, type QueryResult } from "../harness/raw_client.ts";
@@ -147,11 +148,16 @@ test("lastInsertId() works for new clients while others wait for the connection"
   const connect = await poolUsingLastval();
   const request = async () => {
     const client = await connect();
-    for (let n = 0; n < 5; n++) {
+    for (let n = 0; n < 5; ) {
       await exchange(client, parse("pdo", insert));
+      const reservedUntil = performance.now() + RESERVATION_MS;
       const own = outcome(await exchange(client, bind("pdo"), execute()));
       await client.rows("DEALLOCATE pdo");
-      expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
+      const last = outcome(await client.query("SELECT lastval()"));
+      // A stall can outlast the reservation. Another client's value is never acceptable.
+      if (last === NOT_DEFINED && performance.now() >= reservedUntil) continue;
+      expect(last).toBe(own);
+      n++;
     }
     await client.terminate();
   };

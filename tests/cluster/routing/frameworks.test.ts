@@ -142,11 +142,7 @@ describe.each([
   test.each(["SELECT set_config('role', 'recent', true)", "SET LOCAL ROLE recent"])(
     "%s uses the primary if the standby lacks the role",
     async (set) => {
-      const roles = "SELECT count(*) FROM pg_roles WHERE rolname = 'recent'";
-      await eventually(
-        () => standby.value(roles),
-        (count) => count === "0",
-      );
+      await standby.catchUpWith(primary); // replays the previous test's CREATE and DROP ROLE
       const reader = await login();
       await untilOnStandby(reader);
       await standby.sql("SELECT pg_wal_replay_pause()");
