@@ -83,7 +83,8 @@ function rowOf(statement: StatementView): StatementRow {
     errors: statement.errors,
     total_ms: rounded(statement.totalMs),
     mean_ms: perCall(statement.totalMs),
-    max_ms: rounded(statement.maxMs),
+    // `maxMs` is one round trip, but a call with a separate Parse or further fetches has several.
+    max_ms: Math.max(rounded(statement.maxMs), perCall(statement.totalMs)),
     wait_ms: rounded(statement.waitMs),
     standby_share: perCall(statement.standbyCalls),
     cache_share: perCall(statement.cachedCalls),

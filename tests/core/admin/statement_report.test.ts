@@ -28,6 +28,11 @@ test("workers are merged by statement, user and database", () => {
   ]);
 });
 
+test("max_ms is not below mean_ms for calls with several round trips", () => {
+  const cursor = statement({ calls: 2, totalMs: 200, maxMs: 10 });
+  expect(sortedRows([cursor], "max_ms")).toMatchObject([{ mean_ms: 100, max_ms: 100 }]);
+});
+
 test("the merged list is bounded, and keeps frequent statements", () => {
   const rare = Array.from({ length: STATEMENT_ROWS_MAX }, (_, at) => statement({ id: `r${at}` }));
   const merged = mergeStatements([...rare, statement({}), statement({})]);
