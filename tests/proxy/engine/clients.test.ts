@@ -41,9 +41,11 @@ test("a slot wait does not time out while PAUSE blocks the holder", async () => 
   await nextTurn();
   expect(engine.slots.waitingCount).toBe(1);
   const isRefusedAt = async (now: number) => {
-    engine.coarseNow = now;
-    engine.clients.tick(false);
-    await nextTurn();
+    for (const time of [now - 1000, now]) {
+      engine.coarseNow = time;
+      engine.clients.tick(false);
+      await nextTurn();
+    }
     return waiter.closed;
   };
   engine.gate.pause(undefined);
@@ -52,7 +54,7 @@ test("a slot wait does not time out while PAUSE blocks the holder", async () => 
   expect(await isRefusedAt(60_000)).toBe(false);
   engine.resume(undefined);
   await response;
-  expect(await isRefusedAt(61_000)).toBe(false);
+  expect(await isRefusedAt(62_000)).toBe(false);
   expect(await isRefusedAt(70_000)).toBe(true);
   engine.terminateAll();
   await engine.untilEmpty();
