@@ -357,11 +357,14 @@ describe("read dependencies", () => {
         await routed(pgpool, "load_balanced"),
         await routed(pgpool, "not_replayed"),
       ];
-      for (let i = 0; i < 500; i++) await client.query("SELECT v FROM quiet");
+      for (let batch = 0; batch < 25; batch++) {
+        const writesBefore = writes;
+        for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
+        await eventually(() => writes > writesBefore);
+      }
       isOver = true;
       await writing;
       writer.destroy();
-      expect(writes).toBeGreaterThan(20);
       const stayed = (await routed(pgpool, "load_balanced")) - balanced;
       expect(stayed).toBeGreaterThan(450);
       expect((await routed(pgpool, "not_replayed")) - missed).toBeLessThan(50);
