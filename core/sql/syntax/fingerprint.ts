@@ -29,7 +29,9 @@ const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
 const lineComment = /--[^\n\r]*/y;
 const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
 const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "create", "pgpool"]);
-const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ","]);
+/** "&" is the end of a U& prefix. */
+const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ",", "&"]);
+const beforeTimeZone = /^(?:set|local|session)$/;
 
 /** After a syntax error, such as a stray quote, any word may be part of a constant. */
 export const unparsableFingerprint: Fingerprint = { id: idOf("?"), query: "<unparsable>" };
@@ -127,7 +129,11 @@ class TokenList {
 
   #trackStatement(key: string): void {
     this.#verb = key === ";" ? "" : this.#verb || key;
-    const endsName = key === "to" || key === "=" || (key === "zone" && this.lastKey === "time");
+    const isSetTimeZone =
+      key === "zone" &&
+      this.lastKey === "time" &&
+      beforeTimeZone.test(this.tokens.at(-2)?.key ?? "");
+    const endsName = key === "to" || key === "=" || isSetTimeZone;
     if (key === ";" || key === ")") this.#setting = "none";
     else if (key === "set" && settingVerbs.has(this.#verb)) this.#setting = "name";
     else if (this.#setting === "name" && endsName) this.#setting = "value";
