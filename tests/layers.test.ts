@@ -14,7 +14,7 @@ const LAYERS: Record<string, string> = {
   proxy: `util transport/* parser stats backend/* auth/* cluster fence routing cache
     session/protocol session/statements session/routing session/cache session/handler
     session/forwarding/* session/replication/* session
-    slot_pool shared_pool/* frontend engine workers`,
+    slot_pool client_state/* shared_pool/* frontend engine workers`,
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,
   cmd: `cli server/process server/auth server/upgrade server/watchdog server

@@ -31,7 +31,7 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { backendViewOf, processViewOf } from "../backend/process_view.ts";
 import { Client } from "../frontend/client.ts";
 import type { ClientLogin } from "../frontend/client_login.ts";
-import type { ClientLeases } from "../shared_pool/client_leases.ts";
+import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import type { BackendSet } from "../slot_pool/pool.ts";
 import type { Slot } from "../slot_pool/slots.ts";
 import type { Engine } from "./engine.ts";

@@ -10,7 +10,7 @@ import type { Client } from "../frontend/client.ts";
 import type { ClientLogin, LoginEngine } from "../frontend/client_login.ts";
 import { moveBlocker, moveReadiness, poolChanged } from "../frontend/client_move.ts";
 import { resolveRequest } from "../frontend/pool_request.ts";
-import { sharedStartup } from "../shared_pool/startup_settings.ts";
+import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
 
 /** Polling keeps the end of a transaction free of a check that almost never applies. */
 const POLL_INTERVAL_MS = 5;

@@ -35,7 +35,11 @@ import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
-import { ClientLeases, type LeaseHost, type SharedAccess } from "../shared_pool/client_leases.ts";
+import {
+  ClientLeases,
+  type LeaseHost,
+  type SharedAccess,
+} from "../shared_pool/lease/client_leases.ts";
 import { QueryWaitTimeout } from "../shared_pool/server_pool.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { BackendSet } from "../slot_pool/pool.ts";

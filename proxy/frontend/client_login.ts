@@ -20,8 +20,8 @@ import {
   type StartupRequest,
 } from "../auth/startup.ts";
 import { checkIdle } from "../backend/idle_check.ts";
-import type { SharedAccess } from "../shared_pool/client_leases.ts";
-import { sharedStartup } from "../shared_pool/startup_settings.ts";
+import type { SharedAccess } from "../shared_pool/lease/client_leases.ts";
+import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import type { BackendSet } from "../slot_pool/pool.ts";
 import { awaitPrimary, PRIMARY_WAIT_MS } from "../slot_pool/primary_search.ts";

@@ -10,7 +10,7 @@ import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import type { ByteSink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import type { ClientLeases } from "../shared_pool/client_leases.ts";
+import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import { type Activity, ActivityTimer, activityListener, type Timeouts } from "./activity_timer.ts";
 import type { EngineServices } from "./engine_services.ts";
 

@@ -5,7 +5,7 @@ import { usesSharedPool } from "../../core/config/pool_limits.ts";
 import { hasForcedLogin } from "../auth/forced_user.ts";
 import { hbaClientOf } from "../auth/rule_cache.ts";
 import type { StartupRequest } from "../auth/startup.ts";
-import { sharedStartup } from "../shared_pool/startup_settings.ts";
+import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
 import type { Conn } from "../transport/conn.ts";
 import type { LoginServices } from "./engine_services.ts";
 

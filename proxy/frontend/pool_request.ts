@@ -2,7 +2,7 @@
 import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { type ClientStartup, parseStartup, type StartupRequest } from "../auth/startup.ts";
-import { withDefaultSettings } from "../shared_pool/startup_settings.ts";
+import { withDefaultSettings } from "../shared_pool/login/startup_settings.ts";
 
 /** Clients with the same packet share one request. */
 const cache = new WeakMap<Config, WeakMap<ClientStartup, StartupRequest>>();

@@ -15,7 +15,7 @@ import { IdentityReplaced, queryLoginIdentity, replacedObject } from "../backend
 import { acceptsWrites, withTimeout } from "../backend/server_probes.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import type { ClientLeases } from "../shared_pool/client_leases.ts";
+import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import { additionalLogin, openNode } from "../slot_pool/open_node.ts";
 import type { BackendSet } from "../slot_pool/pool.ts";
 import { findPrimary } from "../slot_pool/primary_search.ts";

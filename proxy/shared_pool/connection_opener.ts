@@ -17,15 +17,15 @@ import {
 } from "../backend/login_identity.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
 import { withTimeout } from "../backend/server_probes.ts";
+import { namesInCode } from "../client_state/inspection/session_state.ts";
+import { noSettings } from "../client_state/settings/session_settings.ts";
+import { SettingsCache } from "../client_state/settings/settings_cache.ts";
 import type { AccessValidator } from "../slot_pool/access_validator.ts";
 import { type NodeOpener, openNode } from "../slot_pool/open_node.ts";
 import type { SlowStandbys } from "../slot_pool/slow_standbys.ts";
-import { type InspectedPools, readInitialSettings } from "./initial_settings.ts";
+import { type InspectedPools, readInitialSettings } from "./login/initial_settings.ts";
 import { PoolIdentity } from "./pool_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
-import { noSettings } from "./session_settings.ts";
-import { namesInCode } from "./session_state.ts";
-import { SettingsCache } from "./settings_cache.ts";
 
 export interface OpeningEngine extends NodeOpener {
   readonly state: ClusterState;

@@ -3,22 +3,35 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows, skipUntilSync } from "../backend/backend_query.ts";
-import { StatementCache } from "../session/statements/shared_statements.ts";
-import type { LoginInfo } from "../slot_pool/access_validator.ts";
-import type { Assignments } from "./assignments.ts";
-import { type CodeSummary, codeSummarySql, parseCodeSummary } from "./code/code_summary.ts";
-import type { FunctionReader } from "./code/function_cache.ts";
-import { readFunctions, type StoredFunction } from "./code/stored_functions.ts";
-import { DeferredReports } from "./deferred_reports.ts";
-import { NamedChanges, type NamedState, namedStateSql, parseNamedState } from "./named_changes.ts";
-import { PipelinedSetup } from "./pipelined_setup.ts";
-import { PlanOrigin } from "./plan_origin.ts";
+import {
+  type CodeSummary,
+  codeSummarySql,
+  parseCodeSummary,
+} from "../client_state/code/code_summary.ts";
+import type { FunctionReader } from "../client_state/code/function_cache.ts";
+import { readFunctions, type StoredFunction } from "../client_state/code/stored_functions.ts";
+import {
+  type InspectOptions,
+  parseSessionState,
+  type SessionState,
+  sessionStateSql,
+} from "../client_state/inspection/session_state.ts";
+import { PlanOrigin } from "../client_state/plans/plan_origin.ts";
+import type { Assignments } from "../client_state/settings/assignments.ts";
+import { DeferredReports } from "../client_state/settings/deferred_reports.ts";
+import {
+  NamedChanges,
+  type NamedState,
+  namedStateSql,
+  parseNamedState,
+} from "../client_state/settings/named_changes.ts";
+import { PipelinedSetup } from "../client_state/settings/pipelined_setup.ts";
 import {
   changedBetween,
   internParameters,
   matchesParameters,
   type ReportedParameters,
-} from "./reported_parameters.ts";
+} from "../client_state/settings/reported_parameters.ts";
 import {
   AUTHORIZATION,
   changeAsRoleSql,
@@ -32,15 +45,11 @@ import {
   SET_READ_COMMITTED,
   type SessionSettings,
   settingsOf,
-} from "./session_settings.ts";
-import {
-  type InspectOptions,
-  parseSessionState,
-  type SessionState,
-  sessionStateSql,
-} from "./session_state.ts";
-import type { SetCache } from "./set_cache.ts";
-import { SettingsCache } from "./settings_cache.ts";
+} from "../client_state/settings/session_settings.ts";
+import type { SetCache } from "../client_state/settings/set_cache.ts";
+import { SettingsCache } from "../client_state/settings/settings_cache.ts";
+import { StatementCache } from "../session/statements/shared_statements.ts";
+import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
 /** Timeout for internal queries. */
 const QUERY_TIMEOUT_MS = 10_000;

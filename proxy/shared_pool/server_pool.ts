@@ -5,10 +5,10 @@
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
-import { CurrvalUsage, RESERVATION_MS } from "./currval_usage.ts";
+import { CurrvalUsage, RESERVATION_MS } from "../client_state/sequences/currval_usage.ts";
+import type { SessionSettings } from "../client_state/settings/session_settings.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import type { SessionSettings } from "./session_settings.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
 /** How long a standby may reject all connections as too many before reads move elsewhere. */

@@ -7,13 +7,13 @@ import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { backendViewOf } from "../backend/process_view.ts";
+import { CodeSummaries } from "../client_state/code/code_summaries.ts";
+import { ImplicitCode } from "../client_state/code/implicit_code.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
-import { CodeSummaries } from "./code/code_summaries.ts";
-import { ImplicitCode } from "./code/implicit_code.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
-import { LoginCapacity } from "./login_capacity.ts";
+import { LoginCapacity } from "./login/login_capacity.ts";
+import type { SharedStartup } from "./login/startup_settings.ts";
 import type { ServerPool } from "./server_pool.ts";
-import type { SharedStartup } from "./startup_settings.ts";
 import { type PoolingEngine, UserPools } from "./user_pools.ts";
 
 export type PoolEntry = {

@@ -18,6 +18,14 @@ import { checkIdle } from "../backend/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { RelationCache } from "../cache/relcache.ts";
+import type { ImplicitCode } from "../client_state/code/implicit_code.ts";
+import {
+  AUTHORIZATION,
+  customNamesOf,
+  noSettings,
+  type SessionSettings,
+  settingsOf,
+} from "../client_state/settings/session_settings.ts";
 import { AutoStatements } from "../session/statements/auto_statements.ts";
 import { SharedStatements } from "../session/statements/shared_statements.ts";
 import {
@@ -27,25 +35,17 @@ import {
 } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
 import type { Meters } from "../stats/meter.ts";
-import type { ImplicitCode } from "./code/implicit_code.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
-import { openOrReplace } from "./full_server.ts";
-import type { LoginCapacity } from "./login_capacity.ts";
-import { LoginLimiter } from "./login_limiter.ts";
-import { takeTriggerSettings, undoTrigger } from "./login_trigger.ts";
+import { openOrReplace } from "./login/full_server.ts";
+import type { LoginCapacity } from "./login/login_capacity.ts";
+import { LoginLimiter } from "./login/login_limiter.ts";
+import { takeTriggerSettings, undoTrigger } from "./login/login_trigger.ts";
+import { renamedLogin } from "./login/renamed_login.ts";
+import { type SharedStartup, withAsciiName } from "./login/startup_settings.ts";
 import { PoolConfig, templateLimits } from "./pool_config.ts";
-import { renamedLogin } from "./renamed_login.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Borrower, type PoolLimits, ServerPool } from "./server_pool.ts";
-import {
-  AUTHORIZATION,
-  customNamesOf,
-  noSettings,
-  type SessionSettings,
-  settingsOf,
-} from "./session_settings.ts";
-import { type SharedStartup, withAsciiName } from "./startup_settings.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;

@@ -14,9 +14,9 @@ import { accessCodes, catalogAccessSql } from "../../proxy/cache/catalog_access.
 import type { Engine } from "../../proxy/engine/engine.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
+import { noCode } from "../proxy/client_state/code/no_code.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
-import { noCode } from "../proxy/shared_pool/no_code.ts";
 
 /** One end of a connection: what pgpool sends is answered, and heard as `bring` decides. */
 export class RespondingConn implements Conn {

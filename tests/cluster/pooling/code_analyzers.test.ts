@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { functionSql, parseFunctionInfo } from "../../../proxy/cache/function_lookup.ts";
-import { readFunctions } from "../../../proxy/shared_pool/code/stored_functions.ts";
+import { readFunctions } from "../../../proxy/client_state/code/stored_functions.ts";
 import { codeCases } from "../../core/sql/analysis/code_bodies.ts";
 import { Postgres, RawClient, Scope } from "../harness/harness.ts";
 

@@ -4,8 +4,8 @@ import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
   type FunctionEffect,
   StatefulCode,
-} from "../../../proxy/shared_pool/code/stateful_code.ts";
-import { readFunctions } from "../../../proxy/shared_pool/code/stored_functions.ts";
+} from "../../../proxy/client_state/code/stateful_code.ts";
+import { readFunctions } from "../../../proxy/client_state/code/stored_functions.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
 const login = { user: "postgres", database: "test" };

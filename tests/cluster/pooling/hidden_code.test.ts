@@ -1,6 +1,6 @@
 /** Implicitly invoked code must not leak settings between clients. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { implicitInReadsSql } from "../../../proxy/shared_pool/code/implicit_code.ts";
+import { implicitInReadsSql } from "../../../proxy/client_state/code/implicit_code.ts";
 import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cacheSql } from "../../../proxy/cache/cache_lookups.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
-import { sessionStateSql } from "../../../proxy/shared_pool/session_state.ts";
+import { sessionStateSql } from "../../../proxy/client_state/inspection/session_state.ts";
 import { Pgpool, Postgres, RawClient, Scope, superuser } from "../harness/harness.ts";
 import { run } from "../harness/replicated_fixture.ts";
 

@@ -3,8 +3,8 @@ import { expect, test } from "bun:test";
 import type { DatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
-import { FunctionCache } from "../../../proxy/shared_pool/code/function_cache.ts";
-import { noCode } from "../shared_pool/no_code.ts";
+import { FunctionCache } from "../../../proxy/client_state/code/function_cache.ts";
+import { noCode } from "../client_state/code/no_code.ts";
 import { cacheParams } from "./cache_params.ts";
 
 test("standby errors invalidate a database at most every ten seconds", () => {

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import type { Backend } from "../../../proxy/backend/backend.ts";
+import { noSettings } from "../../../proxy/client_state/settings/session_settings.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
-import { noSettings } from "../../../proxy/shared_pool/session_settings.ts";
 import { parameterStatus } from "../../core/wire/messages.ts";
 
 test("a value that the server reports is new until the connection gets its settings, or has the old one", async () => {

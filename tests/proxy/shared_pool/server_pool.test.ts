@@ -4,8 +4,9 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
-import { RESERVATION_MS } from "../../../proxy/shared_pool/currval_usage.ts";
-import { Lease, type LeaseOwner } from "../../../proxy/shared_pool/lease.ts";
+import { RESERVATION_MS } from "../../../proxy/client_state/sequences/currval_usage.ts";
+import { noSettings, settingsOf } from "../../../proxy/client_state/settings/session_settings.ts";
+import { Lease, type LeaseOwner } from "../../../proxy/shared_pool/lease/lease.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import {
   AcquireTimeout,
@@ -13,7 +14,6 @@ import {
   type PoolLimits,
   ServerPool,
 } from "../../../proxy/shared_pool/server_pool.ts";
-import { noSettings, settingsOf } from "../../../proxy/shared_pool/session_settings.ts";
 
 const limits: PoolLimits = {
   size: 2,

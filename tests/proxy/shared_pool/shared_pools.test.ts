@@ -7,15 +7,15 @@ import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { Endpoints } from "../../../proxy/backend/endpoints.ts";
+import { noSettings } from "../../../proxy/client_state/settings/session_settings.ts";
+import { sharedStartup } from "../../../proxy/shared_pool/login/startup_settings.ts";
 import type { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import {
   AcquireTimeout,
   type Borrower,
   type ServerPool,
 } from "../../../proxy/shared_pool/server_pool.ts";
-import { noSettings } from "../../../proxy/shared_pool/session_settings.ts";
 import { SharedPools } from "../../../proxy/shared_pool/shared_pools.ts";
-import { sharedStartup } from "../../../proxy/shared_pool/startup_settings.ts";
 import type { PoolingEngine } from "../../../proxy/shared_pool/user_pools.ts";
 import { Meters } from "../../../proxy/stats/meter.ts";
 import { requestOf } from "../frontend/requests.ts";

@@ -1,0 +1,343 @@
+/**
+ * Detects session state on a pooled connection. Statement analysis shows whether there may be any.
+ * The server is then queried for settings, which follow the client, and for backend-local objects,
+ * which pin the connection.
+ */
+
+import { PgpoolError } from "../../../core/base/errors.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { findPinningFunction } from "../../../core/sql/analysis/builtin_functions.ts";
+import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_scan.ts";
+import { STATEMENT_STRING } from "../../../core/sql/analysis/unparsed_sql.ts";
+import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
+import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import { selectWithoutJit } from "../../../core/sql/syntax/without_jit.ts";
+import { isAscii } from "../../../core/wire/encodings.ts";
+import { decodeText } from "../../../core/wire/text.ts";
+import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
+import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
+import { codeVersionSql } from "../code/code_summary.ts";
+import { changedSql } from "../code/function_settings.ts";
+import { implicitInReadsSql } from "../code/implicit_code.ts";
+import {
+  AUTHORIZATION,
+  literal,
+  ROLE,
+  SET_READ_COMMITTED,
+  type SessionSettings,
+  settingsOf,
+} from "../settings/session_settings.ts";
+import type { PinReason } from "./pin_reason.ts";
+
+/** The result of an inspection. */
+export type SessionState = {
+  readonly settings: SessionSettings;
+  /** Settings that require privileges. */
+  readonly privileged: readonly string[];
+  /** Settings changed by code with privileges that the client lacks, so they cannot be replayed. */
+  readonly nonTransferable: ReadonlyMap<string, string>;
+  /** Undefined if the connection need not be pinned. */
+  readonly pinReason: PinReason | undefined;
+  /** Whether the server's process has ever had a temporary object. */
+  readonly hasTemporarySchema: boolean;
+  /** Whether ALTER ROLE has given the connection a role. */
+  readonly hasDefaultRole: boolean;
+  /** How many prepared statements it has. */
+  readonly statements: number;
+  /** Whether SQL PREPARE created any of them. */
+  readonly bySql: boolean;
+  /** Whether reads may change state implicitly; undefined if not queried. */
+  readonly hiddenInReads: boolean | undefined;
+  /** The value of `codeVersionSql`; undefined when it was not in the query. */
+  readonly functionsVersion: string | undefined;
+};
+
+/** What to query besides pg_settings. */
+export type InspectOptions = {
+  /** Custom settings that the client has set. */
+  readonly own: readonly string[];
+  /** Custom settings that a function may have set. */
+  readonly suspected: readonly string[];
+  /** Whether to check views and policies for stateful calls. */
+  readonly hidden: boolean;
+  /** Whether to include `codeVersionSql`. */
+  readonly functions: boolean;
+};
+
+/** Terminates a client whose session state on a node cannot be restored. */
+export class SessionStateLost extends PgpoolError {
+  override readonly sqlstate = "57P01";
+  override readonly severity = "FATAL";
+
+  constructor(node: NodeId) {
+    super(`unable to restore the state of the session from DB node ${node}`, {
+      detail: "Its last transaction may have changed settings or created temporary objects there.",
+      hint: "Connect again.",
+    });
+  }
+}
+
+/**
+ * Whether a statement may change a setting, create a temporary object, take a lock or run
+ * user-defined code. Unanalyzed SQL may do any of these.
+ */
+export const mayChangeState = (analysis: StatementAnalysis): boolean =>
+  analysis.userFunctions.length > 0 ||
+  analysis.ddlScope !== "nothing" ||
+  changesStateDirectly(analysis);
+
+/** Whether only the functions or the procedure that the statement calls may change the session. */
+export function changesStateOnlyByCalls(analysis: StatementAnalysis): boolean {
+  const { statement, multiStatement, ddlScope, userFunctions } = analysis;
+  if (userFunctions.length === 0 || changesStateDirectly(analysis)) return false;
+  const isCall = statement.kind === "other" && statement.tag === "CallStmt" && !multiStatement;
+  return isCall || ddlScope === "nothing";
+}
+
+function changesStateDirectly({
+  statement,
+  isAnalysed,
+  stateLevel,
+  hasOnlyLocalState,
+}: StatementAnalysis): boolean {
+  if (statement.kind === "unparsable" || !isAnalysed) return true;
+  return stateLevel !== "nothing" && !hasOnlyLocalState;
+}
+
+/** Whether the statement may remove a pin reason. */
+export function mayUnpin(analysis: StatementAnalysis, sql: string): boolean {
+  if (analysis.multiStatement) return true;
+  switch (analysis.statement.kind) {
+    case "transaction":
+    case "set":
+    case "show":
+    case "empty":
+      return false;
+    case "write":
+    case "copy":
+    case "select":
+      return /advisory_unlock/i.test(sql);
+    default:
+      return !isFetch(analysis);
+  }
+}
+
+/** Whether a statement may deallocate all prepared statements. */
+export const mayDeallocateAll = ({ statement, deallocates }: StatementAnalysis): boolean =>
+  discardsAll(statement) ||
+  (statement.kind === "deallocate" && statement.name === undefined) ||
+  deallocates.includes("");
+
+/** A reason to pin until disconnect, such as a loaded library, which no query can detect. */
+export function permanentPinReason(
+  analysis: StatementAnalysis,
+  sql: string,
+): PinReason | undefined {
+  const { statement } = analysis;
+  if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded_library";
+  const names = namesSet(analysis, sql);
+  if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
+  // The code of a DO block usually closes what it has opened.
+  const isBlock =
+    !analysis.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
+  const called = isBlock ? undefined : findPinningFunction(analysis.userFunctions);
+  if (called !== undefined) return `${called}()`;
+  if (names.includes(undefined)) return "computed_setting_name";
+  // pgpool would have to convert the name from the client's encoding.
+  return names.every((name) => isAscii(name ?? "")) ? undefined : "non_ascii_setting_name";
+}
+
+/** Custom setting names in the SQL, such as `app.user`. pg_settings omits these. */
+export const customSettingsIn = (analysis: StatementAnalysis, sql: string): readonly string[] =>
+  namesSet(analysis, sql).filter(
+    (name): name is string => name?.includes(".") === true && isAscii(name),
+  );
+
+/** Settings that the SQL may change at session level. Undefined stands for a computed name. */
+function namesSet(analysis: StatementAnalysis, sql: string): readonly (string | undefined)[] {
+  const names = analysis.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
+  return mayContainCode(analysis, sql) ? [...names, ...namesInCode(sql)] : names;
+}
+
+/** Whether the SQL may change settings that the parser did not find. */
+function mayContainCode(analysis: StatementAnalysis, sql: string): boolean {
+  if (!analysis.isAnalysed)
+    return mayBeMultiStatement(analysis) || analysis.nodeSettingScope !== "nothing";
+  return analysis.multiStatement
+    ? beginsCode.test(sql)
+    : mayBeMultiStatement(analysis) || isCallOrDo(analysis);
+}
+
+/** `set_config` may appear in a string that a function executes. */
+const beginsCode = /\b(do|call|function|procedure|set_config)\b/i;
+
+/** Like `namesSet`, for unparsed code such as a DO block. May return false positives. */
+export function namesInCode(code: string): readonly (string | undefined)[] {
+  const names = [...code.matchAll(settingInCode)].map(([, unquoted, quoted]) =>
+    settingName((unquoted ?? quoted ?? "").replaceAll('"', "")),
+  );
+  return setsComputedName(code) ? [...names, undefined] : names;
+}
+
+const part = '(?:"[^"]+"|[\\w$\\x80-\\uffff]+)';
+/** Quotes are doubled inside a string literal. */
+const settingInCode = new RegExp(
+  `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'{1,4}([^'.]+\\.[^']+)'`,
+  "gi",
+);
+/** A call whose first argument is not a literal. Captures from the opening parenthesis. */
+const computedCall =
+  /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
+/** A dynamic SET whose name comes from format() or ||. */
+const computedSet = new RegExp(
+  String.raw`${STATEMENT_STRING}set\s+(?:session\s+)?(?:\w+\.)?(?:%|'+\s*\|\|)`,
+  "i",
+);
+
+function setsComputedName(code: string): boolean {
+  for (const [, call = ""] of code.matchAll(computedCall))
+    if (!/,\s*true\s*$/i.test(argumentsOf(call))) return true;
+  return computedSet.test(code);
+}
+
+/** The text between the first parenthesis and its counterpart. */
+function argumentsOf(call: string): string {
+  const from = call.indexOf("(") + 1;
+  for (let at = from, depth = 1; at < call.length; at++) {
+    if (call[at] === "(") depth++;
+    else if (call[at] === ")" && --depth === 0) return call.slice(from, at);
+  }
+  return "";
+}
+
+const hasTemporarySchemaSql = "pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) '0'";
+
+export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
+  WHERE locktype ${EQUALS} 'advisory' AND pid ${EQUALS} pg_catalog.pg_backend_pid())`;
+
+/** Reads the value of `inHex`. */
+export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
+
+/** A query that returns one row with one column. */
+export function sessionStateSql({ own, suspected, hidden, functions }: InspectOptions): string {
+  const named = own.flatMap((name) => [
+    literal(name),
+    `pg_catalog.current_setting(${literal(name)}, true)`,
+  ]);
+  const columns = [
+    `'set', (SELECT pg_catalog.json_agg(pg_catalog.json_build_array(name, pg_catalog.current_setting(name), context, usual))
+       FROM listed WHERE source ${EQUALS} 'session')`,
+    "'superuser', pg_catalog.current_setting('is_superuser')",
+    "'role', pg_catalog.current_setting('role')",
+    "'user', session_user",
+    `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
+    `'temporarySchema', ${hasTemporarySchemaSql}`,
+    `'temporary', ${hasTemporarySchemaSql} AND EXISTS (SELECT FROM pg_catalog.pg_depend
+       WHERE refclassid ${EQUALS} ${catalogOid("pg_namespace")} AND refobjid ${EQUALS} pg_catalog.pg_my_temp_schema())`,
+    "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
+    `'locks', ${hasLocksSql}`,
+    "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
+    "'statements', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_statements)",
+    "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
+  ];
+  if (hidden) columns.push(`'hiddenInReads', ${implicitInReadsSql}`);
+  if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
+  if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
+  // Before the November 2024 minor releases, reverting the next call would restore a role that
+  // DISCARD ALL had reset.
+  columns.push(
+    `'noRole', CASE WHEN pg_catalog.current_setting('role') ${EQUALS} 'none' THEN pg_catalog.set_config('role', 'none', false) END`,
+  );
+  // ALTER ROLE may have given the connection a role. This call changes the role until the query ends, so it comes last.
+  columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
+  const result = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
+  const listed = `SELECT name, context, source, setting ${EQUALS} reset_val AS usual FROM pg_catalog.pg_settings`;
+  const select =
+    hidden || functions ? selectWithoutJit([inHex(result)]) : `SELECT ${inHex(result)}`;
+  return `${SET_READ_COMMITTED}; WITH listed AS (${listed}) ${select}`;
+}
+
+/** `isDefault`: RESET would not change the value. */
+type SettingRow = readonly [name: string, value: string, context: string, isUsual: boolean];
+
+type StateJson = {
+  readonly set: readonly SettingRow[] | null;
+  readonly superuser: "on" | "off";
+  readonly role: string;
+  readonly firstRole: string;
+  readonly user: string;
+  readonly own: { readonly [name: string]: string | null };
+  readonly temporarySchema: boolean;
+  readonly temporary: boolean;
+  readonly channels: boolean;
+  readonly locks: boolean;
+  readonly cursors: boolean;
+  readonly statements: number;
+  readonly bySql: boolean;
+  readonly hiddenInReads?: boolean;
+  readonly functionsVersion?: string;
+  readonly suspected?: { readonly [name: string]: string } | null;
+};
+
+/** What is known about the connection before the inspection. */
+export type InspectContext = {
+  readonly user: string;
+  /** Whether the client set this value explicitly, even if it equals the default. */
+  isChosen(name: string, value: string): boolean;
+  /** Whether the client, or pgpool on its behalf, assigned this setting. */
+  isAssigned(name: string): boolean;
+  /** The client's statement_timeout, if the query ran with another one. */
+  readonly timeout?: string | undefined;
+};
+
+/** Parses the result of `sessionStateSql`. */
+export function parseSessionState(
+  column: string | undefined,
+  context: InspectContext,
+): SessionState {
+  const { user, isChosen, isAssigned, timeout } = context;
+  const json = JSON.parse(fromHex(column ?? "")) as StateJson;
+  const values = new Map<string, string>();
+  const nonTransferable = new Map<string, string>();
+  const privileged: string[] = [];
+  for (const [rawName, value, context, isDefault] of json.set ?? []) {
+    const name = settingName(rawName);
+    if (isTransactionMode(name)) continue; // set by the inspection query itself
+    const maySet = context === "user" || (context === "superuser" && json.superuser === "on");
+    if (maySet || isAssigned(name)) values.set(name, value);
+    else if (!isDefault) nonTransferable.set(name, value);
+    if (context !== "user") privileged.push(name);
+  }
+  for (const [name, value] of Object.entries({ ...json.suspected, ...json.own })) {
+    if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
+  }
+  if (timeout !== undefined) values.set("statement_timeout", timeout);
+  if (json.user !== user) values.set(AUTHORIZATION, json.user);
+  // Changing the session user clears the default role.
+  const defaultRole = json.user === user ? json.firstRole : "none";
+  if (json.role !== defaultRole || isChosen(ROLE, json.role)) values.set(ROLE, json.role);
+  const { statements, bySql, hiddenInReads, functionsVersion } = json;
+  const ofSession = {
+    settings: settingsOf(values),
+    privileged,
+    nonTransferable,
+    pinReason: nonTransferable.size > 0 ? "privileged_setting" : pinReasonOf(json),
+    hasTemporarySchema: json.temporarySchema,
+    hasDefaultRole: json.firstRole !== "none",
+    statements,
+    bySql,
+  };
+  return {
+    ...ofSession,
+    hiddenInReads,
+    functionsVersion,
+  };
+}
+
+function pinReasonOf({ temporary, channels, locks, cursors }: StateJson): PinReason | undefined {
+  if (temporary) return "temporary_objects";
+  if (cursors) return "holdable_cursor";
+  if (channels) return locks ? "channels_and_locks" : "only_channels";
+  return locks ? "only_locks" : undefined;
+}

@@ -1,0 +1,474 @@
+/**
+ * Tracks a client's session state in transaction pooling. Statement analysis marks the nodes that
+ * may have state. Unless the SQL names every change, the server is then inspected for settings,
+ * which follow the client, and for objects that pin the connection.
+ */
+
+import type { PgpoolError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
+import { maySet } from "../../session/protocol/effects.ts";
+import { hasBoundSettingName } from "../../session/statements/bound_settings.ts";
+import { isPermissionDenied, type ServerConnection } from "../../shared_pool/server_connection.ts";
+import type { UserPools } from "../../shared_pool/user_pools.ts";
+import { Assignments } from "../settings/assignments.ts";
+import type { NamedChanges } from "../settings/named_changes.ts";
+import {
+  customNamesOf,
+  ISOLATION,
+  type SessionSettings,
+  settingsLike,
+} from "../settings/session_settings.ts";
+import { isCacheableSet } from "../settings/set_cache.ts";
+import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
+import { affectsParsing, preventsParseSharing, type SessionEffect } from "./session_effect.ts";
+import {
+  customSettingsIn,
+  mayUnpin,
+  permanentPinReason,
+  type SessionState,
+  SessionStateLost,
+} from "./session_state.ts";
+
+interface Client {
+  /** Applied to each connection that the client acquires. */
+  settings: SessionSettings;
+  pendingInspection: Promise<void> | undefined;
+  readonly deferredInspection?: { onInspected(server: ServerConnection): void } | undefined;
+  trackChanges(node: NodeId): NamedChanges | undefined;
+  restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
+}
+
+interface TrackerDeps {
+  readonly client: Client;
+  readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
+  readonly pools: Pick<UserPools, "implicitCode" | "user">;
+  /** The settings in the startup packet. */
+  readonly startup: SessionSettings;
+}
+
+class NodeState {
+  /** Session state may have changed since the last inspection. */
+  needsInspection = false;
+  /** Some of these changes are not among the connection's `NamedChanges`. */
+  hasUnnamed = false;
+  /** The SQL itself adds or removes state, which decides whether the session survives a failover. */
+  hasExplicitChange = false;
+  /** The connection may have custom settings with unknown names. */
+  needsResetAll = false;
+  /** The state comes from a statement that the primary may not have run. */
+  ranAlone = false;
+  /** The client's SQL itself may have changed a setting. */
+  setBySql = false;
+  /** Assignments since the last inspection. */
+  assignments: Assignments | undefined;
+  /**
+   * Whether a statement in this transaction `preventsParseSharing`, and whether it also
+   * `affectsParsing`.
+   */
+  isParseUnshareable = false;
+  parsesDifferently = false;
+  pinReason: PinReason | undefined;
+  /** A pin reason that lasts until disconnect. */
+  permanentPin: PinReason | undefined;
+}
+
+function hasAllNames(settings: SessionSettings, required: SessionSettings): boolean {
+  for (const name of required.values.keys()) if (!settings.values.has(name)) return false;
+  return true;
+}
+
+export class SessionStateTracker {
+  /**
+   * Whether any node needs inspection, is pinned or cannot share parses. Cached because every query
+   * reads it; while false, no per-node state is loaded.
+   */
+  isDirty = false;
+  readonly #deps: TrackerDeps;
+  /** Pinned nodes are in pin order. */
+  readonly #nodes = new Map<NodeId, NodeState>();
+  #customSettings: Set<string> | undefined;
+  /** A statement prepared by Parse may change session state when SQL EXECUTE runs it. */
+  #hasStatefulParse = false;
+  /** Likewise for one prepared by SQL PREPARE and run by Bind. */
+  #hasStatefulPrepare = false;
+  /** The SQL of a prepared statement of either kind changes session state itself. */
+  #hasPreparedChange = false;
+  /** Whether a Parse had `set_config($1, …)`, whose name is unknown if SQL EXECUTE runs it. */
+  #hasUnboundName = false;
+
+  constructor(deps: TrackerDeps) {
+    this.#deps = deps;
+  }
+
+  /** Copies the state that outlives a connection, for a client that moves to another server. */
+  inherit(previous: SessionStateTracker): void {
+    this.#customSettings = previous.#customSettings;
+    this.#hasStatefulParse = previous.#hasStatefulParse;
+    this.#hasStatefulPrepare = previous.#hasStatefulPrepare;
+    this.#hasPreparedChange = previous.#hasPreparedChange;
+    this.#hasUnboundName = previous.#hasUnboundName;
+  }
+
+  #stateIfDirty(node: NodeId): NodeState | undefined {
+    return this.isDirty ? this.#nodes.get(node) : undefined;
+  }
+
+  #stateOf(node: NodeId): NodeState {
+    let state = this.#nodes.get(node);
+    if (state === undefined) {
+      state = new NodeState();
+      this.#nodes.set(node, state);
+    }
+    return state;
+  }
+
+  #updateDirty(): void {
+    this.isDirty = false;
+    for (const { needsInspection, isParseUnshareable, pinReason } of this.#nodes.values())
+      this.isDirty ||= needsInspection || isParseUnshareable || pinReason !== undefined;
+  }
+
+  // ---------------------------------------------------------------- accessors
+
+  needsInspection(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.needsInspection === true;
+  }
+
+  /** Whether this node and at least one other need inspection. */
+  needsMultiNodeInspection(node: NodeId): boolean {
+    if (!this.needsInspection(node)) return false;
+    for (const [id, { needsInspection }] of this.#nodes)
+      if (needsInspection && id !== node) return true;
+    return false;
+  }
+
+  /** Whether this node may have an untracked setting that affects parsing. */
+  mayParseDifferently(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    if (state === undefined) return false;
+    return (
+      state.parsesDifferently ||
+      (state.needsInspection && (state.hasUnnamed || state.isParseUnshareable))
+    );
+  }
+
+  isPinned(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.pinReason !== undefined;
+  }
+
+  /** Whether the connection may have state that survives DISCARD ALL. */
+  hasPermanentState(node: NodeId): boolean {
+    const state = this.#nodes.get(node);
+    return state?.permanentPin !== undefined || state?.pinReason === "unreadable_settings";
+  }
+
+  /** Whether the node is pinned by temporary objects, or for a reason that may hide them. */
+  mayBePinnedByTemporaries(node: NodeId): boolean {
+    const reason = this.#stateIfDirty(node)?.pinReason;
+    return reason !== undefined && reason !== "only_locks" && reason !== "only_channels";
+  }
+
+  isPinnedOnlyByChannels(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    return state?.pinReason === "only_channels" && !state.needsInspection && !state.permanentPin;
+  }
+
+  /** Whether a statement parsed now is valid for other clients. */
+  canShareParse(node: NodeId): boolean {
+    return this.#stateIfDirty(node)?.isParseUnshareable !== true && !this.isPinned(node);
+  }
+
+  /** The oldest pin reason. */
+  get pinReason(): PinReason | undefined {
+    if (!this.isDirty) return undefined;
+    for (const { pinReason } of this.#nodes.values()) if (pinReason !== undefined) return pinReason;
+    return undefined;
+  }
+
+  // ---------------------------------------------------------------- statement tracking
+
+  /** A statement is about to be sent to a node. */
+  record(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    analysis: StatementAnalysis,
+    effect: SessionEffect,
+  ): void {
+    const changesState = effect === "text" || effect === "named";
+    if (label === "Parse" && hasBoundSettingName(analysis)) this.#hasUnboundName = true;
+    else if (changesState) this.#recordStateChange(node, sql, analysis);
+    const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
+    if (label === "Parse" || preparesBySql)
+      this.#hasStatefulParse ||= changesState || affectsParsing(analysis);
+    if (label === "Parse" || preparesBySql) this.#hasPreparedChange ||= maySet(analysis);
+    if (preparesBySql) this.#hasStatefulPrepare ||= changesState;
+    if (label === "Parse" || (preparesBySql && !analysis.multiStatement)) return;
+    this.#recordAssignments(node, sql, analysis);
+    if (preventsParseSharing(analysis)) this.#recordUnshareable(node, analysis);
+    const executes =
+      (this.#hasStatefulParse && analysis.executed.length > 0) ||
+      (label === "Execute" && this.#hasStatefulPrepare);
+    const unpins = this.isPinned(node) && mayUnpin(analysis, sql);
+    if (effect === "nothing" && !executes && !unpins) return;
+    const state = this.#stateOf(node);
+    this.isDirty = state.needsInspection = true;
+    if (this.#hasUnboundName && analysis.executed.length > 0)
+      state.permanentPin = "computed_setting_name";
+    state.setBySql ||= executes || maySet(analysis);
+    state.hasExplicitChange ||= maySet(analysis) || unpins || (executes && this.#hasPreparedChange);
+    state.ranAlone ||= analysis.destination !== "both" && !analysis.onlySettings;
+    const isNamed =
+      effect === "named" || (effect === "nothing" && analysis.addedState !== "anything");
+    state.hasUnnamed ||= !isNamed || executes || (unpins && state.pinReason !== "only_locks");
+    state.hasUnnamed ||=
+      isPinnedBySettings(state.pinReason) || !this.#recordNamed(node, sql, analysis, unpins);
+  }
+
+  #recordUnshareable(node: NodeId, analysis: StatementAnalysis): void {
+    const state = this.#stateOf(node);
+    this.isDirty = state.isParseUnshareable = true;
+    state.parsesDifferently ||= affectsParsing(analysis);
+  }
+
+  /** Returns false if the changes cannot be tracked on this connection. */
+  #recordNamed(
+    node: NodeId,
+    sql: string,
+    analysis: StatementAnalysis,
+    mayUnlock: boolean,
+  ): boolean {
+    const { client } = this.#deps;
+    const changes = client.trackChanges(node);
+    if (changes === undefined) return false;
+    changes.record(analysis.settingChanges, isCacheableSet(analysis, sql) ? sql : undefined);
+    changes.record(client.restorationAfter(analysis)?.changes ?? []);
+    changes.checksLocks ||= mayUnlock || analysis.addedState === "locks";
+    return true;
+  }
+
+  #recordAssignments(node: NodeId, sql: string, { settingChanges }: StatementAnalysis): void {
+    if (settingChanges.length === 0) return;
+    const state = this.#stateOf(node);
+    state.assignments ??= new Assignments();
+    state.assignments.record(settingChanges, sql);
+  }
+
+  #recordStateChange(node: NodeId, sql: string, analysis: StatementAnalysis): void {
+    for (const name of customSettingsIn(analysis, sql)) {
+      this.#customSettings ??= new Set();
+      this.#customSettings.add(name);
+    }
+    const permanentPin = permanentPinReason(analysis, sql);
+    if (permanentPin !== undefined) this.#stateOf(node).permanentPin = permanentPin;
+  }
+
+  requireInspection(node: NodeId): void {
+    const state = this.#stateOf(node);
+    this.isDirty = state.needsInspection = state.hasUnnamed = true;
+  }
+
+  ranUnknown(node: NodeId): void {
+    this.requireInspection(node);
+    const state = this.#stateOf(node);
+    state.ranAlone = true;
+    state.hasExplicitChange ||= this.isPinned(node);
+  }
+
+  /** Whether the node needs inspection, but for no change that the SQL shows. */
+  isDeferrable(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    if (state?.needsInspection !== true || state.hasExplicitChange) return false;
+    return state.permanentPin === undefined || state.pinReason !== undefined;
+  }
+
+  /** The caller becomes responsible for `requireInspection`. */
+  defer(node: NodeId): void {
+    const state = this.#stateOf(node);
+    state.hasUnnamed = state.ranAlone = state.setBySql = false;
+    this.onIdle(node);
+  }
+
+  /** Whether the connection needs a RESET ALL before another client gets it. The caller must then run that. */
+  takeResetAll(node: NodeId): boolean {
+    if (this.#nodes.get(node)?.needsResetAll !== true) return false;
+    this.#stateOf(node).needsResetAll = false;
+    return true;
+  }
+
+  /** Like `onIdle`, but does nothing if the node needs inspection. Returns whether all nodes are clean. */
+  clearLocalState(node: NodeId): boolean {
+    if (!this.needsInspection(node)) this.onIdle(node);
+    return !this.isDirty;
+  }
+
+  /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
+  onIdle(node: NodeId): boolean {
+    const state = this.#stateIfDirty(node);
+    if (state === undefined) return false;
+    const { needsInspection } = state;
+    state.hasExplicitChange = false;
+    state.needsInspection = state.isParseUnshareable = state.parsesDifferently = false;
+    this.#updateDirty();
+    return needsInspection;
+  }
+
+  // ---------------------------------------------------------------- inspection
+
+  /** Like `inspect`, but synchronous. Returns false if a query is needed or a pin is involved. */
+  tryInfer(node: NodeId, server: ServerConnection, isPrimary: boolean): boolean {
+    const state = this.#stateOf(node);
+    if (state.hasUnnamed || state.needsResetAll || state.pinReason || state.permanentPin)
+      return false;
+    const { settings } = server;
+    if (this.#deps.client.pendingInspection !== undefined || !server.inferSettings()) return false;
+    if ((state.ranAlone || isPrimary) && server.settings !== settings)
+      this.#mergeSettings(server.settings, settings, isPrimary);
+    state.ranAlone = state.setBySql = false;
+    state.assignments = undefined;
+    return true;
+  }
+
+  /**
+   * Reads the session state; the client can use no other connection meanwhile. On failure, a client
+   * that may have changed settings is terminated. If only its current role lacks the privilege, it
+   * is pinned to the primary instead.
+   */
+  inspect(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
+    const { client, host } = this.#deps;
+    const state = this.#stateOf(node);
+    const { ranAlone, setBySql, hasUnnamed, assignments } = state;
+    state.ranAlone = state.setBySql = state.hasUnnamed = false;
+    state.assignments = undefined;
+    const changes = hasUnnamed ? undefined : server.changes;
+    server.changes = undefined;
+    // For statements sent to all nodes the primary is authoritative, since its commit may have
+    // failed.
+    const isAuthoritative = ranAlone || isPrimary;
+    const mayHaveSet = setBySql || server.hasParameterDrift;
+    const inspect = async () => {
+      const { settings } = server;
+      try {
+        const tracked = changes && (await this.#inspectNamed(node, server, changes));
+        const sessionState =
+          tracked ?? (await this.#queryState(node, server, isPrimary, assignments));
+        if (isAuthoritative && sessionState.settings !== settings)
+          this.#mergeSettings(sessionState.settings, settings, isPrimary);
+        this.#setPinReason(node, sessionState.pinReason);
+        if (tracked === undefined) client.deferredInspection?.onInspected(server);
+      } catch (error) {
+        if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, "unreadable_settings");
+        else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
+        throw error;
+      }
+    };
+    const inspection = inspect();
+    const pendingInspection = Promise.allSettled([client.pendingInspection, inspection]).then(
+      () => {
+        if (client.pendingInspection === pendingInspection) client.pendingInspection = undefined;
+      },
+    );
+    client.pendingInspection = pendingInspection;
+    return inspection;
+  }
+
+  async #inspectNamed(node: NodeId, server: ServerConnection, changes: NamedChanges) {
+    const after = await server.inspectNamed(changes);
+    if (after === undefined) return undefined;
+    let pinReason = this.#nodes.get(node)?.pinReason;
+    if (changes.checksLocks && pinReason === "only_locks") pinReason = undefined;
+    if (after.hasLocks && pinReason === "only_channels") pinReason = "channels_and_locks";
+    return {
+      settings: after.settings,
+      pinReason: pinReason ?? (after.hasLocks ? "only_locks" : undefined),
+    };
+  }
+
+  /** Also refreshes the function cache. Only the primary is sure to have the latest views. */
+  async #queryState(
+    node: NodeId,
+    server: ServerConnection,
+    isPrimary: boolean,
+    assignments: Assignments | undefined,
+  ): Promise<SessionState> {
+    this.#stateOf(node).needsResetAll = true;
+    const { pools, startup } = this.#deps;
+    const { implicitCode, user } = pools;
+    const cache = implicitCode.functionsOn(node);
+    const own = new Set([...customNamesOf(startup.values), ...(this.#customSettings ?? [])]);
+    const initial = customNamesOf(server.settings.values);
+    const query = (hidden: boolean, functions: boolean) => {
+      const suspected = [...new Set([...initial, ...cache.settings])].filter(
+        (name) => !own.has(name),
+      );
+      return server.inspect({ own: [...own], suspected, hidden, functions }, user, assignments);
+    };
+    const { generation } = implicitCode;
+    const { settings, needsVersion, generation: ofFunctions } = cache;
+    const checksViews = isPrimary && !implicitCode.isKnown;
+    const sessionState = await query(checksViews, needsVersion);
+    if (checksViews) implicitCode.markChecked(generation);
+    implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
+    if (needsVersion) {
+      if (isPrimary && cache.isExternalChange(sessionState.functionsVersion))
+        implicitCode.onExternalDdl?.();
+      await cache.updateVersion(sessionState.functionsVersion, ofFunctions, server);
+      implicitCode.summaries.update(cache, isPrimary);
+    }
+    await cache.loadEffects(server);
+    return cache.settings.every((name) => settings.includes(name))
+      ? sessionState
+      : query(false, false);
+  }
+
+  /** `initial`: the connection's settings when it was acquired. */
+  #mergeSettings(found: SessionSettings, initial: SessionSettings, isPrimary: boolean): void {
+    const now = found.values;
+    const { client, startup } = this.#deps;
+    if (isPrimary && client.settings === initial && hasAllNames(found, startup)) {
+      client.settings = found;
+      return;
+    }
+    const values = new Map(client.settings.values);
+    // A statement may have changed a setting on one node only. The others must not undo that.
+    for (const name of new Set([...initial.values.keys(), ...now.keys()])) {
+      const [value, given] = [now.get(name), initial.values.get(name)];
+      const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
+      if (value === given || isOlder) continue;
+      if (value === undefined) values.delete(name);
+      else values.set(name, value);
+    }
+    // Reset settings revert to their startup packet values.
+    for (const [name, value] of startup.values) {
+      if (!values.has(name)) values.set(name, value);
+    }
+    client.settings = settingsLike(found, values);
+  }
+
+  pinChannels(node: NodeId): void {
+    this.#setPinReason(node, "only_channels");
+  }
+
+  /** Requires `isPinnedOnlyByChannels`. */
+  unpinChannels(node: NodeId): void {
+    this.#setPinReason(node, undefined);
+  }
+
+  #setPinReason(node: NodeId, found: PinReason | undefined): void {
+    const state = this.#stateOf(node);
+    const pinReason = state.permanentPin ?? found;
+    if (pinReason === state.pinReason) return;
+    // A listener is pinned briefly for each transaction.
+    const level = (pinReason ?? state.pinReason) === "only_channels" ? "DEBUG1" : "LOG";
+    if (state.pinReason === undefined) this.#nodes.delete(node); // move it to the end
+    this.#nodes.set(node, state);
+    state.pinReason = pinReason;
+    this.#updateDirty();
+    const { log } = this.#deps.host;
+    if (pinReason === undefined) log.write(level, `session is unpinned from DB node ${node}`);
+    else log.write(level, `session is pinned to DB node ${node}: ${describePin(pinReason)}`);
+  }
+}

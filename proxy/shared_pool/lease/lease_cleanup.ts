@@ -1,0 +1,205 @@
+/** The internal queries that precede a release: inspection, LISTEN handover and reset. */
+
+import type { PgpoolError } from "../../../core/base/errors.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import { reasonOf } from "../../backend/connection.ts";
+import type { DeferredInspection } from "../../client_state/inspection/deferred_inspection.ts";
+import { SessionStateLost } from "../../client_state/inspection/session_state.ts";
+import type { SessionStateTracker } from "../../client_state/inspection/session_state_tracker.ts";
+import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
+import type { NodeLink } from "../../session/protocol/pending_response.ts";
+import type { Session } from "../../session/session.ts";
+import type { Listener } from "../listen/listener.ts";
+import type { ServerConnection } from "../server_connection.ts";
+import type { Lease } from "./lease.ts";
+
+export interface ReleasingClient {
+  readonly host: {
+    readonly log: Log;
+    readonly activeSession: Session | undefined;
+    terminate(error: PgpoolError): void;
+  };
+  readonly settings: SessionSettings;
+  readonly sessionState: SessionStateTracker | undefined;
+  readonly deferredInspection: DeferredInspection | undefined;
+  readonly nodesInUse: readonly NodeId[];
+  ensureSessionState(): SessionStateTracker;
+  isPinned(node: NodeId): boolean;
+  /** Whether the client keeps this connection even without session state. */
+  retains(node: NodeId): boolean;
+  /** Resets and releases a retained connection, if the client has sent Terminate. */
+  tryReset(lease: Lease): boolean;
+  /** Called for an idle connection. Defined if its channels should be shared now. */
+  listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
+  sendChangedParameters(session: Session, server: ServerConnection): void;
+}
+
+/** `adopted`: it has become a shared LISTEN connection. */
+type Outcome = "keep" | "release" | "adopted";
+
+/** One cleanup of one connection. The lease buffers the session's messages until it ends. */
+export class LeaseCleanup {
+  readonly #client: ReleasingClient;
+  readonly #session: Session;
+  readonly #lease: Lease;
+  readonly #link: NodeLink;
+  readonly #server: ServerConnection;
+  readonly #unsolicited: Uint8Array[] = [];
+  /** Defined if the client's channels should be shared. */
+  #listener: Listener | undefined;
+  #readsState = false;
+
+  constructor(
+    client: ReleasingClient,
+    session: Session,
+    lease: Lease,
+    link: NodeLink,
+    server: ServerConnection,
+  ) {
+    this.#client = client;
+    this.#session = session;
+    this.#lease = lease;
+    this.#link = link;
+    this.#server = server;
+  }
+
+  inspect(): void {
+    this.#session.guardAsync(this.#run(true));
+  }
+
+  deallocate(): void {
+    this.#session.guardAsync(this.#run(false));
+  }
+
+  shareChannels(listener: Listener): void {
+    this.#listener = listener;
+    this.#session.guardAsync(this.#run(this.#server.hasParameterDrift));
+  }
+
+  async #run(mustInspect: boolean): Promise<void> {
+    this.#lease.beginCleaning();
+    this.#server.backend.unsolicited = this.#unsolicited;
+    this.#readsState = mustInspect || this.#listener !== undefined;
+    if (this.#readsState) this.#session.onInternalQuery(this.#link);
+    const outcome = await this.#clean(mustInspect).catch((error) => this.#onFailed(error));
+    this.#lease.endCleaning();
+    this.#finish(outcome);
+  }
+
+  // ---------------------------------------------------------------- queries
+
+  async #clean(mustInspect: boolean): Promise<Outcome> {
+    const client = this.#client;
+    const { node } = this.#lease;
+    if (mustInspect) {
+      const isPrimary = client.host.activeSession?.primaryLink.id === node;
+      await this.#inspectState(isPrimary);
+      // Buffered messages may refer to a statement that only this connection has.
+      if (this.#lease.hasUnsent) client.sessionState?.requireInspection(node);
+      // The client may have reset startup parameters in a way that its SQL does not show.
+      if (isPrimary && this.#mustKeep) await this.#server.applySettings(client.settings);
+      this.#listener ??= client.listenerToShare(this.#lease, this.#server);
+    }
+    const channels = this.#listener && (await this.#listener.readChannels(this.#server));
+    if (channels !== undefined) this.#unpinChannels();
+    if (this.#mustKeep || client.sessionState?.needsInspection(node) === true) return "keep";
+    return await this.#reset(channels);
+  }
+
+  get #mustKeep(): boolean {
+    const { node } = this.#lease;
+    return this.#client.isPinned(node) || this.#client.retains(node);
+  }
+
+  async #inspectState(isPrimary: boolean): Promise<void> {
+    const { node } = this.#lease;
+    const sessionState = this.#client.ensureSessionState();
+    const hadTemporaries = sessionState.mayBePinnedByTemporaries(node);
+    await sessionState.inspect(node, this.#server, isPrimary);
+    if (hadTemporaries || !sessionState.mayBePinnedByTemporaries(node)) return;
+    // `run` leaves the fast path, which may have queued a read for a standby.
+    this.#session.run(() => this.#session.router.invalidateTempTables());
+  }
+
+  /** `Listener.share` must follow synchronously, while `canShare` still holds. */
+  #unpinChannels(): void {
+    const { node } = this.#lease;
+    const { sessionState } = this.#client;
+    if (this.#listener?.canShare(this.#server) && sessionState?.isPinnedOnlyByChannels(node))
+      sessionState.unpinChannels(node);
+  }
+
+  /** Removes the client's channels, custom settings and prepared statements. */
+  async #reset(channels: readonly string[] | undefined): Promise<Outcome> {
+    const server = this.#server;
+    if (this.#session.released(this.#link)) server.needsDeallocate = true;
+    const needsResetAll = this.#client.sessionState?.takeResetAll(this.#lease.node) === true;
+    // Must precede RESET ALL, which may change the encoding of notifications.
+    if (channels?.length && (await this.#listener?.share(server, channels)) === "adopted")
+      return "adopted";
+    if (needsResetAll) await server.resetSettings();
+    await server.deallocateAll();
+    return "release";
+  }
+
+  #onFailed(error: unknown): Outcome {
+    const { host, sessionState } = this.#client;
+    const message = `could not reset a connection to DB node ${this.#lease.node}`;
+    const isExpected = sessionState?.pinReason === "unreadable_settings";
+    host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
+    this.#server.markOutdated(); // its state is unknown
+    if (this.#mustKeep) {
+      this.#session.router.onSettingsPinned();
+      return "keep";
+    }
+    this.#session.released(this.#link);
+    return "release";
+  }
+
+  // ---------------------------------------------------------------- outcome
+
+  #finish(outcome: Outcome): void {
+    if (outcome === "adopted") {
+      this.#lease.disown();
+      this.#resumeSession();
+      return;
+    }
+    this.#server.backend.unsolicited = undefined;
+    // The server may be closing the connection, or be in the middle of a message.
+    if (outcome === "release" && this.#unsolicited.length > 0) this.#server.markOutdated();
+    if (this.#lease.closed) this.#releaseClosedLease(outcome);
+    else if (outcome === "keep") this.#returnToClient();
+    else {
+      this.#lease.release();
+      this.#resumeSession();
+    }
+  }
+
+  /**
+   * Either the client disconnected and its session state must not leak, or the node was detached
+   * and that state is lost.
+   */
+  #releaseClosedLease(outcome: Outcome): void {
+    const client = this.#client;
+    const lease = this.#lease;
+    if (this.#unsolicited.length === 0 && client.tryReset(lease)) return;
+    if (outcome === "keep") this.#server.markOutdated();
+    if (client.isPinned(lease.node)) client.host.terminate(new SessionStateLost(lease.node));
+    lease.release();
+  }
+
+  #returnToClient(): void {
+    if (this.#session.primaryLink === this.#link)
+      this.#client.sendChangedParameters(this.#session, this.#server);
+    this.#lease.resumeServer(this.#unsolicited);
+    this.#client.host.activeSession?.nodesChanged();
+  }
+
+  #resumeSession(): void {
+    if (this.#readsState && this.#client.nodesInUse.length === 0)
+      this.#session.router.onSettingsReplayable();
+    this.#listener?.scheduleFlush();
+    this.#client.host.activeSession?.nodesChanged();
+  }
+}

@@ -1,0 +1,53 @@
+/**
+ * Decides what happens to a leased connection that has become idle. This runs after every
+ * transaction, so the arguments are read-only views of existing objects and nothing is allocated.
+ */
+
+import type { NodeId } from "../../../core/base/state.ts";
+
+export type ReleaseDecision =
+  /** Return it to the pool. */
+  | "release"
+  /** Return it to the pool before its pipelined setup has completed. */
+  | "cancel_setup"
+  /** Query its session state, then keep or release it. */
+  | "inspect"
+  /** Release it if its channels can move to a shared LISTEN connection. */
+  | "share_channels"
+  /** It is pinned or retained. */
+  | "keep";
+
+/** How the session state has changed since the connection was last idle. */
+export type StateChange = "none" | "inferred" | "unknown";
+
+type SettingsView = { readonly settings: { readonly key: string } };
+
+type ClientView = SettingsView & {
+  readonly sessionState: { isPinnedOnlyByChannels(node: NodeId): boolean } | undefined;
+  isPinned(node: NodeId): boolean;
+  retains(node: NodeId): boolean;
+};
+
+type LeaseView = {
+  readonly node: NodeId;
+  readonly server: SettingsView | undefined;
+  readonly awaitsFirstResponse: boolean;
+};
+
+export function decideRelease(
+  client: ClientView,
+  { node, server, awaitsFirstResponse }: LeaseView,
+  link: { readonly fatal: boolean },
+  change: StateChange,
+): ReleaseDecision {
+  if (awaitsFirstResponse) return "cancel_setup";
+  if (change === "unknown") return "inspect";
+  if (client.retains(node)) {
+    // No acquire will restore a startup parameter that the client has reset.
+    const lacksSettings = change === "inferred" && server?.settings.key !== client.settings.key;
+    return lacksSettings ? "inspect" : "keep";
+  }
+  if (!client.isPinned(node)) return "release";
+  const onlyListens = client.sessionState?.isPinnedOnlyByChannels(node) === true;
+  return onlyListens && !link.fatal ? "share_channels" : "keep";
+}
