@@ -34,6 +34,7 @@ import {
   UNVERIFIABLE_TTL_MS,
 } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
+import { IsolationStats } from "../stats/isolation_stats.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
@@ -113,6 +114,7 @@ type Attempt = {
 export class UserPools {
   readonly statements = new SharedStatements();
   readonly autoStatements = new AutoStatements();
+  readonly isolation = new IsolationStats();
   readonly implicitCode: ImplicitCode;
   /** The database name that clients use. `user` and `database` are the server's names. */
   readonly name: string;
