@@ -34,7 +34,7 @@ import {
   UNVERIFIABLE_TTL_MS,
 } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
-import { IsolationStats } from "../stats/isolation_stats.ts";
+import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
@@ -114,7 +114,7 @@ type Attempt = {
 export class UserPools {
   readonly statements = new SharedStatements();
   readonly autoStatements = new AutoStatements();
-  readonly isolation = new IsolationStats();
+  readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
   /** The database name that clients use. `user` and `database` are the server's names. */
   readonly name: string;
@@ -174,6 +174,8 @@ export class UserPools {
     this.#config = new PoolConfig(deps.engine, pool);
     this.#isTemplate = this.database === "template1";
     this.implicitCode = options.implicitCode;
+    const { meters, server } = deps.engine;
+    this.isolation = meters.isolationOf({ server: server?.key, database: this.name, user });
   }
 
   get engine(): PoolingEngine {

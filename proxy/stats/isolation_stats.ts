@@ -5,7 +5,11 @@ import {
   isolationWork,
 } from "../../core/admin/isolation.ts";
 
-export class IsolationStats {
+export interface IsolationStats {
+  record(work: IsolationWork, cause: IsolationCause | undefined): void;
+}
+
+export class PoolIsolation implements IsolationStats {
   readonly totals = Object.fromEntries(isolationWork.map((work) => [work, 0])) as Record<
     IsolationWork,
     number

@@ -12,6 +12,7 @@ import type {
 } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
+import { type IsolationStats, PoolIsolation } from "./isolation_stats.ts";
 import { RequestSample } from "./request_sample.ts";
 import { StatementStats } from "./statement_stats.ts";
 
@@ -65,6 +66,7 @@ export class Meters implements TimesView {
   readonly waits = new Distribution();
   readonly poolWaits = new Map<string, { -readonly [K in keyof PoolWaits]: PoolWaits[K] }>();
   readonly statements = new StatementStats();
+  readonly #isolation = new Map<string, PoolIsolation>();
   readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;
@@ -112,6 +114,21 @@ export class Meters implements TimesView {
       totals.waitSeconds += ms / 1000;
       if (isTimeout) totals.timeouts++;
       add(this.of(id.database), TRAFFIC.waitMs, ms);
+    };
+  }
+
+  /** `id` has no node: the work on all nodes is counted together. */
+  isolationOf(id: PoolId): IsolationStats {
+    const key = poolKey(id);
+    return {
+      record: (work, cause) => {
+        let pool = this.#isolation.get(key);
+        if (pool === undefined) {
+          pool = new PoolIsolation();
+          this.#isolation.set(key, pool);
+        }
+        pool.record(work, cause);
+      },
     };
   }
 
