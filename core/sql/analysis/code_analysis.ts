@@ -13,14 +13,44 @@ type Effects = {
   sessionObject: Likelihood;
 };
 
+/**
+ * What can vary in dynamic SQL. `names`: only table names, column names and quoted values.
+ * `fragment`: a part of a query or write, such as a condition. `statement`: anything.
+ */
+export type DynamicSql = "none" | "names" | "fragment" | "statement";
+
+type Flags = {
+  /** The worst case. Unless it is `statement`, the other fields report only what is visible. */
+  dynamicSql: DynamicSql;
+  /** A computed name can reach the policies or triggers of any relation. */
+  readsComputedTable: boolean;
+  writesComputedTable: boolean;
+  /** Creates, alters or drops a permanent object, which leaves no session state. */
+  runsDdl: boolean;
+  /** Has a string whose value as a date or time depends on settings or on the clock. */
+  hasDateLiteral: boolean;
+};
+
+/** A setting's name in lowercase, or undefined if it is computed or stands for all settings. */
+type Setting = string | undefined;
+
 /** Names are unqualified. The sets may also contain keywords, columns and variables. */
-export type CodeAnalysis = Readonly<Effects> & {
+export type CodeAnalysis = Readonly<Effects & Flags> & {
   readonly calls: ReadonlySet<string>;
   readonly readTables: ReadonlySet<string>;
   readonly writtenTables: ReadonlySet<string>;
+  /** Includes `role` for current_user and the like. */
+  readonly readSettings: ReadonlySet<Setting>;
+  /** Both local and session changes. */
+  readonly changedSettings: ReadonlySet<Setting>;
+  /** The changes that outlive the transaction. */
+  readonly sessionSettings: ReadonlySet<Setting>;
 };
 
-type Findings = Effects & Record<"calls" | "readTables" | "writtenTables", Set<string>>;
+type Findings = Effects &
+  Flags &
+  Record<"calls" | "readTables" | "writtenTables", Set<string>> &
+  Record<"readSettings" | "changedSettings" | "sessionSettings", Set<Setting>>;
 
 const wordSet = (words: string): ReadonlySet<string> => new Set(words.split(" "));
 
@@ -37,6 +67,22 @@ const objectFunction = /^(?:setseed|pg_(?:try_)?advisory_lock(?:_shared)?)$/;
 /** Such a string counts even without EXECUTE, since another function may run it. */
 const settingString =
   /^\s*(?:set\s+(?:(?:session|local)\s+)?(?:[\w."%]+\s*(?:=|to\s)|(?:role|authorization|time\s+zone)\s)|reset\s+(?:all\b|role\b|\w+[._]\w))|\bset_config\s*\(/i;
+const ddlCommands = wordSet("create alter drop");
+const roleKeywords = wordSet("current_user current_role session_user");
+const month = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)";
+const dateLiteral = new RegExp(
+  String.raw`^\s*(?:\d+[-/.]\d+[-/.]\d|\d+:\d\d|\d{8}|(?:\d+[- ])?${month}[a-z]*[- ]\d|(?:now|today|tomorrow|yesterday)\b)`,
+  "i",
+);
+/** The settings that SET and SHOW name by keywords. */
+const keywordSettings: ReadonlyMap<string, Setting> = new Map([
+  ["time", "timezone"],
+  ["xml", "xmloption"],
+  ["names", "client_encoding"],
+  ["schema", "search_path"],
+  ["authorization", "session_authorization"],
+  ["all", undefined],
+]);
 /** Bounds the time spent on strings within strings. */
 const NESTING_MAX = 4;
 
@@ -45,6 +91,14 @@ export function analyzeCode(source: string): CodeAnalysis {
     sessionSetting: "no",
     parserSetting: "no",
     sessionObject: "no",
+    dynamicSql: "none",
+    readsComputedTable: false,
+    writesComputedTable: false,
+    runsDdl: false,
+    hasDateLiteral: false,
+    readSettings: new Set(),
+    changedSettings: new Set(),
+    sessionSettings: new Set(),
     calls: new Set(),
     readTables: new Set(),
     writtenTables: new Set(),
@@ -61,7 +115,9 @@ function scan(code: CodeTokens, found: Findings, nesting: number): void {
     const word = code.word(at);
     isReading = word !== ";" && (isReading || beforeRelation.has(word));
     const name = code.name(at);
+    found.hasDateLiteral ||= dateLiteral.test(code.string(at) ?? "");
     if (name === undefined) continue;
+    if (roleKeywords.has(word)) found.readSettings.add("role");
     // FROM lists are not parsed, so any later name in the statement may be a relation.
     if (isReading) found.readTables.add(name);
     if (code.word(at + 1) === "(") scanCall(code, at, name, found);
@@ -71,8 +127,13 @@ function scan(code: CodeTokens, found: Findings, nesting: number): void {
     if (target !== undefined) found.writtenTables.add(target);
     isDynamic ||= runsString(code, at);
   }
-  if (found.writtenTables.has("pg_settings")) found.sessionSetting = "likely";
-  if (isDynamic) suspect(found, "sessionSetting", "parserSetting", "sessionObject");
+  if (found.writtenTables.has("pg_settings")) changeSetting(found, undefined, false);
+  if (found.readTables.has("pg_settings")) found.readSettings.add(undefined);
+  if (isDynamic) {
+    suspect(found, "sessionSetting", "parserSetting", "sessionObject");
+    found.dynamicSql = "statement";
+    found.readsComputedTable = found.writesComputedTable = true;
+  }
   for (const text of code.strings()) {
     // As in a search_path.
     if (text.includes("pg_temp")) suspect(found, "sessionObject");
@@ -86,19 +147,42 @@ function suspect(found: Findings, ...effects: readonly (keyof Effects)[]): void 
   for (const effect of effects) if (found[effect] === "no") found[effect] = "possible";
 }
 
-function checkLocalSetting(found: Findings, name = ""): void {
-  if (parserSettings.has(name.toLowerCase())) found.parserSetting = "likely";
+function changeSetting(found: Findings, name: Setting, isLocal: boolean): void {
+  found.changedSettings.add(name);
+  if (!isLocal) {
+    found.sessionSettings.add(name);
+    found.sessionSetting = "likely";
+  } else if (parserSettings.has(name ?? "")) found.parserSetting = "likely";
+}
+
+/** The setting that the first argument of a call names. */
+function settingArgument(code: CodeTokens, at: number): Setting {
+  const end = code.word(at + 1) === "::" ? at + 3 : at + 1;
+  const name = [",", ")"].includes(code.word(end)) ? code.string(at) : undefined;
+  return name?.includes("%") ? undefined : name?.toLowerCase();
+}
+
+/** The setting that follows SET, RESET or SHOW. */
+function settingAt(code: CodeTokens, from: number): Setting {
+  let at = from;
+  while (["local", "session"].includes(code.word(at)) && code.word(at + 1) !== ".") at++;
+  if (code.word(at + 1) !== "." && keywordSettings.has(code.word(at)))
+    return keywordSettings.get(code.word(at));
+  const parts = [code.name(at)];
+  for (; code.word(at + 1) === "."; at += 2) parts.push(code.name(at + 2));
+  const isComputed = parts.includes(undefined) || code.word(at + 1) === "%";
+  return isComputed ? undefined : parts.join(".").toLowerCase();
 }
 
 function scanCall(code: CodeTokens, at: number, name: string, found: Findings): void {
   found.calls.add(name);
   if (objectFunction.test(name)) found.sessionObject = "likely";
+  if (name === "current_setting") found.readSettings.add(settingArgument(code, at + 2));
   if (name !== "set_config") return;
   const close = code.close(at + 1);
   const last = code.word(close - 2) === "::" ? close - 3 : close - 1;
   const isLocal = close < code.length && code.word(last - 1) === "," && code.word(last) === "true";
-  if (isLocal) checkLocalSetting(found, code.string(at + 2));
-  else found.sessionSetting = "likely";
+  changeSetting(found, settingArgument(code, at + 2), isLocal);
 }
 
 function scanCommand(code: CodeTokens, at: number, found: Findings): void {
@@ -106,11 +190,12 @@ function scanCommand(code: CodeTokens, at: number, found: Findings): void {
   // A variable, or a column in a CASE expression.
   if ([":", "=", "end", "else", "when"].includes(next)) return;
   if (objectCommands.has(command)) suspect(found, "sessionObject");
+  found.runsDdl ||= ddlCommands.has(command);
+  if (command === "show") found.readSettings.add(settingAt(code, at + 1));
   if ((command !== "set" && command !== "reset") || at + 1 === code.length) return;
   const isLocal =
     ["local", "constraints", "transaction"].includes(next) && code.word(at + 2) !== ".";
-  if (isLocal) checkLocalSetting(found, code.name(at + 2));
-  else found.sessionSetting = "likely";
+  if (next === "local" || !isLocal) changeSetting(found, settingAt(code, at + 1), isLocal);
 }
 
 function mayCreateObject(code: CodeTokens, at: number): boolean {

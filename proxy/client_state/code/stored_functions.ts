@@ -85,8 +85,13 @@ export async function readFunctions(
   return functions;
 }
 
-function changesState({ sessionSetting, parserSetting, sessionObject }: CodeAnalysis): Likelihood {
-  const effects = [sessionSetting, parserSetting, sessionObject];
+function changesState(code: CodeAnalysis): Likelihood {
+  const effects = [code.sessionSetting, code.parserSetting, code.sessionObject];
   if (effects.includes("likely")) return "likely";
-  return effects.includes("possible") ? "possible" : "no";
+  const isOpaque =
+    code.dynamicSql === "fragment" ||
+    code.dynamicSql === "statement" ||
+    code.readsComputedTable ||
+    code.writesComputedTable;
+  return isOpaque || effects.includes("possible") ? "possible" : "no";
 }

@@ -30,3 +30,12 @@ test("calls and tables are reported by their catalog names", () => {
   expect([...writtenTables]).toEqual(["Log", "u", "d", "m"]);
   expect([...readTables]).toEqual(expect.arrayContaining(["a", "b", "c"]));
 });
+
+test("settings are reported by name, and computed names as undefined", () => {
+  const { readSettings, changedSettings, sessionSettings } = analyzeCode(`
+    SET LOCAL TIME ZONE 9; SET SESSION "App".tenant = 1; PERFORM set_config('app.' || k, v, true);
+    PERFORM current_setting('App.User', true), current_user; SHOW work_mem`);
+  expect([...readSettings]).toEqual(["app.user", "role", "work_mem"]);
+  expect([...changedSettings]).toEqual(["timezone", "app.tenant", undefined]);
+  expect([...sessionSettings]).toEqual(["app.tenant"]);
+});
