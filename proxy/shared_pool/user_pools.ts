@@ -174,8 +174,7 @@ export class UserPools {
     this.#config = new PoolConfig(deps.engine, pool);
     this.#isTemplate = this.database === "template1";
     this.implicitCode = options.implicitCode;
-    const { meters, server } = deps.engine;
-    this.isolation = meters.isolationOf({ server: server?.key, database: this.name, user });
+    this.isolation = deps.engine.meters.isolationOf({ database: this.name, user });
   }
 
   get engine(): PoolingEngine {
