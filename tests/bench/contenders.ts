@@ -14,7 +14,8 @@ import { Pgbouncer, pgbouncerProgram } from "../cluster/harness/pgbouncer.ts";
 import { originalPgpool, ourBinary, Pgpool } from "../cluster/harness/pgpool.ts";
 import { findPostgres } from "../cluster/harness/postgres.ts";
 import { rows, setup, workDir } from "../cluster/harness/setup_fixture.ts";
-import { createFunction, createTriggers, SCALE, TRIGGERS_DATABASE } from "./workloads.ts";
+import { APP_USER, createSchema, type SchemaName } from "./schemas.ts";
+import { createFunction, SCALE } from "./workloads.ts";
 
 export type Contender = {
   readonly name: string;
@@ -36,9 +37,12 @@ export type PoolerOptions = {
 
 export type Testbed = {
   readonly contenders: readonly Contender[];
+  readonly serverPid: number;
   /** Returns pgbench's output, and throws if a client aborts. */
   readonly pgbench: (port: number, args: readonly string[], seconds?: number) => Promise<string>;
 };
+
+export const DIRECT = "direct";
 
 const host = "127.0.0.1";
 
@@ -53,7 +57,11 @@ export function findPgbouncer(): string | undefined {
   return PGBOUNCER ? (findProgram(PGBOUNCER) ?? resolve(PGBOUNCER)) : pgbouncerProgram();
 }
 
-export async function startTestbed(scope: Scope, options: PoolerOptions): Promise<Testbed> {
+export async function startTestbed(
+  scope: Scope,
+  options: PoolerOptions,
+  schemas: ReadonlySet<SchemaName> = new Set(),
+): Promise<Testbed> {
   const binary = requireBinary();
   const install = await findPostgres();
   if (install === undefined) throw new Error("PostgreSQL is not installed");
@@ -65,7 +73,10 @@ export async function startTestbed(scope: Scope, options: PoolerOptions): Promis
     install,
   );
   if (created.code !== 0) throw new Error(`pgpool setup failed: ${created.stderr}`);
-  const direct = await startPostgres(scope, dir, join(install.bin, "postgres"), port, options);
+  const direct = { name: DIRECT, program: join(install.bin, "postgres"), port };
+  // Each of four poolers keeps its connections to every database. The rest is for direct clients.
+  const maxConnections = 4 * options.poolSize * (schemas.size + 1) + options.poolSize + 120;
+  const serverPid = await startPostgres(scope, dir, direct, maxConnections);
 
   const pgbench: Testbed["pgbench"] = (port, args, seconds = 0) =>
     mustRun([join(install.bin, "pgbench"), ...args], {
@@ -74,9 +85,12 @@ export async function startTestbed(scope: Scope, options: PoolerOptions): Promis
     });
   await pgbench(port, ["-i", "-s", `${SCALE}`]);
   await rows(scope, port, createFunction);
-  await rows(scope, port, `CREATE DATABASE ${TRIGGERS_DATABASE} TEMPLATE test`);
-  const url = `postgres://${scope.owner.name}@${host}:${port}/${TRIGGERS_DATABASE}`;
-  await mustRun([join(install.bin, "psql"), "-Xc", createTriggers, url]);
+  await rows(scope, port, `CREATE ROLE ${APP_USER} LOGIN`);
+  for (const schema of schemas) {
+    await rows(scope, port, `CREATE DATABASE ${schema} TEMPLATE test`);
+    const url = `postgres://${scope.owner.name}@${host}:${port}/${schema}`;
+    await mustRun([join(install.bin, "psql"), "-Xc", createSchema(schema), url]);
+  }
 
   const { baseline } = options;
   const contenders = [
@@ -86,7 +100,7 @@ export async function startTestbed(scope: Scope, options: PoolerOptions): Promis
     await startPgpool2(scope, port, options),
     direct,
   ].filter((contender) => contender !== undefined);
-  return { contenders, pgbench };
+  return { contenders, serverPid, pgbench };
 }
 
 const acceptsQueries = async (scope: Scope, port: number) =>
@@ -95,17 +109,16 @@ const acceptsQueries = async (scope: Scope, port: number) =>
 async function startPostgres(
   scope: Scope,
   dir: string,
-  program: string,
-  port: number,
-  { poolSize }: PoolerOptions,
-): Promise<Contender> {
+  { program, port }: Contender,
+  maxConnections: number,
+): Promise<number> {
   const dataDir = join(dir, "data0");
   const settings = [
     `listen_addresses = 'localhost'`,
     "log_statement = none",
     "synchronous_commit = off",
     "shared_buffers = 256MB",
-    `max_connections = ${8 * poolSize + 120}`, // four poolers, two databases, and the direct clients
+    `max_connections = ${maxConnections}`,
   ];
   appendFileSync(join(dataDir, "postgresql.auto.conf"), `${settings.join("\n")}\n`);
   const server = scope.start({
@@ -115,7 +128,7 @@ async function startPostgres(
     logPath: join(dir, "postgres.log"),
   });
   await server.untilReady(() => acceptsQueries(scope, port));
-  return { name: "direct", program, port };
+  return server.pid;
 }
 
 async function startPgpool(
@@ -166,7 +179,7 @@ async function startPgbouncer(
     program,
     backend: { host, port: backendPort },
     poolMode: options.poolMode,
-    users: { [scope.owner.name]: "" },
+    users: { [scope.owner.name]: "", [APP_USER]: "" },
     settings: { default_pool_size: options.poolSize, max_client_conn: options.maxClients },
   });
   return { name: "PgBouncer", program, port, pid };

@@ -37,15 +37,15 @@ const result: WorkloadResult = {
     [
       "pgpool",
       [
-        { rate: 90, cpuUs: 10 },
-        { rate: 220, cpuUs: 30 },
+        { rate: 90, cpuUs: 10, primaryCpuUs: 60 },
+        { rate: 220, cpuUs: 30, primaryCpuUs: 90 },
       ],
     ],
     [
       "PgBouncer",
       [
-        { rate: 100, cpuUs: 20 },
-        { rate: 200, cpuUs: 20 },
+        { rate: 100, cpuUs: 20, primaryCpuUs: 30 },
+        { rate: 200, cpuUs: 20, primaryCpuUs: 30 },
       ],
     ],
   ]),
@@ -65,9 +65,11 @@ test("cell() shows a dash for what was not measured", () => {
 test("renderReport() has columns for each measured peer and lists failures", () => {
   const report = renderReport([result], "pgpool", ["pgpool", "PgBouncer", "Pgpool-II"]);
   expect(report).toContain(
-    "| Workload | Throughput vs PgBouncer | CPU vs PgBouncer | pgpool tps |",
+    "| Workload | Throughput vs PgBouncer | Server CPU vs PgBouncer | Pooler CPU vs PgBouncer | pgpool tps |",
   );
-  expect(report).toContain("| simple c=1 | 1.00 (0.90–1.10) | 1.00 (0.50–1.50) | 155 (90–220) |");
+  expect(report).toContain(
+    "| simple c=1 | 1.00 (0.90–1.10) | 2.50 (2.00–3.00) | 1.00 (0.50–1.50) | 155 (90–220) |",
+  );
   expect(report).toContain("* simple c=1 failed with Pgpool-II: exit 1");
 });
 

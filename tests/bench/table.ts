@@ -68,7 +68,7 @@ export function cell(value: Spread | undefined, digits = 2): string {
   return `${text(value.median)} (${text(value.min)}–${text(value.max)})`;
 }
 
-const titles = { rate: "Throughput", cpuUs: "CPU" };
+const titles = { rate: "Throughput", primaryCpuUs: "Server CPU", cpuUs: "Pooler CPU" };
 
 /** A row per workload with the ratios of `subject` to each other contender, then the failures. */
 export function renderReport(
@@ -78,7 +78,9 @@ export function renderReport(
 ): string {
   const columns = contenders
     .filter((peer) => peer !== subject)
-    .flatMap((peer) => (["rate", "cpuUs"] as const).map((metric) => ({ peer, metric })))
+    .flatMap((peer) =>
+      (["rate", "primaryCpuUs", "cpuUs"] as const).map((metric) => ({ peer, metric })),
+    )
     .filter(({ peer, metric }) => results.some((result) => absolute(result, metric, peer)));
   const header = [
     "Workload",
@@ -90,7 +92,7 @@ export function renderReport(
     ...columns.map(({ peer, metric }) => cell(ratios(result, metric, subject, peer))),
     cell(absolute(result, "rate", subject), 0),
   ]);
-  const legend = `Ratios are ${subject} divided by the other: median (min–max) over rounds. CPU is the pooler's time per transaction.`;
+  const legend = `Ratios are ${subject} divided by the other: median (min–max) over rounds. CPU is time per transaction.`;
   return [markdown(header, rows), legend, ...failureLines(results)].join("\n\n");
 }
 

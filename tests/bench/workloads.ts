@@ -1,11 +1,14 @@
 /** pgbench scripts that resemble application traffic. */
+import type { SchemaName } from "./schemas.ts";
 
 export type Workload = {
   readonly protocol: "simple" | "extended" | "prepared";
   /** pgbench picks one at random for each transaction. */
   readonly scripts: readonly string[];
-  /** Defaults to `test`. */
-  readonly database?: string;
+  /** Also the name of the database, which is `test` otherwise. */
+  readonly schema?: SchemaName;
+  /** How long clients stay connected, instead of `--seconds`. */
+  readonly seconds?: number;
 };
 
 export const SCALE = 5;
@@ -17,26 +20,6 @@ const write = "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :
 
 export const createFunction = `CREATE FUNCTION deposit(id int) RETURNS void LANGUAGE plpgsql
   AS $$BEGIN ${write.replace(":id", "id")} END$$`;
-
-/** A copy of the pgbench tables, with an audit and a partitioning trigger that use dynamic SQL. */
-export const TRIGGERS_DATABASE = "triggers";
-export const createTriggers = `
-  CREATE TABLE prices AS SELECT aid AS id, 0 AS price FROM pgbench_accounts WHERE aid <= 10000;
-  ALTER TABLE prices ADD PRIMARY KEY (id);
-  CREATE TABLE prices_history (LIKE prices);
-  CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
-    EXECUTE format('INSERT INTO %I SELECT ($1).*', TG_TABLE_NAME || '_history') USING OLD;
-    RETURN NEW;
-  END$$;
-  CREATE TRIGGER audit AFTER UPDATE ON prices FOR EACH ROW EXECUTE FUNCTION audit();
-  CREATE TABLE events (id int);
-  CREATE TABLE events_0 () INHERITS (events);
-  CREATE TABLE events_1 () INHERITS (events);
-  CREATE FUNCTION route_event() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
-    EXECUTE 'INSERT INTO events_' || NEW.id % 2 || ' SELECT ($1).*' USING NEW;
-    RETURN NULL;
-  END$$;
-  CREATE TRIGGER route BEFORE INSERT ON events FOR EACH ROW EXECUTE FUNCTION route_event();`;
 
 const range = (length: number) => Array.from({ length }, (_, n) => n);
 const transaction = (...statements: string[]) => `BEGIN;\n${statements.join("")}COMMIT;\n`;
@@ -64,10 +47,23 @@ const workload = (protocol: Workload["protocol"], bodies: readonly string[]): Wo
   scripts: bodies.map((body) => variables + body),
 });
 
-const withTriggers = (body: string): Workload => ({
+const withSchema = (schema: SchemaName, body: string): Workload => ({
   ...workload("extended", [body]),
-  database: TRIGGERS_DATABASE,
+  schema,
 });
+
+const item = "\\set id random(1, 50000)\n";
+const order = "INSERT INTO orders (tenant, item) VALUES (:t, :id);\n";
+const setTenant = "SELECT set_config('app.tenant', :t::text, true);\n";
+const tenantJoins = range(5).map(
+  (n) =>
+    item +
+    transaction(
+      setTenant,
+      `SELECT i.id AS i${n}, i.price, i.name, t.id FROM items i JOIN tenants t ON t.id = i.tenant ` +
+        "WHERE i.id = :id LIMIT 1;\n",
+    ),
+);
 
 export const workloads: Readonly<Record<string, Workload>> = {
   "point-simple": workload("simple", [read]),
@@ -76,16 +72,31 @@ export const workloads: Readonly<Record<string, Workload>> = {
   "orm-simple": workload("simple", orm),
   "orm-extended": workload("extended", orm),
   "orm-prepared": workload("prepared", orm),
+  "orm-prepared-minute": { ...workload("prepared", orm), seconds: 60 },
   traced: workload("simple", traced),
   "in-lists": workload("simple", inLists),
   "tenant-local": workload("extended", [
     transaction("SELECT set_config('app.tenant', :t, true);\n", read),
   ]),
   "tenant-set": workload("simple", [transaction("SET search_path = tenant_:t, public;\n", read)]),
+  "job-lock": workload("extended", [
+    transaction("SELECT pg_advisory_lock(:id);\n", read, "SELECT pg_advisory_unlock(:id);\n"),
+  ]),
+  "work-mem": workload("simple", [`SET work_mem = '64MB';\n${read}RESET work_mem;\n`]),
   function: workload("extended", ["SELECT deposit(:id);\n"]),
-  "trigger-unrelated": withTriggers(write),
-  "trigger-audit": withTriggers("UPDATE prices SET price = :t WHERE id = :id % 10000 + 1;\n"),
-  "trigger-partition": withTriggers("INSERT INTO events VALUES (:id);\n"),
+  "trigger-unrelated": withSchema("triggers", write),
+  "trigger-audit": withSchema(
+    "triggers",
+    "UPDATE prices SET price = :t WHERE id = :id % 10000 + 1;\n",
+  ),
+  "trigger-partition": withSchema("triggers", "INSERT INTO events VALUES (:id);\n"),
+  plain: withSchema("shop", item + order),
+  uuid: withSchema("uuid", item + order),
+  "c-trigger": withSchema("moddatetime", `${item}UPDATE items SET price = :t WHERE id = :id;\n`),
+  search: withSchema("search", `${item}SELECT * FROM find('id', :id);\n`),
+  filter: withSchema("filter", `${item}SELECT * FROM find('id = $1', :id);\n`),
+  "policy-write": withSchema("policy", item + transaction(setTenant, order)),
+  "policy-prepared": { ...workload("prepared", tenantJoins), schema: "policy" },
 };
 
 export type DeployedWorkload = Workload & {
