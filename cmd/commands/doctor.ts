@@ -63,7 +63,7 @@ export const doctorCommand = defineCommand({
 password for -U comes from PGPASSWORD or pool_passwd. --compare reads every table in full, and
 resolves an unclean stop if the nodes match. The exit code is 1 after a finding under Outage,
 Data integrity or Failover. Advice on statements needs track_statements, and covers those that the
-user sees in SHOW pool_statements.
+user sees in SHOW pool_statements. Advice on isolation work covers about the last ten minutes.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {

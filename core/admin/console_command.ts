@@ -5,7 +5,7 @@ import { PgpoolError } from "../base/errors.ts";
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],
   ...["databases", "users", "lists", "config", "version", "state", "mem", "dns_hosts"],
-  ...["peers", "pool_statements", "help"],
+  ...["peers", "pool_statements", "pool_isolation", "pool_isolation_causes", "help"],
 ] as const;
 export type ConsoleShow = (typeof consoleShows)[number];
 
@@ -102,7 +102,7 @@ export const CONSOLE_HELP = `
 \tSHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
 \tSHOW LISTS|MEM|STATE|DNS_HOSTS|PEERS
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
-\tSHOW POOL_STATEMENTS
+\tSHOW POOL_STATEMENTS|POOL_ISOLATION|POOL_ISOLATION_CAUSES
 \tRESET POOL_STATEMENTS
 \tSET <key> = <value>
 \tRELOAD

@@ -23,6 +23,7 @@ import {
 } from "./console_connections.ts";
 import { stats, statsAverages, statsTotals, totals } from "./console_stats.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
+import { showPoolIsolation, showPoolIsolationCauses } from "./show_isolation.ts";
 import { showPoolStatements } from "./show_statements.ts";
 import type { Table } from "./table.ts";
 import type { AdminView } from "./view.ts";
@@ -46,6 +47,8 @@ export function consoleTable(
   info: ConsoleInfo,
 ): Table {
   if (what === "pool_statements") return showPoolStatements(view.statements());
+  if (what === "pool_isolation") return showPoolIsolation(view);
+  if (what === "pool_isolation_causes") return showPoolIsolationCauses(view);
   return reportTable(what, view.config, reports[what](view, info));
 }
 

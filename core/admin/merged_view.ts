@@ -1,5 +1,6 @@
 /** Merges the admin views of the worker processes. */
 import type { NodeId } from "../base/state.ts";
+import { mergeIsolation, type PoolIsolation, totalsOnly } from "./isolation_counts.ts";
 import { poolKey } from "./pool_usage.ts";
 import type {
   AdminView,
@@ -34,6 +35,8 @@ export type WorkerReport = {
   readonly serverPools: readonly ServerPoolView[];
   readonly waiting: readonly WaitingView[];
   readonly times: TimesView;
+  /** Version 0.4.0 does not report it. */
+  readonly isolation?: readonly PoolIsolation[];
   readonly loginFailures: ReadonlyMap<string, number>;
   readonly loginDelays: LoginDelaysView;
   /** By node id. */
@@ -62,6 +65,7 @@ export function mergedView(local: AdminView, reports: readonly WorkerReport[]): 
     serverPools: () => mergePools(all(({ serverPools }) => serverPools)),
     waiting: () => all(({ waiting }) => waiting),
     times: () => mergeTimes(reports.map(({ times }) => times)),
+    isolation: () => isolationOf(reports),
     loginFailures: () => mergeLoginFailures(reports),
     loginDelays: () => mergeDelays(reports.map(({ loginDelays }) => loginDelays)),
   };
@@ -74,6 +78,7 @@ export function exitedWorkersReport(reports: readonly WorkerReport[]): WorkerRep
   return {
     ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
     times: { ...mergeTimes(reports.map(({ times }) => times)), perSecond: new Map() },
+    isolation: isolationOf(reports).map(totalsOnly),
     loginFailures: mergeLoginFailures(reports),
     loginDelays: {
       delayedCount: reports.reduce((sum, { loginDelays }) => sum + loginDelays.delayedCount, 0),
@@ -99,6 +104,9 @@ function mergeNodeStats(
     fence: sumOf(parts.flatMap(({ fence }) => fence ?? [])) ?? NO_FENCE_WAITS,
   };
 }
+
+const isolationOf = (reports: readonly WorkerReport[]): readonly PoolIsolation[] =>
+  mergeIsolation(reports.flatMap(({ isolation = [] }) => isolation));
 
 const mergeLoginFailures = (reports: readonly WorkerReport[]): ReadonlyMap<string, number> =>
   mergeMaps(

@@ -7,6 +7,7 @@ import type { Validity } from "../config/certificate_expiry.ts";
 import { routeReasons } from "../routing/reasons.ts";
 import { connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";
 import type { ClusterChanges } from "./events.ts";
+import { withoutSources } from "./isolation_counts.ts";
 import type { Labels, Metric, Sample } from "./metric.ts";
 import { exporterMetrics } from "./metrics_exporter.ts";
 import { type WatchdogMetricsInfo, watchdogMetrics } from "./metrics_watchdog.ts";
@@ -35,6 +36,7 @@ export function metricsOf(view: AdminView, info: ProcessInfo): readonly Metric[]
     ...timeMetrics(snapshot),
     connectionMetric(snapshot),
     ...poolMetrics(snapshot, info.now),
+    isolationMetric(snapshot),
     ...nodeMetrics(snapshot),
     ...fenceMetrics(snapshot),
     ...cacheMetrics(snapshot),
@@ -228,6 +230,17 @@ function poolMetrics(view: AdminView, now: number): readonly Metric[] {
       pinsOf(view).map(({ reason, clients }) => ({ labels: { reason }, value: clients })),
     ),
   ];
+}
+
+function isolationMetric(view: AdminView): Metric {
+  const samples = view.isolation().flatMap((pool) => {
+    const { database, user, counts } = withoutSources(pool);
+    return counts.map(({ work, reason, count }): Sample => {
+      return { labels: { database, user, work, reason }, value: count };
+    });
+  });
+  const help = "Inspections, probes, resets, plan discards and repeated Parses";
+  return counter("pgpool_isolation_work_total", help, samples);
 }
 
 function nodeMetrics(view: AdminView): readonly Metric[] {

@@ -4,6 +4,7 @@
  */
 import { type PoolSettings, resolvePool } from "../config/pools/resolve.ts";
 import type { Config } from "../config/schema.ts";
+import { type PoolIsolation, withoutSources } from "./isolation_counts.ts";
 import type {
   LoginDelaysView,
   PooledClientView,
@@ -44,18 +45,33 @@ export const redactLoginDelays = (viewer: Viewer, delays: LoginDelaysView): Logi
 const usesClusterRole = (pool: PoolSettings | undefined): boolean =>
   pool !== undefined && pool.server === undefined && !pool.isUserForced;
 
-/** Users see their own statement statistics; admin_users and stats_users see all. */
-export function visibleStatements(
+/** Users see their own statements; admin_users and stats_users see all. */
+function mayReadStatements(
+  owner: Pick<StatementView, "database" | "user">,
+  viewer: PoolSettings,
+  config: Config,
+): boolean {
+  const { clientUser, name } = viewer;
+  const isOwn = owner.user === clientUser;
+  if (!usesClusterRole(viewer)) return isOwn && owner.database === name;
+  if (config.admin_users.includes(clientUser) || config.stats_users.includes(clientUser))
+    return true;
+  return isOwn && usesClusterRole(resolvePool(config, owner));
+}
+
+export const visibleStatements = (
   statements: readonly StatementView[],
   viewer: PoolSettings,
   config: Config,
-): readonly StatementView[] {
-  const { clientUser, name } = viewer;
-  const own = statements.filter(({ user }) => user === clientUser);
-  if (!usesClusterRole(viewer)) return own.filter(({ database }) => database === name);
-  if ([...config.admin_users, ...config.stats_users].includes(clientUser)) return statements;
-  return own.filter((statement) => usesClusterRole(resolvePool(config, statement)));
-}
+): readonly StatementView[] =>
+  statements.filter((statement) => mayReadStatements(statement, viewer, config));
+
+export const redactIsolation = (
+  pool: PoolIsolation,
+  viewer: PoolSettings,
+  config: Config,
+): PoolIsolation =>
+  mayReadStatements(pool, viewer, config) ? pool : { ...withoutSources(pool), isRedacted: true };
 
 /** Copies only the public fields. */
 const redactPool = (pool: PoolView): PoolView => ({

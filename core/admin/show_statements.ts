@@ -1,7 +1,7 @@
 /** SHOW pool_statements, in a session and in the console. */
 
 import { type StatementRow, sortedRows } from "./statement_report.ts";
-import { type Column, INT8, NUMERIC, type Table, TEXT, tableOf } from "./table.ts";
+import { INT8, NUMERIC, type Table, TEXT, type TypedColumn, typedTableOf } from "./table.ts";
 import type { StatementView } from "./view.ts";
 
 const DECIMALS = [
@@ -9,26 +9,20 @@ const DECIMALS = [
   ...["standby_share", "cache_share"],
 ] as const;
 
-type TypedColumn = readonly [...Column<StatementRow>, type: number];
-
-const columns: readonly TypedColumn[] = [
+const columns: readonly TypedColumn<StatementRow>[] = [
   ["database", (row) => row.database, TEXT],
   ["username", (row) => row.user, TEXT],
   ["calls", (row) => row.calls, INT8],
   ["errors", (row) => row.errors, INT8],
-  ...DECIMALS.map((name): TypedColumn => [name, (row) => row[name].toFixed(3), NUMERIC]),
+  ...DECIMALS.map(
+    (name): TypedColumn<StatementRow> => [name, (row) => row[name].toFixed(3), NUMERIC],
+  ),
   ["primary_reason", (row) => row.primary_reason ?? "", TEXT],
   ["query_id", (row) => row.query_id, TEXT],
   ["query", (row) => row.query, TEXT],
 ];
 
-export const statementTable = (rows: readonly StatementRow[]): Table => ({
-  ...tableOf(
-    columns.map(([name, print]): Column<StatementRow> => [name, print]),
-    rows,
-  ),
-  types: columns.map(([, , type]) => type),
-});
+export const statementTable = (rows: readonly StatementRow[]): Table => typedTableOf(columns, rows);
 
 export const showPoolStatements = (statements: readonly StatementView[]): Table =>
   statementTable(sortedRows(statements, "total_ms"));

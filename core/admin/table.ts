@@ -22,6 +22,19 @@ export function tableOf<T>(columns: readonly Column<T>[], items: readonly T[]): 
   };
 }
 
+export type TypedColumn<T> = readonly [...Column<T>, type: number];
+
+export const typedTableOf = <T>(
+  columns: readonly TypedColumn<T>[],
+  items: readonly T[],
+): Table => ({
+  ...tableOf(
+    columns.map(([name, print]): Column<T> => [name, print]),
+    items,
+  ),
+  types: columns.map(([, , type]) => type),
+});
+
 /**
  * The type OID and the formats of the columns. Text and binary format are the same for `text`. `formats`
  * are those of the Bind message: none for text, one for all columns, or one for each.

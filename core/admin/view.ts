@@ -7,6 +7,7 @@ import type { ClusterState, NodeId } from "../base/state.ts";
 import type { HealthCheckView } from "../cluster/health.ts";
 import type { Config } from "../config/schema.ts";
 import type { RouteReason } from "../routing/reasons.ts";
+import type { PoolIsolation } from "./isolation_counts.ts";
 
 export type AdminView = {
   /** Includes the session's overrides. */
@@ -33,6 +34,8 @@ export type AdminView = {
   /** Waiting clients, except for statements in the queue of a shared pool. */
   readonly waiting: () => readonly WaitingView[];
   readonly times: () => TimesView;
+  /** Includes pools that have been removed. */
+  readonly isolation: () => readonly PoolIsolation[];
   /** Collected while track_statements is on. Those of workers are fetched separately. */
   readonly statements: () => readonly StatementView[];
   /** Calls of the statements that the session's user may not see. */

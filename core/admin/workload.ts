@@ -6,6 +6,9 @@
 import { z } from "zod";
 import { hasPrimary } from "../base/state.ts";
 import { resolvePool } from "../config/pools/resolve.ts";
+import { isolationWork } from "./isolation.ts";
+import { costliestPools, type IsolationCount } from "./isolation_counts.ts";
+import { isolationReasons } from "./isolation_reasons.ts";
 import { poolUsageOf } from "./pool_usage.ts";
 import { primaryCallsOf } from "./statement_report.ts";
 import type { Table } from "./table.ts";
@@ -13,6 +16,13 @@ import type { AdminView, StatementView } from "./view.ts";
 
 const count = z.number();
 const text = z.string();
+
+const isolationCount = z.object({
+  work: z.enum(isolationWork),
+  // Another version may report other reasons.
+  reason: z.enum(Object.keys(isolationReasons) as IsolationCount["reason"][]).catch("unknown"),
+  ...{ function: text, via: text, query: text, count, recent: count, activeMinutes: count },
+});
 
 export const workloadSchema = z.object({
   uptimeSeconds: count,
@@ -41,6 +51,15 @@ export const workloadSchema = z.object({
       querySeconds: count,
     }),
   ),
+  /** See `PoolIsolation`. Version 0.4.0 omits it. */
+  isolation: z
+    .array(
+      z.object({
+        ...{ database: text, user: text, recentTransactions: count },
+        ...{ counts: z.array(isolationCount).readonly(), isRedacted: z.boolean().optional() },
+      }),
+    )
+    .default([]),
 });
 export type Workload = z.infer<typeof workloadSchema>;
 
@@ -79,6 +98,7 @@ export function workloadOf(view: AdminView, now: number): Workload {
     ...routesOf(view, reads),
     unprepared: unpreparedOf(view, reads),
     pools: poolsOf(view, now),
+    isolation: costliestPools(view.isolation()).slice(0, LIST_LENGTH_MAX),
   };
 }
 

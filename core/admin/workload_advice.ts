@@ -3,6 +3,7 @@
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
+import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";
 import { totalCalls, type Workload } from "./workload.ts";
 
 /** Smaller samples are dominated by migrations and manual queries. */
@@ -49,7 +50,10 @@ export function workloadAdvice(
   user: string,
   functions: readonly CheckedFunction[],
 ): readonly Advice[] {
-  const advice = workload.pools.flatMap(poolAdvice);
+  const advice = [
+    ...workload.isolation.flatMap((pool) => isolationAdvice(pool, user)),
+    ...workload.pools.flatMap((pool) => poolAdvice(pool, workload)),
+  ];
   if (isActive(workload)) {
     const volatile = functions.filter(({ signatures }) => signatures.length > 0);
     advice.push(
@@ -164,7 +168,7 @@ function prepareAdvice({ unprepared, calls: allCalls }: Workload): readonly Advi
 
 type Pool = Workload["pools"][number];
 
-function poolAdvice(pool: Pool): readonly Advice[] {
+function poolAdvice(pool: Pool, { isolation }: Workload): readonly Advice[] {
   const { size, pinned, pinReasons } = pool;
   const congestion = congestionOf(pool);
   const clients = `user "${pool.user}" and database "${pool.database}"`;
@@ -182,6 +186,13 @@ function poolAdvice(pool: Pool): readonly Advice[] {
     return advise(
       `too few client slots (${size}) for ${clients}: ${congestion}`,
       "Raise num_init_children, or set pool_mode = transaction.",
+    );
+  }
+  const work = isolation.find((each) => each.database === pool.database && each.user === pool.user);
+  if (work !== undefined && isBusyWithIsolation(work)) {
+    return advise(
+      `${name} is busy with isolation work: ${congestion}`,
+      "Fix the causes above first. More connections do not reduce this work.",
     );
   }
   return advise(

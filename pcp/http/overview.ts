@@ -7,6 +7,13 @@ import {
   WAITING_FOR_SERVER,
   waitersOf,
 } from "../../core/admin/clients.ts";
+import {
+  costliestCauses,
+  costliestPools,
+  type PoolIsolation,
+  totalsOf,
+} from "../../core/admin/isolation_counts.ts";
+import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
 import { type PoolUsage, pinsOf, poolUsageOf } from "../../core/admin/pool_usage.ts";
 import { readRoutesOf } from "../../core/admin/read_routes.ts";
 import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
@@ -50,6 +57,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     pools: poolUsageOf(view, now).map(poolJson),
     pins: pinsOf(view),
     reads: readRoutesOf(view),
+    isolation: isolationJson(view.isolation()),
     cache:
       cache === undefined
         ? null
@@ -90,6 +98,29 @@ const poolJson = (pool: PoolUsage): OverviewPool => ({
   waits: pool.waits,
   wait_seconds: pool.waitSeconds,
   timeouts: pool.timeouts,
+});
+
+const CAUSES_MAX = 50;
+
+const isolationJson = (pools: readonly PoolIsolation[]): Overview["isolation"] => ({
+  pools: costliestPools(pools).map((pool) => {
+    return { database: pool.database, user: pool.user, totals: totalsOf(pool) };
+  }),
+  causes: costliestCauses(pools)
+    .slice(0, CAUSES_MAX)
+    .map((cause) => ({
+      database: cause.database,
+      user: cause.user,
+      work: cause.work,
+      count: cause.count,
+      recent: Math.round(cause.recent),
+      reason: cause.reason,
+      description: isolationReasons[cause.reason].description,
+      fix: isolationReasons[cause.reason].fix,
+      function: cause.function || null,
+      via: cause.via || null,
+      query: cause.query || null,
+    })),
 });
 
 function nodesOf(view: AdminView): readonly OverviewNode[] {

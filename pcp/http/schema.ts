@@ -1,5 +1,6 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 import { z } from "zod";
+import { isolationWork } from "../../core/admin/isolation.ts";
 import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 
@@ -208,6 +209,36 @@ const poolSchema = z.object({
 });
 export type OverviewPool = z.infer<typeof poolSchema>;
 
+const isolationSchema = z.object({
+  pools: z
+    .array(
+      z.object({
+        database: z.string(),
+        user: z.string(),
+        totals: z.record(z.enum(isolationWork), count).describe("since startup, on all nodes"),
+      }),
+    )
+    .readonly(),
+  causes: z
+    .array(
+      z.object({
+        database: z.string(),
+        user: z.string(),
+        work: z.enum(isolationWork),
+        count,
+        recent: count.describe("count in about the last ten minutes"),
+        reason: z.string(),
+        description: z.string(),
+        fix: z.string(),
+        function: z.string().nullable(),
+        via: z.string().nullable().describe("what runs the function, such as a trigger"),
+        query: z.string().nullable().describe("without constants, and truncated"),
+      }),
+    )
+    .readonly()
+    .describe("at most 50"),
+});
+
 const readsSchema = z.object({
   standby: count,
   primary: count,
@@ -248,6 +279,7 @@ export const overviewSchema = z.object({
     .readonly()
     .describe("pinned clients, most frequent reason first"),
   reads: readsSchema.describe("totals since startup; load_balanced counts by current node role"),
+  isolation: isolationSchema.describe("work to isolate clients, highest recent cost first"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({

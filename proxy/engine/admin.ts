@@ -5,6 +5,7 @@
 
 import {
   redactClient,
+  redactIsolation,
   redactLoginDelays,
   redactProcess,
   type Viewer,
@@ -63,6 +64,8 @@ export function adminResponse(
   const loginDelays = () => redactLoginDelays(viewerOf(), view.loginDelays());
   const statements = () => visibleStatements(view.statements(), client.request.pool, view.base);
   const hiddenCalls = () => totalCalls(view.statements()) - totalCalls(statements());
+  const isolation = () =>
+    view.isolation().map((pool) => redactIsolation(pool, client.request.pool, view.base));
   const filtered = {
     ...view,
     processes,
@@ -70,6 +73,7 @@ export function adminResponse(
     loginDelays,
     statements,
     hiddenCalls,
+    isolation,
   };
   const response = executeAdmin(commandOf(analysis), filtered);
   if (response.kind === "done") client.configure(response.config);
@@ -125,6 +129,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
         login: login && { ...login, connectedAt: wallTime(engine, login.connectedAt) },
       })),
     times: () => engine.meters,
+    isolation: () => engine.meters.isolation,
     statements: () => engine.meters.statements.view(),
     gate: engine.gate,
     loginFailures: () => engine.loginFailures,

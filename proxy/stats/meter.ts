@@ -2,6 +2,7 @@
  * Low-overhead latency and traffic statistics. Bytes and requests are counted per database, but
  * only about 500 requests per second are timed, each weighted by those skipped before it.
  */
+import type { PoolIsolation } from "../../core/admin/isolation_counts.ts";
 import { poolKey } from "../../core/admin/pool_usage.ts";
 import type {
   DatabaseTraffic,
@@ -12,7 +13,7 @@ import type {
 } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
-import { type IsolationStats, PoolIsolation } from "./isolation_stats.ts";
+import { IsolationCounters, type IsolationStats, MaskedQueries } from "./isolation_stats.ts";
 import { RequestSample } from "./request_sample.ts";
 import { StatementStats } from "./statement_stats.ts";
 
@@ -66,7 +67,8 @@ export class Meters implements TimesView {
   readonly waits = new Distribution();
   readonly poolWaits = new Map<string, { -readonly [K in keyof PoolWaits]: PoolWaits[K] }>();
   readonly statements = new StatementStats();
-  readonly #isolation = new Map<string, PoolIsolation>();
+  readonly #isolation = new Map<string, IsolationCounters>();
+  readonly #maskedQueries = new MaskedQueries();
   readonly #databases = new Map<string, Float64Array>();
   perSecond: ReadonlyMap<string, DatabaseTraffic> = new Map();
   #seconds = 0;
@@ -81,6 +83,10 @@ export class Meters implements TimesView {
     return new Map(
       [...this.#databases].map(([name, counters]) => [name, namedCounters(counters, TRAFFIC)]),
     );
+  }
+
+  get isolation(): readonly PoolIsolation[] {
+    return [...this.#isolation.values()].map((pool) => pool.view());
   }
 
   /** A number that grows with each query and each byte. */
@@ -120,11 +126,12 @@ export class Meters implements TimesView {
   /** `id` has no node: the work on all nodes is counted together. */
   isolationOf(id: PoolId): IsolationStats {
     const key = poolKey(id);
+    const transactions = () => this.#databases.get(id.database)?.[TRAFFIC.transactions] ?? 0;
     return {
       record: (work, cause) => {
         let pool = this.#isolation.get(key);
         if (pool === undefined) {
-          pool = new PoolIsolation();
+          pool = new IsolationCounters(id, this.#maskedQueries, transactions);
           this.#isolation.set(key, pool);
         }
         pool.record(work, cause);
@@ -134,11 +141,14 @@ export class Meters implements TimesView {
 
   /** Bounds the entries without clients. Test databases and temporary roles never return. */
   #evictUnused(inUse: Iterable<PoolId>): void {
-    if (Math.max(this.#databases.size, this.poolWaits.size) <= UNUSED_MAX) return;
+    const size = Math.max(this.#databases.size, this.poolWaits.size, this.#isolation.size);
+    if (size <= UNUSED_MAX) return;
     const users = new Map<string, Set<string>>();
     for (const { database, user } of inUse)
       users.set(database, (users.get(database) ?? new Set<string>()).add(user));
-    evictOldest(this.poolWaits, (_, { database, user }) => users.get(database)?.has(user) === true);
+    const hasClients = ({ database, user }: PoolId) => users.get(database)?.has(user) === true;
+    evictOldest(this.poolWaits, (_, id) => hasClients(id));
+    evictOldest(this.#isolation, (_, { id }) => hasClients(id));
     const evicted = evictOldest(this.#databases, (name) => name === EVICTED || users.has(name));
     for (const [, counters] of evicted) {
       const totals = this.of(EVICTED);
@@ -160,6 +170,7 @@ export class Meters implements TimesView {
     if (this.#seconds < 60) return;
     if (!isFirst) this.perSecond = this.#rates();
     this.#evictUnused(inUse);
+    for (const pool of this.#isolation.values()) pool.decay();
     this.#before = new Map([...this.#databases].map(([name, traffic]) => [name, traffic.slice()]));
     this.#seconds = 0;
   }

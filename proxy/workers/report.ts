@@ -1,4 +1,5 @@
 /** The state of one engine for SHOW, PCP and metrics, as values that can be sent to another process. */
+import { totalsOnly } from "../../core/admin/isolation_counts.ts";
 import type { WorkerReport } from "../../core/admin/merged_view.ts";
 import type { Histogram, TimesView } from "../../core/admin/view.ts";
 import { adminView } from "../engine/admin.ts";
@@ -14,6 +15,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
     ...counts,
     serverPools: view.serverPools(),
     times: timesOf(view.times()),
+    isolation: view.isolation(),
     loginDelays: view.loginDelays(),
     usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
     servers: [...engine.cluster.serverProcesses()],
@@ -44,6 +46,7 @@ export function countsOf({ cluster, meters, loginDelays, loginFailures }: Engine
   return {
     ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
     times: { ...timesOf(meters), perSecond: new Map() },
+    isolation: meters.isolation.map(totalsOnly),
     loginFailures,
     loginDelays: { delayedCount: loginDelays.delayedCount, waitingCount: 0, origins: [] },
     nodes: state.nodes.map(({ id }) => ({

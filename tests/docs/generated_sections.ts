@@ -3,11 +3,13 @@
  * between two comments on its page. `npm run docs` writes them, and generated_sections.test.ts
  * fails when one is outdated.
  */
+
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
 import { helpText } from "../../cmd/cli/options.ts";
 import { describeCommands } from "../../cmd/main.ts";
+import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
 import { executeAdmin, type PoolShowName } from "../../core/admin/response.ts";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
 import type { NumberParam, ParamDef, Unit } from "../../core/config/parameters/param.ts";
@@ -36,6 +38,7 @@ export const sections: readonly Section[] = [
   { page: "docs/reference/route_reasons.md", name: "reasons", text: reasons },
   { page: "docs/reference/commands.md", name: "commands", text: commands },
   { page: "docs/reference/show.md", name: "show", text: showCommands },
+  { page: "docs/reference/isolation_work.md", name: "isolation reasons", text: isolationCauses },
   { page: "docs/reference/metrics.md", name: "metrics", text: () => metrics(/^(?!pgpool2_)/) },
   { page: "docs/reference/metrics.md", name: "exporter metrics", text: () => metrics(/^pgpool2_/) },
   { page: "docs/developing/watchdog.md", name: "states", text: () => states(TRANSITIONS) },
@@ -164,6 +167,8 @@ const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_backend_stats: "Statements and errors per node",
   pool_route_stats: "Statements per node and [route reason](route_reasons.md)",
   pool_statements: "[Statement statistics](../statements.md), by total time",
+  pool_isolation: "[Isolation work](isolation_work.md) per pool",
+  pool_isolation_causes: "Isolation work per function, trigger or statement",
   pool_workload: "A JSON summary for `pgpool doctor`; its format may change",
   pool_health_check_stats: "Health check results",
   pool_cache: "Query cache hits and size",
@@ -180,6 +185,13 @@ function showCommands(): string {
     return [code(`SHOW ${name}`), description, response.table.columns.map(code).join(", ")];
   });
   return table(["command", "description", "columns"], rows);
+}
+
+function isolationCauses(): string {
+  const rows = Object.entries(isolationReasons).map(([reason, { description, fix }]) => {
+    return [code(reason), description, fix];
+  });
+  return table(["reason", "the function or statement", "fix"], rows);
 }
 
 function metrics(pattern: RegExp): string {

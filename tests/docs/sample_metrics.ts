@@ -47,6 +47,11 @@ const pinned: PooledClientView = {
   ...{ status: "Idle", nodes: [], servers: [], statements: [], pinReason: "LISTEN" },
 };
 
+const inspections = {
+  ...({ work: "inspection", reason: "unknown", function: "", via: "", query: "" } as const),
+  ...{ count: 1, recent: 1, activeMinutes: 0 },
+};
+
 const fullView: AdminView = {
   ...view,
   cluster: {
@@ -60,6 +65,7 @@ const fullView: AdminView = {
     poolWaits: new Map([["app", pool]]),
   }),
   serverPools: () => [pool],
+  isolation: () => [{ ...pool, recentTransactions: 0, counts: [inspections] }],
   pooledClients: () => [pinned],
   loginFailures: () => new Map([["28P01", 1]]),
 };

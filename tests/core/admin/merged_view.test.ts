@@ -89,3 +89,21 @@ test("counters of exited workers are merged into one report", () => {
   };
   expect(counted([former])).toEqual(counted([one, other]));
 });
+
+test("isolation work is summed by cause, and an exited worker leaves only its totals", () => {
+  const cause = { work: "probe", reason: "session_object", via: "", query: "" } as const;
+  const counts = [{ ...cause, function: "f", count: 5, recent: 4, activeMinutes: 2 }];
+  const pool = { database: "app", user: "ann", recentTransactions: 10, counts };
+  const worker = report({ isolation: [pool] });
+  const all = [worker, worker, exitedWorkersReport([worker]), report({})];
+  expect(mergedView(view, all).isolation()).toEqual([
+    {
+      ...pool,
+      recentTransactions: 20,
+      counts: [
+        { ...cause, function: "f", count: 10, recent: 8, activeMinutes: 2 },
+        { ...cause, function: "", count: 5, recent: 0, activeMinutes: 0 },
+      ],
+    },
+  ]);
+});

@@ -135,6 +135,7 @@ export const view: AdminView = {
   }),
   gate: { isPaused: () => false, isDisabled: () => false, named: [] },
   loginFailures: () => new Map(),
+  isolation: () => [],
   statements: () => [],
   now: () => 0,
   loginDelays: () => ({ delayedCount: 0, waitingCount: 0, origins: [] }),

@@ -1,10 +1,12 @@
 import { expect, test } from "bun:test";
+import { type IsolationCount, NO_SOURCE } from "../../../core/admin/isolation_counts.ts";
 import type { Workload } from "../../../core/admin/workload.ts";
 import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_advice.ts";
 
 const healthy: Workload = {
   ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
   ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
+  isolation: [],
   reasons: [{ reason: "load_balanced", calls: 5000, query: "SELECT $1" }],
 };
 
@@ -28,6 +30,15 @@ const calling = (name: string, calls: number) => ({
 const unprepared = (calls: number, meanMs = 1, query = "SELECT $1") => ({
   unprepared: [{ query, calls, meanMs }],
 });
+/** In 10,000 transactions. */
+const isolation = (changes: Partial<IsolationCount>, isRedacted = false) => {
+  const count: IsolationCount = {
+    ...{ work: "inspection", reason: "dynamic_statement", ...NO_SOURCE },
+    ...{ count: 90_000, recent: 5000, activeMinutes: 0, ...changes },
+  };
+  const id = { database: "shop", user: "app" };
+  return { isolation: [{ ...id, recentTransactions: 10_000, counts: [count], isRedacted }] };
+};
 const waitingNow = { waiting: 3, longestWaitSeconds: 2 };
 
 function adviceFor(changes: Partial<Workload>): readonly string[] {
@@ -54,6 +65,11 @@ test.each<[string, Partial<Workload>]>([
   ["an old burst", pool({ waits: 900, waitSeconds: 60, timeouts: 1, querySeconds: 9000 })],
   ["waits for a pool that is not full", pool({ ...waitingNow, inUse: 0 })],
   ["some pinned clients", pool({ pinned: 7 })],
+  ["isolation work that has ended", isolation({ recent: 499 })],
+  ["occasional probes", isolation({ work: "probe", recent: 2000 })],
+  ["a reset in every transaction", isolation({ work: "reset", recent: 10_000 })],
+  ["a migration", isolation({ reason: "utility_statement", activeMinutes: 2.7 })],
+  ["warm-up", isolation({ work: "reparse", reason: "statement_not_cached", activeMinutes: 1 })],
 ])("no advice for %s", (_, changes) => {
   expect(adviceFor(changes)).toEqual([]);
 });
@@ -77,6 +93,33 @@ test.each<[RegExp, Partial<Workload>]>([
   [/5 of 10 connections are pinned/, pool({ ...waitingNow, pinned: 5 })],
   [/track_statements is off/, { isTracking: false }],
   [/25% .* add "app" to stats_users/s, { hiddenCalls: 4000 }],
+  [
+    /50 inspections per 100 .*\nFunction public.audit, run by trigger log on items, executes .*\n.*%I/,
+    isolation({ function: "public.audit", via: "trigger log on items" }),
+  ],
+  [
+    /50 plan discards .*Function f is declared IMMUTABLE .*STABLE/s,
+    isolation({ work: "plan_discard", reason: "immutable_reads_setting", function: "f" }),
+  ],
+  [
+    /50 probes .*Statement "SET a.b = \$1" changes .*set_config\(\.\.\., true\)/s,
+    isolation({ work: "probe", reason: "session_setting", query: "SET a.b = $1" }),
+  ],
+  [
+    /Raise max_prepared_statements/,
+    isolation({ work: "reparse", reason: "statement_not_cached", activeMinutes: 3.4 }),
+  ],
+  [/User "app" may not see which/, isolation({}, true)],
+  [/too small/, { ...pool(waitingNow), ...isolation({ recent: 100 }) }],
 ])("advises %p", (expected, changes) => {
   expect(adviceFor(changes)).toEqual([expect.stringMatching(expected)]);
+});
+
+test("blames isolation work instead of the size of the pool that it keeps busy", () => {
+  const busy = isolation({ function: "f" });
+  expect(adviceFor({ ...pool(waitingNow), ...busy })).toEqual([
+    expect.stringContaining("Function f"),
+    expect.stringMatching(/is busy with isolation work: 3 waiting now/),
+  ]);
+  expect(adviceFor({ ...pool({ ...waitingNow, user: "bob" }), ...busy })[1]).toMatch(/too small/);
 });

@@ -1,0 +1,92 @@
+/** The rules by which `pgpool doctor` names the causes of isolation work. */
+import { printableLine } from "../base/printable.ts";
+import type { Advice } from "../cluster/diagnosis.ts";
+import { isolationWork } from "./isolation.ts";
+import { type IsolationCount, recentCost } from "./isolation_counts.ts";
+import { isolationReasons } from "./isolation_reasons.ts";
+import type { Workload } from "./workload.ts";
+
+type Pool = Workload["isolation"][number];
+
+/** Smaller samples are dominated by manual queries. */
+const RECENT_MIN = 500;
+/** More than three minutes, after the decay. */
+const BURST_MINUTES_MAX = 3;
+/** In short transactions per client transaction. */
+const OVERHEAD_MIN = 0.25;
+const DOMINANT_OVERHEAD_MIN = 0.5;
+const SOURCE_SHARE_MIN = 0.1;
+const SOURCES_MAX = 3;
+const QUERY_LENGTH_MAX = 100;
+
+const sumRecent = (counts: readonly IsolationCount[]): number =>
+  counts.reduce((sum, { recent }) => sum + recent, 0);
+
+const perTransaction = (value: number, pool: Pool): number =>
+  value / Math.max(1, pool.recentTransactions);
+
+/** The counts of each reason that deserves advice, the costliest first. */
+function significantReasons(pool: Pool) {
+  return [...Map.groupBy(pool.counts, ({ reason }) => reason)]
+    .map(([reason, counts]) => {
+      return { reason, counts, overhead: perTransaction(recentCost(counts), pool) };
+    })
+    .filter(({ reason, counts, overhead }) => {
+      const isSustained = counts.some(({ activeMinutes }) => activeMinutes > BURST_MINUTES_MAX);
+      if (isolationReasons[reason].isBursty && !isSustained) return false;
+      return sumRecent(counts) >= RECENT_MIN && overhead >= OVERHEAD_MIN;
+    })
+    .sort((a, b) => b.overhead - a.overhead);
+}
+
+/** Whether the work that `isolationAdvice` reports is enough to explain a full pool. */
+export const isBusyWithIsolation = (pool: Pool): boolean =>
+  significantReasons(pool).reduce((sum, { overhead }) => sum + overhead, 0) >=
+  DOMINANT_OVERHEAD_MIN;
+
+/** `user` is the one who read the statistics. */
+export function isolationAdvice(pool: Pool, user: string): readonly Advice[] {
+  const name = `the pool of user "${pool.user}" and database "${pool.database}"`;
+  const hidden = `User "${printableLine(user)}" may not see which. Specify the application's user with -U, or run SHOW pool_isolation_causes in the console.`;
+  return significantReasons(pool).map(({ reason, counts }) => {
+    const { description, fix } = isolationReasons[reason];
+    const sources = mainSources(counts);
+    const subjects = sources.length > 0 ? sources : ["A function or statement"];
+    return {
+      harm: "load",
+      message: `${name} needs ${ratesOf(counts, pool)} per 100 transactions (${reason})`,
+      cure: [
+        ...subjects.map((subject) => `${subject} ${description}.`),
+        ...(pool.isRedacted ? [hidden] : []),
+        fix,
+      ].join("\n"),
+    };
+  });
+}
+
+/** Such as `98 probes and 98 resets`. */
+function ratesOf(counts: readonly IsolationCount[], pool: Pool): string {
+  return isolationWork
+    .flatMap((work) => {
+      const recent = sumRecent(counts.filter((count) => count.work === work));
+      const rate = Math.round(100 * perTransaction(recent, pool));
+      return rate === 0 ? [] : `${rate} ${work.replace("_", " ")}${rate === 1 ? "" : "s"}`;
+    })
+    .join(" and ");
+}
+
+function mainSources(counts: readonly IsolationCount[]): string[] {
+  const costMin = recentCost(counts) * SOURCE_SHARE_MIN;
+  return [...Map.groupBy(counts, sourceOf)]
+    .map(([source, group]) => ({ source, cost: recentCost(group) }))
+    .filter(({ source, cost }) => source !== "" && cost >= costMin)
+    .sort((a, b) => b.cost - a.cost)
+    .slice(0, SOURCES_MAX)
+    .map(({ source }) => source);
+}
+
+function sourceOf({ function: name, via, query }: IsolationCount): string {
+  if (name !== "") return printableLine(`Function ${name}${via && `, run by ${via},`}`);
+  if (via !== "") return printableLine(`The ${via}`);
+  return query && `Statement "${printableLine(query, QUERY_LENGTH_MAX)}"`;
+}
