@@ -91,6 +91,7 @@ async function runLoad(pgpool: Pgpool): Promise<void> {
   const script = join(pgpool.dir, "load.sql");
   await Bun.write(script, "SELECT 1");
   await mustRun(["pgbench", "-n", "-c4", "-t250", "-f", script, url]);
+  await pgpool.sql("DO 'BEGIN EXECUTE lower(''SET work_mem = 1024''); END'"); // causes an inspection
   await expect(
     RawClient.login(pgpool.tcp, { user: superuser, database: "missing" }),
   ).rejects.toThrow("missing");
