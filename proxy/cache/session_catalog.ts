@@ -190,11 +190,11 @@ export class SessionCatalog implements CatalogLookups {
 
   /** False as long as this session cannot have created a temporary table. Then no query is needed. */
   temporariesPossible = true;
-  /** With a shared pool, these rule out temporary objects without a query. */
-  leases: { readonly mayHaveTemporaries?: boolean } | undefined;
+  /** With a shared pool, this rules out temporary objects without a query. */
+  pooledState: { readonly mayHaveTemporaries?: boolean } | undefined;
 
   get #mayHaveTemporaries(): boolean {
-    return this.temporariesPossible && this.leases?.mayHaveTemporaries !== false;
+    return this.temporariesPossible && this.pooledState?.mayHaveTemporaries !== false;
   }
 
   /** The last statement affecting temporary tables was DISCARD ALL, which may still be pending. */

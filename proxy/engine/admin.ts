@@ -284,7 +284,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
       return held.length === 0 ? undefined : wallTime(engine, Math.min(...times));
     },
     preparedStatements: client.session.router.statements.namedCount,
-    pinReason: leases.pinReason,
+    pinReason: leases.state.pinReason,
     shareReason: leases.listener?.isShared ? "LISTEN" : undefined,
   };
 }

@@ -28,7 +28,7 @@ export type IdleClient = {
   readonly leases:
     | {
         readonly mode?: string;
-        readonly pinReason: string | undefined;
+        readonly state: { readonly pinReason: string | undefined };
         readonly listener?: { readonly isExemptFromTimeout: boolean } | undefined;
       }
     | undefined;
@@ -58,10 +58,10 @@ export function idleTimeoutError(
   if (!isReplaced && exceeds(idleMs, limit))
     return overLimit(`client_idle_limit:${limit}`, "client_idle_timeout");
   if (leases?.mode === "session") return undefined;
-  if (leases?.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
+  if (leases?.state.pinReason === undefined || !exceeds(idleMs, pinnedTimeout)) return undefined;
   if (leases.listener?.isExemptFromTimeout === true) return undefined;
   return new ClientIdle("terminating idle connection that pinned a server connection", {
-    detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s). Pin reason: ${leases.pinReason}.`,
+    detail: `It was idle for kept_connection_timeout (${pinnedTimeout} s). Pin reason: ${leases.state.pinReason}.`,
   });
 }
 

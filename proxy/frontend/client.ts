@@ -37,7 +37,7 @@ import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import {
   ClientLeases,
-  type LeaseHost,
+  type PoolClient,
   type SharedAccess,
 } from "../shared_pool/lease/client_leases.ts";
 import { QueryWaitTimeout } from "../shared_pool/server_pool.ts";
@@ -88,7 +88,7 @@ export type Admission = {
  * Implements all callback interfaces directly: separate closures would take a quarter of an idle
  * client's memory.
  */
-export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHandler, SlotHolder {
+export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHandler, SlotHolder {
   readonly #engine: ClientServices;
   readonly conn: Conn;
   readonly source: ClientSource;
@@ -530,7 +530,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
   }
 
   get statements(): StatementSharing | undefined {
-    return this.leases?.statements;
+    return this.leases?.state.statements;
   }
 
   // ---------------------------------------------------------------- statements
@@ -595,7 +595,7 @@ export class Client implements SessionOwner, LeaseHost, NoticeRecipient, ConnHan
     if (!config.disconnect_idle_on_shutdown || session.busy || isUnfinished(session)) return false;
     // A running or deferred inspection may still find session state.
     if (session.stateLevel === "state" || leases?.hasInternalWork) return false;
-    if (leases?.deferredInspection?.isDue) return false;
+    if (leases?.state.deferredInspection?.isDue) return false;
     this.terminate(adminShutdown());
     return true;
   }

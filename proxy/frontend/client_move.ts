@@ -12,7 +12,8 @@ import { isUnfinished } from "./paused_messages.ts";
 export function moveReadiness({ session, leases }: Client): "ready" | "busy" | "mid_request" {
   if (isUnfinished(session) || leases?.hasInternalWork) return "busy";
   const isMidRequest =
-    session.requests.isMidRequest || leases?.nodesInUse.some((id) => leases.awaitsInspection(id));
+    session.requests.isMidRequest ||
+    leases?.nodesInUse.some((id) => leases.state.awaitsInspection(id));
   if (!session.busy) return isMidRequest ? "mid_request" : "ready";
   // The old server may be down, so a statement that awaits a connection moves with its client.
   const awaitsConnection = leases?.isWaiting || session.primaryLink.lost;
@@ -29,7 +30,7 @@ export function moveBlocker({ leases, request }: Client, to: PoolSettings): stri
   if (to.connectQuery !== request.pool.connectQuery)
     return "The session has the settings of the previous connect_query.";
   if (leases.listener?.isShared) return "The session has run LISTEN.";
-  return leases.pinReason && `The session is pinned: ${leases.pinReason}.`;
+  return leases.state.pinReason && `The session is pinned: ${leases.state.pinReason}.`;
 }
 
 export const poolChanged = ({ request }: Client, detail: string) =>

@@ -20,6 +20,7 @@ import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { SessionRouter } from "../session/routing/router.ts";
 import { encodingIn } from "../session/routing/sql_decoder.ts";
 import { Session } from "../session/session.ts";
+import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import { additionalLogin } from "../slot_pool/open_node.ts";
 import type { BackendSet } from "../slot_pool/pool.ts";
 import { asError } from "../transport/delivery.ts";
@@ -29,6 +30,7 @@ import { routingEngineFor, standbyLost } from "./pool_target.ts";
 export interface SessionOwner extends SessionPorts {
   readonly request: StartupRequest;
   readonly set: BackendSet;
+  readonly leases?: ClientLeases | undefined;
   readonly log: Log;
   /** Changes with PGPOOL SET and reloads. */
   readonly config: Config;
@@ -55,7 +57,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     nodes: backends.map(({ node }) => node),
     reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTempTables,
     startsSerializable:
-      owner.leases?.startsSerializable ?? backends.some(({ refusesReads }) => refusesReads),
+      owner.leases?.login.isSerializable ?? backends.some(({ refusesReads }) => refusesReads),
     balanceSeed: owner.leases && engine.random(),
     log: owner.log,
   });

@@ -104,7 +104,7 @@ export class StatementRecorder implements StatementEvents {
   ): void {
     const { id } = link;
     const { leases, log, set } = this.#client;
-    leases?.recordStatement(id, label, sql, analysis);
+    leases?.state.recordStatement(id, label, sql, analysis);
     if (label === "" || label === "Execute") {
       const { counters } = this.#engine;
       counters.statement(id, analysis.counter);

@@ -126,7 +126,7 @@ export class Session implements HandledSession {
   }
 
   get stateLevel(): SessionStateLevel {
-    return this.ports.leases?.stateLevel ?? stateLevelOfFlags(this.#stateFlags);
+    return this.ports.leases?.state.stateLevel ?? stateLevelOfFlags(this.#stateFlags);
   }
 
   /** Whether the session can continue on a new connection without losing anything. */

@@ -132,7 +132,7 @@ export class ConnectionOpener {
     const own = namesInCode(pool.connectQuery).filter((name) => name !== undefined);
     const isPrimary = this.#servesLogins(server.backend.node);
     const settings = await readInitialSettings(server, this.#pools, { own, isPrimary });
-    server.assumeSettings(settings);
+    server.state.assumeSettings(settings);
     if (!hasSucceeded || !isPrimary || settings.key === this.connectSettings.key) return;
     this.connectSettings = settings;
     this.#pools.clearLoginCache();

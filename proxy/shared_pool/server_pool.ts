@@ -7,6 +7,7 @@ import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import { CurrvalUsage, RESERVATION_MS } from "../client_state/sequences/currval_usage.ts";
 import type { SessionSettings } from "../client_state/settings/session_settings.ts";
+import type { SetCache } from "../client_state/settings/set_cache.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
@@ -211,11 +212,15 @@ export class ServerPool {
   peek(borrower: Borrower): ServerConnection | undefined {
     if (this.#idle.length === 0) return this.newest;
     const server = this.#idle[bestIndex(this.#idle, borrower)];
-    return server?.canApply(borrower.settings) ? server : undefined;
+    return server?.state.canApply(borrower.settings) ? server : undefined;
+  }
+
+  get setCache(): SetCache | undefined {
+    return this.newest?.state.setCache;
   }
 
   hasIdleWith({ key }: Borrower["settings"]): boolean {
-    return this.#idle.some(({ settings }) => settings.key === key);
+    return this.#idle.some(({ state }) => state.settings.key === key);
   }
 
   #acquireIdle(borrower: Borrower): ServerConnection | undefined {
@@ -223,7 +228,7 @@ export class ServerPool {
     const at = bestIndex(idle, borrower);
     const server = idle[at];
     if (server === undefined) return undefined;
-    if (!server.canApply(borrower.settings)) {
+    if (!server.state.canApply(borrower.settings)) {
       this.drop(server);
       return this.#acquireIdle(borrower);
     }
@@ -400,7 +405,7 @@ export class ServerPool {
       return;
     }
     const next = this.#waiterFor(server, now);
-    if (next === undefined || this.#idle.length > 0 || !server.canApply(next.settings)) {
+    if (next === undefined || this.#idle.length > 0 || !server.state.canApply(next.settings)) {
       this.#addIdle(server);
       if (next !== undefined) this.serve();
       return;
@@ -412,7 +417,7 @@ export class ServerPool {
   }
 
   /** Prefers a waiter with the connection's settings, which needs no setup. */
-  #waiterFor({ settings }: ServerConnection, now: number): Borrower | undefined {
+  #waiterFor({ state: { settings } }: ServerConnection, now: number): Borrower | undefined {
     const { first, since = now } = this.#waiting;
     if (first === undefined || first.settings === settings || now - since >= OVERTAKE_MS)
       return first;
@@ -632,7 +637,7 @@ function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): numbe
   const last = idle.length - 1;
   if (preferredAcquireId !== undefined)
     for (let at = last; at >= 0; at--) if (idle[at]?.acquireId === preferredAcquireId) return at;
-  for (let at = last; at >= 0; at--) if (idle[at]?.settings.key === settings.key) return at;
+  for (let at = last; at >= 0; at--) if (idle[at]?.state.settings.key === settings.key) return at;
   return last;
 }
 

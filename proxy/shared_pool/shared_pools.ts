@@ -129,14 +129,14 @@ export class SharedPools {
       longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
       timeouts: pool.timeouts,
       connections: [...pool.connections()].map((connection, at) => {
-        const { backend, openedAt, idleSince, isOutdated, statements } = connection;
+        const { backend, openedAt, idleSince, isOutdated, state } = connection;
         return {
           ...backendViewOf(backend, server),
           openedAt: startedAt + openedAt,
           isIdle: at < pool.idleCount,
           releasedAt: startedAt + idleSince,
           isOutdated,
-          preparedStatements: statements.size,
+          preparedStatements: state.statements.size,
         };
       }),
     }));

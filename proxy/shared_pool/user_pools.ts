@@ -19,6 +19,9 @@ import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { RelationCache } from "../cache/relcache.ts";
 import type { ImplicitCode } from "../client_state/code/implicit_code.ts";
+import { inspect } from "../client_state/inspection/full_inspection.ts";
+import type { PoolContext } from "../client_state/pool_context.ts";
+import type { StartupState } from "../client_state/settings/restored_settings.ts";
 import {
   AUTHORIZATION,
   customNamesOf,
@@ -80,11 +83,7 @@ type Access = {
 };
 
 /** What a client receives when it has logged in. */
-export type LoginResult = {
-  readonly settings: SessionSettings;
-  /** Settings that require privileges. */
-  readonly privileged: readonly string[];
-  readonly reported: ServerConnection["reported"];
+export type LoginResult = StartupState & {
   readonly loginResponse: LoginResponse;
   readonly demand: BackendAuthMethod;
   /** See `LoginInfo`. */
@@ -111,7 +110,7 @@ type Attempt = {
   readonly startedAt: number;
 };
 
-export class UserPools {
+export class UserPools implements PoolContext {
   readonly statements = new SharedStatements();
   readonly autoStatements = new AutoStatements();
   readonly isolation: IsolationStats;
@@ -326,7 +325,7 @@ export class UserPools {
   ): Promise<T> {
     const server = await this.lease(node, noSettings, signal);
     try {
-      await server.clearShortTimeout();
+      await server.state.clearShortTimeout();
       return await query(server.backend);
     } catch (error) {
       server.markOutdated();
@@ -499,8 +498,9 @@ export class UserPools {
     }
     const { loginInfo, backend } = server;
     try {
-      if (server.settings.values.has(AUTHORIZATION)) await server.applySettings(noSettings);
-      await server.clearShortTimeout();
+      if (server.state.settings.values.has(AUTHORIZATION))
+        await server.state.applySettings(noSettings);
+      await server.state.clearShortTimeout();
       const backends = byNode(backend);
       const { accessValidator } = this.#deps.engine;
       if (!(await accessValidator.isCurrent({ identity: this, backends, loginInfo })))
@@ -680,10 +680,10 @@ export class UserPools {
     );
     // A partial value, such as `ISO` for DateStyle, must not inherit the rest from the previous
     // client.
-    await server.applySettings(noSettings);
-    await server.applySettings(settings).catch((error: unknown) => {
+    await server.state.applySettings(noSettings);
+    await server.state.applySettings(settings).catch((error: unknown) => {
       if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;
-      return server.applySettings(settingsOf(withAsciiName(settings.values)));
+      return server.state.applySettings(settingsOf(withAsciiName(settings.values)));
     });
     return settings;
   }
@@ -693,12 +693,12 @@ export class UserPools {
     const { implicitCode, user } = this;
     const own = customNamesOf(settings.values);
     const query = { own, suspected: [], hidden: !this.#hasInspected, functions: false };
-    const sessionState = await server.inspect(query, user);
+    const sessionState = await inspect(server.state, query, user);
     this.#hasInspected = true;
     this.mayReadCode ||= sessionState.hiddenInReads !== undefined;
     implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
     const { secretKey, negotiated, demand, processId } = server.backend;
-    const { reported } = server;
+    const { reported } = server.state;
     const parameters = new Map(reported.frames);
     const loginResponse = { processId, secretKey, parameters, negotiated, notices: [] };
     const { privileged } = sessionState;

@@ -22,7 +22,7 @@ export class MockLeases {
   #settings: ReadonlyMap<string, string> | undefined;
   /** The nodes that were lent since somebody asked. */
   readonly taken = new Set<number>();
-  readonly hiddenCode = { readsChangeState: false };
+  readonly implicitCode = { readsChangeState: false };
   /** The statements of which the relay has told beside counting them. */
   readonly noted: unknown[] = [];
 
@@ -66,18 +66,20 @@ export class MockLeases {
       },
       canDeferBegin: (id) => !this.#lent.has(id) && !this.#lost.has(id),
       isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
-      awaitsInspection: () => false,
       inspectNow() {},
       deliverSynthetic: heardInstead,
-      recordStatement: (_node, _label, _sql, info) => void this.noted.push(info),
-      hiddenCode: this.hiddenCode,
-      ranUnknown() {},
-      stateLevel: undefined,
-      setsIsolation: false,
       rejectsBlocks: false,
       rejectBlock() {},
-      parameterStatusOf: () => undefined,
-      restorationAfter: () => undefined,
+      state: {
+        awaitsInspection: () => false,
+        recordStatement: (_node, _label, _sql, info) => void this.noted.push(info),
+        implicitCode: this.implicitCode,
+        ranUnknown() {},
+        stateLevel: undefined,
+        setsIsolation: false,
+        parameterStatusOf: () => undefined,
+        restorationAfter: () => undefined,
+      },
       beforeCurrval: () => undefined,
     };
   }

@@ -7,9 +7,9 @@ import type { PgpoolError } from "../../../core/base/errors.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
 import type { PrimaryOnlyState } from "../../routing/executed_functions.ts";
 import type { Session } from "../../session/session.ts";
-import type { ServerConnection } from "../../shared_pool/server_connection.ts";
-import type { UserPools } from "../../shared_pool/user_pools.ts";
 import { checkExecutedFunctions, SettingsLost } from "../../slot_pool/replay_settings.ts";
+import type { ConnectionState } from "../connection_state.ts";
+import type { PoolContext } from "../pool_context.ts";
 import type { SessionStateTracker } from "./session_state_tracker.ts";
 
 interface SessionModeClient {
@@ -18,16 +18,16 @@ interface SessionModeClient {
     readonly awaitsMove?: boolean;
     terminate(error: PgpoolError): void;
   };
-  readonly pools: Pick<UserPools, "engine">;
-  readonly sessionState: SessionStateTracker | undefined;
+  readonly pool: PoolContext;
+  readonly tracker: SessionStateTracker | undefined;
   retains(node: NodeId): boolean;
-  serverOf(node: NodeId): ServerConnection | undefined;
+  connectionOf(node: NodeId): ConnectionState | undefined;
 }
 
 type Uninspected = {
   readonly node: NodeId;
-  readonly server: ServerConnection;
-  /** Records the functions that ran on `server`. */
+  readonly connection: ConnectionState;
+  /** Records the functions that ran on `connection`. */
   readonly routing: PrimaryOnlyState;
   /** A failed inspection is not retried. */
   isRequested: boolean;
@@ -57,14 +57,14 @@ export class DeferredInspection {
   get isLost(): boolean {
     const uninspected = this.#uninspected;
     if (uninspected === undefined) return false;
-    return this.#client.serverOf(uninspected.node) !== uninspected.server;
+    return this.#client.connectionOf(uninspected.node) !== uninspected.connection;
   }
 
   #mayDefer(node: NodeId): boolean {
-    const { host, pools } = this.#client;
-    if (this.#readsOnStandby || host.awaitsMove || pools.engine.isClosing) return false;
+    const { host, pool } = this.#client;
+    if (this.#readsOnStandby || host.awaitsMove || pool.engine.isClosing) return false;
     // The query cache must know of temporary tables before the next read.
-    if (pools.engine.config.memory_cache_enabled) return false;
+    if (pool.engine.config.memory_cache_enabled) return false;
     const { cluster } = host.session.router;
     const state = cluster.nodes[node];
     const isPrimary = state !== undefined && isLive(state) && primaryOrMain(cluster) === node;
@@ -72,27 +72,27 @@ export class DeferredInspection {
   }
 
   /** Requests a due inspection, or defers a new one. Must precede the release decision. */
-  onIdle(node: NodeId, server: ServerConnection): void {
-    const { host, sessionState } = this.#client;
-    if (this.#uninspected?.server === server && this.isDue) {
+  onIdle(node: NodeId, connection: ConnectionState): void {
+    const { host, tracker } = this.#client;
+    if (this.#uninspected?.connection === connection && this.isDue) {
       this.#uninspected.isRequested = true;
-      sessionState?.requireInspection(node);
+      tracker?.requireInspection(node);
       return;
     }
-    if (!sessionState?.isDeferrable(node) || server.hasParameterDrift || !this.#mayDefer(node))
+    if (!tracker?.isDeferrable(node) || connection.hasParameterDrift || !this.#mayDefer(node))
       return;
-    sessionState.defer(node);
-    server.onInspectionDeferred();
+    tracker.defer(node);
+    connection.onInspectionDeferred();
     if (this.#uninspected?.isRequested === false) return;
     const { router } = host.session;
-    this.#uninspected = { node, server, routing: router.session, isRequested: false };
+    this.#uninspected = { node, connection, routing: router.session, isRequested: false };
     router.session.deferredInspection = this;
     router.stateless.invalidate(); // cached routes bypass `requestStandbyRead`
   }
 
   /** Called after a full inspection. */
-  onInspected(server: ServerConnection): void {
-    if (this.#uninspected?.server === server) this.#clear();
+  onInspected(connection: ConnectionState): void {
+    if (this.#uninspected?.connection === connection) this.#clear();
   }
 
   /** Stops deferring. Returns false if this read must still use the primary. */
@@ -102,7 +102,7 @@ export class DeferredInspection {
   }
 
   /** Terminates the client if its functions appear to have changed settings on a lost connection. */
-  async checkLostState(replacement: ServerConnection): Promise<void> {
+  async checkLostState(replacement: ConnectionState): Promise<void> {
     if (this.#uninspected === undefined || !this.isLost) return;
     try {
       await checkExecutedFunctions(replacement.backend, this.#uninspected.routing);

@@ -4,6 +4,7 @@
  * which follow the client, and for objects that pin the connection.
  */
 
+import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
@@ -11,9 +12,11 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
 import { maySet } from "../../session/protocol/effects.ts";
 import { hasBoundSettingName } from "../../session/statements/bound_settings.ts";
-import { isPermissionDenied, type ServerConnection } from "../../shared_pool/server_connection.ts";
-import type { UserPools } from "../../shared_pool/user_pools.ts";
+import type { ConnectionState } from "../connection_state.ts";
+import { isPermissionDenied } from "../internal_query.ts";
+import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
+import { affectsParsing } from "../settings/local_settings.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
 import {
   customNamesOf,
@@ -22,8 +25,9 @@ import {
   settingsLike,
 } from "../settings/session_settings.ts";
 import { isCacheableSet } from "../settings/set_cache.ts";
+import { inspectClient } from "./full_inspection.ts";
 import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
-import { affectsParsing, preventsParseSharing, type SessionEffect } from "./session_effect.ts";
+import type { SessionEffect } from "./session_effect.ts";
 import {
   customSettingsIn,
   mayUnpin,
@@ -36,7 +40,7 @@ interface Client {
   /** Applied to each connection that the client acquires. */
   settings: SessionSettings;
   pendingInspection: Promise<void> | undefined;
-  readonly deferredInspection?: { onInspected(server: ServerConnection): void } | undefined;
+  readonly deferredInspection?: { onInspected(connection: ConnectionState): void } | undefined;
   trackChanges(node: NodeId): NamedChanges | undefined;
   restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
 }
@@ -44,7 +48,7 @@ interface Client {
 interface TrackerDeps {
   readonly client: Client;
   readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
-  readonly pools: Pick<UserPools, "implicitCode" | "user">;
+  readonly pool: PoolContext;
   /** The settings in the startup packet. */
   readonly startup: SessionSettings;
 }
@@ -62,14 +66,10 @@ class NodeState {
   ranAlone = false;
   /** The client's SQL itself may have changed a setting. */
   setBySql = false;
+  /** The first reason for the inspection. */
+  cause: IsolationCause | undefined;
   /** Assignments since the last inspection. */
   assignments: Assignments | undefined;
-  /**
-   * Whether a statement in this transaction `preventsParseSharing`, and whether it also
-   * `affectsParsing`.
-   */
-  isParseUnshareable = false;
-  parsesDifferently = false;
   pinReason: PinReason | undefined;
   /** A pin reason that lasts until disconnect. */
   permanentPin: PinReason | undefined;
@@ -82,7 +82,7 @@ function hasAllNames(settings: SessionSettings, required: SessionSettings): bool
 
 export class SessionStateTracker {
   /**
-   * Whether any node needs inspection, is pinned or cannot share parses. Cached because every query
+   * Whether any node needs inspection or is pinned. Cached because every query
    * reads it; while false, no per-node state is loaded.
    */
   isDirty = false;
@@ -127,8 +127,8 @@ export class SessionStateTracker {
 
   #updateDirty(): void {
     this.isDirty = false;
-    for (const { needsInspection, isParseUnshareable, pinReason } of this.#nodes.values())
-      this.isDirty ||= needsInspection || isParseUnshareable || pinReason !== undefined;
+    for (const { needsInspection, pinReason } of this.#nodes.values())
+      this.isDirty ||= needsInspection || pinReason !== undefined;
   }
 
   // ---------------------------------------------------------------- accessors
@@ -145,14 +145,10 @@ export class SessionStateTracker {
     return false;
   }
 
-  /** Whether this node may have an untracked setting that affects parsing. */
-  mayParseDifferently(node: NodeId): boolean {
+  /** Whether the node may have changes that the SQL does not name. */
+  hasUnnamedChanges(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
-    if (state === undefined) return false;
-    return (
-      state.parsesDifferently ||
-      (state.needsInspection && (state.hasUnnamed || state.isParseUnshareable))
-    );
+    return state?.needsInspection === true && state.hasUnnamed;
   }
 
   isPinned(node: NodeId): boolean {
@@ -176,11 +172,6 @@ export class SessionStateTracker {
     return state?.pinReason === "only_channels" && !state.needsInspection && !state.permanentPin;
   }
 
-  /** Whether a statement parsed now is valid for other clients. */
-  canShareParse(node: NodeId): boolean {
-    return this.#stateIfDirty(node)?.isParseUnshareable !== true && !this.isPinned(node);
-  }
-
   /** The oldest pin reason. */
   get pinReason(): PinReason | undefined {
     if (!this.isDirty) return undefined;
@@ -196,9 +187,9 @@ export class SessionStateTracker {
     label: NodeStatementLabel,
     sql: string,
     analysis: StatementAnalysis,
-    effect: SessionEffect,
+    { kind: effect, cause }: SessionEffect,
   ): void {
-    const changesState = effect === "text" || effect === "named";
+    const changesState = effect === "text" || effect === "named" || effect === "probe";
     if (label === "Parse" && hasBoundSettingName(analysis)) this.#hasUnboundName = true;
     else if (changesState) this.#recordStateChange(node, sql, analysis);
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
@@ -208,7 +199,6 @@ export class SessionStateTracker {
     if (preparesBySql) this.#hasStatefulPrepare ||= changesState;
     if (label === "Parse" || (preparesBySql && !analysis.multiStatement)) return;
     this.#recordAssignments(node, sql, analysis);
-    if (preventsParseSharing(analysis)) this.#recordUnshareable(node, analysis);
     const executes =
       (this.#hasStatefulParse && analysis.executed.length > 0) ||
       (label === "Execute" && this.#hasStatefulPrepare);
@@ -216,6 +206,7 @@ export class SessionStateTracker {
     if (effect === "nothing" && !executes && !unpins) return;
     const state = this.#stateOf(node);
     this.isDirty = state.needsInspection = true;
+    if (cause !== undefined && !state.hasUnnamed) state.cause = cause;
     if (this.#hasUnboundName && analysis.executed.length > 0)
       state.permanentPin = "computed_setting_name";
     state.setBySql ||= executes || maySet(analysis);
@@ -226,12 +217,6 @@ export class SessionStateTracker {
     state.hasUnnamed ||= !isNamed || executes || (unpins && state.pinReason !== "only_locks");
     state.hasUnnamed ||=
       isPinnedBySettings(state.pinReason) || !this.#recordNamed(node, sql, analysis, unpins);
-  }
-
-  #recordUnshareable(node: NodeId, analysis: StatementAnalysis): void {
-    const state = this.#stateOf(node);
-    this.isDirty = state.isParseUnshareable = true;
-    state.parsesDifferently ||= affectsParsing(analysis);
   }
 
   /** Returns false if the changes cannot be tracked on this connection. */
@@ -299,19 +284,13 @@ export class SessionStateTracker {
     return true;
   }
 
-  /** Like `onIdle`, but does nothing if the node needs inspection. Returns whether all nodes are clean. */
-  clearLocalState(node: NodeId): boolean {
-    if (!this.needsInspection(node)) this.onIdle(node);
-    return !this.isDirty;
-  }
-
   /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
   onIdle(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
     if (state === undefined) return false;
     const { needsInspection } = state;
     state.hasExplicitChange = false;
-    state.needsInspection = state.isParseUnshareable = state.parsesDifferently = false;
+    state.needsInspection = false;
     this.#updateDirty();
     return needsInspection;
   }
@@ -319,14 +298,15 @@ export class SessionStateTracker {
   // ---------------------------------------------------------------- inspection
 
   /** Like `inspect`, but synchronous. Returns false if a query is needed or a pin is involved. */
-  tryInfer(node: NodeId, server: ServerConnection, isPrimary: boolean): boolean {
+  tryInfer(node: NodeId, connection: ConnectionState, isPrimary: boolean): boolean {
     const state = this.#stateOf(node);
     if (state.hasUnnamed || state.needsResetAll || state.pinReason || state.permanentPin)
       return false;
-    const { settings } = server;
-    if (this.#deps.client.pendingInspection !== undefined || !server.inferSettings()) return false;
-    if ((state.ranAlone || isPrimary) && server.settings !== settings)
-      this.#mergeSettings(server.settings, settings, isPrimary);
+    const { settings } = connection;
+    if (this.#deps.client.pendingInspection !== undefined || !connection.inferSettings())
+      return false;
+    if ((state.ranAlone || isPrimary) && connection.settings !== settings)
+      this.#mergeSettings(connection.settings, settings, isPrimary);
     state.ranAlone = state.setBySql = false;
     state.assignments = undefined;
     return true;
@@ -337,28 +317,28 @@ export class SessionStateTracker {
    * that may have changed settings is terminated. If only its current role lacks the privilege, it
    * is pinned to the primary instead.
    */
-  inspect(node: NodeId, server: ServerConnection, isPrimary: boolean): Promise<void> {
+  inspect(node: NodeId, connection: ConnectionState, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#deps;
     const state = this.#stateOf(node);
-    const { ranAlone, setBySql, hasUnnamed, assignments } = state;
+    const { ranAlone, setBySql, hasUnnamed, assignments, cause } = state;
     state.ranAlone = state.setBySql = state.hasUnnamed = false;
-    state.assignments = undefined;
-    const changes = hasUnnamed ? undefined : server.changes;
-    server.changes = undefined;
+    state.assignments = state.cause = undefined;
+    const changes = hasUnnamed ? undefined : connection.changes;
+    connection.changes = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have
     // failed.
     const isAuthoritative = ranAlone || isPrimary;
-    const mayHaveSet = setBySql || server.hasParameterDrift;
+    const mayHaveSet = setBySql || connection.hasParameterDrift;
     const inspect = async () => {
-      const { settings } = server;
+      const { settings } = connection;
       try {
-        const tracked = changes && (await this.#inspectNamed(node, server, changes));
+        const tracked = changes && (await this.#inspectNamed(node, connection, changes));
         const sessionState =
-          tracked ?? (await this.#queryState(node, server, isPrimary, assignments));
+          tracked ?? (await this.#queryState(node, connection, isPrimary, assignments, cause));
         if (isAuthoritative && sessionState.settings !== settings)
           this.#mergeSettings(sessionState.settings, settings, isPrimary);
         this.#setPinReason(node, sessionState.pinReason);
-        if (tracked === undefined) client.deferredInspection?.onInspected(server);
+        if (tracked === undefined) client.deferredInspection?.onInspected(connection);
       } catch (error) {
         if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, "unreadable_settings");
         else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
@@ -375,8 +355,8 @@ export class SessionStateTracker {
     return inspection;
   }
 
-  async #inspectNamed(node: NodeId, server: ServerConnection, changes: NamedChanges) {
-    const after = await server.inspectNamed(changes);
+  async #inspectNamed(node: NodeId, connection: ConnectionState, changes: NamedChanges) {
+    const after = await connection.inspectNamed(changes);
     if (after === undefined) return undefined;
     let pinReason = this.#nodes.get(node)?.pinReason;
     if (changes.checksLocks && pinReason === "only_locks") pinReason = undefined;
@@ -387,41 +367,18 @@ export class SessionStateTracker {
     };
   }
 
-  /** Also refreshes the function cache. Only the primary is sure to have the latest views. */
-  async #queryState(
+  #queryState(
     node: NodeId,
-    server: ServerConnection,
+    connection: ConnectionState,
     isPrimary: boolean,
     assignments: Assignments | undefined,
+    cause: IsolationCause | undefined,
   ): Promise<SessionState> {
+    const { pool, startup } = this.#deps;
     this.#stateOf(node).needsResetAll = true;
-    const { pools, startup } = this.#deps;
-    const { implicitCode, user } = pools;
-    const cache = implicitCode.functionsOn(node);
+    pool.isolation.record("inspection", cause);
     const own = new Set([...customNamesOf(startup.values), ...(this.#customSettings ?? [])]);
-    const initial = customNamesOf(server.settings.values);
-    const query = (hidden: boolean, functions: boolean) => {
-      const suspected = [...new Set([...initial, ...cache.settings])].filter(
-        (name) => !own.has(name),
-      );
-      return server.inspect({ own: [...own], suspected, hidden, functions }, user, assignments);
-    };
-    const { generation } = implicitCode;
-    const { settings, needsVersion, generation: ofFunctions } = cache;
-    const checksViews = isPrimary && !implicitCode.isKnown;
-    const sessionState = await query(checksViews, needsVersion);
-    if (checksViews) implicitCode.markChecked(generation);
-    implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
-    if (needsVersion) {
-      if (isPrimary && cache.isExternalChange(sessionState.functionsVersion))
-        implicitCode.onExternalDdl?.();
-      await cache.updateVersion(sessionState.functionsVersion, ofFunctions, server);
-      implicitCode.summaries.update(cache, isPrimary);
-    }
-    await cache.loadEffects(server);
-    return cache.settings.every((name) => settings.includes(name))
-      ? sessionState
-      : query(false, false);
+    return inspectClient(connection, pool, { own, assignments, isPrimary });
   }
 
   /** `initial`: the connection's settings when it was acquired. */

@@ -9,21 +9,34 @@ import { identifierList, identifierListSettings } from "../../../core/sql/analys
 import { type SettingChange, settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import type { Restoration } from "../../session/handler/ports.ts";
-import type { LoginResult } from "../../shared_pool/user_pools.ts";
-import { AUTHORIZATION, ISOLATION, isRoleSetting, literal, ROLE } from "./session_settings.ts";
+import type { ReportedParameters } from "./reported_parameters.ts";
+import {
+  AUTHORIZATION,
+  ISOLATION,
+  isRoleSetting,
+  literal,
+  ROLE,
+  type SessionSettings,
+} from "./session_settings.ts";
 
-type Login = Pick<LoginResult, "settings" | "privileged" | "reported">;
+/** A client's state after its login. */
+export type StartupState = {
+  readonly settings: SessionSettings;
+  /** Settings that require privileges. */
+  readonly privileged: readonly string[];
+  readonly reported: ReportedParameters;
+};
 
 /** Driver pools send the same reset for each request, and their clients share a login result. */
 const cache = new WeakMap<
-  Login,
+  StartupState,
   { analysis: StatementAnalysis; restoration: Restoration | undefined }
 >();
 
 /** Undefined if the statement resets no startup parameter. */
 export function restorationAfter(
   analysis: StatementAnalysis,
-  login: Login,
+  login: StartupState,
 ): Restoration | undefined {
   if (!analysis.settingChanges.some(({ to }) => to === "reset")) return undefined;
   const last = cache.get(login);
@@ -35,7 +48,7 @@ export function restorationAfter(
 
 function decideRestoration(
   { multiStatement, onlySettings, settingChanges }: StatementAnalysis,
-  { settings, privileged, reported }: Login,
+  { settings, privileged, reported }: StartupState,
 ): Restoration | undefined {
   // Other multi-statement queries may roll the RESET back or wait for COPY data.
   if (multiStatement && !onlySettings) return undefined;

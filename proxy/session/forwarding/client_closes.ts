@@ -51,8 +51,8 @@ export function handleClose(
   if (!followsCloses && !nodes.mayFollow(links, main, "nothing")) return session.waitDrained();
   if (main === nodes.primaryLink && bytes.length > end) pipelineAfterClose(session);
   // A WITH HOLD cursor may be what pins the connection.
-  if (kind === "P" && portal === undefined && ports.leases?.stateLevel === "state")
-    ports.leases.ranUnknown(main.id);
+  if (kind === "P" && portal === undefined && ports.leases?.state.stateLevel === "state")
+    ports.leases.state.ranUnknown(main.id);
   segment.join(links);
   observe(session, links, "C message");
   responses.expect("Close", main, links, extended.names.close(kind, name, segment.number));

@@ -123,7 +123,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       options.fence &&
       new FencedReads(options.fence, this, this.#extended.internalQueries, this.#waiting);
     router.requests = this;
-    router.catalog.leases = ports.leases;
+    router.catalog.pooledState = ports.leases?.state;
     router.statements.locator = this.#extended.locations;
   }
 
@@ -411,7 +411,12 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     const sql = streamed.scan(bytes, isLast);
     // As for a Parse, only the names of settings are recorded. The execution is recorded separately.
     if (sql !== undefined)
-      this.ports.leases?.recordStatement(this.primaryLink.id, "Parse", sql, streamed.analysis);
+      this.ports.leases?.state.recordStatement(
+        this.primaryLink.id,
+        "Parse",
+        sql,
+        streamed.analysis,
+      );
   }
 
   // ---------------------------------------------------------------- the client's messages

@@ -101,7 +101,7 @@ export class InternalQueries {
       const link = mayTakeStaleSnapshot(router) ? undefined : reader;
       return this.#lookup(link ?? primaryLink, lookups, protocol, true);
     }
-    const link = ports.leases?.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
+    const link = ports.leases?.state.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
     return this.#lookup(link, isolation, protocol, false);
   }
 

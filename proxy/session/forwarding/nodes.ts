@@ -11,7 +11,7 @@ import type { Responses } from "./responses.ts";
 
 interface Leases {
   acquire(links: readonly NodeLink[]): boolean;
-  awaitsInspection(node: NodeId): boolean;
+  readonly state: { awaitsInspection(node: NodeId): boolean };
 }
 
 interface Ports {
@@ -149,7 +149,7 @@ export class SessionNodes {
   /** Whether the session must stay on its primary until the settings there are inspected. */
   get awaitsInspection(): boolean {
     const { id, lost } = this.primaryLink;
-    return !lost && this.#ports.leases?.awaitsInspection(id) === true;
+    return !lost && this.#ports.leases?.state.awaitsInspection(id) === true;
   }
 
   /**

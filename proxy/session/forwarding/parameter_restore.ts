@@ -24,7 +24,7 @@ export function restoreParameters(
   ending: Ending,
 ): void {
   if (analysis.settingChanges.length === 0) return;
-  const restoration = ports.leases?.restorationAfter(analysis);
+  const restoration = ports.leases?.state.restorationAfter(analysis);
   if (restoration === undefined) return;
   const { onPrimary, onStandbys, reports } = restoration;
   const restore = new ParameterRestore(reports);
@@ -58,7 +58,7 @@ export function handleParameterStatus(
   const subjects = [queue.at(0)?.subject, queue.at(1)?.subject];
   const restore = subjects.find((subject) => subject instanceof ParameterRestore);
   if (restore === undefined) return "passed";
-  const report = restore.reportFor(name, frame, ports.leases?.parameterStatusOf(id, name));
+  const report = restore.reportFor(name, frame, ports.leases?.state.parameterStatusOf(id, name));
   if (report === undefined) return "hidden";
   responses.sendAsync(report);
   return "replaced";

@@ -18,7 +18,7 @@ export function isDeferrableSet(session: SessionContext, analysis: StatementAnal
   if (analysis.statement.kind !== "set" || !setsSessionScope(analysis)) return false;
   const { ports, primaryLink, responses, segment, transaction } = session;
   if (!responses.empty || segment.isOpen || transaction.isOpen || primaryLink.lost) return false;
-  return ports.leases?.canDeferSettings === true;
+  return ports.leases?.state.canDeferSettings === true;
 }
 
 /**
@@ -62,7 +62,7 @@ export function applyCachedSet(
 ): Uint8Array | undefined {
   const { effects, nodes, nodeTransactions, ports, primaryLink, responses, router } = session;
   // Backpressure works only on responses from a server.
-  const reports = responses.clientFull ? undefined : ports.leases?.applyCachedSet?.(sql);
+  const reports = responses.clientFull ? undefined : ports.leases?.state.applyCachedSet?.(sql);
   if (reports === undefined) return undefined;
   router.onSent(analysis);
   for (const frame of reports) effects.parameterStatus(primaryLink, frame);

@@ -91,7 +91,7 @@ export class SimpleQueries {
     const { ports, router } = this.#session;
     const { statements } = this.#extended.names;
     const hasNames = statements.hasNamed || router.session.tracedTables.size > 0;
-    return !(discardsAll(statement) && hasNames) && ports.leases?.isInLoginState === true;
+    return !(discardsAll(statement) && hasNames) && ports.leases?.state.isInLoginState === true;
   }
 
   /** A server runs the first such reset, which may change the role of a user who has `ALTER ROLE … SET role`. */
@@ -337,7 +337,7 @@ export class SimpleQueries {
     if (!nodes.mayFollow([link], link)) return session.waitDrained();
     if (cache?.maySend(undefined) === false) return false;
     cache?.onFunctionCall();
-    ports.leases?.ranUnknown(link.id);
+    ports.leases?.state.ranUnknown(link.id);
     responses.expect("FunctionCall", link, [], undefined);
     session.out.forward(link, at, end);
     return true;

@@ -35,7 +35,7 @@ export function sendUnknown(
   if (cache?.maySend(undefined) === false || !sendUnknownTo(session, link, kind, at, end))
     return false;
   segment.onExecuteUnknown();
-  ports.leases?.ranUnknown(link.id);
+  ports.leases?.state.ranUnknown(link.id);
   cache?.onFunctionCall();
   return true;
 }

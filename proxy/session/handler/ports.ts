@@ -93,6 +93,7 @@ export type RepeatedRoute = {
 
 /** A session's connections in a shared pool. */
 export interface PooledConnections {
+  readonly state: PooledState;
   /**
    * Acquires connections to all these nodes. On false, the session waits for
    * `Session.nodesChanged`.
@@ -105,6 +106,38 @@ export interface PooledConnections {
    * responses must complete first.
    */
   beforeCurrval(): "wait" | undefined;
+  /** Discards the client's currval() and lastval() state. */
+  discardSequenceValues?(): void;
+  /** Whether the statement runs only on a connection that the client keeps until it disconnects. */
+  isDedicated?(analysis: StatementAnalysis): boolean;
+  /** Whether the session has no connection to this node, and waits for none. */
+  isFree(node: NodeId): boolean;
+  /** Whether a transaction can begin before the session has a connection to this node. */
+  canDeferBegin(node: NodeId): boolean;
+  /**
+   * Inspects settings and releases idle connections, even though a message is waiting. Requires
+   * that no response is pending.
+   */
+  inspectNow(): void;
+  /** Delivers a synthetic response as if this node had sent it. */
+  deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
+  /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
+  readonly rejectsBlocks: boolean;
+  /** Terminates the session because a request left a transaction block open. */
+  rejectBlock(): void;
+}
+
+/** The state that follows a client from one pooled connection to the next. */
+export interface PooledState {
+  /** Called before a statement is sent to a node, also by `StatementEvents.sent`. */
+  recordStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): void;
+  /** Whether views or policies may change session state, so that every read must be recorded. */
+  readonly implicitCode: { readonly readsChangeState: boolean };
   /**
    * Whether the client holds no connection, has its login settings, and has no plans that depend on
    * settings.
@@ -119,44 +152,14 @@ export interface PooledConnections {
   applyCachedSet?(sql: string): readonly Uint8Array[] | undefined;
   /** False if the client is known to have no temporary objects now. */
   readonly mayHaveTemporaries?: boolean;
-  /** Discards the client's currval() and lastval() state. */
-  discardSequenceValues?(): void;
-  /** Whether the statement runs only on a connection that the client keeps until it disconnects. */
-  isDedicated?(analysis: StatementAnalysis): boolean;
-  /** Whether the session has no connection to this node, and waits for none. */
-  isFree(node: NodeId): boolean;
-  /** Whether a transaction can begin before the session has a connection to this node. */
-  canDeferBegin(node: NodeId): boolean;
   /** Whether the connection to this node may have settings that pgpool has not read back. */
   awaitsInspection(node: NodeId): boolean;
-  /**
-   * Inspects settings and releases idle connections, even though a message is waiting. Requires
-   * that no response is pending.
-   */
-  inspectNow(): void;
-  /** Delivers a synthetic response as if this node had sent it. */
-  deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
-  /** Called before a statement is sent to a node, also by `StatementEvents.sent`. */
-  recordStatement(
-    node: NodeId,
-    label: NodeStatementLabel,
-    sql: string,
-    analysis: StatementAnalysis,
-  ): void;
-  /** Whether views or policies may change settings, so that every read must be recorded. */
-  readonly hiddenCode: { readonly readsChangeState: boolean };
   /** The client calls a function by its OID, or executes or closes a portal that pgpool does not know. */
   ranUnknown(node: NodeId): void;
   /** The session state on these connections. Undefined if only the session tracks it. */
   readonly stateLevel: SessionStateLevel | undefined;
   /** Whether the client has set its default isolation level, which standbys may not have. */
   readonly setsIsolation: boolean;
-  /** Whether its role or database has the default SERIALIZABLE, with which standbys refuse reads. */
-  readonly startsSerializable?: boolean;
-  /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
-  readonly rejectsBlocks: boolean;
-  /** Terminates the session because a request left a transaction block open. */
-  rejectBlock(): void;
   /** Undefined if the statement resets none of the client's startup parameters. */
   restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
   /** The last ParameterStatus message of this name on the connection to this node. */

@@ -4,19 +4,22 @@
  * transaction is active.
  */
 import { BackendRefused } from "../../../core/auth/client.ts";
+import type { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { PlanScope } from "../../client_state/code/plan_scope.ts";
-import { RESERVATION_MS } from "../../client_state/sequences/currval_usage.ts";
-import {
-  type PipelinedSetup,
-  withFirstRequestEnded,
-} from "../../client_state/settings/pipelined_setup.ts";
-import type { ReportedParameters } from "../../client_state/settings/reported_parameters.ts";
-import { hasTenant, type SessionSettings } from "../../client_state/settings/session_settings.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
+import type { ClientHost, ClientLease, ClientState } from "../../client_state/client_state.ts";
+import { ConnectionSetup } from "../../client_state/connection_setup.ts";
+import type { ConnectionState } from "../../client_state/connection_state.ts";
+import type { PipelinedSetup } from "../../client_state/settings/pipelined_setup.ts";
+import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
+import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { cancelled } from "../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../transport/conn.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import type { Borrower, ServerPool } from "../server_pool.ts";
+import { Affinity } from "./affinity.ts";
 
 /** See `Listener`. */
 interface LeaseListener {
@@ -25,37 +28,24 @@ interface LeaseListener {
   restore(server: ServerConnection): Promise<void>;
 }
 
-/** See `DeferredInspection`. */
-interface LostStateCheck {
-  readonly isLost: boolean;
-  checkLostState(replacement: ServerConnection): Promise<void>;
-}
-
-/** Measures the time that a statement waits for a connection. */
-export interface WaitTimer {
-  beginWait(): void;
-  endWait(): void;
+/** The client that owns the leases. */
+export interface LeaseHost extends ClientHost {
+  readonly conn: { readonly buffered: number };
+  /** Measures the time that a statement waits for a connection. */
+  readonly tracker?: { beginWait(): void; endWait(): void } | undefined;
+  readonly meter?: { recordAssignment(): void } | undefined;
+  readonly awaitsDrain?: boolean;
+  /** A statement could not acquire a connection although the server is up. */
+  failed(error: PgpoolError): void;
 }
 
 export interface LeaseOwner {
-  readonly meter?: { recordAssignment(): void } | undefined;
-  readonly waitTimer?: WaitTimer | undefined;
-  readonly settings: SessionSettings;
-  /** The running query for the client's session settings, if any. */
-  readonly pendingInspection: Promise<void> | undefined;
+  readonly host: LeaseHost;
+  readonly state: ClientState;
   readonly awaitedPool: ServerPool | undefined;
-  readonly awaitsDrain?: boolean;
-  readonly hasSentTerminate: boolean;
-  readonly planScope: PlanScope;
-  readonly listener?: LeaseListener | undefined;
-  readonly deferredInspection?: LostStateCheck | undefined;
-  isPinned?(node: NodeId): boolean;
+  readonly listener: LeaseListener | undefined;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
-  /**
-   * Whether `onAcquired` must send these parameters to the client before it uses the connection.
-   */
-  hasUnreportedParameters(lease: Lease, reported: ReportedParameters): boolean;
   /** The awaited connection is ready. */
   onAcquired(lease: Lease): void;
   /** Acquiring the connection failed. */
@@ -74,64 +64,39 @@ type LeaseState =
   /** Inspecting and removing session state, usually before release. */
   | "cleaning";
 
-/** Keeps a client's connection between an INSERT and the expected currval() or lastval(). */
-type Reservation = {
-  /** Undefined while the client uses the connection. */
-  server: ServerConnection | undefined;
-  /** Later requests wait their turn, so that a series of INSERTs cannot starve other clients. */
-  deadline: number | undefined;
-};
-
 const noPeer = { kind: "unix" } as const;
-const noDiscards: readonly string[] = [];
-const FLUSH = 0x48;
-/** Generates acquire ids. */
-let acquireCount = 0;
 
-export class Lease implements Conn, Borrower, ConnHandler {
+export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   /** The currently acquired connection, if any. */
   server: ServerConnection | undefined;
-  readonly #pool: ServerPool;
+  readonly pool: ServerPool;
   readonly #owner: LeaseOwner;
   handler: ConnHandler = noopHandler;
   position = 0;
   readonly node: NodeId;
   #state: LeaseState = "idle";
-  /** Set until the first request on this connection completes. */
-  #setup: PipelinedSetup | undefined;
-  /**
-   * Whether the client sent a cancel request since the setup was created. `ignored`: one that hits the
-   * setup is ignored.
-   */
-  #cancel: "none" | "sent" | "ignored" = "none";
-  /** The last connection's parameters when it was acquired. */
-  #reported: ReportedParameters | undefined;
+  readonly setup: ConnectionSetup;
+  readonly affinity: Affinity;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
   /** Not a `LeaseState`: configuring and cleaning continue after the lease is closed. */
   #closed = false;
-  /** When the lost connection was opened, as a `performance.now()` timestamp. */
-  lostOpenedAt = 0;
-  lostProcessId = 0;
-  /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
-  #usesCurrval = false;
-  /** Applies to the last connection, since another client last used it. */
-  #mayHaveCalledNextval = false;
-  /** The target of the last INSERT, until currval() or lastval() follows. */
-  #insertTable: string | undefined;
-  #reservation: Reservation | undefined;
-  /** Tables for which other clients need a reservation, but this client let one expire. */
-  #expiredTables: Set<string> | undefined;
-  /** The `acquireId` of the client's last connection. */
-  #acquireId = 0;
+  /** The connection that the server closed, if any. */
+  lost: { readonly openedAt: number; readonly processId: number } | undefined;
   readonly peer = noPeer;
   readonly tls = undefined;
 
   constructor(node: NodeId, pool: ServerPool, owner: LeaseOwner) {
     this.node = node;
-    this.#pool = pool;
+    this.pool = pool;
     this.#owner = owner;
+    this.setup = new ConnectionSetup(owner.state, node, pool);
+    this.affinity = new Affinity(pool, this.setup.sequences);
+  }
+
+  get connection(): ConnectionState | undefined {
+    return this.server?.state;
   }
 
   get closed(): boolean {
@@ -139,7 +104,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   get waitsFor(): ServerPool | undefined {
-    return this.#state === "waiting" ? this.#pool : undefined;
+    return this.#state === "waiting" ? this.pool : undefined;
   }
 
   /** Whether internal queries are using the connection. */
@@ -160,109 +125,19 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.#state = "idle";
   }
 
+  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis): void {
+    if (isBegin(analysis.statement) || analysis.multiStatement) this.setup.onBegin();
+    if (label !== "Parse") this.affinity.record(analysis, this.server);
+  }
+
+  // ---------------------------------------------------------------- acquire
+
   get settings(): SessionSettings {
-    return this.#owner.settings;
+    return this.#owner.state.settings;
   }
 
   get preferredAcquireId(): number | undefined {
-    return this.#usesCurrval || this.#owner.planScope === "client" ? this.#acquireId : undefined;
-  }
-
-  /** Treats the next connection as used by another client. */
-  clearAffinity(): void {
-    this.#acquireId = -1;
-  }
-
-  /** Called for a statement that may advance a sequence. */
-  onNextval(): void {
-    if (this.server === undefined) return;
-    this.#mayHaveCalledNextval = this.server.mayHaveSequenceState = true;
-  }
-
-  onInsert(table: string): void {
-    this.#insertTable = table;
-    if (!this.#usesCurrval && this.#expiredTables?.has(table)) return;
-    if (this.#pool.currvalUsage.isExpectedAfter(table))
-      this.#reservation ??= { server: undefined, deadline: undefined };
-  }
-
-  /** Called when currval() or lastval() is sent for execution. */
-  onCurrval(): void {
-    // In a transaction block it is too late to discard, but later calls can be protected.
-    if (this.hasForeignSequenceState)
-      this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.now);
-    this.#insertTable = undefined;
-    this.#endReservation();
-  }
-
-  #endReservation(): void {
-    const server = this.#reservation?.server;
-    this.#reservation = undefined;
-    if (server !== undefined && this.#pool.unreserve(server)) this.#pool.release(server);
-  }
-
-  #expireReservation(): void {
-    const table = this.#insertTable;
-    if (table !== undefined) {
-      const { currvalUsage } = this.#pool;
-      currvalUsage.onReservationExpired(table);
-      if (currvalUsage.isExpectedAfter(table)) {
-        this.#expiredTables ??= new Set();
-        this.#expiredTables.add(table);
-      }
-    }
-    this.#endReservation();
-  }
-
-  #reserve(reservation: Reservation, server: ServerConnection): void {
-    reservation.server = server;
-    reservation.deadline ??= this.#pool.now + RESERVATION_MS;
-    this.#pool.reserve(server, () => this.#expireReservation());
-  }
-
-  #acquireReserved(): ServerConnection | undefined {
-    const reservation = this.#reservation;
-    if (reservation?.server === undefined) return undefined;
-    const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
-    const mayUse = this.#pool.now < deadline && server.canApply(this.settings);
-    if (mayUse && this.#pool.unreserve(server)) {
-      reservation.server = undefined;
-      return server;
-    }
-    this.#expireReservation();
-    return undefined;
-  }
-
-  /**
-   * Called for currval() or lastval(). An already acquired connection may hold the client's
-   * sequence state, which must not be discarded. If the client called no nextval() on its last
-   * connection, the state there is another client's.
-   */
-  beforeCurrval(): void {
-    if (this.server !== undefined) return;
-    this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.now);
-    if (this.#reservation !== undefined) this.#reservation.deadline = undefined;
-    if (this.#usesCurrval) return;
-    this.#usesCurrval = true;
-    if (!this.#mayHaveCalledNextval) this.clearAffinity();
-  }
-
-  /**
-   * Whether the connection may hold other clients' sequence state, and this client's SQL created
-   * none.
-   */
-  get hasForeignSequenceState(): boolean {
-    return this.server !== undefined && !this.#usesCurrval && !this.#mayHaveCalledNextval;
-  }
-
-  /** The newest connection that the client could acquire now. */
-  get newest(): object {
-    return this.#pool.newest ?? this;
-  }
-
-  /** The connection that a statement would use now. */
-  get next(): ServerConnection | undefined {
-    return this.server ?? this.#reservation?.server ?? this.#pool.peek(this);
+    return this.setup.prefersLastConnection ? this.affinity.acquireId : undefined;
   }
 
   /** The pool for which the client waits, which may be that of another server. */
@@ -271,11 +146,11 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   get awaitsDrain(): boolean {
-    return this.#owner.awaitsDrain === true;
+    return this.#owner.host.awaitsDrain === true;
   }
 
   get isPinned(): boolean {
-    return this.#owner.isPinned?.(this.node) === true;
+    return this.#owner.state.isPinned(this.node);
   }
 
   get holdsOther(): boolean {
@@ -290,20 +165,20 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   #request(): void {
-    const server = this.#acquireReserved() ?? this.#pool.tryAcquire(this);
+    const server = this.affinity.takeReserved(this.settings) ?? this.pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);
       return;
     }
     this.#state = "waiting";
-    this.#owner.waitTimer?.beginWait();
-    this.#pool.wait(this);
+    this.#owner.host.tracker?.beginWait();
+    this.pool.wait(this);
   }
 
   cancelWait(): void {
     if (this.#state !== "waiting") return;
     this.#endWait();
-    this.#pool.cancelWait(this);
+    this.pool.cancelWait(this);
   }
 
   onGranted(server: ServerConnection): void {
@@ -319,28 +194,16 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   #endWait(): void {
     this.#state = "idle";
-    this.#owner.waitTimer?.endWait();
+    this.#owner.host.tracker?.endWait();
   }
 
   #prepare(server: ServerConnection): void {
     this.server = server;
-    const { settings, pendingInspection } = this.#owner;
-    const isShared = server.acquireId !== this.#acquireId;
-    const discards = this.#takeDiscards(server, isShared);
-    if (isShared) this.#mayHaveCalledNextval = false;
-    this.#acquireId = server.acquireId = ++acquireCount;
-    this.#owner.meter?.recordAssignment();
-    if (server.needsCheck) void this.#beginChecked(server, discards);
-    else if (this.hasSharedChannels || this.#owner.deferredInspection?.isLost === true)
-      this.#beginAfter(server, this.#applySettings(server, discards));
-    else if (
-      pendingInspection !== undefined ||
-      server.settings.key !== settings.key ||
-      discards.length > 0
-    )
-      this.#beginChanged(server, discards);
-    else if (this.#hasNewReports(server)) this.#beginAfter(server, this.#applySettings(server, []));
-    else this.#begin(server);
+    this.setup.plan(server.state, this.affinity.onAcquire(server));
+    this.#owner.host.meter?.recordAssignment();
+    if (server.needsCheck) void this.#beginChecked(server);
+    else if (!this.hasSharedChannels && this.setup.start(server.state)) this.#begin(server);
+    else this.#beginAfter(server, this.#runSetup(server));
   }
 
   /** Whether the next connection must take over channels from the shared LISTEN connection. */
@@ -350,52 +213,15 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
-  async #beginChecked(server: ServerConnection, discards: readonly string[]): Promise<void> {
+  async #beginChecked(server: ServerConnection): Promise<void> {
     this.#state = "configuring";
-    if (await this.#pool.check(server)) {
-      this.#beginAfter(server, this.#applySettings(server, discards));
+    if (await this.pool.check(server)) {
+      this.#beginAfter(server, this.#runSetup(server));
       return;
     }
     this.#state = "idle";
     this.server = undefined;
     if (!this.#closed && this.acquire()) this.#owner.onAcquired(this);
-  }
-
-  /** A server reports a new default only once, to whichever client has the connection then. */
-  #hasNewReports({ reported }: ServerConnection): boolean {
-    if (reported === this.#reported) return false;
-    this.#reported = reported;
-    return this.#owner.hasUnreportedParameters(this, reported);
-  }
-
-  /** Statements that clear other clients' state. The caller must run them. */
-  #takeDiscards(server: ServerConnection, isShared: boolean): readonly string[] {
-    const { settings, pendingInspection, planScope } = this.#owner;
-    const key = pendingInspection === undefined ? settings.key : undefined;
-    if (hasTenant(settings)) server.planOrigin.onTenant();
-    const discards = server.planOrigin.onAcquire(planScope, key, isShared)
-      ? ["DISCARD PLANS"]
-      : noDiscards;
-    // A client's first lastval() may follow an INSERT that advanced no sequence.
-    const discardsSequences =
-      this.#usesCurrval || (server.mayHaveSequenceState && this.#pool.currvalUsage.isActive);
-    if (!discardsSequences || !isShared) return discards;
-    server.mayHaveSequenceState = false;
-    return ["DISCARD SEQUENCES", ...discards];
-  }
-
-  #beginChanged(server: ServerConnection, discards: readonly string[]): void {
-    const { settings, pendingInspection } = this.#owner;
-    const setup =
-      pendingInspection === undefined ? server.beginSetup(settings, discards) : undefined;
-    if (setup === undefined || this.#hasNewReports(server)) {
-      if (setup !== undefined) server.endSetup(setup);
-      this.#beginAfter(server, this.#applySettings(server, discards));
-      return;
-    }
-    this.#setup = setup;
-    this.#cancel = "none";
-    this.#begin(server);
   }
 
   /** Blocks the client until the internal `work` completes. */
@@ -419,8 +245,8 @@ export class Lease implements Conn, Borrower, ConnHandler {
         this.#state = "idle";
         this.server = undefined;
         this.#onSetupIncomplete(server);
-        if (error instanceof BackendRefused && !server.isOutdated) this.#pool.release(server);
-        else this.#pool.drop(server);
+        if (error instanceof BackendRefused && !server.isOutdated) this.pool.release(server);
+        else this.pool.drop(server);
         if (!this.#closed) this.#owner.refused(this, error);
       },
     );
@@ -428,20 +254,14 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** The session ended during internal work. Requests sent before Terminate must still run. */
   #finishAfterClose(server: ServerConnection): void {
-    if (this.hasUnsent && this.#owner.hasSentTerminate) {
+    if (this.hasUnsent && this.#owner.host.session.hasSentTerminate) {
       this.#begin(server);
       this.end();
     } else this.release();
   }
 
-  /** Runs `first`, and applies the client's settings when they are known, then its channels. */
-  async #applySettings(server: ServerConnection, first: readonly string[]): Promise<void> {
-    if (first.length > 0) await server.run(first);
-    while (this.#owner.pendingInspection !== undefined) await this.#owner.pendingInspection;
-    const { settings } = this.#owner;
-    if (server.settings.key !== settings.key) await server.clearShortTimeout();
-    await server.applySettings(settings);
-    await this.#owner.deferredInspection?.checkLostState(server);
+  async #runSetup(server: ServerConnection): Promise<void> {
+    await this.setup.run(server.state);
     if (this.hasSharedChannels && !this.#closed) await this.#owner.listener?.restore(server);
   }
 
@@ -455,7 +275,7 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.#unsent = undefined;
     if (unsent !== undefined) for (const bytes of unsent) this.send(bytes);
     if (unsolicited !== undefined) for (const bytes of unsolicited) this.handler.onData(bytes);
-    if (backend.closed) this.#onLost(undefined);
+    if (backend.closed) this.onClose(undefined);
   }
 
   /** Returns the connection to the client after internal queries. See `Backend.unsolicited`. */
@@ -468,14 +288,9 @@ export class Lease implements Conn, Borrower, ConnHandler {
     return !this.#closed && this.server === undefined && this.#state !== "waiting";
   }
 
-  /** Whether any client's connection to the server is open. */
-  get isServed(): boolean {
-    return this.#pool.isServed;
-  }
-
   /** Whether the client has a connection while others wait for one. */
   get isAwaited(): boolean {
-    return this.server !== undefined && this.#pool.waitingCount > 0;
+    return this.server !== undefined && this.pool.waitingCount > 0;
   }
 
   /** Whether the session has sent something that no server has received yet. */
@@ -483,13 +298,13 @@ export class Lease implements Conn, Borrower, ConnHandler {
     return this.#unsent !== undefined;
   }
 
+  // ---------------------------------------------------------------- release
+
   /** Returns the connection to the pool. What the session has sent meanwhile goes to the next one. */
   release(): void {
     const server = this.#detachServer();
-    if (server !== undefined) {
-      if (this.#reservation === undefined || this.#closed) this.#pool.release(server);
-      else this.#reserve(this.#reservation, server);
-    }
+    if (server !== undefined && (this.#closed || !this.affinity.tryReserve(server)))
+      this.pool.release(server);
     if (this.hasUnsent && !this.#closed) this.acquire();
   }
 
@@ -501,40 +316,36 @@ export class Lease implements Conn, Borrower, ConnHandler {
 
   /** Whether a pipelined setup is still pending. */
   get awaitsFirstResponse(): boolean {
-    return this.#setup !== undefined;
+    return this.setup.pipelined !== undefined;
   }
 
   /** Detaches and returns the connection. */
   #detachServer(): ServerConnection | undefined {
     const { server } = this;
     this.server = undefined;
-    if (this.#setup === undefined) return server;
-    server?.endSetup(this.#setup);
-    this.#setup = undefined;
+    if (this.setup.pipelined === undefined || server === undefined) return server;
+    this.setup.endPipelined(server.state);
     this.#onSetupIncomplete(server);
     return server;
   }
 
-  /** The discards may not have run. */
-  #onSetupIncomplete(server: ServerConnection | undefined): void {
-    this.clearAffinity();
-    if (server === undefined) return;
-    server.mayHaveSequenceState = true;
-    server.planOrigin.invalidate();
+  #onSetupIncomplete({ state }: ServerConnection): void {
+    this.affinity.clear();
+    this.setup.onIncomplete(state);
   }
 
   // ---------------------------------------------------------------- from the server
 
   onData(chunk: Uint8Array): void {
-    if (this.#setup === undefined) this.#forward(chunk);
-    else this.#readAfterSetup(this.#setup, this.server as ServerConnection, chunk);
+    const { pipelined } = this.setup;
+    if (pipelined === undefined) this.#forward(chunk);
+    else this.#readAfterSetup(pipelined, this.server as ServerConnection, chunk);
   }
 
   #readAfterSetup(setup: PipelinedSetup, server: ServerConnection, chunk: Uint8Array): void {
     const responses = setup.read(chunk);
     if (setup.isFinished) {
-      this.#setup = undefined;
-      server.endSetup(setup);
+      this.setup.endPipelined(server.state);
       if (setup.state !== "done") {
         this.#retry(setup, server);
         return;
@@ -552,41 +363,19 @@ export class Lease implements Conn, Borrower, ConnHandler {
    * The setup failed, so the server skipped the client's messages. Applies the settings separately
    * and resends them.
    */
-  #retry({ discards, skipped, state }: PipelinedSetup, server: ServerConnection): void {
+  #retry({ skipped }: PipelinedSetup, server: ServerConnection): void {
     this.#unsent = skipped;
-    const rollback = state === "failed_in_transaction" ? ["ROLLBACK"] : [];
-    const applied = this.#applySettings(server, [...rollback, ...discards]);
-    const work = applied.then(() => this.#skipIfCancelled(server));
+    const work = this.#runSetup(server).then(() =>
+      this.setup.skipIfCancelled(server.state, skipped),
+    );
     this.#beginAfter(server, work, (isSkipped) => {
       if (isSkipped) this.#forward(cancelled);
       this.onDrain();
     });
   }
 
-  /**
-   * A cancel request that hit the setup must cancel the client's request. Returns whether the
-   * server will skip it.
-   */
-  async #skipIfCancelled(server: ServerConnection): Promise<boolean> {
-    const rest = this.#cancel === "sent" ? withFirstRequestEnded(this.#unsent ?? []) : undefined;
-    if (rest === undefined) return false;
-    this.#unsent = rest;
-    await server.skipUntilSync();
-    return true;
-  }
-
-  /** A request for several nodes must not fail on one alone. */
-  onCancel(): void {
-    if (this.#cancel === "none" && !this.holdsOther) this.#cancel = "sent";
-  }
-
-  /** A query that may contain BEGIN must not be skipped, or later requests would autocommit. */
-  onBegin(): void {
-    this.#cancel = "ignored";
-  }
-
   #forward(chunk: Uint8Array): void {
-    this.server?.changes?.responses.read(chunk);
+    this.server?.state.changes?.responses.read(chunk);
     this.handler.onData(chunk);
     this.#owner.onResponse(this);
   }
@@ -596,16 +385,12 @@ export class Lease implements Conn, Borrower, ConnHandler {
   }
 
   onClose(error: Error | undefined): void {
-    this.#onLost(error);
-  }
-
-  #onLost(error: Error | undefined): void {
     const server = this.#detachServer();
     if (server === undefined) return;
-    this.lostOpenedAt = server.backend.openedAt;
-    this.lostProcessId = server.backend.processId;
+    const { openedAt, processId } = server.backend;
+    this.lost = { openedAt, processId };
     server.backend.markClosed();
-    this.#pool.drop(server);
+    this.pool.drop(server);
     this.close(error);
   }
 
@@ -614,16 +399,16 @@ export class Lease implements Conn, Borrower, ConnHandler {
     if (this.#closed) return;
     this.#closed = true;
     this.cancelWait();
-    this.#endReservation();
+    this.affinity.endReservation();
     this.handler.onClose(error);
   }
 
   // ---------------------------------------------------------------- Conn interface
 
   send(bytes: Uint8Array): boolean {
-    if (this.#setup !== undefined) return this.#setup.send(bytes);
+    if (this.setup.pipelined !== undefined) return this.setup.pipelined.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
-    const isNoop = bytes[0] === FLUSH && !this.hasUnsent;
+    const isNoop = bytes[0] === FRONTEND.Flush && !this.hasUnsent;
     if (this.#closed || isNoop) return true;
     this.#unsent ??= [];
     this.#unsent.push(bytes.slice());
@@ -649,8 +434,8 @@ export class Lease implements Conn, Borrower, ConnHandler {
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = this.#setup = undefined;
-    this.#pool.abandon(server);
+    this.server = this.setup.pipelined = undefined;
+    this.pool.abandon(server);
   }
 
   /**
@@ -661,17 +446,17 @@ export class Lease implements Conn, Borrower, ConnHandler {
     this.#closed = true;
     this.handler = noopHandler;
     this.cancelWait();
-    this.#endReservation();
+    this.affinity.endReservation();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
-    if (this.#setup?.isUnconfirmed === true && this.#owner.hasSentTerminate) {
+    if (this.setup.pipelined?.isUnconfirmed === true && this.#owner.host.session.hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
-      this.#pool.detach(server);
+      this.pool.detach(server);
       this.resume();
       return;
     }
-    this.server = this.#setup = undefined;
-    this.#pool.drop(server);
+    this.server = this.setup.pipelined = undefined;
+    this.pool.drop(server);
   }
 
   destroy(): void {

@@ -1,13 +1,9 @@
 /** The internal queries that precede a release: inspection, LISTEN handover and reset. */
 
-import type { PgpoolError } from "../../../core/base/errors.ts";
-import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import { reasonOf } from "../../backend/connection.ts";
-import type { DeferredInspection } from "../../client_state/inspection/deferred_inspection.ts";
+import type { ClientHost, ClientState } from "../../client_state/client_state.ts";
 import { SessionStateLost } from "../../client_state/inspection/session_state.ts";
-import type { SessionStateTracker } from "../../client_state/inspection/session_state_tracker.ts";
-import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { Listener } from "../listen/listener.ts";
@@ -15,24 +11,13 @@ import type { ServerConnection } from "../server_connection.ts";
 import type { Lease } from "./lease.ts";
 
 export interface ReleasingClient {
-  readonly host: {
-    readonly log: Log;
-    readonly activeSession: Session | undefined;
-    terminate(error: PgpoolError): void;
-  };
-  readonly settings: SessionSettings;
-  readonly sessionState: SessionStateTracker | undefined;
-  readonly deferredInspection: DeferredInspection | undefined;
+  readonly host: ClientHost;
+  readonly state: ClientState;
   readonly nodesInUse: readonly NodeId[];
-  ensureSessionState(): SessionStateTracker;
-  isPinned(node: NodeId): boolean;
-  /** Whether the client keeps this connection even without session state. */
-  retains(node: NodeId): boolean;
   /** Resets and releases a retained connection, if the client has sent Terminate. */
   tryReset(lease: Lease): boolean;
   /** Called for an idle connection. Defined if its channels should be shared now. */
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
-  sendChangedParameters(session: Session, server: ServerConnection): void;
 }
 
 /** `adopted`: it has become a shared LISTEN connection. */
@@ -74,7 +59,7 @@ export class LeaseCleanup {
 
   shareChannels(listener: Listener): void {
     this.#listener = listener;
-    this.#session.guardAsync(this.#run(this.#server.hasParameterDrift));
+    this.#session.guardAsync(this.#run(this.#server.state.hasParameterDrift));
   }
 
   async #run(mustInspect: boolean): Promise<void> {
@@ -96,28 +81,29 @@ export class LeaseCleanup {
       const isPrimary = client.host.activeSession?.primaryLink.id === node;
       await this.#inspectState(isPrimary);
       // Buffered messages may refer to a statement that only this connection has.
-      if (this.#lease.hasUnsent) client.sessionState?.requireInspection(node);
+      if (this.#lease.hasUnsent) client.state.tracker?.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
-      if (isPrimary && this.#mustKeep) await this.#server.applySettings(client.settings);
+      if (isPrimary && this.#mustKeep)
+        await this.#server.state.applySettings(client.state.settings);
       this.#listener ??= client.listenerToShare(this.#lease, this.#server);
     }
     const channels = this.#listener && (await this.#listener.readChannels(this.#server));
     if (channels !== undefined) this.#unpinChannels();
-    if (this.#mustKeep || client.sessionState?.needsInspection(node) === true) return "keep";
+    if (this.#mustKeep || client.state.tracker?.needsInspection(node) === true) return "keep";
     return await this.#reset(channels);
   }
 
   get #mustKeep(): boolean {
     const { node } = this.#lease;
-    return this.#client.isPinned(node) || this.#client.retains(node);
+    return this.#client.state.isPinned(node) || this.#client.state.retains(node);
   }
 
   async #inspectState(isPrimary: boolean): Promise<void> {
     const { node } = this.#lease;
-    const sessionState = this.#client.ensureSessionState();
-    const hadTemporaries = sessionState.mayBePinnedByTemporaries(node);
-    await sessionState.inspect(node, this.#server, isPrimary);
-    if (hadTemporaries || !sessionState.mayBePinnedByTemporaries(node)) return;
+    const tracker = this.#client.state.ensureTracker();
+    const hadTemporaries = tracker.mayBePinnedByTemporaries(node);
+    await tracker.inspect(node, this.#server.state, isPrimary);
+    if (hadTemporaries || !tracker.mayBePinnedByTemporaries(node)) return;
     // `run` leaves the fast path, which may have queued a read for a standby.
     this.#session.run(() => this.#session.router.invalidateTempTables());
   }
@@ -125,28 +111,28 @@ export class LeaseCleanup {
   /** `Listener.share` must follow synchronously, while `canShare` still holds. */
   #unpinChannels(): void {
     const { node } = this.#lease;
-    const { sessionState } = this.#client;
-    if (this.#listener?.canShare(this.#server) && sessionState?.isPinnedOnlyByChannels(node))
-      sessionState.unpinChannels(node);
+    const { tracker } = this.#client.state;
+    if (this.#listener?.canShare(this.#server) && tracker?.isPinnedOnlyByChannels(node))
+      tracker.unpinChannels(node);
   }
 
   /** Removes the client's channels, custom settings and prepared statements. */
   async #reset(channels: readonly string[] | undefined): Promise<Outcome> {
     const server = this.#server;
-    if (this.#session.released(this.#link)) server.needsDeallocate = true;
-    const needsResetAll = this.#client.sessionState?.takeResetAll(this.#lease.node) === true;
+    if (this.#session.released(this.#link)) server.state.needsDeallocate = true;
+    const needsResetAll = this.#client.state.tracker?.takeResetAll(this.#lease.node) === true;
     // Must precede RESET ALL, which may change the encoding of notifications.
     if (channels?.length && (await this.#listener?.share(server, channels)) === "adopted")
       return "adopted";
-    if (needsResetAll) await server.resetSettings();
-    await server.deallocateAll();
+    if (needsResetAll) await server.state.resetSettings();
+    await server.state.deallocateAll();
     return "release";
   }
 
   #onFailed(error: unknown): Outcome {
-    const { host, sessionState } = this.#client;
+    const { host, state } = this.#client;
     const message = `could not reset a connection to DB node ${this.#lease.node}`;
-    const isExpected = sessionState?.pinReason === "unreadable_settings";
+    const isExpected = state.tracker?.pinReason === "unreadable_settings";
     host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
     this.#server.markOutdated(); // its state is unknown
     if (this.#mustKeep) {
@@ -185,13 +171,13 @@ export class LeaseCleanup {
     const lease = this.#lease;
     if (this.#unsolicited.length === 0 && client.tryReset(lease)) return;
     if (outcome === "keep") this.#server.markOutdated();
-    if (client.isPinned(lease.node)) client.host.terminate(new SessionStateLost(lease.node));
+    if (client.state.isPinned(lease.node)) client.host.terminate(new SessionStateLost(lease.node));
     lease.release();
   }
 
   #returnToClient(): void {
     if (this.#session.primaryLink === this.#link)
-      this.#client.sendChangedParameters(this.#session, this.#server);
+      this.#client.state.sendChangedParameters(this.#session, this.#server.state);
     this.#lease.resumeServer(this.#unsolicited);
     this.#client.host.activeSession?.nodesChanged();
   }

@@ -1,10 +1,11 @@
 /** Carries out `decideRelease` for an idle connection. `LeaseCleanup` runs any queries. */
 
+import type { StateChange } from "../../client_state/client_state.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { Lease } from "./lease.ts";
 import { LeaseCleanup, type ReleasingClient } from "./lease_cleanup.ts";
-import { decideRelease, type StateChange } from "./release_decision.ts";
+import { decideRelease } from "./release_decision.ts";
 
 /** If `isMessageWaiting`, an inspection completes asynchronously and then resumes the session. */
 export function release(
@@ -17,11 +18,14 @@ export function release(
   const { server } = lease;
   if (server === undefined) return;
   if (link.fatal) server.markOutdated(); // the server is closing this connection
-  const change = takeStateChange(client, lease, session.primaryLink === link, isMessageWaiting);
-  switch (decideRelease(client, lease, link, change)) {
+  const isPrimary = session.primaryLink === link;
+  const change = lease.awaitsFirstResponse
+    ? "none"
+    : client.state.takeChange(lease.node, server.state, isPrimary, !isMessageWaiting);
+  switch (decideRelease(client.state, lease, link, change)) {
     case "release":
-      if (session.released(link)) server.needsDeallocate = true;
-      if (server.needsDeallocate)
+      if (session.released(link)) server.state.needsDeallocate = true;
+      if (server.state.needsDeallocate)
         new LeaseCleanup(client, session, lease, link, server).deallocate();
       else lease.release();
       reportReplayableSettings(client, session, lease, change);
@@ -51,30 +55,12 @@ export function release(
  */
 export function tryFastRelease(client: ReleasingClient, lease: Lease): boolean {
   const { node, server } = lease;
-  if (server === undefined || lease.isBusy || server.hasParameterDrift) return false;
-  client.deferredInspection?.onIdle(node, server);
-  if (client.sessionState?.clearLocalState(node) === false) return false;
-  if (client.retains(node)) return true;
-  if (server.needsDeallocate) return false;
+  if (server === undefined || lease.isBusy || !client.state.isUnchanged(node, server.state))
+    return false;
+  if (client.state.retains(node)) return true;
+  if (server.state.needsDeallocate) return false;
   lease.release();
   return true;
-}
-
-/** Consumes the tracked changes, and applies them to the client's settings if that needs no query. */
-function takeStateChange(
-  client: ReleasingClient,
-  { node, server, awaitsFirstResponse }: Lease,
-  isPrimary: boolean,
-  isMessageWaiting: boolean,
-): StateChange {
-  if (server === undefined || awaitsFirstResponse) return "none";
-  client.deferredInspection?.onIdle(node, server);
-  const { sessionState } = client;
-  const mayHaveChanged =
-    sessionState?.onIdle(node) === true || (server.hasParameterDrift && !client.isPinned(node));
-  if (!mayHaveChanged) return "none";
-  if (isMessageWaiting) return "unknown";
-  return sessionState?.tryInfer(node, server, isPrimary) ? "inferred" : "unknown";
 }
 
 function reportReplayableSettings(

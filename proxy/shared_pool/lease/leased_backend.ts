@@ -31,16 +31,16 @@ export class LeasedBackend extends Backend {
   }
 
   override get lastProcessId(): number {
-    return this.processId || this.lease.lostProcessId;
+    return this.processId || (this.lease.lost?.processId ?? 0);
   }
 
   /** Only for a lost connection. */
   override get openedAt(): number {
-    return this.lease.lostOpenedAt;
+    return this.lease.lost?.openedAt ?? 0;
   }
 
   get #reported(): ReportedParameters {
-    return this.lease.server?.reported ?? this.#client.reported;
+    return this.lease.server?.state.reported ?? this.#client.reported;
   }
 
   override get parameters(): ReadonlyMap<string, Uint8Array> {
@@ -56,11 +56,12 @@ export class LeasedBackend extends Backend {
   }
 
   override get newest(): object {
-    return this.lease.newest;
+    return this.lease.pool.newest ?? this.lease;
   }
 
   override get next(): Backend | undefined {
-    return this.lease.next?.backend;
+    const { lease } = this;
+    return (lease.server ?? lease.affinity.reserved ?? lease.pool.peek(lease))?.backend;
   }
 
   override get serverId(): string | undefined {
@@ -76,7 +77,8 @@ export class LeasedBackend extends Backend {
   }
 
   override async cancel(deps: BackendDeps, timeoutMs: number): Promise<void> {
-    this.lease.onCancel();
+    // A request for several nodes must not fail on one alone.
+    if (!this.lease.holdsOther) this.lease.setup.onCancel();
     await this.lease.server?.backend.cancel(deps, timeoutMs);
   }
 

@@ -10,7 +10,7 @@ import type { Session } from "../../session/session.ts";
 import type { UserPools } from "../user_pools.ts";
 
 interface RebalancedClient {
-  readonly pinReason: string | undefined;
+  readonly state: { readonly pinReason: string | undefined };
   join(node: NodeId): void;
 }
 
@@ -72,7 +72,7 @@ export class Rebalancing {
     if (router.cluster.ongoing === "failback") return;
     for (const { id } of router.cluster.nodes.filter(isLive))
       if (session.lacks(id) && id !== router.primary) this.#client.join(id);
-    if (this.#client.pinReason !== undefined || this.#sinceMove < this.#backoff) return;
+    if (this.#client.state.pinReason !== undefined || this.#sinceMove < this.#backoff) return;
     if (links.some((link) => link?.isQuiescent === false)) return;
     const node = assignedNode(router);
     if (node === undefined) return;

@@ -4,6 +4,7 @@
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
+import type { StateChange } from "../../client_state/client_state.ts";
 
 export type ReleaseDecision =
   /** Return it to the pool. */
@@ -17,26 +18,23 @@ export type ReleaseDecision =
   /** It is pinned or retained. */
   | "keep";
 
-/** How the session state has changed since the connection was last idle. */
-export type StateChange = "none" | "inferred" | "unknown";
-
 type SettingsView = { readonly settings: { readonly key: string } };
 
 type ClientView = SettingsView & {
-  readonly sessionState: { isPinnedOnlyByChannels(node: NodeId): boolean } | undefined;
+  readonly tracker: { isPinnedOnlyByChannels(node: NodeId): boolean } | undefined;
   isPinned(node: NodeId): boolean;
   retains(node: NodeId): boolean;
 };
 
 type LeaseView = {
   readonly node: NodeId;
-  readonly server: SettingsView | undefined;
+  readonly connection: SettingsView | undefined;
   readonly awaitsFirstResponse: boolean;
 };
 
 export function decideRelease(
   client: ClientView,
-  { node, server, awaitsFirstResponse }: LeaseView,
+  { node, connection, awaitsFirstResponse }: LeaseView,
   link: { readonly fatal: boolean },
   change: StateChange,
 ): ReleaseDecision {
@@ -44,10 +42,10 @@ export function decideRelease(
   if (change === "unknown") return "inspect";
   if (client.retains(node)) {
     // No acquire will restore a startup parameter that the client has reset.
-    const lacksSettings = change === "inferred" && server?.settings.key !== client.settings.key;
+    const lacksSettings = change === "inferred" && connection?.settings.key !== client.settings.key;
     return lacksSettings ? "inspect" : "keep";
   }
   if (!client.isPinned(node)) return "release";
-  const onlyListens = client.sessionState?.isPinnedOnlyByChannels(node) === true;
+  const onlyListens = client.tracker?.isPinnedOnlyByChannels(node) === true;
   return onlyListens && !link.fatal ? "share_channels" : "keep";
 }

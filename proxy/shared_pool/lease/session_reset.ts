@@ -18,8 +18,8 @@ export async function resetAndRelease(
   const { backend } = server;
   try {
     for (const sql of resetQueriesOf(config, false).statements)
-      if (!DISCARD_ALL.test(sql)) await server.run([sql]);
-    await server.discardAll();
+      if (!DISCARD_ALL.test(sql)) await server.state.run([sql]);
+    await server.state.discardAll();
     if (backend.hasUserChanged) server.markOutdated();
   } catch (error) {
     const message = `could not reset a connection to DB node ${backend.node}`;

@@ -88,8 +88,8 @@ export class ListenConnection implements ConnHandler {
 
   async #start(settings: SessionSettings): Promise<void> {
     const { backend } = this.server;
-    await this.server.applySettings(settings);
-    await this.server.run([listenSql(MARKER_CHANNEL)]);
+    await this.server.state.applySettings(settings);
+    await this.server.state.run([listenSql(MARKER_CHANNEL)]);
     if (backend.closed) throw new Error("connection closed");
     const { unsolicited = [] } = backend;
     backend.unsolicited = undefined;
@@ -157,8 +157,8 @@ export class ListenConnection implements ConnHandler {
     try {
       // The marker is registered first, since backpressure can block this query too.
       await this.#lastQuery;
-      await other.run(markerStatements(marker, isIncoming ? [] : subscription.channels));
-      await other.run([isIncoming ? "UNLISTEN *" : unlistenSql(MARKER_CHANNEL)]);
+      await other.state.run(markerStatements(marker, isIncoming ? [] : subscription.channels));
+      await other.state.run([isIncoming ? "UNLISTEN *" : unlistenSql(MARKER_CHANNEL)]);
       if (!this.#isClosed) await this.#awaitResponse(arrival.promise);
       if (this.#isClosed) throw new Error("the shared LISTEN connection is closed");
       return splitAtMarker(unsolicited.splice(0), marker);
@@ -277,8 +277,8 @@ export class ListenConnection implements ConnHandler {
     if (!pool.has(server)) return; // dropped by `fail`
     server.backend.unsolicited = this.#decoder.buffered > 0 ? [this.#decoder.rest()] : [];
     try {
-      await server.resetSettings();
-      await server.deallocateAll();
+      await server.state.resetSettings();
+      await server.state.deallocateAll();
     } catch {
       server.markOutdated();
     }

@@ -10,8 +10,8 @@ import type { Log } from "../../../core/base/ports.ts";
 import { isLive } from "../../../core/base/state.ts";
 import { queryRows } from "../../backend/backend_query.ts";
 import { reasonOf } from "../../backend/connection.ts";
+import type { ClientState } from "../../client_state/client_state.ts";
 import { fromHex } from "../../client_state/inspection/session_state.ts";
-import type { SessionStateTracker } from "../../client_state/inspection/session_state_tracker.ts";
 import type { Session } from "../../session/session.ts";
 import type { Lease } from "../lease/lease.ts";
 import type { ServerConnection } from "../server_connection.ts";
@@ -41,7 +41,7 @@ interface ListeningClient {
     terminate(error: PgpoolError): void;
   };
   readonly pools: UserPools;
-  ensureSessionState(): SessionStateTracker;
+  readonly state: ClientState;
   /** Releases idle connections. */
   onResponse(): void;
 }
@@ -66,7 +66,7 @@ export class Listener implements Subscriber {
   constructor(client: ListeningClient, lease: Lease) {
     this.#client = client;
     this.lease = lease;
-    this.#pool = client.pools.pool(lease.node);
+    this.#pool = lease.pool;
   }
 
   get isShared(): boolean {
@@ -80,7 +80,7 @@ export class Listener implements Subscriber {
   /** kept_connection_timeout spares a pin that pgpool chose, up to the end of its handover. */
   get isExemptFromTimeout(): boolean {
     const { node, isCleaning } = this.lease;
-    if (!this.#client.ensureSessionState().isPinnedOnlyByChannels(node)) return false;
+    if (!this.#client.state.ensureTracker().isPinnedOnlyByChannels(node)) return false;
     return this.isDedicated || isCleaning;
   }
 
@@ -192,7 +192,7 @@ export class Listener implements Subscriber {
       this.#isRestoring = false;
     }
     this.#connection = undefined;
-    this.#client.ensureSessionState().pinChannels(this.lease.node);
+    this.#client.state.ensureTracker().pinChannels(this.lease.node);
     this.#client.host.activeSession?.requests.catchUp(); // the route was chosen without the pin
   }
 

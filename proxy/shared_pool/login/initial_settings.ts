@@ -1,5 +1,7 @@
 /** Reads the settings that a login trigger or connect_query has made on a new connection. */
+import { CatalogReader } from "../../client_state/code/catalog_reader.ts";
 import type { ImplicitCode } from "../../client_state/code/implicit_code.ts";
+import { inspect } from "../../client_state/inspection/full_inspection.ts";
 import { type SessionSettings, settingsOf } from "../../client_state/settings/session_settings.ts";
 import type { ServerConnection } from "../server_connection.ts";
 
@@ -13,12 +15,16 @@ export async function readInitialSettings(
 ): Promise<SessionSettings> {
   const cache = implicitCode.functionsOn(server.backend.node);
   const { generation } = cache;
-  const inspect = (functions: boolean) =>
-    server.inspect({ own, suspected: cache.settings, hidden: false, functions }, user);
+  const query = (functions: boolean) =>
+    inspect(server.state, { own, suspected: cache.settings, hidden: false, functions }, user);
   // Custom setting names come from function source, which may have just changed.
-  await cache.updateVersion((await inspect(true)).functionsVersion, generation, server);
+  await cache.updateVersion(
+    (await query(true)).functionsVersion,
+    generation,
+    new CatalogReader(server.backend),
+  );
   implicitCode.summaries.update(cache, isPrimary);
-  const { settings, nonTransferable } = await inspect(false);
+  const { settings, nonTransferable } = await query(false);
   // The login must fail if one of them cannot be applied.
   return settingsOf(new Map([...settings.values, ...nonTransferable]));
 }

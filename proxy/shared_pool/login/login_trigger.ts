@@ -14,7 +14,7 @@ export async function takeTriggerSettings(
   pools: InspectedPools,
 ): Promise<SessionSettings> {
   const settings = await readInitialSettings(server, pools, { own: [], isPrimary: true });
-  await server.discardAll();
+  await server.state.discardAll();
   return settings;
 }
 
@@ -22,7 +22,7 @@ export async function takeTriggerSettings(
 export async function undoTrigger(server: ServerConnection): Promise<void> {
   if (server.loginInfo?.hasLoginTrigger !== true) return;
   try {
-    await server.discardAll();
+    await server.state.discardAll();
   } catch (error) {
     server.backend.close();
     throw error;

@@ -107,7 +107,7 @@ test("the pool is notified of each fast-path read once a view may change setting
   };
   read(10);
   expect(mockLeases.noted).toHaveLength(0);
-  mockLeases.hiddenCode.readsChangeState = true;
+  mockLeases.implicitCode.readsChangeState = true;
   read(3);
   expect(mockLeases.noted).toHaveLength(3);
 });

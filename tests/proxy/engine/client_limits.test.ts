@@ -16,7 +16,7 @@ const idle: IdleClient = {
   isPaused: false,
   leases: undefined,
 };
-const keeping = { ...idle, config: none, leases: { pinReason: "LISTEN" } };
+const keeping = { ...idle, config: none, leases: { state: { pinReason: "LISTEN" } } };
 const disabled = { queryTimeoutMs: 0, idleTransactionTimeoutMs: 0, transactionTimeoutMs: 0 };
 const perUser = { ...idle, timeouts: { settings: { ...disabled, clientIdleTimeoutMs: 100_000 } } };
 const rushed = { ...idle, config: { ...none, client_idle_limit_in_recovery: -1 } };
@@ -36,7 +36,13 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
   ["but not in recovery", { ...idle, config: none }, 99_000, true, "in_recovery:10"],
   ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
   ["and nobody else", rushed, 99_000, false, undefined],
-  ["nobody keeps a shared connection for long", keeping, 11_000, false, "LISTEN"],
+  [
+    "a pinned client is disconnected after kept_connection_timeout",
+    keeping,
+    11_000,
+    false,
+    "LISTEN",
+  ],
   ["unless it waits for RESUME", { ...keeping, isPaused: true }, 99_000, false, undefined],
   [
     "the time of a statement does not count",
@@ -46,7 +52,7 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
     undefined,
   ],
   ["client_idle_timeout overrides client_idle_limit", perUser, 99_000, false, undefined],
-  ["but for a while", keeping, 10_000, false, undefined],
+  ["a pinned client may be idle for a shorter time", keeping, 10_000, false, undefined],
 ];
 
 test.each(cases)("%s", (_, client, now, mustAllLeave, expected) => {

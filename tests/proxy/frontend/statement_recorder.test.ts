@@ -11,7 +11,11 @@ type Arguments = ConstructorParameters<typeof StatementRecorder>;
 
 test.each([
   ["ALTER ROLE marks a client's dedicated connections outdated", undefined, true],
-  ["ALTER ROLE in a shared pool does not delay WAIT_CLOSE", { recordStatement() {} }, false],
+  [
+    "ALTER ROLE in a shared pool does not delay WAIT_CLOSE",
+    { state: { recordStatement() {} } },
+    false,
+  ],
 ])("%s", (_, leases, isOutdated) => {
   const set = {
     isOutdated: false,

@@ -1,12 +1,10 @@
 /** Connection assignment and pool growth. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
-import { nodeId } from "../../../core/base/state.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { RESERVATION_MS } from "../../../proxy/client_state/sequences/currval_usage.ts";
 import { noSettings, settingsOf } from "../../../proxy/client_state/settings/session_settings.ts";
-import { Lease, type LeaseOwner } from "../../../proxy/shared_pool/lease/lease.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import {
   AcquireTimeout,
@@ -14,6 +12,8 @@ import {
   type PoolLimits,
   ServerPool,
 } from "../../../proxy/shared_pool/server_pool.ts";
+import { parser } from "../../golden/fixture.ts";
+import { LeaseFixture, primary } from "./lease/lease_fixture.ts";
 
 const limits: PoolLimits = {
   size: 2,
@@ -125,42 +125,36 @@ test("an expired reservation is not repeated until the client calls lastval()", 
   await settle();
   pool.release(first.server as ServerConnection);
   pool.currvalUsage.onCall("events", fixture.now);
-  const owner: Partial<LeaseOwner> = {
-    settings: noSettings,
-    holdsOther: () => false,
-    hasUnreportedParameters: () => false,
-  };
-  const lease = new Lease(nodeId(1), pool, owner as LeaseOwner);
+  const { lease } = new LeaseFixture({ poolOf: () => pool }).leases.open(primary);
+  const run = (sql: string) => lease.recordStatement("", parser.analysis(sql));
   const isReservedAfterInsert = (table: string) => {
     fixture.now += RESERVATION_MS;
     expect(lease.acquire()).toBe(true);
-    lease.onNextval();
-    lease.onInsert(table);
+    run(`INSERT INTO ${table} VALUES (1)`);
     lease.release();
     return pool.idleCount === 0;
   };
   expect(["events", "events", "orders"].map(isReservedAfterInsert)).toEqual([true, false, true]);
-  lease.beforeCurrval();
-  lease.onCurrval();
+  lease.affinity.beforeCurrval();
+  run("SELECT lastval()");
   expect(isReservedAfterInsert("events")).toBe(true);
   lease.end();
 });
 
 test("a client without a connection may get one to a server that was restarted", async () => {
   const { pool } = new Fixture();
-  const lease = new Lease(nodeId(1), pool, {} as LeaseOwner);
-  const before = lease.newest;
+  const before = pool.newest;
   const client = new Client().ask(pool);
   await settle();
-  const opened = lease.newest;
+  const opened = pool.newest;
   expect(opened).not.toBe(before);
   pool.release(client.server as ServerConnection);
   expect(new Client().ask(pool).server).toBe(client.server);
-  expect(lease.newest).toBe(opened);
+  expect(pool.newest).toBe(opened);
   pool.recycle();
   new Client().ask(pool);
   await settle();
-  expect(lease.newest).not.toBe(opened);
+  expect(pool.newest).not.toBe(opened);
 });
 
 test("a connection with matching settings is preferred", async () => {
@@ -169,7 +163,7 @@ test("a connection with matching settings is preferred", async () => {
   await settle();
   const special = settingsOf(new Map([["a", "1"]]));
   const [one, two] = clients.map(({ server }) => server as ServerConnection);
-  if (one !== undefined) one.settings = special;
+  if (one !== undefined) one.state.settings = special;
   pool.release(one as ServerConnection);
   pool.release(two as ServerConnection);
   const client = new Client();

@@ -26,7 +26,7 @@ import { FastPathTransaction, FirstResponse } from "./fast_path_transaction.ts";
 import { PipelinedBeginResponses } from "./pipelined_begin.ts";
 import type { TransactionBoundary } from "./transaction_boundary.ts";
 
-type HiddenCode = { readonly readsChangeState: boolean };
+type ImplicitCode = { readonly readsChangeState: boolean };
 
 type PendingBegin = { readonly begin: FastPathRoute; readonly responses: PipelinedBeginResponses };
 
@@ -66,7 +66,7 @@ export class FastPath {
   readonly #client: ByteSink;
   readonly #tracker: CallTracker | undefined;
   /** Set only under transaction pooling. */
-  readonly #hiddenCode: HiddenCode | undefined;
+  readonly #implicitCode: ImplicitCode | undefined;
   /** The session tracks what its client has read, so it must see every read and response. */
   readonly #reportsEachRead: boolean;
   readonly #fence: SessionFence | undefined;
@@ -78,7 +78,7 @@ export class FastPath {
     readonly routes: FastPathRoutes;
     readonly client: ByteSink;
     readonly tracker: CallTracker | undefined;
-    readonly hiddenCode: HiddenCode | undefined;
+    readonly implicitCode: ImplicitCode | undefined;
     readonly reportsEachRead: boolean;
     readonly fence: SessionFence | undefined;
   }) {
@@ -87,7 +87,7 @@ export class FastPath {
     this.routes = options.routes;
     this.#client = options.client;
     this.#tracker = options.tracker;
-    this.#hiddenCode = options.hiddenCode;
+    this.#implicitCode = options.implicitCode;
     this.#reportsEachRead = options.reportsEachRead;
   }
 
@@ -223,7 +223,7 @@ export class FastPath {
       if (boundary === undefined) return false;
       if (mode === "deferred") return this.#deferBegin(cached, route, boundary);
     }
-    const isAcquired = this.#hiddenCode === undefined || this.#acquire(route);
+    const isAcquired = this.#implicitCode === undefined || this.#acquire(route);
     if (isAcquired && !this.#hasStatements(cached, route)) return false;
     const pendingBegin = this.#pendingBegin;
     if (pendingBegin?.responses.isDeferred === true) {
@@ -344,7 +344,7 @@ export class FastPath {
     const { cached } = route;
     if (cached.renaming !== undefined) this.#host.countBind(cached, route.link);
     const mayAutoPrepare =
-      this.#hiddenCode !== undefined &&
+      this.#implicitCode !== undefined &&
       cached.parse !== undefined &&
       route.mode === "alone" &&
       pendingBegin === undefined;
@@ -376,7 +376,7 @@ export class FastPath {
     else {
       counter.add();
       // A newly discovered trigger or view may leave state on a pooled connection.
-      const hidden = this.#hiddenCode;
+      const hidden = this.#implicitCode;
       if (hidden && (!cached.isRead || hidden.readsChangeState))
         this.#host.recordOnLease(route, request);
     }

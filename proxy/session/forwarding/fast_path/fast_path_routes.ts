@@ -112,7 +112,7 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
 
 /**
  * Whether both requests need the same checks and counter, so that only the first must be recorded.
- * Only statements with tables refresh the view metadata (`HiddenCode`).
+ * Only statements with tables refresh the view metadata (`ImplicitCode`).
  */
 const areEquivalent = (one: FastPathRequest, other: FastPathRequest): boolean =>
   one.analysis.counter === other.analysis.counter &&

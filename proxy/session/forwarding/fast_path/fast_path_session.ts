@@ -179,7 +179,7 @@ export class FastPathSession implements FastPathHost {
   recordOnLease({ cached, link }: FastPathRoute, request: Uint8Array): void {
     const { analysis } = cached;
     const sql = analysis.isStateless ? cached.sql : sqlOf(cached, request); // the arguments of a function may name settings
-    this.#session.ports.leases?.recordStatement(link.id, labelOf(cached), sql, analysis);
+    this.#session.ports.leases?.state.recordStatement(link.id, labelOf(cached), sql, analysis);
   }
 
   recordLast({ cached, link, other, request }: FastPathRoute): void {

@@ -205,7 +205,7 @@ export class RouteLearner {
       routes,
       client: ports.client,
       tracker: ports.tracker,
-      hiddenCode: ports.leases?.hiddenCode,
+      implicitCode: ports.leases?.state.implicitCode,
       reportsEachRead: cache !== undefined,
       fence: router.fence,
     });

@@ -72,7 +72,7 @@ export class StatementLocations {
     this.onSuccess(analysis, main.asList);
     // A final PREPARE gets no CommandComplete if the commit fails. It must not leak to the next
     // client.
-    ports.leases?.ranUnknown(main.id);
+    ports.leases?.state.ranUnknown(main.id);
   }
 
   /**

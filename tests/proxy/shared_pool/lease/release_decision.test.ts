@@ -1,10 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
+import type { StateChange } from "../../../../proxy/client_state/client_state.ts";
 import type { PinReason } from "../../../../proxy/client_state/inspection/pin_reason.ts";
 import {
   decideRelease,
   type ReleaseDecision,
-  type StateChange,
 } from "../../../../proxy/shared_pool/lease/release_decision.ts";
 
 type Conditions = {
@@ -20,12 +20,12 @@ function decide(given: Conditions): ReleaseDecision {
   const { change = "none", pin, retained = false, setupPending = false, fatal = false } = given;
   const client = {
     settings: { key: "a" },
-    sessionState: pin && { isPinnedOnlyByChannels: () => pin === "only_channels" },
+    tracker: pin && { isPinnedOnlyByChannels: () => pin === "only_channels" },
     isPinned: () => pin !== undefined,
     retains: () => retained,
   };
-  const server = { settings: { key: given.settingsDiffer ? "b" : "a" } };
-  const lease = { node: nodeId(0), server, awaitsFirstResponse: setupPending };
+  const connection = { settings: { key: given.settingsDiffer ? "b" : "a" } };
+  const lease = { node: nodeId(0), connection, awaitsFirstResponse: setupPending };
   return decideRelease(client, lease, { fatal }, change);
 }
 

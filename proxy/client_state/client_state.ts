@@ -1,0 +1,293 @@
+/**
+ * The session state of one client of a shared pool: its settings, which follow it to each
+ * connection, and the objects that pin one. The pool reports statements and idle connections, and
+ * this layer says what must be applied, inspected or reset.
+ */
+import type { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { PoolMode } from "../../core/config/pool_modes.ts";
+import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import { changedParameters } from "../backend/backend.ts";
+import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
+import type { Session } from "../session/session.ts";
+import type { ConnectionState } from "./connection_state.ts";
+import { DeferredInspection } from "./inspection/deferred_inspection.ts";
+import { describePin } from "./inspection/pin_reason.ts";
+import { sessionEffectOf } from "./inspection/session_effect.ts";
+import { mayDeallocateAll } from "./inspection/session_state.ts";
+import { SessionStateTracker } from "./inspection/session_state_tracker.ts";
+import { ClientStatements } from "./plans/client_statements.ts";
+import { needsOwnPlans, recordPlannedStatement } from "./plans/plan_isolation.ts";
+import type { PoolContext } from "./pool_context.ts";
+import { LocalSettings } from "./settings/local_settings.ts";
+import type { NamedChanges } from "./settings/named_changes.ts";
+import type { ReportedParameters } from "./settings/reported_parameters.ts";
+import { restorationAfter, type StartupState } from "./settings/restored_settings.ts";
+import { ISOLATION, type SessionSettings } from "./settings/session_settings.ts";
+import type { SetCache } from "./settings/set_cache.ts";
+
+export interface ClientHost {
+  readonly log: Log;
+  /** Also contains exceptions from server and pool events, so they fail only this client. */
+  readonly session: Session;
+  /** Undefined after the session has ended. */
+  readonly activeSession: Session | undefined;
+  readonly awaitsMove?: boolean;
+  terminate(error: PgpoolError): void;
+}
+
+/** The client's claim to a connection to one server. */
+export interface ClientLease {
+  readonly connection: ConnectionState | undefined;
+  /** Whether it is open, and neither holds nor awaits a connection. */
+  readonly isFree: boolean;
+  /** Whether internal queries are using the connection. */
+  readonly isBusy: boolean;
+  readonly isCleaning: boolean;
+  /** Called when a statement is sent. */
+  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis): void;
+}
+
+/** What this layer needs from the pool. */
+export interface ClientConnections {
+  readonly mode: PoolMode;
+  readonly host: ClientHost;
+  readonly nodesInUse: readonly NodeId[];
+  readonly isWaiting: boolean;
+  readonly listener: { readonly isShared: boolean } | undefined;
+  leaseOf(node: NodeId): ClientLease | undefined;
+  /** Whether the client keeps this connection even without session state. */
+  retains(node: NodeId): boolean;
+  poolOf(node: NodeId): {
+    readonly setCache: SetCache | undefined;
+    hasIdleWith(settings: SessionSettings): boolean;
+  };
+}
+
+/** How the session state has changed since the connection was last idle. */
+export type StateChange = "none" | "inferred" | "unknown";
+
+export class ClientState implements PooledState {
+  readonly pool: PoolContext;
+  readonly #connections: ClientConnections;
+  readonly #startup: StartupState;
+  /** Applied to each connection that the client acquires. */
+  settings: SessionSettings;
+  /** The ParameterStatus values that the client has received. */
+  reported: ReportedParameters;
+  /** The running query for the client's session state, if any. */
+  pendingInspection: Promise<void> | undefined;
+  readonly localSettings = new LocalSettings();
+  readonly statements = new ClientStatements(this);
+  /** Created lazily, since most clients have no session state. */
+  tracker: SessionStateTracker | undefined;
+  /** Defined in session mode. */
+  readonly deferredInspection: DeferredInspection | undefined;
+
+  constructor(pool: PoolContext, connections: ClientConnections, startup: StartupState) {
+    this.pool = pool;
+    this.#connections = connections;
+    this.#startup = startup;
+    this.settings = startup.settings;
+    this.reported = startup.reported;
+    if (connections.mode === "session") this.deferredInspection = new DeferredInspection(this);
+  }
+
+  /** Continues a client that has moved here from other pools. */
+  inherit({ settings, tracker, deferredInspection }: ClientState): void {
+    this.settings = settings;
+    if (tracker !== undefined) this.ensureTracker().inherit(tracker);
+    if (deferredInspection !== undefined) this.deferredInspection?.inherit(deferredInspection);
+  }
+
+  get mode(): PoolMode {
+    return this.#connections.mode;
+  }
+
+  get host(): ClientHost {
+    return this.#connections.host;
+  }
+
+  retains(node: NodeId): boolean {
+    return this.#connections.retains(node);
+  }
+
+  connectionOf(node: NodeId): ConnectionState | undefined {
+    return this.#connections.leaseOf(node)?.connection;
+  }
+
+  ensureTracker(): SessionStateTracker {
+    const { host, pool } = this;
+    this.tracker ??= new SessionStateTracker({
+      client: this,
+      host,
+      pool,
+      startup: this.#startup.settings,
+    });
+    return this.tracker;
+  }
+
+  // ---------------------------------------------------------------- statements
+
+  get implicitCode(): PooledState["implicitCode"] {
+    return this.pool.implicitCode;
+  }
+
+  recordStatement(
+    node: NodeId,
+    label: NodeStatementLabel,
+    sql: string,
+    analysis: StatementAnalysis,
+  ): void {
+    if (label === "Bind") return;
+    if (this.deferredInspection && analysis.destination === "either" && !this.retains(node))
+      this.deferredInspection.requestStandbyRead();
+    const lease = this.#connections.leaseOf(node);
+    const connection = lease?.connection;
+    lease?.recordStatement(label, analysis);
+    if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.statements.clear();
+    const runsNow =
+      label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
+    if (runsNow) this.localSettings.record(node, analysis);
+    const effect = sessionEffectOf(this.pool, node, label, analysis, this.isPinned(node));
+    if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.ensureTracker();
+    this.tracker?.record(node, label, sql, analysis, effect);
+    const hasUntracked = this.localSettings.hasChanges || this.tracker?.isDirty === true;
+    if (connection !== undefined) recordPlannedStatement(connection, analysis, hasUntracked);
+  }
+
+  ranUnknown(node: NodeId): void {
+    this.ensureTracker().ranUnknown(node);
+    this.connectionOf(node)?.planOrigin.onSettingChange();
+  }
+
+  /**
+   * Starts tracking named changes. Undefined without a ready connection, mid-response, or while the
+   * server skips to Sync.
+   */
+  trackChanges(node: NodeId): NamedChanges | undefined {
+    const [lease, link] = [this.#connections.leaseOf(node), this.host.activeSession?.linkTo(node)];
+    const connection = lease?.isBusy === false ? lease.connection : undefined;
+    if (connection === undefined || link === undefined) return undefined;
+    return (
+      connection.changes ??
+      (link.hasReadAll && !link.skipping ? connection.beginChanges() : undefined)
+    );
+  }
+
+  // ---------------------------------------------------------------- end of a transaction
+
+  /** Called for an idle connection on the fast path. If false, `takeChange` must follow. */
+  isUnchanged(node: NodeId, connection: ConnectionState): boolean {
+    if (connection.hasParameterDrift) return false;
+    this.deferredInspection?.onIdle(node, connection);
+    if (this.tracker?.isDirty === true) return false;
+    this.localSettings.onTransactionEnd(node);
+    return !this.localSettings.hasChanges;
+  }
+
+  /** Called for an idle connection. If `mayInfer`, applies the changes that need no query. */
+  takeChange(
+    node: NodeId,
+    connection: ConnectionState,
+    isPrimary: boolean,
+    mayInfer: boolean,
+  ): StateChange {
+    this.deferredInspection?.onIdle(node, connection);
+    this.localSettings.onTransactionEnd(node);
+    const { tracker } = this;
+    const mayHaveChanged =
+      tracker?.onIdle(node) === true || (connection.hasParameterDrift && !this.isPinned(node));
+    if (!mayHaveChanged) return "none";
+    return mayInfer && tracker?.tryInfer(node, connection, isPrimary) ? "inferred" : "unknown";
+  }
+
+  awaitsInspection(node: NodeId): boolean {
+    if (this.deferredInspection?.isDue === true && this.retains(node)) return true;
+    const lease = this.#connections.leaseOf(node);
+    if (this.pendingInspection !== undefined && lease?.isCleaning) return true;
+    return this.tracker?.needsInspection(node) === true && lease?.connection !== undefined;
+  }
+
+  // ---------------------------------------------------------------- pinning
+
+  isPinned(node: NodeId): boolean {
+    return this.tracker?.isPinned(node) === true;
+  }
+
+  /** For SHOW and the log. */
+  get pinReason(): string | undefined {
+    const reason = this.tracker?.pinReason;
+    return reason && describePin(reason);
+  }
+
+  get stateLevel(): SessionStateLevel {
+    return this.tracker?.pinReason === undefined ? "nothing" : "state";
+  }
+
+  /** Temporary objects pin their connection, so the last inspection has already checked for them. */
+  get mayHaveTemporaries(): boolean {
+    const { id, isQuiescent } = this.host.session.primaryLink;
+    if (this.#connections.leaseOf(id)?.isFree === true) return false;
+    if (this.mode === "session" || !isQuiescent || this.awaitsInspection(id)) return true;
+    return this.tracker?.mayBePinnedByTemporaries(id) === true;
+  }
+
+  // ---------------------------------------------------------------- settings
+
+  get setsIsolation(): boolean {
+    return this.settings.values.has(ISOLATION);
+  }
+
+  get isInLoginState(): boolean {
+    const { listener, isWaiting, nodesInUse } = this.#connections;
+    if (listener?.isShared === true || isWaiting || nodesInUse.length > 0) return false;
+    if (needsOwnPlans(this.pool)) return false; // cached plans may embed earlier setting values
+    return this.settings.key === this.#startup.settings.key && this.pendingInspection === undefined;
+  }
+
+  get canDeferSettings(): boolean {
+    const { mode, listener, nodesInUse } = this.#connections;
+    if (mode === "session" || this.stateLevel === "state" || listener?.isShared === true)
+      return false;
+    const { id } = this.host.session.primaryLink;
+    return nodesInUse.every((node) => node === id);
+  }
+
+  applyCachedSet(sql: string): readonly Uint8Array[] | undefined {
+    const connections = this.#connections;
+    const { id } = this.host.session.primaryLink;
+    if (connections.leaseOf(id)?.isFree !== true || connections.isWaiting) return undefined;
+    const pool = connections.poolOf(id);
+    const after = pool.setCache?.get(sql, this);
+    if (after === undefined) return undefined;
+    // One SET now costs less than a setup transaction before the next statement.
+    if (pool.hasIdleWith(this.settings) && !pool.hasIdleWith(after.settings)) return undefined;
+    const reports = changedParameters(this.reported.frames, after.reported.frames);
+    this.settings = after.settings;
+    this.reported = after.reported;
+    return reports;
+  }
+
+  restorationAfter(analysis: StatementAnalysis): Restoration | undefined {
+    return restorationAfter(analysis, this.#startup);
+  }
+
+  parameterStatusOf(node: NodeId, name: string): Uint8Array | undefined {
+    return this.connectionOf(node)?.reported.frames.get(name);
+  }
+
+  /** Whether `sendChangedParameters` must run before the client uses this node's connection. */
+  hasUnreported(node: NodeId, { text }: ReportedParameters): boolean {
+    return text !== this.reported.text && this.host.activeSession?.primaryLink.id === node;
+  }
+
+  /** Sends the client the parameters whose values differ from those of its last connection. */
+  sendChangedParameters(session: Session, { reported }: ConnectionState): void {
+    const before = this.reported;
+    if (reported.text === before.text) return;
+    this.reported = reported;
+    for (const frame of changedParameters(before.frames, reported.frames)) session.sendAsync(frame);
+  }
+}

@@ -1,0 +1,125 @@
+/**
+ * Gives each connection that a client acquires to one server the client's state, and removes that
+ * of the previous client. Usually there is nothing to do, or the statements are pipelined with the
+ * client's first request.
+ */
+import type { NodeId } from "../../core/base/state.ts";
+import { skipUntilSync } from "../backend/backend_query.ts";
+import type { ClientState } from "./client_state.ts";
+import type { ConnectionState } from "./connection_state.ts";
+import { QUERY_TIMEOUT_MS } from "./internal_query.ts";
+import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";
+import { type SequencePool, SequenceUse } from "./sequences/sequence_use.ts";
+import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
+import type { ReportedParameters } from "./settings/reported_parameters.ts";
+
+const noDiscards: readonly string[] = [];
+const forCurrval = { reason: "sequence_state" } as const;
+
+export class ConnectionSetup {
+  readonly #client: ClientState;
+  readonly #node: NodeId;
+  readonly sequences: SequenceUse;
+  /** Carries all traffic until the first request on the connection completes. */
+  pipelined: PipelinedSetup | undefined;
+  /** Statements that remove the previous client's state. */
+  #discards = noDiscards;
+  /** Whether the client sent a cancel request since the setup began, or one must be ignored. */
+  #cancel: "none" | "sent" | "ignored" = "none";
+  /** The last connection's parameters when it was acquired. */
+  #reported: ReportedParameters | undefined;
+
+  constructor(client: ClientState, node: NodeId, pool: SequencePool) {
+    this.#client = client;
+    this.#node = node;
+    this.sequences = new SequenceUse(pool);
+  }
+
+  /** Whether the client's last connection is better than any other. */
+  get prefersLastConnection(): boolean {
+    return this.sequences.usesCurrval || needsOwnPlans(this.#client.pool);
+  }
+
+  /** Called on acquire. `start` or `run` must follow. */
+  plan(connection: ConnectionState, isOtherClient: boolean): void {
+    const { pool, settings, pendingInspection } = this.#client;
+    const isFinal = pendingInspection === undefined;
+    const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
+    this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
+    if (!isOtherClient || !this.sequences.takeOver(connection)) return;
+    this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
+    pool.isolation.record("reset", forCurrval);
+  }
+
+  /** Returns whether the client can use the connection now. If not, `run` must complete first. */
+  start(connection: ConnectionState): boolean {
+    const { settings, pendingInspection, deferredInspection } = this.#client;
+    if (pendingInspection !== undefined || deferredInspection?.isLost === true) return false;
+    if (connection.settings.key === settings.key && this.#discards.length === 0)
+      return !this.#hasNewReports(connection);
+    const setup = connection.beginSetup(settings, this.#discards);
+    if (setup === undefined) return false;
+    if (this.#hasNewReports(connection)) {
+      connection.endSetup(setup);
+      return false;
+    }
+    this.pipelined = setup;
+    this.#cancel = "none";
+    return true;
+  }
+
+  /** A server reports a new default only once, to whichever client has the connection then. */
+  #hasNewReports({ reported }: ConnectionState): boolean {
+    if (reported === this.#reported) return false;
+    this.#reported = reported;
+    return this.#client.hasUnreported(this.#node, reported);
+  }
+
+  /** Sets the connection up in round trips of its own, once the client's settings are known. */
+  async run(connection: ConnectionState): Promise<void> {
+    const client = this.#client;
+    if (this.#discards.length > 0) await connection.run(this.#discards);
+    while (client.pendingInspection !== undefined) await client.pendingInspection;
+    const { settings } = client;
+    if (connection.settings.key !== settings.key) await connection.clearShortTimeout();
+    await connection.applySettings(settings);
+    await client.deferredInspection?.checkLostState(connection);
+  }
+
+  /** Called when the pipelined setup has finished, or will not be used any more. */
+  endPipelined(connection: ConnectionState | undefined): void {
+    const { pipelined } = this;
+    this.pipelined = undefined;
+    if (pipelined === undefined) return;
+    connection?.endSetup(pipelined);
+    if (pipelined.state === "failed_in_transaction")
+      this.#discards = ["ROLLBACK", ...this.#discards];
+  }
+
+  /** The discards may not have run. */
+  onIncomplete(connection: ConnectionState): void {
+    connection.mayHaveSequenceState = true;
+    connection.planOrigin.invalidate();
+  }
+
+  onCancel(): void {
+    if (this.#cancel === "none") this.#cancel = "sent";
+  }
+
+  /** A query that may contain BEGIN must not be skipped, or later requests would autocommit. */
+  onBegin(): void {
+    this.#cancel = "ignored";
+  }
+
+  /**
+   * A cancel request that made the setup fail must cancel the client's request. If so, makes the
+   * server skip it, rewrites `unsent` accordingly, and returns true.
+   */
+  async skipIfCancelled(connection: ConnectionState, unsent: Uint8Array[]): Promise<boolean> {
+    const rest = this.#cancel === "sent" ? withFirstRequestEnded(unsent) : undefined;
+    if (rest === undefined) return false;
+    unsent.splice(0, unsent.length, ...rest);
+    await skipUntilSync(connection.backend, QUERY_TIMEOUT_MS);
+    return true;
+  }
+}

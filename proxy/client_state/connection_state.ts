@@ -1,0 +1,285 @@
+/** The client state that one pooled connection has, and the statements that change or remove it. */
+import { BackendRefused } from "../../core/auth/client.ts";
+import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { StatementCache } from "../session/statements/shared_statements.ts";
+import type { SessionState } from "./inspection/session_state.ts";
+import {
+  internalQuery,
+  isPermissionDenied,
+  QUERY_TIMEOUT_MS,
+  rowUnlessRefused,
+} from "./internal_query.ts";
+import { PlanOrigin } from "./plans/plan_origin.ts";
+import { DeferredReports } from "./settings/deferred_reports.ts";
+import {
+  NamedChanges,
+  type NamedState,
+  namedStateSql,
+  parseNamedState,
+} from "./settings/named_changes.ts";
+import { PipelinedSetup } from "./settings/pipelined_setup.ts";
+import {
+  changedBetween,
+  internParameters,
+  matchesParameters,
+  type ReportedParameters,
+} from "./settings/reported_parameters.ts";
+import {
+  AUTHORIZATION,
+  changeAsRoleSql,
+  changeSql,
+  changeStatements,
+  hasRole,
+  hasShortTimeout,
+  noSettings,
+  RESET_USER,
+  ROLE,
+  type SessionSettings,
+  settingsOf,
+} from "./settings/session_settings.ts";
+import type { SetCache } from "./settings/set_cache.ts";
+import { SettingsCache } from "./settings/settings_cache.ts";
+
+/** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
+const DEFERRED_REPORTS_SINCE = 14;
+const TEMP_BUFFERS = "temp_buffers";
+
+export class ConnectionState {
+  readonly backend: Backend;
+  settings: SessionSettings = noSettings;
+  /** Named changes since `settings` was last determined, if any. */
+  changes: NamedChanges | undefined;
+  #mayHaveDefaultRole = true;
+  /**
+   * The temp_buffers value used with temporary objects: "" for the default or several values,
+   * undefined if there were none.
+   */
+  #tempBuffers: string | undefined;
+  /** Whether it may have client-named prepared statements. */
+  needsDeallocate = false;
+  /** The prepared statements that all clients share. */
+  readonly statements = new StatementCache();
+  readonly planOrigin = new PlanOrigin();
+  /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
+  mayHaveSequenceState = false;
+  #isUnknown = false;
+  readonly #cache: SettingsCache;
+  /** The actual settings while a pipelined setup is pending. */
+  #previous: SessionSettings | undefined;
+
+  constructor(backend: Backend, cache = new SettingsCache()) {
+    this.backend = backend;
+    this.#cache = cache;
+    this.#baseline = this.reported;
+    cache.reported.set(noSettings, this.#baseline);
+  }
+
+  /** If true, no other client may use the connection. */
+  get isUnknown(): boolean {
+    return this.#isUnknown;
+  }
+
+  /** Records the reported parameters as matching `settings`. */
+  #updateBaseline(): void {
+    this.#baseline = this.reported;
+    this.#cache.reported.set(this.settings, this.#baseline);
+  }
+
+  /** Records settings that the server already has. */
+  assumeSettings(settings: SessionSettings): void {
+    this.settings = settings;
+    this.#updateBaseline();
+  }
+
+  /** PostgreSQL refuses another value of temp_buffers when a process has used a temporary table. */
+  canApply(settings: SessionSettings): boolean {
+    const fixed = this.#tempBuffers;
+    return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
+  }
+
+  /** Atomic: if the server rejects one setting, none is applied. */
+  async applySettings(settings: SessionSettings): Promise<void> {
+    const sql = changeSql(this.settings, settings);
+    if (sql !== undefined) {
+      await internalQuery(this.backend, sql).catch((error: unknown) => {
+        if (error instanceof BackendRefused) this.#cache.refused.add(settings);
+        // A setting may need the role's privileges rather than the user's. Or a library removed one
+        // of the previous client's settings, or it cannot be reset by name.
+        const mayHelp =
+          this.settings.values.size > 0 || (isPermissionDenied(error) && hasRole(settings));
+        if (!(error instanceof BackendRefused) || !mayHelp) throw error;
+        return internalQuery(this.backend, changeAsRoleSql(this.settings, settings));
+      });
+      this.settings = settings;
+    }
+    this.#updateBaseline();
+  }
+
+  /** Resets the previous client's settings if their timeout could cancel internal queries. */
+  async clearShortTimeout(): Promise<void> {
+    if (hasShortTimeout(this.settings)) await this.applySettings(noSettings);
+  }
+
+  /**
+   * Like `applySettings`, but pipelines the statements and `discards` with the client's request,
+   * and updates `settings` optimistically. Undefined if success or the reported parameters cannot
+   * be predicted.
+   */
+  beginSetup(settings: SessionSettings, discards: readonly string[]): PipelinedSetup | undefined {
+    const { backend, settings: previous } = this;
+    const { reported, refused } = this.#cache;
+    const expected = reported.get(settings);
+    // Different parameters for the same settings mean that this connection has different defaults.
+    const isLikeOthers = reported.get(previous) === this.reported;
+    if (expected === undefined || !isLikeOthers || refused.has(settings)) return undefined;
+    if (backend.major < DEFERRED_REPORTS_SINCE) return undefined;
+    if (hasShortTimeout(previous) || hasShortTimeout(settings)) return undefined;
+    this.#previous = previous;
+    this.settings = settings;
+    this.#baseline = expected;
+    const statements = changeStatements(previous, settings);
+    // An unexpected report may mean that the server's defaults changed.
+    const reports = new DeferredReports(backend, expected, () => reported.delete(settings));
+    return new PipelinedSetup(statements, backend.conn, reports, discards);
+  }
+
+  /** Called when the setup has finished or will not be sent. */
+  endSetup({ state }: PipelinedSetup): void {
+    const previous = this.#previous ?? this.settings;
+    this.#previous = undefined;
+    if (state === "done") return;
+    this.settings = previous;
+    this.#baseline = this.reported;
+    // The server may have committed them before an error, so no other client may rely on its settings.
+    if (state !== "unsent") this.#isUnknown = true;
+  }
+
+  /**
+   * Whether reported parameters differ from the baseline, which suggests an undetected SET. SET
+   * LOCAL has been reverted by then.
+   */
+  get hasParameterDrift(): boolean {
+    return this.reported.text !== this.#baseline.text;
+  }
+  #baseline: ReportedParameters;
+
+  get driftAffectsParsing(): boolean {
+    return (
+      this.hasParameterDrift && !changedBetween(this.#baseline, this.reported).every(isParseNeutral)
+    );
+  }
+
+  /** Shared by the pool's connections. */
+  get setCache(): SetCache {
+    return this.#cache.sets;
+  }
+
+  /** Starts tracking named changes. Must not be called mid-response. */
+  beginChanges(): NamedChanges {
+    const { settings } = this;
+    const mayHaveDefaultRole = this.#mayHaveDefaultRole;
+    this.changes = new NamedChanges({ settings, reported: this.#baseline, mayHaveDefaultRole });
+    return this.changes;
+  }
+
+  /** The connection may be reset without an inspection, so assume that it used temporary tables. */
+  onInspectionDeferred(): void {
+    this.changes = undefined;
+    this.#recordTempBuffers();
+  }
+
+  #recordTempBuffers(): void {
+    const used = this.settings.values.get(TEMP_BUFFERS) ?? "";
+    this.#tempBuffers = (this.#tempBuffers ?? used) === used ? used : "";
+  }
+
+  /** Updates `settings` from the named changes. Returns false if that needs a query. */
+  inferSettings(): boolean {
+    const inferred = this.changes?.infer(this.reported);
+    if (inferred === undefined || inferred.checksLocks || inferred.unresolved.length > 0)
+      return false;
+    this.assumeSettings(settingsOf(inferred.known));
+    this.changes?.addTo(this.setCache, this);
+    this.changes = undefined;
+    return true;
+  }
+
+  /** Derives session state from named changes. Undefined if `inspect` is needed. */
+  async inspectNamed(changes: NamedChanges): Promise<NamedState | undefined> {
+    const inferred = changes.infer(this.reported);
+    if (inferred === undefined) return undefined;
+    const query = namedStateSql(inferred);
+    const row =
+      query === undefined
+        ? []
+        : await rowUnlessRefused(queryRows(this.backend, query, QUERY_TIMEOUT_MS));
+    const after = row && parseNamedState(inferred, row);
+    if (after === undefined) return undefined;
+    this.assumeSettings(after.settings);
+    changes.addTo(this.setCache, this);
+    return after;
+  }
+
+  /** Records the result of a full inspection. */
+  onInspected(found: SessionState): void {
+    this.settings = found.settings;
+    this.#mayHaveDefaultRole = found.hasDefaultRole;
+    if (found.hasTemporarySchema) this.#recordTempBuffers();
+    // A function may have prepared or deallocated statements, and it is unknown which.
+    if (found.bySql || found.statements !== this.statements.size) this.needsDeallocate = true;
+  }
+
+  /**
+   * Resets all settings, including custom ones that pg_settings omits. The role is reset only if
+   * the session user changed too. The connection is not reused if the login user cannot be
+   * restored.
+   */
+  async resetSettings(): Promise<void> {
+    const { values } = this.settings;
+    const resetsUser = values.has(AUTHORIZATION);
+    await internalQuery(this.backend, resetsUser ? `RESET ALL; ${RESET_USER}` : "RESET ALL");
+    const role = resetsUser ? undefined : values.get(ROLE);
+    this.settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
+    this.#updateBaseline();
+    if (this.backend.hasUserChanged) this.#isUnknown = true;
+  }
+
+  /** Clears the session state of a login trigger or a session-mode client. */
+  async discardAll(): Promise<void> {
+    await internalQuery(this.backend, "DISCARD ALL");
+    this.planOrigin.clear();
+    this.statements.clear();
+    this.changes = undefined;
+    this.needsDeallocate = this.mayHaveSequenceState = false;
+    this.settings = noSettings;
+    this.#updateBaseline();
+  }
+
+  /** Runs statements that change no settings. */
+  async run(statements: readonly string[]): Promise<void> {
+    await internalQuery(this.backend, statements.join("; "));
+  }
+
+  async deallocateAll(): Promise<void> {
+    if (!this.needsDeallocate) return;
+    this.statements.clear();
+    await internalQuery(this.backend, "DEALLOCATE ALL");
+    this.needsDeallocate = false;
+  }
+
+  get reported(): ReportedParameters {
+    if (this.#previous !== undefined) return this.#baseline;
+    const { parameters, parameterChanges } = this.backend;
+    if (this.#reported === undefined || this.#changes !== parameterChanges) {
+      this.#changes = parameterChanges;
+      const likely = this.#cache.reported.get(this.settings);
+      this.#reported =
+        likely && matchesParameters(likely, parameters) ? likely : internParameters(parameters);
+    }
+    return this.#reported;
+  }
+  #reported: ReportedParameters | undefined;
+  #changes = 0;
+}

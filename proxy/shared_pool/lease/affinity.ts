@@ -1,0 +1,95 @@
+/**
+ * Ties a lease to the connection that it used last: as a preference for the next acquire, or as a
+ * reservation between an INSERT and the expected currval() or lastval().
+ */
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { RESERVATION_MS } from "../../client_state/sequences/currval_usage.ts";
+import type { SequenceUse } from "../../client_state/sequences/sequence_use.ts";
+import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
+import type { ServerConnection } from "../server_connection.ts";
+import type { ServerPool } from "../server_pool.ts";
+
+type Reservation = {
+  /** Undefined while the client uses the connection. */
+  server: ServerConnection | undefined;
+  /** Later requests wait their turn, so that a series of INSERTs cannot starve other clients. */
+  deadline: number | undefined;
+};
+
+let acquireCount = 0;
+
+export class Affinity {
+  readonly #pool: ServerPool;
+  readonly #sequences: SequenceUse;
+  /** That of the client's last connection, until another client acquires it. */
+  acquireId = 0;
+  #reservation: Reservation | undefined;
+
+  constructor(pool: ServerPool, sequences: SequenceUse) {
+    this.#pool = pool;
+    this.#sequences = sequences;
+  }
+
+  /** Returns whether another client used the connection last. */
+  onAcquire(server: ServerConnection): boolean {
+    const isOtherClient = server.acquireId !== this.acquireId;
+    this.acquireId = server.acquireId = ++acquireCount;
+    return isOtherClient;
+  }
+
+  /** Treats the next connection as used by another client. */
+  clear(): void {
+    this.acquireId = -1;
+  }
+
+  /** Called when a statement is sent for execution. */
+  record(analysis: StatementAnalysis, server: ServerConnection | undefined): void {
+    const action = this.#sequences.record(analysis, server?.state);
+    if (action === "end") this.endReservation();
+    else if (action === "reserve") this.#reservation ??= { server: undefined, deadline: undefined };
+  }
+
+  /** Called before a connection is acquired for currval() or lastval(). */
+  beforeCurrval(): void {
+    if (this.#reservation !== undefined) this.#reservation.deadline = undefined;
+    if (this.#sequences.beforeCurrval()) this.clear();
+  }
+
+  get reserved(): ServerConnection | undefined {
+    return this.#reservation?.server;
+  }
+
+  /** Returns false if the connection must be released instead. */
+  tryReserve(server: ServerConnection): boolean {
+    const reservation = this.#reservation;
+    if (reservation === undefined) return false;
+    reservation.server = server;
+    reservation.deadline ??= this.#pool.now + RESERVATION_MS;
+    this.#pool.reserve(server, () => this.#expireReservation());
+    return true;
+  }
+
+  takeReserved(settings: SessionSettings): ServerConnection | undefined {
+    const reservation = this.#reservation;
+    if (reservation?.server === undefined) return undefined;
+    const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
+    const mayUse = this.#pool.now < deadline && server.state.canApply(settings);
+    if (mayUse && this.#pool.unreserve(server)) {
+      reservation.server = undefined;
+      return server;
+    }
+    this.#expireReservation();
+    return undefined;
+  }
+
+  #expireReservation(): void {
+    this.#sequences.onReservationExpired();
+    this.endReservation();
+  }
+
+  endReservation(): void {
+    const server = this.#reservation?.server;
+    this.#reservation = undefined;
+    if (server !== undefined && this.#pool.unreserve(server)) this.#pool.release(server);
+  }
+}

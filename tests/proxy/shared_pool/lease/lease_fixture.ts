@@ -1,0 +1,103 @@
+/** A client's leases with a mock session, on a primary and a standby with one connection each. */
+import type { PgpoolError } from "../../../../core/base/errors.ts";
+import { type NodeId, nodeId } from "../../../../core/base/state.ts";
+import { CodeSummaries } from "../../../../proxy/client_state/code/code_summaries.ts";
+import { ImplicitCode } from "../../../../proxy/client_state/code/implicit_code.ts";
+import { CurrvalUsage } from "../../../../proxy/client_state/sequences/currval_usage.ts";
+import { noSettings } from "../../../../proxy/client_state/settings/session_settings.ts";
+import { NodeLink, nullSink } from "../../../../proxy/session/protocol/pending_response.ts";
+import { ClientLeases } from "../../../../proxy/shared_pool/lease/client_leases.ts";
+import type { ServerConnection } from "../../../../proxy/shared_pool/server_connection.ts";
+import { parser } from "../../../golden/fixture.ts";
+import { emptyLoginResponse, ScriptedServer } from "../../client_state/scripted_server.ts";
+
+export const [primary, standby] = [nodeId(0), nodeId(1)];
+
+type Options = {
+  readonly script?: (node: NodeId, sql: string) => object | Promise<object>;
+  readonly poolOf?: (node: NodeId) => object;
+};
+
+export class LeaseFixture {
+  readonly servers: readonly ScriptedServer[];
+  readonly leases: ClientLeases;
+  readonly links = [new NodeLink(primary, nullSink), new NodeLink(standby, nullSink)];
+  readonly cleanups: Promise<void>[] = [];
+  /** For each release, whether the connection was reusable. */
+  readonly releases: boolean[] = [];
+  /** What the client experienced. */
+  readonly events: string[] = [];
+  resumeCount = 0;
+  readonly session = {
+    busy: false,
+    inTransaction: false,
+    primaryLink: this.links[0],
+    router: {
+      session: {},
+      rules: {},
+      onSettingsReplayable() {},
+      onSettingsPinned() {},
+      invalidateTempTables() {},
+    },
+    currentLinks: () => this.links,
+    linkTo: (node: NodeId) => this.links[node],
+    lacks: () => false,
+    run: (work: () => void) => work(),
+    guardAsync: (work: Promise<void>) => this.cleanups.push(work),
+    connectionAcquired: () => false,
+    released: () => false,
+    nodesChanged: () => this.resumeCount++,
+    nodeLost: () => this.resumeCount++,
+    onInternalQuery() {},
+  };
+
+  constructor({ script, poolOf }: Options = {}) {
+    this.servers = this.links.map(
+      ({ id }) => new ScriptedServer(id, (sql) => script?.(id, sql) ?? {}),
+    );
+    const pools = this.servers.map(({ connection }) => ({
+      currvalUsage: new CurrvalUsage(),
+      tryAcquire: () => connection,
+      release: ({ isOutdated }: ServerConnection) => this.releases.push(!isOutdated),
+      drop() {},
+    }));
+    const host = {
+      session: this.session,
+      activeSession: this.session,
+      log: { write() {} },
+      failed: () => this.events.push("statement failed"),
+      terminate: ({ severity, sqlstate }: PgpoolError) =>
+        this.events.push(`${severity} ${sqlstate}`),
+    };
+    const access = {
+      mode: "transaction",
+      pools: {
+        user: "u",
+        pool: poolOf ?? ((node: NodeId) => pools[node]),
+        implicitCode: new ImplicitCode(() => 0, new CodeSummaries(host.log, "d")),
+        isolation: { record() {} },
+      },
+      login: {
+        settings: noSettings,
+        reported: this.servers[0]?.connection.state.reported,
+        loginResponse: emptyLoginResponse(),
+      },
+    };
+    this.leases = new ClientLeases(access as never, host as never);
+  }
+
+  /** Acquires a connection for a statement. Without `sql`, for a function call by OID. */
+  run(node: NodeId, sql?: string) {
+    const { leases } = this;
+    const lease = leases.leaseOf(node) ?? leases.open(node).lease;
+    lease.acquire();
+    if (sql === undefined) leases.state.ranUnknown(node);
+    else leases.state.recordStatement(node, "", sql, parser.analysis(sql));
+    return lease;
+  }
+
+  async settle(): Promise<void> {
+    await Promise.all(this.cleanups);
+    await this.leases.state.pendingInspection;
+  }
+}
