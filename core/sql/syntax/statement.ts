@@ -396,6 +396,8 @@ const poolShows: ReadonlySet<string> = new Set([
   "pool_server_pools",
   "pool_login_delays",
   "pool_statements",
+  "pool_isolation",
+  "pool_isolation_causes",
   "pool_workload",
 ]);
 
