@@ -67,8 +67,8 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
     isBursty: true,
   },
   unknown: {
-    description: "has no single cause, as when clients with different settings share a connection",
-    fix: "Give the clients of a pool the same settings, or use separate pools.",
+    description: "was not identified",
+    fix: "Check the most frequent statements for SET and dynamic SQL, and the clients for differing settings.",
     isBursty: true,
   },
 };
