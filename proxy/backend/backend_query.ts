@@ -47,6 +47,18 @@ export async function prepareQuery(
   return () => exchange(backend, execution, timeoutMs);
 }
 
+/** Like `queryRows`, for a named statement. If `sql` is given, it is prepared or replaced first. */
+export function queryPrepared(
+  backend: Backend,
+  { name, sql }: { readonly name: string; readonly sql: string | undefined },
+  values: readonly string[],
+  timeoutMs: number,
+): Promise<readonly Row[]> {
+  const preparation: readonly FrontendMessage[] =
+    sql === undefined ? [] : [{ kind: "Close", target: "S", name }, parseOf(name, sql)];
+  return exchange(backend, encodeAll([...preparation, ...executionOf(name, values)]), timeoutMs);
+}
+
 const exchange = (backend: Backend, messages: Uint8Array, timeoutMs: number | undefined) =>
   new Promise<readonly Row[]>((resolve, reject) => {
     new RowReader(backend, resolve, reject).send(messages, timeoutMs);

@@ -146,7 +146,7 @@ export class ClientState implements PooledState {
     const lease = this.#connections.leaseOf(node);
     const connection = lease?.connection;
     lease?.recordStatement(label, analysis);
-    if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.statements.clear();
+    if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.onDeallocateAll();
     const runsNow =
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
     if (runsNow) this.localSettings.record(node, analysis);
@@ -201,6 +201,11 @@ export class ClientState implements PooledState {
       tracker?.onIdle(node) === true || (connection.hasParameterDrift && !this.isPinned(node));
     if (!mayHaveChanged) return "none";
     return mayInfer && tracker?.tryInfer(node, connection, isPrimary) ? "inferred" : "unknown";
+  }
+
+  /** Counts a reset that the client's last inspected statement has made necessary. */
+  countReset(node: NodeId): void {
+    this.pool.isolation.record("reset", this.tracker?.lastCauseOn(node));
   }
 
   awaitsInspection(node: NodeId): boolean {

@@ -55,7 +55,7 @@ export class ConnectionSetup {
   start(connection: ConnectionState): boolean {
     const { settings, pendingInspection, deferredInspection } = this.#client;
     if (pendingInspection !== undefined || deferredInspection?.isLost === true) return false;
-    if (connection.settings.key === settings.key && this.#discards.length === 0)
+    if (connection.hasSettings(settings) && this.#discards.length === 0)
       return !this.#hasNewReports(connection);
     const setup = connection.beginSetup(settings, this.#discards);
     if (setup === undefined) return false;
@@ -81,7 +81,7 @@ export class ConnectionSetup {
     if (this.#discards.length > 0) await connection.run(this.#discards);
     while (client.pendingInspection !== undefined) await client.pendingInspection;
     const { settings } = client;
-    if (connection.settings.key !== settings.key) await connection.clearShortTimeout();
+    if (!connection.hasSettings(settings)) await connection.clearShortTimeout();
     await connection.applySettings(settings);
     await client.deferredInspection?.checkLostState(connection);
   }
@@ -94,6 +94,10 @@ export class ConnectionSetup {
     connection?.endSetup(pipelined);
     if (pipelined.state === "failed_in_transaction")
       this.#discards = ["ROLLBACK", ...this.#discards];
+  }
+
+  onRelease(connection: ConnectionState): void {
+    if (connection.onRelease()) this.#client.countReset(this.#node);
   }
 
   /** The discards may not have run. */

@@ -4,6 +4,8 @@ import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { StatementCache } from "../session/statements/shared_statements.ts";
+import type { Probe } from "./inspection/probe.ts";
+import type { SessionObjects } from "./inspection/session_objects.ts";
 import type { SessionState } from "./inspection/session_state.ts";
 import {
   internalQuery,
@@ -29,7 +31,6 @@ import {
 import {
   AUTHORIZATION,
   changeAsRoleSql,
-  changeSql,
   changeStatements,
   hasRole,
   hasShortTimeout,
@@ -45,6 +46,10 @@ import { SettingsCache } from "./settings/settings_cache.ts";
 /** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
 const DEFERRED_REPORTS_SINCE = 14;
 const TEMP_BUFFERS = "temp_buffers";
+
+/** PostgreSQL itself parses a statement again for another search_path or role. */
+const isParseIndependent = (name: string): boolean =>
+  isParseNeutral(name) || name === "search_path" || name === "is_superuser";
 
 export class ConnectionState {
   readonly backend: Backend;
@@ -64,6 +69,13 @@ export class ConnectionState {
   readonly planOrigin = new PlanOrigin();
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
+  /** The SQL of the probe's prepared statement, if the connection has one. */
+  preparedProbe: string | undefined;
+  /**
+   * Custom settings with unknown names can be neither listed nor copied. `own`: the current client may
+   * have some. `foreign`: an earlier one, so the next setup must start with RESET ALL.
+   */
+  #unlisted: "none" | "own" | "foreign" = "none";
   #isUnknown = false;
   readonly #cache: SettingsCache;
   /** The actual settings while a pipelined setup is pending. */
@@ -99,22 +111,46 @@ export class ConnectionState {
     return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
   }
 
+  /** Whether a client with these settings needs no setup. */
+  hasSettings({ key }: SessionSettings): boolean {
+    return this.settings.key === key && this.#unlisted !== "foreign";
+  }
+
+  #statementsFor(settings: SessionSettings): readonly string[] {
+    return changeStatements(this.settings, settings, this.#unlisted === "foreign");
+  }
+
   /** Atomic: if the server rejects one setting, none is applied. */
   async applySettings(settings: SessionSettings): Promise<void> {
-    const sql = changeSql(this.settings, settings);
-    if (sql !== undefined) {
-      await internalQuery(this.backend, sql).catch((error: unknown) => {
-        if (error instanceof BackendRefused) this.#cache.refused.add(settings);
-        // A setting may need the role's privileges rather than the user's. Or a library removed one
-        // of the previous client's settings, or it cannot be reset by name.
-        const mayHelp =
-          this.settings.values.size > 0 || (isPermissionDenied(error) && hasRole(settings));
-        if (!(error instanceof BackendRefused) || !mayHelp) throw error;
-        return internalQuery(this.backend, changeAsRoleSql(this.settings, settings));
-      });
+    if (!this.hasSettings(settings)) {
+      const resetsAll = this.#unlisted === "foreign";
+      await internalQuery(this.backend, this.#statementsFor(settings).join("; ")).catch(
+        (error: unknown) => {
+          if (error instanceof BackendRefused) this.#cache.refused.add(settings);
+          // A setting may need the role's privileges rather than the user's. Or a library removed one
+          // of the previous client's settings, or it cannot be reset by name.
+          const mayHelp =
+            this.settings.values.size > 0 || (isPermissionDenied(error) && hasRole(settings));
+          if (!(error instanceof BackendRefused) || !mayHelp) throw error;
+          return internalQuery(this.backend, changeAsRoleSql(this.settings, settings));
+        },
+      );
       this.settings = settings;
+      if (resetsAll) this.#unlisted = "none";
     }
     this.#updateBaseline();
+  }
+
+  /** The client has run code that may have made settings which no inspection finds. */
+  suspectUnlisted(): void {
+    this.#unlisted = "own";
+  }
+
+  /** Returns whether this makes a RESET ALL necessary. */
+  onRelease(): boolean {
+    if (this.#unlisted !== "own") return false;
+    this.#unlisted = "foreign";
+    return true;
   }
 
   /** Resets the previous client's settings if their timeout could cancel internal queries. */
@@ -136,10 +172,10 @@ export class ConnectionState {
     if (expected === undefined || !isLikeOthers || refused.has(settings)) return undefined;
     if (backend.major < DEFERRED_REPORTS_SINCE) return undefined;
     if (hasShortTimeout(previous) || hasShortTimeout(settings)) return undefined;
+    const statements = this.#statementsFor(settings);
     this.#previous = previous;
     this.settings = settings;
     this.#baseline = expected;
-    const statements = changeStatements(previous, settings);
     // An unexpected report may mean that the server's defaults changed.
     const reports = new DeferredReports(backend, expected, () => reported.delete(settings));
     return new PipelinedSetup(statements, backend.conn, reports, discards);
@@ -149,7 +185,10 @@ export class ConnectionState {
   endSetup({ state }: PipelinedSetup): void {
     const previous = this.#previous ?? this.settings;
     this.#previous = undefined;
-    if (state === "done") return;
+    if (state === "done") {
+      if (this.#unlisted === "foreign") this.#unlisted = "none";
+      return;
+    }
     this.settings = previous;
     this.#baseline = this.reported;
     // The server may have committed them before an error, so no other client may rely on its settings.
@@ -167,7 +206,8 @@ export class ConnectionState {
 
   get driftAffectsParsing(): boolean {
     return (
-      this.hasParameterDrift && !changedBetween(this.#baseline, this.reported).every(isParseNeutral)
+      this.hasParameterDrift &&
+      !changedBetween(this.#baseline, this.reported).every(isParseIndependent)
     );
   }
 
@@ -197,9 +237,8 @@ export class ConnectionState {
 
   /** Updates `settings` from the named changes. Returns false if that needs a query. */
   inferSettings(): boolean {
-    const inferred = this.changes?.infer(this.reported);
-    if (inferred === undefined || inferred.checksLocks || inferred.unresolved.length > 0)
-      return false;
+    const inferred = this.changes?.infer(this.reported, this.#cache.values);
+    if (inferred === undefined || inferred.unresolved.length > 0) return false;
     this.assumeSettings(settingsOf(inferred.known));
     this.changes?.addTo(this.setCache, this);
     this.changes = undefined;
@@ -207,16 +246,18 @@ export class ConnectionState {
   }
 
   /** Derives session state from named changes. Undefined if `inspect` is needed. */
-  async inspectNamed(changes: NamedChanges): Promise<NamedState | undefined> {
-    const inferred = changes.infer(this.reported);
+  async inspectNamed(changes: NamedChanges, checksLocks: boolean): Promise<NamedState | undefined> {
+    const inferred = changes.infer(this.reported, this.#cache.values);
     if (inferred === undefined) return undefined;
-    const query = namedStateSql(inferred);
+    const query = namedStateSql(inferred, checksLocks);
     const row =
       query === undefined
         ? []
         : await rowUnlessRefused(queryRows(this.backend, query, QUERY_TIMEOUT_MS));
     const after = row && parseNamedState(inferred, row);
     if (after === undefined) return undefined;
+    for (const [name, change] of inferred.unresolved)
+      this.#cache.values.set(change, after.settings.values.get(name));
     this.assumeSettings(after.settings);
     changes.addTo(this.setCache, this);
     return after;
@@ -226,9 +267,31 @@ export class ConnectionState {
   onInspected(found: SessionState): void {
     this.settings = found.settings;
     this.#mayHaveDefaultRole = found.hasDefaultRole;
-    if (found.hasTemporarySchema) this.#recordTempBuffers();
+    this.#recordObjects(found, found.hasTemporarySchema);
+  }
+
+  get probe(): Probe {
+    return this.#cache.probe;
+  }
+
+  onProbed(found: SessionObjects): void {
+    this.#recordObjects(found, found.temporarySchema);
+  }
+
+  #recordObjects(
+    { statements, bySql }: Pick<SessionObjects, "statements" | "bySql">,
+    hasTemporarySchema: boolean,
+  ): void {
+    if (hasTemporarySchema) this.#recordTempBuffers();
     // A function may have prepared or deallocated statements, and it is unknown which.
-    if (found.bySql || found.statements !== this.statements.size) this.needsDeallocate = true;
+    const expected = this.statements.size + (this.preparedProbe === undefined ? 0 : 1);
+    if (bySql || statements !== expected) this.needsDeallocate = true;
+  }
+
+  /** Called when DEALLOCATE ALL or DISCARD ALL is sent. */
+  onDeallocateAll(): void {
+    this.statements.clear();
+    this.preparedProbe = undefined;
   }
 
   /**
@@ -240,6 +303,7 @@ export class ConnectionState {
     const { values } = this.settings;
     const resetsUser = values.has(AUTHORIZATION);
     await internalQuery(this.backend, resetsUser ? `RESET ALL; ${RESET_USER}` : "RESET ALL");
+    this.#unlisted = "none";
     const role = resetsUser ? undefined : values.get(ROLE);
     this.settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
     this.#updateBaseline();
@@ -250,7 +314,8 @@ export class ConnectionState {
   async discardAll(): Promise<void> {
     await internalQuery(this.backend, "DISCARD ALL");
     this.planOrigin.clear();
-    this.statements.clear();
+    this.onDeallocateAll();
+    this.#unlisted = "none";
     this.changes = undefined;
     this.needsDeallocate = this.mayHaveSequenceState = false;
     this.settings = noSettings;
@@ -264,7 +329,7 @@ export class ConnectionState {
 
   async deallocateAll(): Promise<void> {
     if (!this.needsDeallocate) return;
-    this.statements.clear();
+    this.onDeallocateAll();
     await internalQuery(this.backend, "DEALLOCATE ALL");
     this.needsDeallocate = false;
   }

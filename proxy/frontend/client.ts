@@ -30,7 +30,6 @@ import { isDraining } from "../backend/draining.ts";
 import { isDenied } from "../backend/login_refused.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
 import { routingRules } from "../routing/rules.ts";
-import { UNINSPECTED } from "../session/forwarding/failover/node_changes.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
@@ -393,7 +392,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     const text = `DB node id: ${link.id} is not used by this session any more`;
     this.log.write("LOG", text, { detail: why });
     const isDrained = this.#engine.state.nodes[link.id]?.isDraining === true;
-    if (why === UNINSPECTED && this.#reconnect().retainNextPrimary(link)) return;
+    if (link.awaitsFunctionCheck && this.#reconnect().retainNextPrimary(link)) return;
     if (!isDrained || !this.#reconnect().retainOldPrimary(link))
       this.set.backends[link.id]?.close();
   }

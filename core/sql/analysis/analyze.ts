@@ -17,6 +17,7 @@ import {
   statementOf,
   type TransactionControl,
 } from "../syntax/statement.ts";
+import { bareLockCall } from "./advisory_locks.ts";
 import { analyzeForCache, emptyCacheAnalysis, unknownCacheAnalysis } from "./cache_analysis.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
 import { type DdlScope, ddlScopeOf, widerScope } from "./ddl_scope.ts";
@@ -144,6 +145,7 @@ const baseAnalysis: StatementAnalysis = {
   stateLevel: "nothing",
   hasOnlyLocalState: false,
   addedState: "anything",
+  lockCall: undefined,
   stateFlags: { acquires: stateFlag.nothing, releases: stateFlag.nothing },
   prepares: none,
   deallocates: none,
@@ -282,6 +284,7 @@ function analyzeStatements(
     stateLevel: onlySettings ? "settings" : stateLevelOf(all, all.length === 1),
     hasOnlyLocalState: nodeSettingScope === "transaction" && !all.some(outlivesTransaction),
     addedState: addedStateOf(all, scan),
+    lockCall: all.length === 1 ? bareLockCall(first, scan) : undefined,
     stateFlags: analyzeStateFlags(all, onlySettings),
     prepares: preparesOf(sql, all),
     ...namesOf(all),

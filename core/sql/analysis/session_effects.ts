@@ -13,12 +13,12 @@ import {
   textField,
 } from "../syntax/parse_tree.ts";
 import { statementOf } from "../syntax/statement.ts";
+import { acquiresLock } from "./advisory_locks.ts";
 import { analyzeCode } from "./code_analysis.ts";
 import { destinationOf } from "./destination.ts";
 import { calledInCode, possibleUserFunctions } from "./session_objects.ts";
 import {
   acquiredOnOneNode,
-  lockingFunctions,
   onAllNodes,
   type SessionStateFlags,
   stateFlag,
@@ -90,7 +90,7 @@ export function addedStateOf(all: readonly TaggedNode[], scan: TreeScan): AddedS
     if (!addingNoObjects.has(raw.tag) || updatesPgSettings(raw)) return "anything";
     const { functions, selectsInto } = raw === all[0] ? scan : scanTree(raw.node);
     if (selectsInto || functions.some(({ name }) => name === "setseed")) return "anything";
-    if (functions.some(({ name }) => lockingFunctions.has(name))) addedState = "locks";
+    if (functions.some(({ name }) => acquiresLock(name))) addedState = "locks";
   }
   return addedState;
 }

@@ -4,16 +4,14 @@
  */
 import {
   anyField,
-  childList,
   childNode,
   emptyNode,
-  functionOf,
   isTemporary,
   type TaggedNode,
   type TreeNode,
   textField,
-  unwrap,
 } from "../syntax/parse_tree.ts";
+import { acquiresLock, bareLockCall } from "./advisory_locks.ts";
 import { ddlScopeOf } from "./ddl_scope.ts";
 import { areOnlyJit, changesOfSet, survivesResetAll } from "./setting_changes.ts";
 import { type SettingChange, scanTree } from "./tree_scan.ts";
@@ -139,16 +137,11 @@ export function acquiredOnOneNode(raw: TaggedNode): SessionStateFlags {
   }
 }
 
-export const lockingFunctions: ReadonlySet<string> = new Set([
-  ...["pg_advisory_lock", "pg_advisory_lock_shared"],
-  ...["pg_try_advisory_lock", "pg_try_advisory_lock_shared"],
-]);
-
 function acquiredByCalls(node: TreeNode): SessionStateFlags {
   const { functions, setConfigCalls } = scanTree(node);
   let acquired = acquiredBySettings(setConfigCalls, false);
   for (const { name } of functions) {
-    if (lockingFunctions.has(name)) acquired |= stateFlag.advisoryLocks;
+    if (acquiresLock(name)) acquired |= stateFlag.advisoryLocks;
     else if (name === "setseed") acquired |= stateFlag.other;
   }
   return acquired;
@@ -196,19 +189,10 @@ function releasedBy(raw: TaggedNode): SessionStateFlags {
         ? stateFlag.temporaryObjects
         : stateFlag.nothing;
     case "SelectStmt":
-      return unlocksAll(node) ? stateFlag.advisoryLocks : stateFlag.nothing;
+      return bareLockCall(raw, scanTree(node)) === "unlock_all"
+        ? stateFlag.advisoryLocks
+        : stateFlag.nothing;
     default:
       return stateFlag.nothing;
   }
-}
-
-/** A SELECT with any other field may succeed without making its call. */
-const bareSelectFields: ReadonlySet<string> = new Set(["targetList", "limitOption", "op"]);
-
-function unlocksAll(select: TreeNode): boolean {
-  const [target, ...others] = childList(select, "targetList");
-  const call = unwrap(anyField(unwrap(target, "ResTarget") ?? emptyNode, "val"), "FuncCall");
-  const { name, schema = "pg_catalog" } = functionOf(call) ?? {};
-  if (name !== "pg_advisory_unlock_all" || schema !== "pg_catalog") return false;
-  return others.length === 0 && Object.keys(select).every((field) => bareSelectFields.has(field));
 }

@@ -18,10 +18,18 @@ export function assignedValue(name: string, args: readonly Constant[]): string |
     const names = args.flatMap((each) => (each.kind === "string" ? [each.value] : []));
     return names.length === args.length ? identifierList(names) : undefined;
   }
+  return name === "role" || isParseNeutral(name) ? absoluteArgument(name, args) : undefined;
+}
+
+/** The results depend on the previous value and on search_path. */
+const relativeSettings: ReadonlySet<string> = new Set(["datestyle", "default_text_search_config"]);
+
+/** The single constant argument of a SET, unless its result depends on the session. */
+export function absoluteArgument(name: string, args: readonly Constant[]): string | undefined {
   const [only] = args;
   if (args.length !== 1 || only === undefined || only.kind === "other") return undefined;
   const value = String(only.value);
-  return (name === "role" || isParseNeutral(name)) && isSafeAscii(value) ? value : undefined;
+  return isSafeAscii(value) && !relativeSettings.has(name) ? value : undefined;
 }
 
 /** Whether a setting cannot change what the text of a statement means. */

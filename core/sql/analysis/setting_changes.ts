@@ -10,7 +10,7 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { statementOf } from "../syntax/statement.ts";
-import { assignedValue } from "./set_values.ts";
+import { absoluteArgument, assignedValue } from "./set_values.ts";
 import {
   isTransactionMode,
   type SettingChange,
@@ -63,8 +63,9 @@ export function changesOfSet(raw: TaggedNode): readonly SettingChange[] {
   const isReset = form === "reset" || form === "reset_all" || form === "default";
   const to = isReset ? "reset" : "value";
   const args = childList(raw.node, "args");
-  const value = assignedValue(name, args.map(constantOf));
-  return affectedSettings(name, args).map((each) => ({ name: each, to, isLocal, value }));
+  const constants = args.map(constantOf);
+  const [value, argument] = [assignedValue(name, constants), absoluteArgument(name, constants)];
+  return affectedSettings(name, args).map((each) => ({ name: each, to, isLocal, value, argument }));
 }
 
 function changesOfDiscard(raw: TaggedNode): readonly SettingChange[] {

@@ -6,6 +6,7 @@
 
 import type { FunctionName, RelationName } from "../syntax/parse_tree.ts";
 import type { Statement, TransactionControl } from "../syntax/statement.ts";
+import type { LockCall } from "./advisory_locks.ts";
 import type { CacheAnalysis } from "./cache_analysis.ts";
 import type { DdlScope } from "./ddl_scope.ts";
 import type { Destination, KindReason } from "./destination.ts";
@@ -75,6 +76,7 @@ export type StatementAnalysis = ReplicationAnalysis & {
   /** The only state is from transaction-local set_config(). */
   readonly hasOnlyLocalState: boolean;
   readonly addedState: AddedState;
+  readonly lockCall: LockCall | undefined;
   readonly stateFlags: StateFlagChanges;
   /** Every PREPARE of the text. */
   readonly prepares: readonly PrepareAnalysis[];

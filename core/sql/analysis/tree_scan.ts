@@ -39,6 +39,8 @@ export type SettingChange = {
   readonly isCall?: boolean;
   /** The new value, if it can be derived from the SQL. */
   readonly value?: string | undefined;
+  /** The argument of a SET, if it has the same result in every session. */
+  readonly argument?: string | undefined;
 };
 
 /** PostgreSQL folds only ASCII case in setting names. */

@@ -11,6 +11,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
 import { maySet } from "../../session/protocol/effects.ts";
+import type { Session } from "../../session/session.ts";
 import { hasBoundSettingName } from "../../session/statements/bound_settings.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import { isPermissionDenied } from "../internal_query.ts";
@@ -26,8 +27,11 @@ import {
 } from "../settings/session_settings.ts";
 import { isCacheableSet } from "../settings/set_cache.ts";
 import { inspectClient } from "./full_inspection.ts";
+import { expectsNoRows, LockCount } from "./lock_count.ts";
 import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
+import type { ProbeResult } from "./probe.ts";
 import type { SessionEffect } from "./session_effect.ts";
+import { pinReasonOf } from "./session_objects.ts";
 import {
   customSettingsIn,
   mayUnpin,
@@ -47,11 +51,17 @@ interface Client {
 
 interface TrackerDeps {
   readonly client: Client;
-  readonly host: { readonly log: Log; terminate(error: PgpoolError): void };
+  readonly host: {
+    readonly log: Log;
+    readonly session: Pick<Session, "linkTo">;
+    terminate(error: PgpoolError): void;
+  };
   readonly pool: PoolContext;
   /** The settings in the startup packet. */
   readonly startup: SessionSettings;
 }
+
+type FoundState = Pick<SessionState, "settings" | "pinReason">;
 
 class NodeState {
   /** Session state may have changed since the last inspection. */
@@ -60,19 +70,34 @@ class NodeState {
   hasUnnamed = false;
   /** The SQL itself adds or removes state, which decides whether the session survives a failover. */
   hasExplicitChange = false;
-  /** The connection may have custom settings with unknown names. */
-  needsResetAll = false;
+  /** Code has run that could have changed any state, but rarely does. */
+  needsProbe = false;
+  /** A statement may have acquired or released advisory locks. */
+  usesLocks = false;
+  readonly locks = new LockCount();
   /** The state comes from a statement that the primary may not have run. */
   ranAlone = false;
   /** The client's SQL itself may have changed a setting. */
   setBySql = false;
-  /** The first reason for the inspection. */
+  /** Why the connection is inspected, or was last. */
   cause: IsolationCause | undefined;
   /** Assignments since the last inspection. */
   assignments: Assignments | undefined;
   pinReason: PinReason | undefined;
   /** A pin reason that lasts until disconnect. */
   permanentPin: PinReason | undefined;
+}
+
+/** Whether the statement may release a lock that its transaction has acquired. */
+const mayUnlock = ({ userFunctions }: StatementAnalysis, sql: string): boolean =>
+  userFunctions.length > 0 || /advisory_unlock/i.test(sql);
+
+function causeOf(sql: string, analysis: StatementAnalysis): IsolationCause {
+  // Constants cannot be masked in SQL that does not parse.
+  if (analysis.reason === "unparsable") return { reason: "utility_statement" };
+  if (analysis.settingChanges.length > 0) return { reason: "session_setting", sql };
+  const hasObjects = analysis.stateLevel === "state" || analysis.lockCall !== undefined;
+  return { reason: hasObjects ? "session_object" : "utility_statement", sql };
 }
 
 function hasAllNames(settings: SessionSettings, required: SessionSettings): boolean {
@@ -203,35 +228,49 @@ export class SessionStateTracker {
       (this.#hasStatefulParse && analysis.executed.length > 0) ||
       (label === "Execute" && this.#hasStatefulPrepare);
     const unpins = this.isPinned(node) && mayUnpin(analysis, sql);
-    if (effect === "nothing" && !executes && !unpins) return;
+    const unlocks = this.#stateIfDirty(node)?.usesLocks === true && mayUnlock(analysis, sql);
+    if (effect === "nothing" && !executes && !unpins && !unlocks) return;
     const state = this.#stateOf(node);
+    // The first of the most expensive changes is the cause.
+    const hadUnnamed = state.hasUnnamed;
+    const isFirst = !state.needsInspection || (effect === "probe" && !state.needsProbe);
     this.isDirty = state.needsInspection = true;
-    if (cause !== undefined && !state.hasUnnamed) state.cause = cause;
     if (this.#hasUnboundName && analysis.executed.length > 0)
       state.permanentPin = "computed_setting_name";
     state.setBySql ||= executes || maySet(analysis);
     state.hasExplicitChange ||= maySet(analysis) || unpins || (executes && this.#hasPreparedChange);
     state.ranAlone ||= analysis.destination !== "both" && !analysis.onlySettings;
     const isNamed =
-      effect === "named" || (effect === "nothing" && analysis.addedState !== "anything");
+      effect === "named" ||
+      effect === "probe" ||
+      (effect === "nothing" && analysis.addedState !== "anything");
+    state.needsProbe ||= effect === "probe";
     state.hasUnnamed ||= !isNamed || executes || (unpins && state.pinReason !== "only_locks");
-    state.hasUnnamed ||=
-      isPinnedBySettings(state.pinReason) || !this.#recordNamed(node, sql, analysis, unpins);
+    state.hasUnnamed ||= isPinnedBySettings(state.pinReason);
+    // The probe alone does not depend on the outcome of the transaction.
+    if (!state.hasUnnamed && (effect !== "probe" || analysis.settingChanges.length > 0))
+      state.hasUnnamed = !this.#recordNamed(node, sql, analysis, unpins || unlocks);
+    if (!hadUnnamed && (isFirst || state.hasUnnamed)) state.cause = cause ?? causeOf(sql, analysis);
   }
 
   /** Returns false if the changes cannot be tracked on this connection. */
-  #recordNamed(
-    node: NodeId,
-    sql: string,
-    analysis: StatementAnalysis,
-    mayUnlock: boolean,
-  ): boolean {
-    const { client } = this.#deps;
+  #recordNamed(node: NodeId, sql: string, analysis: StatementAnalysis, unlocks: boolean): boolean {
+    const { client, host } = this.#deps;
     const changes = client.trackChanges(node);
     if (changes === undefined) return false;
     changes.record(analysis.settingChanges, isCacheableSet(analysis, sql) ? sql : undefined);
     changes.record(client.restorationAfter(analysis)?.changes ?? []);
-    changes.checksLocks ||= mayUnlock || analysis.addedState === "locks";
+    const state = this.#stateOf(node);
+    const { lockCall, addedState } = analysis;
+    if (addedState !== "locks" && !unlocks) return true;
+    // The earlier calls ran on a connection that was lost.
+    if (state.usesLocks && changes.responses.observer === undefined) state.locks.invalidate();
+    state.usesLocks = true;
+    const link = host.session.linkTo(node);
+    changes.responses.observer = state.locks;
+    if (lockCall !== undefined && link !== undefined && expectsNoRows(link))
+      state.locks.expect(lockCall);
+    else state.locks.invalidate();
     return true;
   }
 
@@ -273,15 +312,12 @@ export class SessionStateTracker {
   /** The caller becomes responsible for `requireInspection`. */
   defer(node: NodeId): void {
     const state = this.#stateOf(node);
-    state.hasUnnamed = state.ranAlone = state.setBySql = false;
+    state.hasUnnamed = state.needsProbe = state.ranAlone = state.setBySql = false;
     this.onIdle(node);
   }
 
-  /** Whether the connection needs a RESET ALL before another client gets it. The caller must then run that. */
-  takeResetAll(node: NodeId): boolean {
-    if (this.#nodes.get(node)?.needsResetAll !== true) return false;
-    this.#stateOf(node).needsResetAll = false;
-    return true;
+  lastCauseOn(node: NodeId): IsolationCause | undefined {
+    return this.#nodes.get(node)?.cause;
   }
 
   /** Called when the node is idle outside a transaction. Returns whether it needs inspection. */
@@ -297,18 +333,22 @@ export class SessionStateTracker {
 
   // ---------------------------------------------------------------- inspection
 
-  /** Like `inspect`, but synchronous. Returns false if a query is needed or a pin is involved. */
+  /** Like `inspect`, but synchronous. Returns false if a query is needed. */
   tryInfer(node: NodeId, connection: ConnectionState, isPrimary: boolean): boolean {
     const state = this.#stateOf(node);
-    if (state.hasUnnamed || state.needsResetAll || state.pinReason || state.permanentPin)
-      return false;
+    const { pinReason, usesLocks } = state;
+    if (state.hasUnnamed || state.needsProbe || state.permanentPin) return false;
+    if (pinReason !== undefined && pinReason !== "only_locks") return false;
+    if (usesLocks && connection.changes?.responses.observer === undefined) return false;
+    const hasLocks = usesLocks ? state.locks.hasLocks : pinReason !== undefined;
+    if (hasLocks === undefined || this.#deps.client.pendingInspection !== undefined) return false;
     const { settings } = connection;
-    if (this.#deps.client.pendingInspection !== undefined || !connection.inferSettings())
-      return false;
+    if (!connection.inferSettings()) return false;
     if ((state.ranAlone || isPrimary) && connection.settings !== settings)
       this.#mergeSettings(connection.settings, settings, isPrimary);
-    state.ranAlone = state.setBySql = false;
+    state.ranAlone = state.setBySql = state.usesLocks = false;
     state.assignments = undefined;
+    this.#setPinReason(node, hasLocks ? "only_locks" : undefined);
     return true;
   }
 
@@ -320,10 +360,10 @@ export class SessionStateTracker {
   inspect(node: NodeId, connection: ConnectionState, isPrimary: boolean): Promise<void> {
     const { client, host } = this.#deps;
     const state = this.#stateOf(node);
-    const { ranAlone, setBySql, hasUnnamed, assignments, cause } = state;
-    state.ranAlone = state.setBySql = state.hasUnnamed = false;
-    state.assignments = state.cause = undefined;
-    const changes = hasUnnamed ? undefined : connection.changes;
+    const { ranAlone, setBySql, hasUnnamed, needsProbe, usesLocks, assignments } = state;
+    state.ranAlone = state.setBySql = state.hasUnnamed = state.needsProbe = state.usesLocks = false;
+    state.assignments = undefined;
+    const { changes } = connection;
     connection.changes = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have
     // failed.
@@ -332,13 +372,20 @@ export class SessionStateTracker {
     const inspect = async () => {
       const { settings } = connection;
       try {
-        const tracked = changes && (await this.#inspectNamed(node, connection, changes));
+        let found: FoundState | undefined;
+        if (!hasUnnamed && changes)
+          found = await this.#inspectNamed(node, connection, changes, usesLocks);
+        // Without named changes, only reported parameters can show that the probe would fail.
+        const mayProbe =
+          !hasUnnamed && (changes ? found !== undefined : !connection.hasParameterDrift);
+        const probed = needsProbe && mayProbe ? await this.#probe(node, connection) : undefined;
+        if (needsProbe) found = probed && this.#confirm(node, connection, probed);
         const sessionState =
-          tracked ?? (await this.#queryState(node, connection, isPrimary, assignments, cause));
+          found ?? (await this.#queryState(node, connection, isPrimary, assignments, probed));
         if (isAuthoritative && sessionState.settings !== settings)
           this.#mergeSettings(sessionState.settings, settings, isPrimary);
         this.#setPinReason(node, sessionState.pinReason);
-        if (tracked === undefined) client.deferredInspection?.onInspected(connection);
+        if (found === undefined) client.deferredInspection?.onInspected(connection);
       } catch (error) {
         if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, "unreadable_settings");
         else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
@@ -355,11 +402,19 @@ export class SessionStateTracker {
     return inspection;
   }
 
-  async #inspectNamed(node: NodeId, connection: ConnectionState, changes: NamedChanges) {
-    const after = await connection.inspectNamed(changes);
+  async #inspectNamed(
+    node: NodeId,
+    connection: ConnectionState,
+    changes: NamedChanges,
+    usesLocks: boolean,
+  ): Promise<FoundState | undefined> {
+    const state = this.#stateOf(node);
+    this.#deps.pool.isolation.record("probe", state.cause);
+    const after = await connection.inspectNamed(changes, usesLocks);
     if (after === undefined) return undefined;
-    let pinReason = this.#nodes.get(node)?.pinReason;
-    if (changes.checksLocks && pinReason === "only_locks") pinReason = undefined;
+    let { pinReason } = state;
+    if (usesLocks) state.locks.onInspected(after.hasLocks);
+    if (usesLocks && pinReason === "only_locks") pinReason = undefined;
     if (after.hasLocks && pinReason === "only_channels") pinReason = "channels_and_locks";
     return {
       settings: after.settings,
@@ -367,18 +422,51 @@ export class SessionStateTracker {
     };
   }
 
-  #queryState(
+  /** The custom settings that the client's startup packet or SQL names. */
+  get #ownNames(): ReadonlySet<string> {
+    return new Set([...customNamesOf(this.#deps.startup.values), ...(this.#customSettings ?? [])]);
+  }
+
+  #probe(node: NodeId, connection: ConnectionState): Promise<ProbeResult | undefined> {
+    const { pool } = this.#deps;
+    pool.isolation.record("probe", this.#stateOf(node).cause);
+    connection.suspectUnlisted();
+    const inCode = pool.implicitCode.functionsOn(node).settings;
+    return connection.probe.run(connection, [
+      ...new Set([...this.#ownNames, ...customNamesOf(connection.settings.values), ...inCode]),
+    ]);
+  }
+
+  /** Undefined if the probe has found a change of settings. */
+  #confirm(node: NodeId, connection: ConnectionState, probed: ProbeResult): FoundState | undefined {
+    const { settings } = connection;
+    if (!connection.probe.confirms(probed, settings)) return undefined;
+    connection.onProbed(probed);
+    this.#stateOf(node).locks.onInspected(probed.locks);
+    return { settings, pinReason: pinReasonOf(probed) };
+  }
+
+  async #queryState(
     node: NodeId,
     connection: ConnectionState,
     isPrimary: boolean,
     assignments: Assignments | undefined,
-    cause: IsolationCause | undefined,
-  ): Promise<SessionState> {
-    const { pool, startup } = this.#deps;
-    this.#stateOf(node).needsResetAll = true;
+    probed: ProbeResult | undefined,
+  ): Promise<FoundState> {
+    const { pool } = this.#deps;
+    const { cause, locks } = this.#stateOf(node);
     pool.isolation.record("inspection", cause);
-    const own = new Set([...customNamesOf(startup.values), ...(this.#customSettings ?? [])]);
-    return inspectClient(connection, pool, { own, assignments, isPrimary });
+    connection.suspectUnlisted();
+    locks.invalidate();
+    const found = await inspectClient(connection, pool, {
+      own: this.#ownNames,
+      assignments,
+      isPrimary,
+    });
+    if (found.pinReason === undefined) locks.onInspected(false);
+    if (probed !== undefined && found.nonTransferable.size === 0)
+      connection.probe.learn(probed, found.settings);
+    return found;
   }
 
   /** `initial`: the connection's settings when it was acquired. */

@@ -7,7 +7,9 @@
 import { isSafeAscii } from "../../../core/sql/analysis/set_values.ts";
 import { isTransactionMode, type SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
-import { fromHex, hasLocksSql } from "../inspection/session_state.ts";
+import { hasLocksSql } from "../inspection/session_objects.ts";
+import { fromHex } from "../inspection/session_state.ts";
+import type { CanonicalValues } from "./canonical_values.ts";
 import { OutcomeReader } from "./outcome_reader.ts";
 import { changedBetween, type ReportedParameters, reportedValue } from "./reported_parameters.ts";
 import {
@@ -35,7 +37,6 @@ export type NamedState = { readonly settings: SessionSettings; readonly hasLocks
 export type InferredState = {
   readonly known: ReadonlyMap<string, string>;
   readonly unresolved: readonly (readonly [name: string, change: SettingChange])[];
-  readonly checksLocks: boolean;
 };
 
 /** The seed cannot be read, and the other two are obsolete aliases. */
@@ -48,8 +49,6 @@ const MESSAGES = "client_min_messages";
 export class NamedChanges {
   /** Must receive all server data from now on. */
   readonly responses = new OutcomeReader();
-  /** Whether the client may have advisory locks. No rollback releases them. */
-  checksLocks = false;
   readonly #before: InitialState;
   /** The last change of each setting. */
   readonly #last = new Map<string, SettingChange>();
@@ -95,7 +94,7 @@ export class NamedChanges {
   }
 
   /** Call when no responses are pending. Undefined if a full inspection is needed. */
-  infer(reported: ReportedParameters): InferredState | undefined {
+  infer(reported: ReportedParameters, canonical: CanonicalValues): InferredState | undefined {
     const { outcome } = this.responses;
     if (this.#isUncertain || outcome === "unknown") return undefined;
     const committed = outcome === "committed" ? this.#last : new Map<string, SettingChange>();
@@ -111,11 +110,13 @@ export class NamedChanges {
       // A library loaded later in the transaction rejects an invalid custom setting with only a
       // warning.
       const mayBeRejected = mayHaveWarned && name.includes(".");
-      const value = mayBeRejected ? undefined : valueAfter(name, change, reported);
+      const value = mayBeRejected
+        ? undefined
+        : (valueAfter(name, change, reported) ?? canonical.get(change));
       if (value === undefined) unresolved.push([name, change]);
       else known.set(name, value);
     }
-    return { known, unresolved, checksLocks: this.checksLocks };
+    return { known, unresolved };
   }
 }
 
@@ -138,7 +139,10 @@ const needsDefault = (name: string, { isCall }: SettingChange): boolean =>
   isCall === true && !name.includes(".");
 
 /** A query with one row; undefined when everything is known. */
-export function namedStateSql({ unresolved, checksLocks }: InferredState): string | undefined {
+export function namedStateSql(
+  { unresolved }: InferredState,
+  checksLocks: boolean,
+): string | undefined {
   const columns = unresolved.flatMap(([name, change]) => [
     inHex(`pg_catalog.current_setting(${literal(name)}, true)`),
     needsDefault(name, change)
@@ -151,7 +155,7 @@ export function namedStateSql({ unresolved, checksLocks }: InferredState): strin
 
 /** Parses the row of `namedStateSql`. Undefined if a full inspection is needed. */
 export function parseNamedState(
-  { known, unresolved, checksLocks }: InferredState,
+  { known, unresolved }: InferredState,
   row: readonly (string | undefined)[],
 ): NamedState | undefined {
   const values = new Map(known);
@@ -162,5 +166,5 @@ export function parseNamedState(
     } else if (value === "" && change.to === "maybe_reset") continue;
     if (value !== undefined) values.set(name, fromHex(value));
   }
-  return { settings: settingsOf(values), hasLocks: checksLocks && row.at(-1) === "t" };
+  return { settings: settingsOf(values), hasLocks: row[2 * unresolved.length] === "t" };
 }

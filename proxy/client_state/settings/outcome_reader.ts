@@ -17,7 +17,19 @@ const PREFIX_SIZE = HEADER_SIZE + "ROLLBACK ".length;
 const neverCommits =
   /^(?:SET|RESET|SHOW|SELECT|INSERT|UPDATE|DELETE|MERGE|COPY|FETCH|BEGIN|START|SAVEPOINT|RELEASE)\b/;
 
+export interface RowObserver {
+  /** Receives the first column as a Boolean, in text or binary format. */
+  onRow(value: "null" | "true" | "other"): void;
+  /** `isComplete` is false if the portal is suspended. */
+  onResultEnd(isComplete: boolean): void;
+}
+
+/** The offset of the first column's length in a DataRow. */
+const COLUMN_AT = HEADER_SIZE + 2;
+const TEXT_TRUE = 0x74;
+
 export class OutcomeReader {
+  observer: RowObserver | undefined;
   /** Whether the server has sent a warning or another notice. */
   hasNotice = false;
   #outcome: Outcome = "committed";
@@ -56,8 +68,15 @@ export class OutcomeReader {
     if (this.#isIdle) this.#mayHaveCommitted = true;
     else if (type === BACKEND.ErrorResponse) this.#outcome = "unknown";
     else if (type === BACKEND.NoticeResponse) this.hasNotice = true;
-    else if (type === BACKEND.PortalSuspended) this.#onCommandTag("SELECT");
-    else if (type === BACKEND.CommandComplete) this.#onCommandTag(this.#tag());
+    else if (type === BACKEND.PortalSuspended) this.#onCommandTag("SELECT", false);
+    else if (type === BACKEND.CommandComplete) this.#onCommandTag(this.#tag(), true);
+    else if (type === BACKEND.DataRow) this.observer?.onRow(this.#firstColumn());
+  }
+
+  #firstColumn(): "null" | "true" | "other" {
+    const [length, first] = [int32(this.#prefix, COLUMN_AT), this.#prefix[COLUMN_AT + 4]];
+    if (length < 0) return "null";
+    return length === 1 && (first === TEXT_TRUE || first === 1) ? "true" : "other";
   }
 
   #tag(): string {
@@ -68,7 +87,8 @@ export class OutcomeReader {
   }
 
   /** ROLLBACK TO has the tag of ROLLBACK, but another statement follows it before the transaction is over. */
-  #onCommandTag(tag: string): void {
+  #onCommandTag(tag: string, isComplete: boolean): void {
+    if (tag.startsWith("SELECT")) this.observer?.onResultEnd(isComplete);
     if (tag === "ROLLBACK") this.#outcome = this.#mayHaveCommitted ? "unknown" : "rolled_back";
     else if (this.#outcome === "rolled_back") this.#outcome = "unknown";
     else if (!neverCommits.test(tag)) this.#mayHaveCommitted = true;

@@ -93,17 +93,23 @@ function isShort(timeout: string | undefined): boolean {
   return !(ms === 0 || ms >= SHORT_TIMEOUT_MS);
 }
 
-/** SQL that changes a connection from one group of settings to another; undefined when they are equal. */
-export function changeSql(from: SessionSettings, to: SessionSettings): string | undefined {
-  if (from.key === to.key) return undefined;
-  return changeStatements(from, to).join("; ");
+/**
+ * The statements that change a connection's settings, which must run in one transaction. If
+ * `resetsAll`, they also remove settings that `from` does not list.
+ */
+export function changeStatements(
+  from: SessionSettings,
+  to: SessionSettings,
+  resetsAll = false,
+): readonly string[] {
+  if (from.key === to.key && !resetsAll) return [];
+  const values = resetsAll
+    ? ["RESET ALL", ...changeValues(noSettings, to)]
+    : changeValues(from, to);
+  return [...resetRole(from), ...values, ...setRole(to)];
 }
 
-/** The statements of `changeSql`, which must run in one transaction. */
-export const changeStatements = (from: SessionSettings, to: SessionSettings): readonly string[] =>
-  from.key === to.key ? [] : [...resetRole(from), ...changeValues(from, to), ...setRole(to)];
-
-/** `changeSql` with the new role's privileges. RESET ALL needs none. */
+/** Like `changeStatements`, with the new role's privileges. RESET ALL needs none. */
 export const changeAsRoleSql = (from: SessionSettings, to: SessionSettings): string =>
   [...resetRole(from), "RESET ALL", ...setRole(to), ...changeValues(noSettings, to)].join("; ");
 

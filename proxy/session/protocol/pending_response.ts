@@ -234,6 +234,11 @@ export class NodeLink {
   rewriter: ResponseRewriter | undefined;
   /** Whether `auto_prepare` was ever used, so that the server may lack the unnamed statement. */
   hasAutoPrepared = false;
+  /**
+   * The node became the primary, but functions may have changed settings that this connection lacks.
+   * It stays open after it is dropped, to look up their source.
+   */
+  awaitsFunctionCheck = false;
 
   constructor(id: NodeId, sink: ByteSink) {
     this.id = id;

@@ -323,7 +323,9 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   #detachServer(): ServerConnection | undefined {
     const { server } = this;
     this.server = undefined;
-    if (this.setup.pipelined === undefined || server === undefined) return server;
+    if (server === undefined) return undefined;
+    this.setup.onRelease(server.state);
+    if (this.setup.pipelined === undefined) return server;
     this.setup.endPipelined(server.state);
     this.#onSetupIncomplete(server);
     return server;

@@ -116,15 +116,15 @@ export class LeaseCleanup {
       tracker.unpinChannels(node);
   }
 
-  /** Removes the client's channels, custom settings and prepared statements. */
+  /** Removes the client's channels, session user and prepared statements. */
   async #reset(channels: readonly string[] | undefined): Promise<Outcome> {
     const server = this.#server;
     if (this.#session.released(this.#link)) server.state.needsDeallocate = true;
-    const needsResetAll = this.#client.state.tracker?.takeResetAll(this.#lease.node) === true;
-    // Must precede RESET ALL, which may change the encoding of notifications.
     if (channels?.length && (await this.#listener?.share(server, channels)) === "adopted")
       return "adopted";
-    if (needsResetAll) await server.state.resetSettings();
+    // Other settings are reset for the next client, but it may be impossible to restore the user.
+    if (server.backend.hasUserChanged) await server.state.resetSettings();
+    if (server.state.needsDeallocate) this.#client.state.countReset(this.#lease.node);
     await server.state.deallocateAll();
     return "release";
   }

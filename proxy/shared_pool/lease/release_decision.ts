@@ -40,12 +40,10 @@ export function decideRelease(
 ): ReleaseDecision {
   if (awaitsFirstResponse) return "cancel_setup";
   if (change === "unknown") return "inspect";
-  if (client.retains(node)) {
-    // No acquire will restore a startup parameter that the client has reset.
-    const lacksSettings = change === "inferred" && connection?.settings.key !== client.settings.key;
-    return lacksSettings ? "inspect" : "keep";
-  }
-  if (!client.isPinned(node)) return "release";
+  if (!client.retains(node) && !client.isPinned(node)) return "release";
+  // No acquire will restore a startup parameter that the client has reset.
+  if (change === "inferred" && connection?.settings.key !== client.settings.key) return "inspect";
+  if (client.retains(node)) return "keep";
   const onlyListens = client.tracker?.isPinnedOnlyByChannels(node) === true;
   return onlyListens && !link.fatal ? "share_channels" : "keep";
 }

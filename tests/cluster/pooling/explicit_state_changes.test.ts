@@ -77,6 +77,25 @@ const request = fc.oneof(
 type Turn = { readonly who: number; readonly requests: readonly (string | string[])[] };
 const turn = fc.record({ who: fc.nat(1), requests: fc.array(request, { maxLength: 5 }) });
 
+/** Another session holds lock 9. */
+const lockStatement = fc.constantFrom(
+  ...["lock(1)", "try_advisory_lock(1)", "try_advisory_lock(9)", "lock(NULL)", "lock_shared(1)"]
+    .concat(
+      "lock(generate_series(1, 2))",
+      "lock(2) WHERE false",
+      "unlock(1)",
+      "unlock(1)",
+      "unlock(2)",
+    )
+    .concat("unlock_shared(1)", "unlock(generate_series(1, 2))", "unlock(NULL)", "unlock_all()")
+    .map((call) => `SELECT pg_${call.startsWith("try") ? "" : "advisory_"}${call}`),
+  ...["BEGIN", "COMMIT", "ROLLBACK", "SELECT true", "SELECT 1/0"],
+);
+const lockRequest = fc.oneof(
+  lockStatement,
+  fc.array(lockStatement, { minLength: 1, maxLength: 3 }),
+);
+
 const messagesOf = (output: string | readonly string[]) =>
   typeof output === "string"
     ? [query(output)]
@@ -151,14 +170,20 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     [0, ["SET application_name = 'job 1'; SET TIME ZONE 'Europe/Rome'"]],
     [0, ["BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "COMMIT"]],
     [0, ["BEGIN", "SET work_mem = '9MB'", "SELECT 1", "ROLLBACK"]],
-    [1, ["BEGIN", "SET work_mem = '9MB'", "SELECT 1", "COMMIT"]],
+    [0, ["BEGIN", "SET work_mem = '9MB'", "SELECT 1", "COMMIT"]],
     [1, ["SELECT set_config('app.tenant', 'b', false)"]],
-    [2, ["SELECT pg_advisory_lock(hashtext('a'))", "SELECT pg_advisory_unlock(hashtext('a'))"]],
+    [0, ["SET work_mem = 65536", "SET enable_seqscan = false", "RESET ALL"]],
+    [0, ["SELECT pg_advisory_lock(hashtext('a'))", "SELECT pg_advisory_unlock(hashtext('a'))"]],
+    [
+      0,
+      ["BEGIN", "SELECT pg_try_advisory_lock(1) AS ok", "SELECT pg_advisory_unlock(1)", "COMMIT"],
+    ],
+    [2, ["SELECT 1, pg_advisory_lock(1)", "SELECT pg_advisory_unlock(1)"]],
   ])("pgpool runs %d short internal queries after %j", async (count, texts) => {
     const client = await logIn(alone.tcp);
     const log = new StatementLog(primary);
     const output = [...texts, "SELECT 2"];
-    // pgpool renews what it knows of the database's code from time to time, so the best round counts.
+    // The first round fills caches, and pgpool refreshes some periodically, so the best round counts.
     const rounds: string[][] = [];
     for (let round = 0; round < 4; round++) {
       for (const sql of output) await client.rows(sql);
@@ -278,6 +303,28 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     expect(
       words.filter(({ word, quoted }) => (identifierList([word ?? ""]) ?? quoted) !== quoted),
     ).toEqual([]);
+  });
+
+  test("a client is pinned exactly while it holds an advisory lock", async () => {
+    const holder = await logIn(primary);
+    await holder.rows("SELECT pg_advisory_lock(9)");
+    const property = fc.asyncProperty(fc.array(lockRequest, { maxLength: 8 }), async (requests) => {
+      const client = await logIn(alone.tcp);
+      for (const request of [...requests, "ROLLBACK", "SELECT pg_advisory_unlock_all()"]) {
+        client.send(...messagesOf(request));
+        if (String((await client.until("Z")).at(-1)?.body) !== "I") continue;
+        // The next statement waits for any inspection.
+        await client.rows("SELECT 1");
+        const [{ count } = {}] = await holder.rows(
+          "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid <> pg_backend_pid()",
+        );
+        const [pool] = await client.rows("SHOW pool_server_pools");
+        expect(pool?.in_use).toBe(count === "0" ? "0" : "1");
+      }
+      await client.terminate();
+    });
+    await fc.assert(property, { numRuns: Number(FC_RUNS), seed: Number(FC_SEED) });
+    await holder.terminate();
   });
 
   test(

@@ -17,7 +17,8 @@ export function followPrimary(session: MovingSession): void {
   const mismatch = link?.lost === false ? settingsMismatch(session, primary) : undefined;
   if (link !== undefined && mismatch !== undefined) {
     if (link !== from) session.nodeLost(from, newPrimaryReason(primary));
-    session.nodeLost(link, mismatch);
+    link.awaitsFunctionCheck = mismatch === "function_calls";
+    session.nodeLost(link, mismatchReasons[mismatch]);
     return;
   }
   if (primary === from.id || session.nodes.awaitsInspection) return;
@@ -49,21 +50,23 @@ export function inspectBeforeSwitch(session: MovingSession, client: { onIdle(): 
   });
 }
 
-/**
- * A connection dropped for this reason stays open: `Reconnection` uses it to look up the function
- * bodies.
- */
-export const UNINSPECTED = "functions may have changed settings that its connection lacks";
+const mismatchReasons = {
+  missed_set: "its connection lacks settings of the session",
+  function_calls: "functions may have changed settings that its connection lacks",
+} as const;
 
 /**
  * Why this connection cannot become the primary link as is. In a shared pool, the leases check
  * the effects of functions.
  */
-function settingsMismatch(session: MovingSession, node: NodeId): string | undefined {
+function settingsMismatch(
+  session: MovingSession,
+  node: NodeId,
+): keyof typeof mismatchReasons | undefined {
   const { settings, router, nodes, primaryLink } = session;
-  if (settings?.areOn(node) === false) return "its connection lacks settings of the session";
+  if (settings?.areOn(node) === false) return "missed_set";
   const hasCalled = router.session.executedFunctions.size > 0 && !nodes.isPooled;
-  return hasCalled && node !== primaryLink.id ? UNINSPECTED : undefined;
+  return hasCalled && node !== primaryLink.id ? "function_calls" : undefined;
 }
 
 const newPrimaryReason = (node: NodeId): string => `DB node ${node} is now the primary`;

@@ -11,7 +11,7 @@ import {
 import { internParameters } from "../../../../proxy/client_state/settings/reported_parameters.ts";
 import { restorationAfter } from "../../../../proxy/client_state/settings/restored_settings.ts";
 import {
-  changeSql,
+  changeStatements,
   hasShortTimeout,
   literal,
   settingsOf,
@@ -22,9 +22,12 @@ import { parser } from "../../../golden/fixture.ts";
 const settings = (values: Readonly<Record<string, string>>) =>
   settingsOf(new Map(Object.entries(values)));
 
+const changeSql = (...args: Parameters<typeof changeStatements>) =>
+  changeStatements(...args).join("; ");
+
 test("equal settings are interned regardless of order", () => {
   expect(settings({ a: "1", b: "2" })).toBe(settings({ b: "2", a: "1" }));
-  expect(changeSql(settings({ a: "1" }), settings({ a: "1" }))).toBeUndefined();
+  expect(changeSql(settings({ a: "1" }), settings({ a: "1" }))).toBe("");
 });
 
 test("a timeout is short however it is spelled", () => {

@@ -1,0 +1,118 @@
+/** A dynamic query with a free fragment is followed by a probe, which finds whatever state it has left. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import {
+  defaultChecks,
+  eventually,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+} from "../harness/harness.ts";
+
+let scope: Scope;
+let pgpool: Pgpool;
+
+beforeAll(async () => {
+  scope = new Scope();
+  const server = await Postgres.create(scope);
+  await server.sql(`CREATE ROLE guest;
+    CREATE FUNCTION find(condition text) RETURNS SETOF int LANGUAGE plpgsql AS
+      $$BEGIN RETURN QUERY EXECUTE 'SELECT 1 WHERE ' || condition; END$$;
+    CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '7', false) <> ''$$;
+    CREATE FUNCTION scratch() RETURNS bool LANGUAGE plpgsql AS
+      $$BEGIN CREATE TEMP TABLE scratch (); RETURN true; END$$`);
+  const config = { ...defaultChecks, pool_mode: "transaction", default_pool_size: 1 };
+  pgpool = await Pgpool.create(scope, { backends: [server], config });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+const session = <T>(body: (client: RawClient) => Promise<T>) =>
+  RawClient.session(pgpool.tcp, { user: "postgres", database: "test" }, body);
+
+/** The condition is computed, so that the client's SQL shows nothing. */
+const find = (client: RawClient, condition: string) =>
+  client.rows(
+    `SELECT * FROM find(convert_from('\\x${Buffer.from(condition).toString("hex")}', 'UTF8'))`,
+  );
+
+async function setting(client: RawClient, name: string) {
+  const [row] = await client.rows(`SELECT coalesce(current_setting('${name}', true), '') AS value`);
+  return row?.value;
+}
+
+/** The work for ten calls that leave no state. */
+async function workOfCalls(client: RawClient) {
+  const totals = async () => {
+    await client.rows("SELECT 1"); // waits for the last probe
+    const [row] = await client.rows("SHOW pool_isolation");
+    return [Number(row?.inspections), Number(row?.probes)] as const;
+  };
+  const before = await totals();
+  for (let n = 0; n < 10; n++) await find(client, "true");
+  const after = await totals();
+  return { inspections: after[0] - before[0], probes: after[1] - before[1] };
+}
+
+const warmUp = (client: RawClient) =>
+  eventually(
+    () => workOfCalls(client),
+    ({ inspections, probes }) => inspections === 0 && probes === 10,
+  );
+
+test.each([
+  "SELECT 1",
+  "SET statement_timeout = 60000",
+  "SET app.user = 'é'",
+  "DEALLOCATE ALL",
+  "DISCARD ALL",
+])("calls are only probed after %s", (sql) =>
+  session(async (client) => {
+    await warmUp(client);
+    await client.rows(sql);
+    await find(client, "true");
+    expect(await workOfCalls(client)).toEqual({ inspections: 0, probes: 10 });
+  }),
+);
+
+test.each([
+  ["work_mem", "5MB", "set_config('work_mem', '5MB', false) <> ''"],
+  ["role", "guest", "set_config('role', 'guest', false) <> ''"],
+  ["app.tenant", "7", "enter()"],
+])("%s set by one call follows its client alone", (name, value, condition) =>
+  session((client) =>
+    session(async (other) => {
+      const before = await setting(other, name);
+      await warmUp(client);
+      await find(client, condition);
+      expect(await setting(other, name)).toBe(before);
+      expect(await setting(client, name)).toBe(value);
+    }),
+  ),
+);
+
+test("a custom setting that no code names does not reach the next client", () =>
+  session(async (client) => {
+    await warmUp(client);
+    await session(async (other) => {
+      await find(client, "set_config('app.secret', 'x', false) <> ''");
+      expect(await setting(other, "app.secret")).toBe("");
+    });
+  }));
+
+test.each([
+  ["scratch()", "DROP TABLE scratch"],
+  ["pg_try_advisory_lock(1)", "SELECT pg_advisory_unlock(1)"],
+])("%s in one call pins the connection", (condition, undo) =>
+  session(async (client) => {
+    const pinned = async () => {
+      await client.rows("SELECT 1");
+      return (await client.rows("SHOW pool_server_pools"))[0]?.in_use;
+    };
+    await warmUp(client);
+    await find(client, condition);
+    expect(await pinned()).toBe("1");
+    await client.rows(undo);
+    expect(await pinned()).toBe("0");
+  }),
+);
