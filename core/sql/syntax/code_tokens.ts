@@ -1,11 +1,22 @@
 /** The tokens of procedural code or of a fragment of dynamic SQL, with names and strings decoded. */
+import { truncateBytes } from "../../base/truncate.ts";
 import { tokensOf } from "./tokens.ts";
 
-type CodeToken = { readonly word?: string; readonly name?: string; readonly string?: string };
+type CodeToken = {
+  readonly text: string;
+  readonly word?: string;
+  readonly name?: string;
+  readonly string?: string;
+};
+
+export const wordSet = (words: string): ReadonlySet<string> => new Set(words.split(" "));
+
+/** In bytes. PostgreSQL truncates longer names. */
+const NAME_SIZE_MAX = 63;
 
 /** Stands for a computed part of a string, as in format(). */
 const PLACEHOLDER = "%s";
-const afterOperand: ReadonlySet<string> = new Set(["|", ",", ")", ";", "then", "else", "loop"]);
+const afterOperand = wordSet("| , ) ; then else loop");
 
 export class CodeTokens {
   readonly #tokens: readonly CodeToken[];
@@ -14,16 +25,16 @@ export class CodeTokens {
   constructor(source: string, standardStrings = true) {
     this.#tokens = tokensOf(source, standardStrings).map(({ kind, from, to }) => {
       const text = source.slice(from, to);
-      if (kind === "string") return { string: stringValue(text) };
+      if (kind === "string") return { text, string: stringValue(text) };
       if (kind === "quoted")
-        return { name: text.slice(text.indexOf('"') + 1, -1).replaceAll('""', '"') };
+        return { text, name: text.slice(text.indexOf('"') + 1, -1).replaceAll('""', '"') };
       const word = text.toLowerCase();
-      return kind === "word" ? { word, name: word } : { word };
+      return kind === "word" ? { text, word, name: word } : { text, word };
     });
     const open: number[] = [];
     for (const [at, { word }] of this.#tokens.entries()) {
-      if (word === "(") open.push(at);
-      else if (word === ")") this.#closing.set(open.pop() ?? -1, at);
+      if (word === "(" || word === "[") open.push(at);
+      else if (word === ")" || word === "]") this.#closing.set(open.pop() ?? -1, at);
     }
   }
 
@@ -44,14 +55,37 @@ export class CodeTokens {
     return this.#tokens[at]?.string;
   }
 
-  /** The index of the matching parenthesis, or `length`. */
+  /** False if PostgreSQL may decode, fold or truncate the name or string differently. */
+  isExact(at: number): boolean {
+    const { text = "", word, name } = this.#tokens[at] ?? {};
+    if (/^u&/i.test(text)) return false;
+    if (name === undefined) return !/^e'/i.test(text) || !/\\[\dbfxuU]/.test(text);
+    const isFolded = word === undefined || /^[\w$]+$/.test(text);
+    return isFolded && truncateBytes(name, NAME_SIZE_MAX) === name;
+  }
+
+  /** The index of the last part of the qualified name that starts at this token. */
+  lastPart(from: number): number {
+    let at = from;
+    while (this.word(at + 1) === ".") at += 2;
+    return at;
+  }
+
+  /** The index of the first of these words outside parentheses, or `length`. */
+  find(words: ReadonlySet<string>, from: number): number {
+    let at = from;
+    while (at < this.length && !words.has(this.word(at))) at = (this.#closing.get(at) ?? at) + 1;
+    return at;
+  }
+
+  /** The index of the matching parenthesis or bracket, or `length`. */
   close(open: number): number {
     return this.#closing.get(open) ?? this.length;
   }
 
-  /** The strings outside RAISE statements, with `||` applied. */
-  *strings(): Generator<string> {
-    const joined = new Set<number>();
+  /** The strings outside RAISE statements, with `||` applied, except those at these indexes. */
+  *strings(except: ReadonlySet<number>): Generator<string> {
+    const joined = new Set(except);
     let isMessage = false;
     for (const [at, { word, name, string }] of this.#tokens.entries()) {
       if (word === ";" || word === "raise") isMessage = word === "raise";
@@ -73,12 +107,15 @@ export class CodeTokens {
       if (joined.has(at)) break;
       joined.add(at);
       text += this.string(at) ?? PLACEHOLDER;
-      while (at < this.length && !afterOperand.has(this.word(at)))
-        at = (this.word(at) === "(" ? this.close(at) : at) + 1;
+      at = this.find(afterOperand, at);
     }
     return text;
   }
 }
+
+/** A doubled quote, or the gap between the lines of a continued string. */
+const quotes = /'(?:\s|--[^\n\r]*[\n\r])*'/g;
+const quotesOrEscape = new RegExp(String.raw`${quotes.source}|\\.`, "gs");
 
 /** Numeric escapes are not decoded. */
 function stringValue(token: string): string {
@@ -87,6 +124,8 @@ function stringValue(token: string): string {
     return token.slice(tagLength, -tagLength);
   }
   const body = token.slice(token.indexOf("'") + 1, -1);
-  const special = /^e/i.test(token) ? /'\s*'|\\./gs : /'\s*'/g;
-  return body.replace(special, (found) => (/^\\[nrt]/.test(found) ? "\n" : found.charAt(1).trim()));
+  return body.replace(/^e/i.test(token) ? quotesOrEscape : quotes, (found) => {
+    if (found.startsWith("'")) return found === "''" ? "'" : "";
+    return /[nrt]/.test(found) ? "\n" : found.charAt(1);
+  });
 }

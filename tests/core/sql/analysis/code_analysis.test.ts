@@ -9,7 +9,7 @@ test.each(codeCases)("session setting in %j: %s", (code, likelihood) => {
 });
 
 test.each([
-  ["EXECUTE 'UPDATE ' || quote_ident(t) || ' SET n = 1'", { sessionSetting: "possible" }],
+  ["EXECUTE 'UPDATE ' || quote_ident(t) || ' SET n = 1'", { sessionSetting: "no" }],
   ["q := q || ' SET ' || c; EXECUTE q", { sessionSetting: "possible" }],
   ['plpy.execute("SET a.b = 1")', { sessionSetting: "likely" }],
   ["PERFORM 'a\\''; SET a.b = 1; PERFORM ''", { sessionSetting: "likely" }],
@@ -17,7 +17,23 @@ test.each([
   ["SET LOCAL namespace.id = 1", { parserSetting: "no" }],
   ["PERFORM pg_advisory_lock(1)", { sessionObject: "likely" }],
   ["PERFORM pg_advisory_xact_lock(1)", { sessionObject: "no" }],
-  ["SELECT 1 INTO TEMP t", { sessionObject: "possible" }],
+  ["SELECT 1 INTO TEMP t", { sessionObject: "possible", createsTemporary: true }],
+  ["SELECT 1 INTO temp FROM t", { sessionObject: "no" }],
+  ["CREATE TEMP TABLE t ()", { sessionObject: "possible", runsDdl: false, definesObject: false }],
+  ["CREATE TABLE pg_temp.t ()", { sessionObject: "possible" }],
+  ["CREATE FUNCTION f() RETURNS int AS 'SELECT 1'", { sessionObject: "possible" }],
+  ["CREATE TABLE p PARTITION OF t DEFAULT", { sessionObject: "no", definesObject: true }],
+  ["CREATE INDEX ON t (a); DROP TABLE u", { runsDdl: true, definesObject: false }],
+  [
+    "LOCK t; NOTIFY c; TRUNCATE a, s.b",
+    { sessionObject: "no", writtenTables: new Set(["a", "b"]) },
+  ],
+  ["TRUNCATE t CASCADE", { writesComputedTable: true }],
+  ["GRANT EXECUTE ON FUNCTION f TO r", { dynamicSql: "none" }],
+  ["SET SESSION AUTHORIZATION r", { setsRole: true }],
+  ["PERFORM set_config(k, v, false)", { setsRole: true }],
+  ["PERFORM set_config('app.' || k, v, false); SET LOCAL ROLE r", { setsRole: false }],
+  ["RETURN '2020-01-01 12:00'", { hasDateLiteral: true }],
 ])("%s has %j", (code, effects) => {
   expect(analyzeCode(code)).toMatchObject(effects);
 });

@@ -1,0 +1,82 @@
+/** Finds the settings that code reads and changes. */
+import { type CodeTokens, wordSet } from "../../syntax/code_tokens.ts";
+import type { Findings, Setting } from "./findings.ts";
+import { isComputed } from "./templates.ts";
+
+/** PostgreSQL itself reparses for search_path and role. */
+export const parserSettings = wordSet(
+  "timezone timezone_abbreviations datestyle intervalstyle lc_monetary xmloption " +
+    "array_nulls transform_null_equals standard_conforming_strings client_encoding",
+);
+export const roleSettings = wordSet("role session_authorization");
+
+/** The settings that SET and SHOW name by keywords. */
+const keywordSettings: ReadonlyMap<string, Setting> = new Map([
+  ["time", "timezone"],
+  ["xml", "xmloption"],
+  ["names", "client_encoding"],
+  ["schema", "search_path"],
+  ["authorization", "session_authorization"],
+  ["all", undefined],
+]);
+
+/** A string that was not evaluated may be a pattern for format(). */
+const constant = (name: string | undefined): Setting =>
+  name === undefined || isComputed(name) || name.includes("%") ? undefined : name.toLowerCase();
+
+export function changeSetting(found: Findings, name: Setting, isLocal: boolean): void {
+  found.changedSettings.add(name);
+  if (!isLocal) {
+    found.sessionSettings.add(name);
+    found.sessionSetting = "likely";
+  } else if (parserSettings.has(name ?? "")) found.parserSetting = "likely";
+}
+
+/** `start` is the beginning of a computed name, which may show that it is a custom setting. */
+const mayBeRole = (name: Setting, start = ""): boolean =>
+  name === undefined ? !/^\w+\./.test(start) : roleSettings.has(name);
+
+/** `at` is the name of any called function. */
+export function scanSettingCall(code: CodeTokens, at: number, found: Findings): void {
+  const called = code.name(at);
+  if (called !== "current_setting" && called !== "set_config") return;
+  const first = at + 2;
+  const end = code.word(first + 1) === "::" ? first + 3 : first + 1;
+  const isLiteral = [",", ")"].includes(code.word(end)) && code.isExact(first);
+  const name = isLiteral ? constant(code.string(first)) : undefined;
+  if (called === "current_setting") {
+    found.readSettings.add(name);
+    return;
+  }
+  const close = code.close(at + 1);
+  const last = code.word(close - 2) === "::" ? close - 3 : close - 1;
+  const isLocal = close < code.length && code.word(last - 1) === "," && code.word(last) === "true";
+  changeSetting(found, name, isLocal);
+  found.setsRole ||= !isLocal && mayBeRole(name, code.string(first));
+}
+
+/** `at` is the first word of any statement. */
+export function scanSettingCommand(code: CodeTokens, at: number, found: Findings): void {
+  const command = code.word(at);
+  if (!["set", "reset", "show"].includes(command) || at + 1 === code.length) return;
+  const keyword = (index: number) => (code.word(index + 1) === "." ? "" : code.word(index));
+  const scope = keyword(at + 1);
+  if (scope === "constraints") return;
+  let first = at + 1;
+  while (keyword(first) === "local" || keyword(first) === "session") first++;
+  const last = code.lastPart(first);
+  const parts: string[] = [];
+  for (let part = first; part <= last; part += 2) parts.push(code.name(part) ?? "%");
+  const written = parts.join(".") + (code.word(last + 1) === "%" ? "%" : "");
+  const name = keywordSettings.has(keyword(first))
+    ? keywordSettings.get(written)
+    : constant(written);
+  if (command === "show") {
+    found.readSettings.add(name);
+    return;
+  }
+  const isLocal = scope === "local" || scope === "transaction";
+  changeSetting(found, name, isLocal);
+  if (isLocal && name === undefined && parts.length === 1) found.suspect("parserSetting");
+  found.setsRole ||= command === "set" && !isLocal && mayBeRole(name, written);
+}

@@ -1,0 +1,70 @@
+/** The result of analyzing code, while it is being collected. */
+import type { FunctionName, RelationName } from "../../syntax/parse_tree.ts";
+
+/** `likely`: the source shows the effect. `possible`: it cannot be ruled out. */
+export type Likelihood = "no" | "possible" | "likely";
+
+/**
+ * What can vary in dynamic SQL. `names`: only table names, column names and quoted values.
+ * `fragment`: a part of a statement, such as a condition or a function name. `statement`: anything.
+ */
+export type DynamicSql = "none" | "names" | "fragment" | "statement";
+
+const dynamicSqlOrder: readonly DynamicSql[] = ["none", "names", "fragment", "statement"];
+
+/** A setting's name in lowercase, or undefined if it is computed or stands for all settings. */
+export type Setting = string | undefined;
+
+export class Findings {
+  /** Changes a setting beyond the transaction. */
+  sessionSetting: Likelihood = "no";
+  /** Changes a setting locally that statements prepared in the transaction retain. */
+  parserSetting: Likelihood = "no";
+  /** Leaves other state, such as a temporary table, an advisory lock or LISTEN. */
+  sessionObject: Likelihood = "no";
+  /** The worst case. Unless it is `statement`, the other fields report only what is visible. */
+  dynamicSql: DynamicSql = "none";
+
+  /** Unqualified names. These sets may also contain keywords, columns and variables. */
+  readonly calls = new Set<string>();
+  readonly readTables = new Set<string>();
+  readonly writtenTables = new Set<string>();
+  /** The first word of each statement. */
+  readonly commands = new Set<string>();
+  /** As written, with their schemas. Keywords are not calls here. */
+  readonly qualifiedCalls = new Map<string, FunctionName>();
+  readonly qualifiedWrites = new Map<string, RelationName>();
+  /** A computed name can reach the policies or triggers of any relation. */
+  readsComputedTable = false;
+  writesComputedTable = false;
+  /** PostgreSQL may know a table or function by another name than the reported one. */
+  hasInexactName = false;
+  /** Has `a.f`, which may be a call of `f(a)`. */
+  selectsField = false;
+
+  /** Includes `role` for current_user and the like. */
+  readonly readSettings = new Set<Setting>();
+  /** Both local and session changes. */
+  readonly changedSettings = new Set<Setting>();
+  /** The changes that outlive the transaction. */
+  readonly sessionSettings = new Set<Setting>();
+  /** May switch the session to another role. */
+  setsRole = false;
+  /** Has a string whose value as a date or time depends on settings or on the clock. */
+  hasDateLiteral = false;
+
+  /** Creates a permanent object, or alters or drops any object. This leaves no session state. */
+  runsDdl = false;
+  /** Creates or alters a permanent object that determines what statements read or write. */
+  definesObject = false;
+  createsTemporary = false;
+
+  suspect(effect: "sessionSetting" | "parserSetting" | "sessionObject"): void {
+    if (this[effect] === "no") this[effect] = "possible";
+  }
+
+  addDynamicSql(kind: DynamicSql): void {
+    if (dynamicSqlOrder.indexOf(kind) > dynamicSqlOrder.indexOf(this.dynamicSql))
+      this.dynamicSql = kind;
+  }
+}
