@@ -10,7 +10,8 @@ const ROOT = join(import.meta.dir, "..");
  * "." is the top-level folder itself; "name/*" is one layer with its direct subfolders.
  */
 const LAYERS: Record<string, string> = {
-  core: `base wire sql/syntax sql/rewrite sql/analysis log auth config/* cluster routing admin pcp`,
+  core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
+    cluster routing admin pcp`,
   proxy: `util transport/* parser stats backend/* auth/* cluster fence routing cache
     session/protocol session/statements session/routing session/cache session/handler
     session/forwarding/* session/replication/* session

@@ -28,7 +28,7 @@ import {
   relationExists,
 } from "./catalog_names.ts";
 import { underlyingRelationsSql } from "./catalog_sql.ts";
-import { ddlNamesSql } from "./ddl_functions.ts";
+import { ddlFunctionsSql, ddlNamesOf } from "./ddl_functions.ts";
 import {
   aggregateCalls,
   checkedFunctions,
@@ -118,19 +118,21 @@ export function parseDatabaseInfo(json: string | null | undefined): DatabaseInfo
     cascades,
     triggers,
     rowFunctions,
-    ddlNames,
+    ddlFunctions,
     tableFreeFunctions,
   } = value as {
     readonly [field: string]: unknown;
   };
   if (typeof overridesBuiltins !== "boolean") return undefined;
+  const { sources, callers } = (ddlFunctions ?? {}) as { readonly [field: string]: unknown };
+  const ddlNames = ddlNamesOf(pairsOf(sources), pairsOf(callers));
   const result = {
     overridesBuiltins,
     opaqueTables: [...namesOf(opaqueTables)],
     inheritance: pairsOf(inheritance),
     cascades: [...pairsOf(cascades)],
     rowFunctions: namesOf(rowFunctions),
-    ...(Array.isArray(ddlNames) && { ddlNames: namesOf(ddlNames) }),
+    ...(ddlNames.length > 0 && { ddlNames }),
     ...(Array.isArray(tableFreeFunctions) && { tableFreeFunctions: namesOf(tableFreeFunctions) }),
   };
   const known = {
@@ -413,7 +415,7 @@ const hasReferentialAction = (column: string): string =>
 const databaseSql =
   `(WITH ${checkedFunctions} SELECT ` +
   `pg_catalog.json_build_object('overridesBuiltins', ${overridesBuiltinsSql}, 'opaqueTables', (${opaqueTablesSql}), ` +
-  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlNames', (${ddlNamesSql}), ` +
+  `'triggers', (${triggersSql}), 'rowFunctions', (${rowFunctionsSql}), 'ddlFunctions', (${ddlFunctionsSql}), ` +
   `'tableFreeFunctions', (${tableFreeFunctionsSql}), ` +
   `'inheritance', (${pairSql} ${pairFrom("pg_inherits", "inhparent", "inhrelid")}), ` +
   `'cascades', (${pairSql} ${pairFrom("pg_constraint", "confrelid", "conrelid")} ` +

@@ -1,21 +1,11 @@
 /** Finds functions that run DDL, such as those that add an audit trigger, a partition or a tenant. */
+import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import { catalogOid, EQUALS } from "./catalog_names.ts";
+import { analyzeSource } from "./function_source.ts";
 
-/** Temporary objects, indexes and DROP are omitted: they are common in functions, and leave cached entries safe. */
-const objectTypes =
-  "table|view|trigger|rule|function|procedure|routine|aggregate|operator|cast|domain|schema|extension|" +
-  "unlogged|foreign|materialized|recursive|constraint";
-const ddl = String.raw`\m(?:create(?:\s+or\s+replace)?|alter)\s+(?:(?:${objectTypes})\M|[%'])`;
-/** RETURN QUERY EXECUTE and OPEN FOR EXECUTE do not match, as they need a query. */
-const executesVariable = String.raw`(?:;|\n|\m(?:begin|then|else|loop))\s*execute\s+[\w$.]+\s*;`;
-const buildsDml = String.raw`['$]\s*(?:select|insert|update|delete|with)\M`;
-
-/** An SQL condition: the source contains DDL, or executes a statement that comes from elsewhere. */
-export function runsDdlSql(source: string): string {
-  const has = (pattern: string) => `${source} OPERATOR(pg_catalog.~*) ${literal(pattern)}`;
-  return `(${has(ddl)} OR (${has(executesVariable)} AND NOT ${has(buildsDml)}))`;
-}
+/** Only source with one of these words is worth analyzing. */
+const isCandidate = "prosrc OPERATOR(pg_catalog.~*) '[[:<:]](create|alter|execute)[[:>:]]'";
 
 const separators = ' \t\r\n()".,;=|+-';
 /** Much faster than regexp_matches(). */
@@ -28,15 +18,36 @@ const calledByBody =
   "ARRAY(SELECT d.refobjid::pg_catalog.regproc FROM pg_catalog.pg_depend AS d " +
   `WHERE d.classid ${EQUALS} ${catalogOid("pg_proc")} AND d.objid ${EQUALS} p.oid AND d.refclassid ${EQUALS} d.classid)`;
 
-/** A query for a JSON array: the names of functions that run DDL, of their callers, and of tables with such a trigger. */
-export const ddlNamesSql =
+const pairs = (rows: string): string =>
+  `(SELECT pg_catalog.json_agg(ARRAY[a::pg_catalog.text, b::pg_catalog.text]) FROM (${rows}) AS pairs (a, b))`;
+
+/**
+ * A query for a JSON object. `sources` has the name and source of each function that may run DDL.
+ * `callers` pairs those and their callers with what calls them: a function, or a trigger's table.
+ */
+export const ddlFunctionsSql =
   "WITH RECURSIVE code AS (SELECT DISTINCT p.proname, " +
   `COALESCE((SELECT pg_catalog.array_to_string(${calledByBody}, ' ') WHERE p.prosrc ${EQUALS} ''), p.prosrc) AS prosrc ` +
   `FROM pg_catalog.pg_proc AS p WHERE p.oid OPERATOR(pg_catalog.>=) '16384' AND p.provolatile ${EQUALS} 'v'), ` +
-  `direct AS (SELECT proname FROM code WHERE ${runsDdlSql("prosrc")}), ` +
-  `ddl AS (TABLE direct UNION SELECT used.proname FROM ddl JOIN (SELECT proname, ${words} AS word FROM code ` +
-  `WHERE EXISTS (TABLE direct)) AS used ON used.word ${EQUALS} pg_catalog.lower(ddl.proname::pg_catalog.text)) ` +
-  "SELECT pg_catalog.json_agg(proname) FROM (TABLE ddl UNION " +
-  `SELECT (SELECT c.relname FROM pg_catalog.pg_class AS c WHERE c.oid ${EQUALS} t.tgrelid) FROM ddl ` +
-  `JOIN pg_catalog.pg_proc AS p ON p.proname ${EQUALS} ddl.proname ` +
-  `JOIN pg_catalog.pg_trigger AS t ON t.tgfoid ${EQUALS} p.oid) AS names`;
+  `direct AS (SELECT proname, prosrc FROM code WHERE ${isCandidate}), ` +
+  "reached (callee, proname) AS (SELECT proname, proname FROM direct UNION " +
+  `SELECT reached.proname, used.proname FROM reached JOIN (SELECT proname, ${words} AS word FROM code ` +
+  `WHERE EXISTS (TABLE direct)) AS used ON used.word ${EQUALS} pg_catalog.lower(reached.proname::pg_catalog.text)) ` +
+  `SELECT pg_catalog.json_build_object('sources', ${pairs(`SELECT proname, ${inHex("prosrc")} FROM direct`)}, ` +
+  `'callers', ${pairs(
+    `TABLE reached UNION SELECT p.proname, (SELECT c.relname FROM pg_catalog.pg_class AS c WHERE c.oid ${EQUALS} t.tgrelid) ` +
+      `FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_trigger AS t ON t.tgfoid ${EQUALS} p.oid ` +
+      `WHERE p.proname ${EQUALS} ANY (SELECT proname FROM reached)`,
+  )})`;
+
+type Pairs = readonly (readonly [string, string])[];
+
+/** The names of functions that run DDL, of their callers, and of tables with such a trigger. */
+export function ddlNamesOf(sources: Pairs, callers: Pairs): readonly string[] {
+  const names = new Set(
+    sources.filter(([, hex]) => analyzeSource(hex).definesObject).map(([name]) => name),
+  );
+  const callersOf = Map.groupBy(callers, ([callee]) => callee);
+  for (const name of names) for (const [, caller] of callersOf.get(name) ?? []) names.add(caller);
+  return [...names];
+}

@@ -33,10 +33,7 @@ export type FunctionInfo = {
   /** Whether it may write, itself or through other functions. */
   readonly volatile: boolean;
   readonly sessionEffect: FunctionSessionEffect;
-  /**
-   * Its source contains EXECUTE or RESET, so it may change more settings than `sessionEffect`
-   * indicates.
-   */
+  /** It may reset the role, or its dynamic SQL may change more settings than `sessionEffect` indicates. */
   readonly mayHideSettings?: true;
   /** It may change the role. */
   readonly maySetRole?: true;

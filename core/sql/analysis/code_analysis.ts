@@ -10,7 +10,7 @@ import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
 import { Budget, isComputed } from "./code/templates.ts";
 
-export { parserSettings } from "./code/code_settings.ts";
+export { parserSettings, roleSettings } from "./code/code_settings.ts";
 export type { DynamicSql, Likelihood } from "./code/findings.ts";
 
 type Frozen<T> =

@@ -2,6 +2,7 @@
  * Detects statements that may take an ACCESS EXCLUSIVE lock, the only lock that standbys replay. A
  * standby read in the same transaction would block forever.
  */
+import { wordSet } from "../syntax/code_tokens.ts";
 import {
   anyField,
   childNode,
@@ -14,9 +15,10 @@ const ACCESS_EXCLUSIVE = 8;
 
 const lockingTag = /^(?:Alter|Drop|Rename|Truncate|Cluster|Reindex|Refresh|Rule|CreatePolicy)/;
 
-/** The first words of such statements in code, as a pattern for JavaScript and for PostgreSQL. */
-export const LOCKING_WORDS = "(?:lock|truncate|alter|drop|create|cluster|reindex|refresh)";
-const lockingCode = new RegExp(String.raw`\b(?:${LOCKING_WORDS}|execute)\b`, "i");
+/** The first words of such statements in code. */
+export const lockingCommands = wordSet("lock truncate alter drop create cluster reindex refresh");
+/** A DO block may be in any language, so any such word counts. */
+const lockingCode = new RegExp(String.raw`\b(?:${[...lockingCommands].join("|")}|execute)\b`, "i");
 
 export function locksExclusively({ tag, node }: TaggedNode): boolean {
   switch (tag) {

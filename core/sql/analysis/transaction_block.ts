@@ -90,8 +90,7 @@ function areRefused(statements: readonly TaggedNode[]): boolean {
 }
 
 /** Code ends its transaction only by these words, in each procedural language of PostgreSQL. */
-export const TRANSACTION_END_WORDS = "(?:spi_)?(?:commit|rollback|call)";
-const endingWords = new RegExp(`\\b${TRANSACTION_END_WORDS}\\b`, "i");
+const endingWords = /\b(?:spi_)?(?:commit|rollback|call)\b/i;
 
 function isRefused({ tag, node }: TaggedNode): boolean {
   if (preventedInBlockTags.has(tag)) return true;

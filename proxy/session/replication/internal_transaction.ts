@@ -7,7 +7,7 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { convertNames } from "../../../core/sql/syntax/any_encoding.ts";
 import { catalogAccessSql } from "../../cache/catalog_access.ts";
-import { isAtomicSql } from "../../cache/function_lookup.ts";
+import { isAtomicProcedure, procedureSourcesSql } from "../../cache/function_lookup.ts";
 import { beginsTransaction, isCallOrDo, needsBlock } from "../protocol/effects.ts";
 import { cancelled } from "../protocol/messages.ts";
 import { IDLE } from "../protocol/pending_response.ts";
@@ -108,7 +108,7 @@ export class InternalTransaction {
     const group = this.#group;
     const { encoding, catalog } = this.#host.router;
     const { catalogAccess } = catalog;
-    const sql = convertNames(encoding, isAtomicSql(procedure));
+    const sql = convertNames(encoding, procedureSourcesSql(procedure));
     const cancelsBefore = group.cancels.clientCount;
     for (let { main } = group; main !== undefined; { main } = group) {
       if (catalogAccess.isGranted === false) return false;
@@ -120,7 +120,7 @@ export class InternalTransaction {
       if (response === undefined || catalogAccess.record(response.values?.[0])) continue;
       const { values, error } = response;
       if (error === undefined && group.cancels.clientCount > cancelsBefore) return cancelled;
-      if (error === undefined) return values?.[0] === "t";
+      if (error === undefined) return isAtomicProcedure(values?.[0]);
       catalogAccess.invalidate();
       // A user who may not read pg_proc may still call the procedure, unless the error has made the block fail.
       return fieldOf(error, "C") === INSUFFICIENT_PRIVILEGE && !group.internal ? false : error;

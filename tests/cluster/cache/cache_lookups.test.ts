@@ -16,3 +16,19 @@ test("a trigger in C may write anything, with and without PL/pgSQL in the databa
   await server.sql("DROP EXTENSION plpgsql");
   expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["public\0t"] });
 }, 60_000);
+
+test("functions that define objects are found with their callers and tables", async () => {
+  await using scope = new Scope();
+  const server = await Postgres.create(scope);
+  const define = (name: string, body: string) =>
+    `CREATE FUNCTION ${name} LANGUAGE plpgsql AS $$BEGIN ${body}; END$$;`;
+  await server.sql(`
+    ${define("add_table(name text) RETURNS void", "EXECUTE format('CREATE TABLE %I ()', name)")}
+    ${define("on_tenant() RETURNS trigger", "PERFORM add_table(NEW.name)")}
+    ${define("on_item() RETURNS trigger", "/* create table first */ EXECUTE 'DELETE FROM ' || NEW.name")}
+    CREATE TABLE tenants (name text); CREATE TABLE items (name text);
+    CREATE TRIGGER t AFTER INSERT ON tenants FOR EACH ROW EXECUTE FUNCTION on_tenant();
+    CREATE TRIGGER t AFTER INSERT ON items FOR EACH ROW EXECUTE FUNCTION on_item()`);
+  const info = parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));
+  expect(info?.ddlNames).toEqual(["add_table", "on_tenant", "tenants"]);
+}, 60_000);

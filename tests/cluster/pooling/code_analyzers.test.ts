@@ -1,4 +1,4 @@
-/** Compares the analyzers of function source with what PostgreSQL does. */
+/** Compares the analysis of function source, for pooling and for routing, with what PostgreSQL does. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { functionSql, parseFunctionInfo } from "../../../proxy/cache/function_lookup.ts";
@@ -32,9 +32,8 @@ test.each(codeCases)("session setting in %j: %s", async (code, likelihood) => {
   expect(hasChanged).toBe(likelihood !== "no");
   expect((await readFunctions(["f"], query))?.[0]?.changesState).toBe(likelihood);
 
-  // Routing searches on the server. It may report too much, but not too little.
   const [row] = await query(`SELECT ${functionSql(qualifiedName(undefined, "f"))}`);
   const { sessionEffect, mayHideSettings } = parseFunctionInfo(row?.[0] ?? "");
-  if (likelihood === "likely") expect(sessionEffect).toBe("settings");
-  if (likelihood === "possible") expect(mayHideSettings).toBe(true);
+  expect(sessionEffect === "settings").toBe(likelihood === "likely");
+  if (likelihood !== "likely") expect(mayHideSettings ?? false).toBe(likelihood === "possible");
 });

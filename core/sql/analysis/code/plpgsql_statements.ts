@@ -46,21 +46,21 @@ export function plpgsqlStatements(code: CodeTokens): readonly PlpgsqlStatement[]
       from += word === "<" ? 5 : 3;
       continue;
     }
-    const direct = isDeclaring ? undefined : directAssignment(code, from);
-    const isDeclaration = isDeclaring && word !== "begin";
-    const flow = direct !== undefined || isDeclaration ? undefined : flows.get(word);
-    const to =
-      flow !== undefined || word === "declare" ? headerEnd(code, from) : code.find(semicolon, from);
-    if (flow !== undefined) isDeclaring = flow === "declare";
-    if (isDeclaring && word !== "declare") statements.push(declaration(code, from, to));
-    else {
-      const assignment = direct ?? selectInto(code, from);
-      const targets = assignment === undefined ? targetsOf(code, from, to) : [];
-      statements.push({ from, to, flow, assignment, isScalar: undefined, targets });
-    }
-    from = to + 1;
+    if (word === "begin" || word === "declare") isDeclaring = word === "declare";
+    const statement =
+      isDeclaring && word !== "declare" ? declaration(code, from) : statementAt(code, from);
+    statements.push(statement);
+    from = statement.to + 1;
   }
   return statements;
+}
+
+function statementAt(code: CodeTokens, from: number): PlpgsqlStatement {
+  const assignment = directAssignment(code, from) ?? selectInto(code, from);
+  const flow = assignment === undefined ? flows.get(code.word(from)) : undefined;
+  const to = flow === undefined ? code.find(semicolon, from) : headerEnd(code, from);
+  const targets = assignment === undefined ? targetsOf(code, from, to) : [];
+  return { from, to, flow, assignment, isScalar: undefined, targets };
 }
 
 function headerEnd(code: CodeTokens, from: number): number {
@@ -89,7 +89,8 @@ function selectInto(code: CodeTokens, from: number): Assignment | undefined {
   return isSimple ? { variable, value: from + 1 } : undefined;
 }
 
-function declaration(code: CodeTokens, from: number, to: number): PlpgsqlStatement {
+function declaration(code: CodeTokens, from: number): PlpgsqlStatement {
+  const to = code.find(semicolon, from);
   const variable = code.name(from) ?? "";
   const type = code.word(from + 1) === "constant" ? from + 2 : from + 1;
   const sign = code.find(beforeDefault, type);

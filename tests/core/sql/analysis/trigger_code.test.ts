@@ -19,6 +19,8 @@ test.each([
   [`UPDATE ONLY s."Log" SET a = (NEW.a); DELETE FROM x WHERE a = 1;`, ["s\0Log", "x"]],
   ["INSERT INTO n VALUES (1) ON CONFLICT (a) DO UPDATE SET a = n.a + 1;", ["n"]],
   ["/* ' */ INSERT INTO log VALUES (1); /* ' */", ["log"]],
+  ["PERFORM 1 FROM t FOR UPDATE; NEW.comment := 'a';", []],
+  ["MERGE INTO m USING t ON true WHEN MATCHED THEN UPDATE SET a = 1;", ["m"]],
   ["OPEN c FOR UPDATE log SET a = 1 RETURNING a;", ["log"]],
 ])("%s writes %p", (code, tables) => {
   expect(tablesWrittenBy(`BEGIN ${code} END`, known)).toEqual(tables);
@@ -28,7 +30,8 @@ test.each([
   "EXECUTE 'DELETE FROM t';",
   "PERFORM f();",
   "NEW.a := s.f(1);",
-  `NEW.a := "now"();`,
+  `NEW.a := "Now"();`,
+  `NEW.a := "values"();`,
   "NEW.a := s.lower('A');",
   "SELECT max(a) INTO NEW.a FROM v;",
   "DELETE FROM t USING v WHERE v.a = t.a;",
