@@ -11,6 +11,7 @@ import {
 } from "../../core/sql/analysis/builtin_functions.ts";
 import { type CodeAnalysis, roleSettings } from "../../core/sql/analysis/code_analysis.ts";
 import { lockingCommands } from "../../core/sql/analysis/exclusive_locks.ts";
+import { calledInCode } from "../../core/sql/analysis/session_objects.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import type { FunctionName } from "../../core/sql/syntax/parse_tree.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
@@ -34,7 +35,7 @@ export function parseFunctionInfo(result: string): FunctionInfo {
   return {
     volatile: flagsOf(result).includes(flags.volatile),
     sessionEffect: sessionEffectOf(all, flagsOf(result)),
-    ...(all.some(mayHideSettings) && { mayHideSettings: true }),
+    ...(sources.some((word) => mayHideSettings(word.slice(1))) && { mayHideSettings: true }),
     ...(all.some((code) => code.setsRole) && { maySetRole: true }),
     ...(volatile.some((code) => !code.commands.isDisjointFrom(lockingCommands)) && {
       mayLock: true,
@@ -61,10 +62,14 @@ function sessionEffectOf(all: readonly CodeAnalysis[], found: string): FunctionS
   return found.includes(flags.objects) ? "objects" : "nothing";
 }
 
-const mayHideSettings = ({ dynamicSql, sessionSettings }: CodeAnalysis): boolean =>
-  dynamicSql === "fragment" ||
-  dynamicSql === "statement" ||
-  !sessionSettings.isDisjointFrom(roleSettings);
+function mayHideSettings(hex: string): boolean {
+  const { dynamicSql, sessionSettings, qualifiedCalls } = analyzeSource(hex);
+  if (!sessionSettings.isDisjointFrom(roleSettings)) return true;
+  if (dynamicSql !== "names") return dynamicSql !== "none";
+  // The server has not followed a call that is assembled from several strings.
+  const followed = new Set(calledInCode(Buffer.from(hex, "hex").toString()));
+  return qualifiedCalls.values().some(({ name }) => !followed.has(name));
+}
 
 /** Neither built-in nor compiled. */
 const hasSource =

@@ -29,6 +29,7 @@ const bodies = {
     "UPDATE t SET n = twice(n) -- execute, load and listen\n",
     "PERFORM set_config('app.x', '1', true), pg_advisory_xact_lock(1); SET LOCAL work_mem = 999",
     "INSERT INTO t VALUES (length(gen_random_bytes(1))); PERFORM stateless0(), stateless3()",
+    "EXECUTE 'SELECT ' || quote_literal(current_user)",
   ],
   stateful: [
     "RAISE DEBUG E'can\\'t';\n-- more\nSET work_mem = '7MB'",
@@ -42,10 +43,10 @@ const bodies = {
       "SET local.tenant = 7",
     ],
     ...[
-      "EXECUTE 'SELECT 1'",
+      "EXECUTE current_user",
       "CREATE TEMP TABLE u ()",
       "CREATE TABLE pg_temp.u ()",
-      "CREATE TABLE u ()",
+      "EXECUTE format('SELECT %I()', 'Enter')",
     ],
     ...[
       "PERFORM pg_try_advisory_lock(1)",
