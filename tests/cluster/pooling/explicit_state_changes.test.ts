@@ -319,7 +319,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
           "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid <> pg_backend_pid()",
         );
         const [pool] = await client.rows("SHOW pool_server_pools");
-        expect(pool?.in_use).toBe(count === "0" ? "0" : "1");
+        expect(pool?.["in_use"]).toBe(count === "0" ? "0" : "1");
       }
       await client.terminate();
     });

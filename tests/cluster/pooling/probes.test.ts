@@ -38,7 +38,7 @@ const find = (client: RawClient, condition: string) =>
 
 async function setting(client: RawClient, name: string) {
   const [row] = await client.rows(`SELECT coalesce(current_setting('${name}', true), '') AS value`);
-  return row?.value;
+  return row?.["value"];
 }
 
 /** The work for ten calls that leave no state. */
@@ -46,7 +46,7 @@ async function workOfCalls(client: RawClient) {
   const totals = async () => {
     await client.rows("SELECT 1"); // waits for the last probe
     const [row] = await client.rows("SHOW pool_isolation");
-    return [Number(row?.inspections), Number(row?.probes)] as const;
+    return [Number(row?.["inspections"]), Number(row?.["probes"])] as const;
   };
   const before = await totals();
   for (let n = 0; n < 10; n++) await find(client, "true");
@@ -107,7 +107,7 @@ test.each([
   session(async (client) => {
     const pinned = async () => {
       await client.rows("SELECT 1");
-      return (await client.rows("SHOW pool_server_pools"))[0]?.in_use;
+      return (await client.rows("SHOW pool_server_pools"))[0]?.["in_use"];
     };
     await warmUp(client);
     await find(client, condition);
