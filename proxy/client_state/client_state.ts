@@ -25,7 +25,7 @@ import type { NamedChanges } from "./settings/named_changes.ts";
 import type { ReportedParameters } from "./settings/reported_parameters.ts";
 import { restorationAfter, type StartupState } from "./settings/restored_settings.ts";
 import { ISOLATION, type SessionSettings } from "./settings/session_settings.ts";
-import type { SetCache } from "./settings/set_cache.ts";
+import { isCacheableSet, type SetCache } from "./settings/set_cache.ts";
 
 export interface ClientHost {
   readonly log: Log;
@@ -123,7 +123,7 @@ export class ClientState implements PooledState {
       client: this,
       host,
       pool,
-      startup: this.#startup.settings,
+      startup: this.#startup,
     });
     return this.tracker;
   }
@@ -260,15 +260,18 @@ export class ClientState implements PooledState {
     return nodesInUse.every((node) => node === id);
   }
 
-  applyCachedSet(sql: string): readonly Uint8Array[] | undefined {
+  applyCachedSet(sql: string, analysis: StatementAnalysis): readonly Uint8Array[] | undefined {
     const connections = this.#connections;
     const { id } = this.host.session.primaryLink;
     if (connections.leaseOf(id)?.isFree !== true || connections.isWaiting) return undefined;
     const pool = connections.poolOf(id);
     const after = pool.setCache?.get(sql, this);
-    if (after === undefined) return undefined;
-    // One SET now costs less than a setup transaction before the next statement.
-    if (pool.hasIdleWith(this.settings) && !pool.hasIdleWith(after.settings)) return undefined;
+    if (after === undefined || !isCacheableSet(analysis, sql, this.#startup)) return undefined;
+    // One statement now costs less than a setup transaction before the next. A RESET is usually
+    // followed by the same SET, so the connections should keep that value.
+    const isReset = after.settings.values.size < this.settings.values.size;
+    if (!isReset && pool.hasIdleWith(this.settings) && !pool.hasIdleWith(after.settings))
+      return undefined;
     const reports = changedParameters(this.reported.frames, after.reported.frames);
     this.settings = after.settings;
     this.reported = after.reported;

@@ -19,6 +19,7 @@ import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
 import { affectsParsing } from "../settings/local_settings.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
+import type { StartupState } from "../settings/restored_settings.ts";
 import {
   customNamesOf,
   ISOLATION,
@@ -57,8 +58,7 @@ interface TrackerDeps {
     terminate(error: PgpoolError): void;
   };
   readonly pool: PoolContext;
-  /** The settings in the startup packet. */
-  readonly startup: SessionSettings;
+  readonly startup: StartupState;
 }
 
 type FoundState = Pick<SessionState, "settings" | "pinReason">;
@@ -255,10 +255,13 @@ export class SessionStateTracker {
 
   /** Returns false if the changes cannot be tracked on this connection. */
   #recordNamed(node: NodeId, sql: string, analysis: StatementAnalysis, unlocks: boolean): boolean {
-    const { client, host } = this.#deps;
+    const { client, host, startup } = this.#deps;
     const changes = client.trackChanges(node);
     if (changes === undefined) return false;
-    changes.record(analysis.settingChanges, isCacheableSet(analysis, sql) ? sql : undefined);
+    changes.record(
+      analysis.settingChanges,
+      isCacheableSet(analysis, sql, startup) ? sql : undefined,
+    );
     changes.record(client.restorationAfter(analysis)?.changes ?? []);
     const state = this.#stateOf(node);
     const { lockCall, addedState } = analysis;
@@ -424,7 +427,10 @@ export class SessionStateTracker {
 
   /** The custom settings that the client's startup packet or SQL names. */
   get #ownNames(): ReadonlySet<string> {
-    return new Set([...customNamesOf(this.#deps.startup.values), ...(this.#customSettings ?? [])]);
+    return new Set([
+      ...customNamesOf(this.#deps.startup.settings.values),
+      ...(this.#customSettings ?? []),
+    ]);
   }
 
   #probe(node: NodeId, connection: ConnectionState): Promise<ProbeResult | undefined> {
@@ -473,7 +479,7 @@ export class SessionStateTracker {
   #mergeSettings(found: SessionSettings, initial: SessionSettings, isPrimary: boolean): void {
     const now = found.values;
     const { client, startup } = this.#deps;
-    if (isPrimary && client.settings === initial && hasAllNames(found, startup)) {
+    if (isPrimary && client.settings === initial && hasAllNames(found, startup.settings)) {
       client.settings = found;
       return;
     }
@@ -487,7 +493,7 @@ export class SessionStateTracker {
       else values.set(name, value);
     }
     // Reset settings revert to their startup packet values.
-    for (const [name, value] of startup.values) {
+    for (const [name, value] of startup.settings.values) {
       if (!values.has(name)) values.set(name, value);
     }
     client.settings = settingsLike(found, values);

@@ -1,10 +1,10 @@
 /**
- * Caches the results of SET statements, per pool. Applications repeat the same ones after each
- * login. Running them would first reset a connection that already has their values.
+ * Caches the results of SET and RESET, per pool. Applications repeat the same ones after each
+ * login or around a query. Running them would first reset a connection that already has their values.
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
-import type { ReportedParameters } from "./reported_parameters.ts";
+import { type ReportedParameters, reportedValue } from "./reported_parameters.ts";
 import type { SessionSettings } from "./session_settings.ts";
 
 export type SettingsState = {
@@ -22,11 +22,16 @@ const cacheableNames: ReadonlySet<string> = new Set([
   "extra_float_digits",
   "idle_in_transaction_session_timeout",
   "intervalstyle",
+  "jit",
   "lock_timeout",
+  "plan_cache_mode",
+  "random_page_cost",
   "search_path",
   "standard_conforming_strings",
   "statement_timeout",
+  "synchronous_commit",
   "timezone",
+  "work_mem",
 ]);
 
 const ENTRIES_MAX = 1000;
@@ -37,12 +42,22 @@ const completeDateStyle = /\b(?:iso|sql|postgres|german)\s*,\s*(?:ymd|dmy|mdy)'?
 /** FROM CURRENT also depends on the default. set_config() is analyzed as a SET but returns a row. */
 const uncacheableSyntax = /\b(?:current|set_config)\b/i;
 
-/** Whether this is a SET whose result depends only on the session's settings. */
-export function isCacheableSet(analysis: StatementAnalysis, sql: string): boolean {
+/** Whether this is a SET or RESET whose result depends only on the session's settings. */
+export function isCacheableSet(
+  analysis: StatementAnalysis,
+  sql: string,
+  startup: SettingsState,
+): boolean {
   const { statement, multiStatement } = analysis;
   if (statement.kind !== "set" || multiStatement) return false;
   const { name, form, local } = statement;
-  if (form !== "value" || local || !cacheableNames.has(name)) return false;
+  if (local || !cacheableNames.has(name)) return false;
+  // RESET restores the startup parameter, or reports a default that a reload can change.
+  if (form === "reset")
+    return (
+      !startup.settings.values.has(name) && reportedValue(startup.reported, name) === undefined
+    );
+  if (form !== "value") return false;
   if (name === "datestyle" && !completeDateStyle.test(sql)) return false;
   return isAscii(sql) && !uncacheableSyntax.test(sql);
 }

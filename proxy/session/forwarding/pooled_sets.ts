@@ -12,6 +12,7 @@ import { endOfFrame } from "../protocol/server_frames.ts";
 import type { SessionContext } from "./context.ts";
 
 const setComplete = commandComplete("SET");
+const resetComplete = commandComplete("RESET");
 
 /** Whether the standbys can get this statement's settings with their next read instead. */
 export function isDeferrableSet(session: SessionContext, analysis: StatementAnalysis): boolean {
@@ -62,12 +63,15 @@ export function applyCachedSet(
 ): Uint8Array | undefined {
   const { effects, nodes, nodeTransactions, ports, primaryLink, responses, router } = session;
   // Backpressure works only on responses from a server.
-  const reports = responses.clientFull ? undefined : ports.leases?.state.applyCachedSet?.(sql);
+  const reports = responses.clientFull
+    ? undefined
+    : ports.leases?.state.applyCachedSet?.(sql, analysis);
   if (reports === undefined) return undefined;
   router.onSent(analysis);
   for (const frame of reports) effects.parameterStatus(primaryLink, frame);
   effects.onStatelessSuccess(analysis, nodes.primaryOnly);
   nodeTransactions.onInspected(primaryLink);
   router.onSettingsReplayable();
-  return Buffer.concat([setComplete, ...reports]);
+  const isReset = analysis.statement.kind === "set" && analysis.statement.form === "reset";
+  return Buffer.concat([isReset ? resetComplete : setComplete, ...reports]);
 }

@@ -149,7 +149,7 @@ export interface PooledState {
    * Changes the client's settings without a server, and returns the ParameterStatus messages.
    * Undefined if a server must run the SET. Requires `canDeferSettings`.
    */
-  applyCachedSet?(sql: string): readonly Uint8Array[] | undefined;
+  applyCachedSet?(sql: string, analysis: StatementAnalysis): readonly Uint8Array[] | undefined;
   /** False if the client is known to have no temporary objects now. */
   readonly mayHaveTemporaries?: boolean;
   /** Whether the connection to this node may have settings that pgpool has not read back. */

@@ -103,6 +103,7 @@ test("repeated SETs get the same responses as from PostgreSQL", async () => {
     "SET standard_conforming_strings = off",
     String.raw`SELECT 'it\'s', to_timestamp(0)`,
     "RESET timezone",
+    ...["SET work_mem = 8192", "SHOW work_mem", "RESET work_mem", "SHOW work_mem"],
     "SELECT to_timestamp(0)",
   ];
   const responses = async (client: RawClient) => {
@@ -119,6 +120,19 @@ test("repeated SETs get the same responses as from PostgreSQL", async () => {
   };
   const expected = await RawClient.session(primary, login, responses);
   for (let round = 0; round < 2; round++) expect(await session(responses)).toEqual(expected);
+});
+
+test("a cached RESET keeps the client's startup parameter", async () => {
+  const workMemAfterReset = async (client: RawClient) => {
+    await run(client, "SET work_mem = '9MB'", "RESET work_mem");
+    return (await client.rows("SHOW work_mem"))[0];
+  };
+  for (let round = 0; round < 2; round++)
+    expect(await session(workMemAfterReset)).toEqual({ work_mem: "4MB" });
+  const parameters = { work_mem: "7MB" };
+  expect(await RawClient.session(pgpool.tcp, { ...login, parameters }, workMemAfterReset)).toEqual(
+    parameters,
+  );
 });
 
 test("the server checks a repeated SET ROLE", async () => {
