@@ -11,7 +11,7 @@ test.each([
   ["RESET ROLE", { sessionEffect: "settings", mayHideSettings: true }],
   ["EXECUTE 'TRUNCATE ' || a", { mayLock: true }],
   ["EXECUTE 'CREATE TABLE t_' || a || ' ()'", { mayLock: true, mayRunDdl: true }],
-])("a function with %s has %j", (body, expected) => {
+] as const)("a function with %s has %j", (body, expected) => {
   expect(parseFunctionInfo(`v${hex(body)} euv`)).toEqual({
     volatile: true,
     sessionEffect: "nothing",
