@@ -18,28 +18,21 @@ import { isPermissionDenied } from "../internal_query.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
 import { affectsParsing } from "../settings/local_settings.ts";
+import { type ConnectionChange, mergeSettings } from "../settings/merge_settings.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
 import type { StartupState } from "../settings/restored_settings.ts";
-import {
-  customNamesOf,
-  ISOLATION,
-  type SessionSettings,
-  settingsLike,
-} from "../settings/session_settings.ts";
+import { customNamesOf, type SessionSettings } from "../settings/session_settings.ts";
 import { isCacheableSet } from "../settings/set_cache.ts";
-import { inspectClient } from "./full_inspection.ts";
 import { expectsNoRows, LockCount } from "./lock_count.ts";
 import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
-import type { ProbeResult } from "./probe.ts";
 import type { SessionEffect } from "./session_effect.ts";
-import { pinReasonOf } from "./session_objects.ts";
 import {
   customSettingsIn,
   mayUnpin,
   permanentPinReason,
-  type SessionState,
   SessionStateLost,
 } from "./session_state.ts";
+import { queryState } from "./state_query.ts";
 
 interface Client {
   /** Applied to each connection that the client acquires. */
@@ -60,8 +53,6 @@ interface TrackerDeps {
   readonly pool: PoolContext;
   readonly startup: StartupState;
 }
-
-type FoundState = Pick<SessionState, "settings" | "pinReason">;
 
 class NodeState {
   /** Session state may have changed since the last inspection. */
@@ -98,11 +89,6 @@ function causeOf(sql: string, analysis: StatementAnalysis): IsolationCause {
   if (analysis.settingChanges.length > 0) return { reason: "session_setting", sql };
   const hasObjects = analysis.stateLevel === "state" || analysis.lockCall !== undefined;
   return { reason: hasObjects ? "session_object" : "utility_statement", sql };
-}
-
-function hasAllNames(settings: SessionSettings, required: SessionSettings): boolean {
-  for (const name of required.values.keys()) if (!settings.values.has(name)) return false;
-  return true;
 }
 
 export class SessionStateTracker {
@@ -345,10 +331,10 @@ export class SessionStateTracker {
     if (usesLocks && connection.changes?.responses.observer === undefined) return false;
     const hasLocks = usesLocks ? state.locks.hasLocks : pinReason !== undefined;
     if (hasLocks === undefined || this.#deps.client.pendingInspection !== undefined) return false;
-    const { settings } = connection;
+    const { settings: before } = connection;
     if (!connection.inferSettings()) return false;
-    if ((state.ranAlone || isPrimary) && connection.settings !== settings)
-      this.#mergeSettings(connection.settings, settings, isPrimary);
+    if (state.ranAlone || isPrimary)
+      this.#mergeSettings({ before, after: connection.settings, isPrimary });
     state.ranAlone = state.setBySql = state.usesLocks = false;
     state.assignments = undefined;
     this.#setPinReason(node, hasLocks ? "only_locks" : undefined);
@@ -361,34 +347,27 @@ export class SessionStateTracker {
    * is pinned to the primary instead.
    */
   inspect(node: NodeId, connection: ConnectionState, isPrimary: boolean): Promise<void> {
-    const { client, host } = this.#deps;
+    const { client, host, pool, startup } = this.#deps;
     const state = this.#stateOf(node);
-    const { ranAlone, setBySql, hasUnnamed, needsProbe, usesLocks, assignments } = state;
+    const { ranAlone, setBySql } = state;
+    const own = new Set([
+      ...customNamesOf(startup.settings.values),
+      ...(this.#customSettings ?? []),
+    ]);
+    const query = { ...state, pool, connection, own, isPrimary };
     state.ranAlone = state.setBySql = state.hasUnnamed = state.needsProbe = state.usesLocks = false;
     state.assignments = undefined;
-    const { changes } = connection;
-    connection.changes = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have
     // failed.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setBySql || connection.hasParameterDrift;
     const inspect = async () => {
-      const { settings } = connection;
+      const { settings: before } = connection;
       try {
-        let found: FoundState | undefined;
-        if (!hasUnnamed && changes)
-          found = await this.#inspectNamed(node, connection, changes, usesLocks);
-        // Without named changes, only reported parameters can show that the probe would fail.
-        const mayProbe =
-          !hasUnnamed && (changes ? found !== undefined : !connection.hasParameterDrift);
-        const probed = needsProbe && mayProbe ? await this.#probe(node, connection) : undefined;
-        if (needsProbe) found = probed && this.#confirm(node, connection, probed);
-        const sessionState =
-          found ?? (await this.#queryState(node, connection, isPrimary, assignments, probed));
-        if (isAuthoritative && sessionState.settings !== settings)
-          this.#mergeSettings(sessionState.settings, settings, isPrimary);
-        this.#setPinReason(node, sessionState.pinReason);
-        if (found === undefined) client.deferredInspection?.onInspected(connection);
+        const { settings: after, pinReason, isComplete } = await queryState(query);
+        if (isAuthoritative) this.#mergeSettings({ before, after, isPrimary });
+        this.#setPinReason(node, pinReason);
+        if (isComplete) client.deferredInspection?.onInspected(connection);
       } catch (error) {
         if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, "unreadable_settings");
         else if (isAuthoritative && mayHaveSet) host.terminate(new SessionStateLost(node));
@@ -405,98 +384,9 @@ export class SessionStateTracker {
     return inspection;
   }
 
-  async #inspectNamed(
-    node: NodeId,
-    connection: ConnectionState,
-    changes: NamedChanges,
-    usesLocks: boolean,
-  ): Promise<FoundState | undefined> {
-    const state = this.#stateOf(node);
-    this.#deps.pool.isolation.record("probe", state.cause);
-    const after = await connection.inspectNamed(changes, usesLocks);
-    if (after === undefined) return undefined;
-    let { pinReason } = state;
-    if (usesLocks) state.locks.onInspected(after.hasLocks);
-    if (usesLocks && pinReason === "only_locks") pinReason = undefined;
-    if (after.hasLocks && pinReason === "only_channels") pinReason = "channels_and_locks";
-    return {
-      settings: after.settings,
-      pinReason: pinReason ?? (after.hasLocks ? "only_locks" : undefined),
-    };
-  }
-
-  /** The custom settings that the client's startup packet or SQL names. */
-  get #ownNames(): ReadonlySet<string> {
-    return new Set([
-      ...customNamesOf(this.#deps.startup.settings.values),
-      ...(this.#customSettings ?? []),
-    ]);
-  }
-
-  #probe(node: NodeId, connection: ConnectionState): Promise<ProbeResult | undefined> {
-    const { pool } = this.#deps;
-    pool.isolation.record("probe", this.#stateOf(node).cause);
-    connection.suspectUnlisted();
-    const inCode = pool.implicitCode.functionsOn(node).settings;
-    return connection.probe.run(connection, [
-      ...new Set([...this.#ownNames, ...customNamesOf(connection.settings.values), ...inCode]),
-    ]);
-  }
-
-  /** Undefined if the probe has found a change of settings. */
-  #confirm(node: NodeId, connection: ConnectionState, probed: ProbeResult): FoundState | undefined {
-    const { settings } = connection;
-    if (!connection.probe.confirms(probed, settings)) return undefined;
-    connection.onProbed(probed);
-    this.#stateOf(node).locks.onInspected(probed.locks);
-    return { settings, pinReason: pinReasonOf(probed) };
-  }
-
-  async #queryState(
-    node: NodeId,
-    connection: ConnectionState,
-    isPrimary: boolean,
-    assignments: Assignments | undefined,
-    probed: ProbeResult | undefined,
-  ): Promise<FoundState> {
-    const { pool } = this.#deps;
-    const { cause, locks } = this.#stateOf(node);
-    pool.isolation.record("inspection", cause);
-    connection.suspectUnlisted();
-    locks.invalidate();
-    const found = await inspectClient(connection, pool, {
-      own: this.#ownNames,
-      assignments,
-      isPrimary,
-    });
-    if (found.pinReason === undefined) locks.onInspected(false);
-    if (probed !== undefined && found.nonTransferable.size === 0)
-      connection.probe.learn(probed, found.settings);
-    return found;
-  }
-
-  /** `initial`: the connection's settings when it was acquired. */
-  #mergeSettings(found: SessionSettings, initial: SessionSettings, isPrimary: boolean): void {
-    const now = found.values;
+  #mergeSettings(change: ConnectionChange): void {
     const { client, startup } = this.#deps;
-    if (isPrimary && client.settings === initial && hasAllNames(found, startup.settings)) {
-      client.settings = found;
-      return;
-    }
-    const values = new Map(client.settings.values);
-    // A statement may have changed a setting on one node only. The others must not undo that.
-    for (const name of new Set([...initial.values.keys(), ...now.keys()])) {
-      const [value, given] = [now.get(name), initial.values.get(name)];
-      const isOlder = !isPrimary && (values.get(name) !== given || name === ISOLATION);
-      if (value === given || isOlder) continue;
-      if (value === undefined) values.delete(name);
-      else values.set(name, value);
-    }
-    // Reset settings revert to their startup packet values.
-    for (const [name, value] of startup.settings.values) {
-      if (!values.has(name)) values.set(name, value);
-    }
-    client.settings = settingsLike(found, values);
+    client.settings = mergeSettings(client.settings, startup.settings, change);
   }
 
   pinChannels(node: NodeId): void {
