@@ -61,12 +61,16 @@ export class Affinity {
 
   /** Returns false if the connection must be released instead. */
   tryReserve(server: ServerConnection): boolean {
-    const reservation = this.#reservation;
-    if (reservation === undefined) return false;
+    if (this.#reservation === undefined) return false;
+    this.#reserve(this.#reservation, server);
+    return true;
+  }
+
+  /** Separate from `tryReserve`, since a function with a closure allocates on each call. */
+  #reserve(reservation: Reservation, server: ServerConnection): void {
     reservation.server = server;
     reservation.deadline ??= this.#pool.now + RESERVATION_MS;
     this.#pool.reserve(server, () => this.#expireReservation());
-    return true;
   }
 
   takeReserved(settings: SessionSettings): ServerConnection | undefined {
