@@ -134,6 +134,12 @@ export function enablePooling(kept: readonly StatementCache[]): StatementSharing
   const on = ({ id, sink }: NodeLink) => (sink instanceof DeferredBegin ? undefined : kept[id]);
   return {
     of: (parse) => known.of(parse, ""),
+    lastingOf(parse, columns, description) {
+      const statement = known.lastingOf(parse, "", columns);
+      if (description === undefined) statement.expire();
+      else statement.validate(description, 0);
+      return statement;
+    },
     find: (link, statement) => on(link)?.find(statement),
     usageOf: (link, statement) => on(link)?.usageOf(statement),
     reprepare: (link, statement) => on(link)?.reprepare(statement, 200) ?? [],

@@ -14,6 +14,7 @@ function remembering(): StatementSharing {
   const known = new SharedStatements();
   return {
     of: (parse) => known.of(parse, ""),
+    lastingOf: (parse, columns) => known.lastingOf(parse, "", columns),
     find: () => undefined,
     usageOf: () => undefined,
     reprepare: () => [],

@@ -3,9 +3,10 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { PoolMode } from "../../../core/config/pool_modes.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import { AutoPreparedRequest } from "../../session/statements/auto_prepared_request.ts";
-import type { Columns } from "../../session/statements/columns.ts";
+import type { Columns, Description } from "../../session/statements/columns.ts";
 import type {
   CachedStatement,
+  LastingStatement,
   SharedStatement,
   StatementCache,
   StatementSharing,
@@ -43,6 +44,24 @@ export class ClientStatements implements StatementSharing {
     return this.#user.pool.statements.of(parse, parseKeyOf(this.#user.settings));
   }
 
+  lastingOf(
+    parse: Uint8Array,
+    columns: Columns,
+    description: Description | undefined,
+  ): LastingStatement {
+    const { pool, settings } = this.#user;
+    const statement = pool.statements.lastingOf(parse, parseKeyOf(settings), columns);
+    if (description === undefined) statement.expire();
+    else statement.validate(description, pool.engine.clock());
+    return statement;
+  }
+
+  recordReparse(link: NodeLink, sql: string, shared: SharedStatement | undefined): void {
+    const hasCopy = shared !== undefined && this.usageOf(link, shared) !== undefined;
+    const reason = hasCopy ? "statement_outdated" : "statement_not_cached";
+    this.#user.pool.isolation.record("reparse", { reason, sql });
+  }
+
   find({ id }: NodeLink, statement: SharedStatement): CachedStatement | undefined {
     if (!this.#parsesSame(id, statement)) return undefined;
     return this.#user.connectionOf(id)?.statements.find(statement);
@@ -58,7 +77,7 @@ export class ClientStatements implements StatementSharing {
   }
 
   parsed({ id }: NodeLink, statement: SharedStatement, hasFailed: boolean): boolean {
-    const isCached = !hasFailed && this.#canShareParse(id) && this.#parsesSame(id, statement);
+    const isCached = !hasFailed && this.#parsesSame(id, statement);
     this.#user.connectionOf(id)?.statements.parsed(statement, isCached);
     return isCached;
   }
@@ -102,26 +121,22 @@ export class ClientStatements implements StatementSharing {
   #canSharePlans(node: NodeId): boolean {
     const user = this.#user;
     if (needsOwnPlans(user.pool) || hasCustomSettings(user.settings)) return false;
-    return this.#canShareParse(node) && !this.#mayParseDifferently(node);
+    return !user.localSettings.isChangedOn(node) && !this.#mayParseDifferently(node);
   }
 
-  /** Whether the client's current settings match those of the shared statement. */
-  #parsesSame(node: NodeId, { settings }: SharedStatement): boolean {
-    return !this.#mayParseDifferently(node) && settings === parseKeyOf(this.#user.settings);
+  /** Whether the statement means the same for this client now as for the others that share it. */
+  #parsesSame(node: NodeId, { kind, settings }: SharedStatement): boolean {
+    const user = this.#user;
+    if (settings !== parseKeyOf(user.settings) || this.#mayParseDifferently(node)) return false;
+    // Only a lasting statement has verified columns, which another search_path could change.
+    return kind === "lasting" || !user.localSettings.affectsNamesOn(node);
   }
 
-  /** Whether a statement parsed now is valid for other clients. */
-  #canShareParse(node: NodeId): boolean {
-    const { localSettings, tracker } = this.#user;
-    return !localSettings.isChangedOn(node) && tracker?.isPinned(node) !== true;
-  }
-
-  /** Whether settings that affect parsing may have changed since the last inspection. */
+  /** Whether the client may have temporary objects, or settings that its parse key lacks. */
   #mayParseDifferently(node: NodeId): boolean {
     const { localSettings, tracker } = this.#user;
-    if (localSettings.affectsParsingOn(node) || tracker?.hasUnnamedChanges(node) === true)
-      return true;
-    if (localSettings.isChangedOn(node) && tracker?.needsInspection(node) === true) return true;
+    if (localSettings.affectsParsingOn(node)) return true;
+    if (tracker?.hasUnnamedChanges(node) || tracker?.mayBePinnedByTemporaries(node)) return true;
     return this.#user.connectionOf(node)?.driftAffectsParsing === true;
   }
 }

@@ -20,7 +20,7 @@ import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { isAllowedWhenAborted, mayCommitInternally } from "../protocol/transaction_ends.ts";
-import { hasBoundSettingName, withBoundSettingNames } from "../statements/bound_settings.ts";
+import { hasSettingNameParameter, withBoundSettingNames } from "../statements/bound_settings.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { alreadyOpen } from "../statements/internal_statements.ts";
 import { parameterCountError } from "../statements/parameters.ts";
@@ -195,7 +195,7 @@ export class Extended {
     session.nodes.whenSent(links, (link) =>
       session.ports.recorder.sent(link, "Bind", statement.sql, statement.analysis, reason),
     );
-    if (hasBoundSettingName(analysis))
+    if (hasSettingNameParameter(analysis))
       bound.boundAnalysis = withBoundSettingNames(analysis, bytes.subarray(nameEnd + 1, end));
     this.stateless.bound();
     session.responses.expect("Bind", main, links, bound);

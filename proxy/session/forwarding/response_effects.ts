@@ -415,8 +415,8 @@ export class ResponseEffects implements EffectEvents {
   #onSegmentFailed(subject: Subject, link: NodeLink): void {
     const { ports, segment } = this.#session;
     if (isQueryMarker(subject)) this.#extended.internalQueries.failed(link, subject);
-    if (subject instanceof Portal && subject.statement.shared !== undefined)
-      ports.statements?.invalidate(link, subject.statement.shared);
+    if (subject instanceof Portal && subject.shared !== undefined)
+      ports.statements?.invalidate(link, subject.shared);
     let isForQuery =
       subject === BEFORE_QUERY || (isQueryMarker(subject) && subject.protocol === "simple");
     for (const later of link.queue) {
@@ -454,6 +454,6 @@ function replacementError(pending: PendingResponse, error: Uint8Array): Uint8Arr
   if (part !== undefined && !isFatal(error)) return withPosition(error, positionAfter(part.before));
   if (errorOverride !== undefined && fieldOf(error, "V") === "ERROR") return errorOverride;
   if (!(subject instanceof Portal)) return undefined;
-  const { name, shared } = subject.statement;
-  return shared && withClientName(name, shared, error);
+  const { statement, shared } = subject;
+  return shared && withClientName(statement.name, shared, error);
 }

@@ -45,10 +45,10 @@ export class AutoPreparedRequest implements ResponseRewriter {
   rewrite(request: Uint8Array, limit: number): Uint8Array | undefined {
     const statement = this.#statement;
     const { parse, messages, name } = statement;
-    const description = statement.descriptionAt(this.#generation, this.#now);
-    if (description === undefined)
+    if (statement.needsValidation(this.#generation, this.#now))
       return Buffer.concat([parse, describeUnnamed, request.subarray(parse.length)]);
-    if (this.#cache.find(statement)?.description === description) {
+    const isCurrent = this.#cache.usageOf(statement)?.version === statement.version;
+    if (isCurrent && this.#cache.find(statement) !== undefined) {
       this.#mode = "execute";
       return this.#bindAfter(emptyParse, request);
     }
@@ -109,11 +109,9 @@ export class AutoPreparedRequest implements ResponseRewriter {
   #recordDescription(frames: readonly Uint8Array[]): void {
     const statement = this.#statement;
     const found = { response: Buffer.concat(frames), generation: this.#generation };
-    const description = frames.length === 2 ? statement.validate(found, this.#now) : undefined;
-    if (this.#mode !== "prepare") return;
-    this.#cache.parsed(statement, description !== undefined);
-    const cached = this.#cache.find(statement);
-    if (cached !== undefined) cached.description = description;
+    const isDescribed = frames.length === 2;
+    if (isDescribed) statement.validate(found, this.#now);
+    if (this.#mode === "prepare") this.#cache.parsed(statement, isDescribed);
   }
 
   /** Sends the original request. Returns the messages that the server will not repeat. */

@@ -5,7 +5,8 @@ import { areEqual } from "../../../core/wire/compare.ts";
 import { keyOfBytes } from "../protocol/request_keys.ts";
 import type { Description } from "./columns.ts";
 import { infersTypes } from "./parameters.ts";
-import { hasPlan, SharedStatement, type UnnamedParse } from "./shared_statements.ts";
+import { hasPlan, LastingStatement, type UnnamedParse } from "./shared_statements.ts";
+import { mayDependOnParseTime } from "./statement_usage.ts";
 import { Prepared } from "./statements.ts";
 
 /** Until this many executions, a statement costs only a counter. */
@@ -18,18 +19,14 @@ const ENTRY_OVERHEAD = 1024;
 const VARIANTS_MAX = 32;
 /** Bounds the time until DDL that bypassed pgpool is detected. */
 const VALIDATION_INTERVAL_MS = 1000;
-/** Bounds changes that no description shows, such as a new function overload. */
-const PLAN_LIFETIME_MS = 60_000;
 
 /** A repeated statement on one node, since nodes can differ in OIDs and in replayed DDL. */
-export class AutoStatement extends SharedStatement {
-  override readonly isAutomatic = true;
+export class AutoStatement extends LastingStatement {
+  override readonly kind = "automatic";
   readonly node: NodeId;
   readonly parse: Uint8Array;
   readonly isEligible: boolean;
-  /** A connection's copy is current only if it has this very object. */
-  #description: Description | undefined;
-  #describedAt = 0;
+  #generation = 0;
   #validUntil = Number.NEGATIVE_INFINITY;
 
   constructor(name: string, parse: UnnamedParse, settings: string, node: NodeId) {
@@ -39,39 +36,21 @@ export class AutoStatement extends SharedStatement {
     this.isEligible = isEligible(parse);
   }
 
-  /** Undefined if a new Parse must validate the statement first. */
-  descriptionAt(generation: number, now: number): Description | undefined {
-    const description = this.#description;
-    return description?.generation === generation && now < this.#validUntil
-      ? description
-      : undefined;
+  /** Whether a new Parse must validate the statement first. */
+  needsValidation(generation: number, now: number): boolean {
+    return generation !== this.#generation || now >= this.#validUntil;
   }
 
-  /** Records the description of a new Parse. A different one invalidates every connection's copy. */
-  validate(found: Description, now: number): Description {
-    const known = this.#description;
+  override validate(found: Description, now: number): void {
+    this.#generation = found.generation;
     this.#validUntil = now + VALIDATION_INTERVAL_MS;
-    const isSame =
-      known?.generation === found.generation && areEqual(known.response, found.response);
-    if (isSame && now - this.#describedAt < PLAN_LIFETIME_MS) return known;
-    this.#description = found;
-    this.#describedAt = now;
-    return found;
+    super.validate(found, now);
   }
 
   requireValidation(): void {
     this.#validUntil = Number.NEGATIVE_INFINITY;
   }
 }
-
-const relativeTime = /(?<![a-z_])(?:now|today|tomorrow|yesterday)(?![a-z_(])/i;
-const stringStart = /'|\$(?!\d)/;
-/** Escapes and continuation lines can spell any word. */
-const obscuredString = /\\[^']|u&'|'[ \t]*[\n\r]\s*'/i;
-
-/** Whether the SQL may have a literal such as 'now', which PostgreSQL evaluates at Parse time. */
-export const mayDependOnParseTime = (sql: string): boolean =>
-  stringStart.test(sql) && (relativeTime.test(sql) || obscuredString.test(sql));
 
 function isEligible(parse: UnnamedParse): boolean {
   const { analysis, sql } = parse;

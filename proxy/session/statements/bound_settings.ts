@@ -15,6 +15,14 @@ export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnal
   statement.kind === "select" &&
   settingChanges.some(({ nameParameter, isLocal }) => nameParameter !== undefined && !isLocal);
 
+/** Also for local settings, whose names decide whether prepared statements stay usable. */
+export const hasSettingNameParameter = ({
+  statement,
+  settingChanges,
+}: StatementAnalysis): boolean =>
+  statement.kind === "select" &&
+  settingChanges.some(({ nameParameter }) => nameParameter !== undefined);
+
 /** `values` is the Bind from its format codes on, and may be incomplete. */
 export function withBoundSettingNames(
   analysis: StatementAnalysis,

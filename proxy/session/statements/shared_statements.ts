@@ -1,9 +1,11 @@
 /**
- * Prepared statements in transaction pooling. Each combination of SQL and parameter types gets one
- * server-side name, whatever clients call it, so clients share a connection's copy of it.
+ * Prepared statements in transaction pooling. Clients share a connection's copy of a statement,
+ * whatever they call it. The same SQL has two server-side names: an initial statement, which each
+ * client's Parse replaces and first execution uses, and a lasting one for later executions.
  */
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { areEqual } from "../../../core/wire/compare.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { closeOf } from "../protocol/internal_messages.ts";
 import { latin1Text } from "../protocol/messages.ts";
@@ -13,8 +15,8 @@ import type { StatementUsage } from "./statement_usage.ts";
 
 export class SharedStatement {
   readonly name: string;
-  /** Whether `auto_prepare` created it, so that no client refers to it. */
-  readonly isAutomatic: boolean = false;
+  /** `automatic`: created by `auto_prepare`, so no client refers to it. */
+  readonly kind: "initial" | "lasting" | "automatic" = "initial";
   /** Close followed by Parse, which works whether or not the statement exists. */
   readonly messages: Uint8Array;
   /** The settings that can change the meaning of the SQL. */
@@ -24,6 +26,8 @@ export class SharedStatement {
    * has these types.
    */
   parameters: Uint8Array | undefined;
+  /** For an initial statement: where its last client continued. */
+  lasting: LastingStatement | undefined;
   #version = 0;
 
   /** `parse` is the client's message. */
@@ -33,13 +37,14 @@ export class SharedStatement {
     this.messages = this.messagesOf(parse);
   }
 
-  /** The number of times that clients have prepared the statement. */
+  /** A copy has the version at which it was prepared. */
   get version(): number {
     return this.#version;
   }
 
-  onClientParse(): StatementUsage {
-    return { version: ++this.#version, binds: 0 };
+  /** Outdates the existing copies for clients that start to use the statement from now on. */
+  expire(): void {
+    this.#version++;
   }
 
   /** Like `messages`, for another Parse of the same statement. */
@@ -48,12 +53,31 @@ export class SharedStatement {
   }
 }
 
+/** Bounds changes that no description shows, such as a new function overload. */
+const PLAN_LIFETIME_MS = 60_000;
+
+/** A statement whose copies outlive the Parse of a client, and so keep their plans. */
+export class LastingStatement extends SharedStatement {
+  override readonly kind: SharedStatement["kind"] = "lasting";
+  #description: Description | undefined;
+  #describedAt = 0;
+
+  /** Expires the copies unless a new Parse has shown that they are still current. */
+  validate(found: Description, now: number): void {
+    const known = this.#description;
+    const isSame =
+      known?.generation === found.generation && areEqual(known.response, found.response);
+    if (isSame && now - this.#describedAt < PLAN_LIFETIME_MS) return;
+    this.#description = found;
+    this.#describedAt = now;
+    this.expire();
+  }
+}
+
 /** A statement that a connection has. */
 export type CachedStatement = {
   /** Undefined until the statement is described there. */
   columns: Columns;
-  /** Set only by `auto_prepare`. */
-  description: Description | undefined;
 };
 
 /** Whether the server caches a plan for the statement. */
@@ -71,6 +95,17 @@ export type UnnamedParse = {
 export interface StatementSharing {
   /** Returns the shared statement for this Parse message, whatever name the client has given. */
   of(parse: Uint8Array): SharedStatement;
+  /**
+   * Returns the lasting statement for a Parse with these result columns. Its copies expire unless
+   * `description` validates them.
+   */
+  lastingOf(
+    parse: Uint8Array,
+    columns: Columns,
+    description: Description | undefined,
+  ): LastingStatement;
+  /** Counts a repeated Parse. `shared` is undefined if the server uses the client's name. */
+  recordReparse?(link: NodeLink, sql: string, shared: SharedStatement | undefined): void;
   /** The cache entry if this node's connection has the statement. */
   find(link: NodeLink, statement: SharedStatement): CachedStatement | undefined;
   /** The usage of this connection's copy, even if its Parse is pending or cannot be shared. */
@@ -97,25 +132,50 @@ export interface StatementSharing {
   invalidate(link: NodeLink, statement: SharedStatement): void;
 }
 
-/** At this size the cache is cleared, and statements get new names. */
+/** At this size a map is cleared, and statements get new names. */
 const STATEMENTS_MAX = 10_000;
 
 /** The shared statements of one user and database. */
 export class SharedStatements {
-  readonly #byText = new Map<string, SharedStatement>();
+  readonly #initial = new Map<string, SharedStatement>();
+  readonly #lasting = new Map<string, LastingStatement>();
   #count = 0;
 
   of(parse: Uint8Array, settings: string): SharedStatement {
-    const text = latin1Text(parse, parse.indexOf(0, 5) + 1, parse.length);
-    const key = `${settings}\0${text}`;
-    let statement = this.#byText.get(key);
-    if (statement === undefined) {
-      if (this.#byText.size >= STATEMENTS_MAX) this.#byText.clear();
-      statement = new SharedStatement(`pgpool_${++this.#count}`, parse, settings);
-      this.#byText.set(key, statement);
-    }
-    return statement;
+    return intern(
+      this.#initial,
+      `${settings}\0${textOf(parse)}`,
+      () => new SharedStatement(this.#nextName(), parse, settings),
+    );
   }
+
+  /** Clients with other result columns get another statement, since PostgreSQL fixes them. */
+  lastingOf(parse: Uint8Array, settings: string, columns: Columns): LastingStatement {
+    const result = columns?.map((each) => `${each.typeId} ${each.typeModifier} ${each.name}`);
+    return intern(
+      this.#lasting,
+      `${settings}\0${JSON.stringify(result)}\0${textOf(parse)}`,
+      () => new LastingStatement(this.#nextName(), parse, settings),
+    );
+  }
+
+  #nextName(): string {
+    return `pgpool_${++this.#count}`;
+  }
+}
+
+/** The SQL and parameter types of a Parse. */
+const textOf = (parse: Uint8Array): string =>
+  latin1Text(parse, parse.indexOf(0, 5) + 1, parse.length);
+
+function intern<S>(statements: Map<string, S>, key: string, create: () => S): S {
+  let statement = statements.get(key);
+  if (statement === undefined) {
+    if (statements.size >= STATEMENTS_MAX) statements.clear();
+    statement = create();
+    statements.set(key, statement);
+  }
+  return statement;
 }
 
 type CacheEntry = {
@@ -168,15 +228,21 @@ export class StatementCache {
     );
   }
 
-  /** An automatic statement never evicts a named one, which the session may rely on. */
+  /**
+   * An initial statement with a lasting copy goes first, so that the limit holds as many plans as
+   * possible. An automatic statement never evicts a named one, which the session may rely on.
+   */
   #victimFor(added: SharedStatement): SharedStatement | undefined {
     let victim: SharedStatement | undefined;
-    let oldest = Number.POSITIVE_INFINITY;
+    let lowest = Number.POSITIVE_INFINITY;
     this.#all.forEach(({ lastUse }, statement) => {
-      if (lastUse >= oldest || statement === added) return;
-      if (added.isAutomatic && !statement.isAutomatic) return;
+      if (statement === added) return;
+      if (added.kind === "automatic" && statement.kind !== "automatic") return;
+      const isRedundant = statement.lasting !== undefined && this.#all.has(statement.lasting);
+      const rank = isRedundant ? lastUse - this.#useCount : lastUse;
+      if (rank >= lowest) return;
       victim = statement;
-      oldest = lastUse;
+      lowest = rank;
     });
     return victim;
   }
@@ -186,10 +252,7 @@ export class StatementCache {
     const entry = this.#all.get(statement);
     if (entry === undefined) return;
     entry.pendingParses--;
-    entry.found =
-      isCached && entry.pendingParses === 0
-        ? { columns: undefined, description: undefined }
-        : undefined;
+    entry.found = isCached && entry.pendingParses === 0 ? { columns: undefined } : undefined;
   }
 
   describe(statement: SharedStatement, columns: Columns): void {

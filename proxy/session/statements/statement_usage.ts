@@ -5,16 +5,21 @@ const CUSTOM_PLANS_MIN = 5;
 
 /** The history of a client's statement, or of a connection's copy, since its Parse. */
 export type StatementUsage = {
-  /** `SharedStatement.version` at the Parse. */
+  /** `SharedStatement.version` of the copy, or the oldest that the client accepts. */
   readonly version: number;
-  /** Counted only if the statement has parameters, since its plan is otherwise always generic. */
+  /** Not counted for lasting statements. */
   binds: number;
 };
 
-/**
- * A copy older than the client's Parse may miss DDL that bypassed pgpool, or hold an earlier 'now'.
- * One that others have executed may get a generic plan sooner than on a direct connection.
- */
+/** The first execution gets a custom plan, since many clients prepare a statement to run it once. */
 export const canUseCopy = (client: StatementUsage, copy: StatementUsage): boolean =>
-  copy.version >= client.version &&
-  (client.binds >= CUSTOM_PLANS_MIN || copy.binds < CUSTOM_PLANS_MIN);
+  copy.version >= client.version && (client.binds > 0 || copy.binds < CUSTOM_PLANS_MIN);
+
+const relativeTime = /(?<![a-z_])(?:now|today|tomorrow|yesterday)(?![a-z_(])/i;
+const stringStart = /'|\$(?!\d)/;
+/** Escapes and continuation lines can spell any word. */
+const obscuredString = /\\[^']|u&'|'[ \t]*[\n\r]\s*'/i;
+
+/** Whether the SQL may have a literal such as 'now', which PostgreSQL evaluates at Parse time. */
+export const mayDependOnParseTime = (sql: string): boolean =>
+  stringStart.test(sql) && (relativeTime.test(sql) || obscuredString.test(sql));

@@ -10,7 +10,7 @@ import { latin1Text } from "../protocol/messages.ts";
 import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
 import type { Description } from "./columns.ts";
 import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
-import type { SharedStatement } from "./shared_statements.ts";
+import type { LastingStatement, SharedStatement } from "./shared_statements.ts";
 import type { StatementUsage } from "./statement_usage.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
@@ -129,9 +129,25 @@ export class Prepared {
     return this.#usage;
   }
 
+  /** Only copies from now on qualify: an older one may miss DDL that bypassed pgpool. */
   shareAs(shared: SharedStatement | undefined): void {
     this.#shared = shared;
-    if (this.analysis.statement.kind !== "transaction") this.#usage = shared?.onClientParse();
+    if (shared === undefined || this.analysis.statement.kind === "transaction") return;
+    shared.expire();
+    this.#usage = { version: shared.version, binds: 0 };
+  }
+
+  /** Whether a later Bind will move it to a lasting statement. */
+  get isInitial(): boolean {
+    return this.#usage !== undefined && this.#shared?.kind === "initial";
+  }
+
+  /** Later Binds use the copies of `lasting`. */
+  promote(lasting: LastingStatement): void {
+    if (this.#shared !== undefined) this.#shared.lasting = lasting;
+    this.#shared = lasting;
+    this.#usage = { version: lasting.version, binds: 1 };
+    for (const link of this.#on.filter(isRealLink)) this.markMissingOn(link);
   }
 
   get state(): ParseState {
@@ -300,6 +316,8 @@ const isRealLink = (link: NodeLink): boolean => link !== nullLink;
 export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink> {
   readonly name: string;
   readonly statement: S;
+  /** The shared statement that the Bind named. The client's statement may move to another. */
+  readonly shared: SharedStatement | undefined;
   readonly links: readonly L[];
   readonly why: RouteReason;
   /** The segment in which it was bound. */
@@ -315,6 +333,7 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   constructor(name: string, statement: S, links: readonly L[], why: RouteReason, segment: number) {
     this.name = name;
     this.statement = statement;
+    this.shared = statement.shared;
     this.links = links;
     this.why = why;
     this.segment = segment;

@@ -1,4 +1,4 @@
-/** A shared statement gives a client no older or more generic plan than a direct connection. */
+/** Clients share the plans of prepared statements, without outdated results or early generic plans. */
 
 import { afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
 import { RawClient } from "../harness/harness.ts";
@@ -11,7 +11,8 @@ let other: RawClient;
 
 beforeAll(async () => {
   await servers.primary.sql(`CREATE FUNCTION folded_clock(int) RETURNS timestamptz IMMUTABLE COST 1
-    LANGUAGE plpgsql AS 'BEGIN RETURN clock_timestamp(); END'`);
+    LANGUAGE plpgsql AS 'BEGIN RETURN clock_timestamp(); END';
+    CREATE TABLE events (at timestamptz, id bigint); CREATE SEQUENCE event_ids`);
 });
 beforeEach(async () => {
   client = await RawClient.login(servers.pgpool.tcp, login);
@@ -56,25 +57,114 @@ test("a statement that is prepared, run once and deallocated gets a custom plan"
   }
 });
 
-test("clients share a generic plan, each after five executions of its own", async () => {
-  for (const each of [client, other]) await request(each, parse("s", sql));
-  const plans: string[] = [];
+test("a new client gets one custom plan, then shares the generic plan of the others", async () => {
+  await request(other, parse("s", sql));
+  expect((await run(other, "s", 12)).at(-1)).toBe("generic");
   for (let i = 0; i < 7; i++) {
-    expect((await run(other, "s", 12)).at(-1)).toBe("generic");
-    plans.push(...(await run(client, "s", 1)));
+    await request(client, parse(`s${i}`, sql));
+    expect(await run(other, "s", 6)).toEqual(times(6, "generic"));
+    expect(await run(client, `s${i}`, 3)).toEqual(["custom", "generic", "generic"]);
   }
-  expect(plans).toEqual([...times(5, "custom"), ...times(2, "generic")]);
+});
+
+test("the first execution gets a custom plan after those of other statements", async () => {
+  const names = Array.from({ length: 8 }, (_, i) => `s${i}`);
+  await request(client, ...names.map((name) => parse(name, sql)));
+  const plans = await request(client, ...names.flatMap((name) => execution(name)));
+  expect(plans).toEqual(times(8, "custom"));
 });
 
 test.each([
-  ["one at a time", () => run(client, "s", 5)],
-  ["pipelined", () => request(client, ...times(5, execution("s")).flat())],
-])("executions under another name do not count in a transaction: %s", async (_, runFive) => {
-  await client.rows("BEGIN");
-  await request(client, parse("s", sql), parse("same", sql));
-  await run(client, "same", 3);
-  expect(await runFive()).toEqual(times(5, "custom"));
-  await client.rows("COMMIT");
+  ["SELECT set_config('app.tenant', $1, true)", ["7"]],
+  ["SELECT set_config($1, $2, true)", ["app.tenant", "7"]],
+  ["SET LOCAL app.tenant = 7", []],
+  ["SET LOCAL search_path = public", []],
+  ["SELECT set_config('role', $1, true), set_config('search_path', $2, true)", ["none", "public"]],
+  ["INSERT INTO events VALUES (now(), nextval('event_ids'))", []],
+  ["LOCK events", []],
+  ["SELECT pg_advisory_xact_lock(1)", []],
+  ["SELECT pg_advisory_lock(1), pg_advisory_unlock(1)", []],
+])("a plan is reused in a transaction after %s", async (first, values) => {
+  await request(client, parse("first", first));
+  const plans: string[] = [];
+  for (let i = 0; i < 12; i++) {
+    await client.rows("BEGIN");
+    await request(client, ...execution("first", values));
+    if (i === 0) await request(client, parse("s", `${sql} -- ${first}`));
+    plans.push(...(await run(client, "s", 1)));
+    await client.rows("COMMIT");
+  }
+  expect(plans.slice(-3)).toEqual(times(3, "generic"));
+});
+
+test("results follow a local search_path and role, also with different columns", async () => {
+  await client.rows(`CREATE SCHEMA a; CREATE SCHEMA b; CREATE SCHEMA c; CREATE ROLE a; CREATE ROLE b;
+    CREATE TABLE a.own AS SELECT unnest('{a,b}'::text[]) AS owner;
+    CREATE TABLE b.own AS SELECT 'other' AS owner; CREATE TABLE c.own AS SELECT 7 AS id;
+    ALTER TABLE a.own ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON a.own USING (owner = user);
+    GRANT USAGE ON SCHEMA a, b, c TO PUBLIC; GRANT SELECT ON a.own, b.own, c.own TO PUBLIC`);
+  const tenants = [
+    [client, "a", "a", "a"],
+    [other, "a", "b", "b"],
+    [client, "b", "a", "other"],
+    [other, "c", "a", "7"],
+  ] as const;
+  for (let round = 0; round < 4; round++)
+    for (const [i, [on, schema, role, expected]] of tenants.entries()) {
+      await on.rows(`BEGIN; SET LOCAL search_path = ${schema}; SET LOCAL ROLE ${role}`);
+      if (round === 0) await request(on, parse(`s${i}`, "TABLE own"));
+      expect(await request(on, ...execution(`s${i}`, []))).toEqual([expected]);
+      await on.rows("COMMIT");
+    }
+});
+
+/** Prepares the statement, and returns the results of three executions. */
+async function prepareAndRun(on: RawClient, text: string): Promise<string[]> {
+  await request(on, parse("s", text));
+  const results: string[] = [];
+  for (let i = 0; i < 3; i++) results.push(...(await request(on, ...execution("s", []))));
+  return results;
+}
+
+test("no execution sees a 'now' from before the client's Parse", async () => {
+  const text = "SELECT extract(epoch FROM 'now'::timestamptz)";
+  const earlier = (await prepareAndRun(other, text)).map(Number);
+  const later = (await prepareAndRun(client, text)).map(Number);
+  expect(Math.min(...later)).toBeGreaterThan(Math.max(...earlier));
+});
+
+test.each([
+  ["bypassed pgpool", "bypassed", "a", (ddl: string) => servers.primary.sql(ddl)],
+  ["changes no description", "computed", "a || ''", (ddl: string) => client.rows(ddl)],
+])("every execution sees DDL before the Parse that %s", async (_, name, column, migrate) => {
+  await client.rows(`CREATE SCHEMA ${name}; CREATE TABLE ${name} AS SELECT 'old' AS a`);
+  for (const each of [client, other]) await each.rows(`SET search_path = ${name}, public`);
+  const text = `SELECT ${column} FROM ${name}`;
+  expect(await prepareAndRun(other, text)).toEqual(times(3, "old"));
+  await migrate(`CREATE TABLE ${name}.${name} AS SELECT 'new' AS a`);
+  expect(await prepareAndRun(client, text)).toEqual(times(3, "new"));
+});
+
+test("a temporary table hides the table of a shared statement for its client only", async () => {
+  await client.rows("CREATE TEMP TABLE first (); DROP TABLE first");
+  await client.rows("CREATE TABLE public.hidden AS SELECT 'permanent' AS a");
+  const text = "SELECT a || '' FROM hidden";
+  expect(await prepareAndRun(other, text)).toEqual(times(3, "permanent"));
+  await client.rows("CREATE TEMP TABLE hidden AS SELECT 'temporary' AS a");
+  expect(await prepareAndRun(client, text)).toEqual(times(3, "temporary"));
+  expect(await request(other, ...execution("s", []))).toEqual(["permanent"]);
+  await client.rows("DISCARD TEMP");
+});
+
+test("repeated Parses are counted", async () => {
+  const count = async () => Number((await client.rows("SHOW pool_isolation"))[0]?.reparses);
+  await prepareAndRun(other, "SELECT 1 AS counted");
+  const before = await count();
+  await prepareAndRun(client, "SELECT 1 AS counted");
+  expect(await count()).toBe(before);
+  await other.rows("DEALLOCATE ALL");
+  await request(client, ...execution("s", []));
+  expect(await count()).toBe(before + 1);
 });
 
 test("a Bind on another connection sees a shadowing table created before the Parse", async () => {

@@ -154,7 +154,7 @@ test("eviction spares a recently used statement", async () => {
     await prepare(client, `s${i}`, `SELECT ${i}`);
     await run(client, "hot");
   }
-  expect(Math.max(...(await planCounts(client)))).toBe(210);
+  expect(Math.max(...(await planCounts(client)))).toBe(209); // all but the first
 });
 
 test("statement names are private to each client and exist only once prepared", async () => {

@@ -77,10 +77,13 @@ test.each(setUps.filter(({ shares }) => shares))(
     const read = (value: number) => readOf(protocol, value);
     const commonRequests = new SharedFastPathCache();
     playRequests({ ...cluster, commonRequests }, [[read(1)], [read(2)]], "relayed");
+    // Only a lasting statement uses the fast path.
+    const promotion = protocol === "prepared" ? ([[read(1)], [read(2)]] as const) : [];
     const playAll = (event: Event, variant: Variant) =>
       playRequests(
         { ...cluster, commonRequests },
         [
+          ...promotion,
           [query("SELECT true"), "nothing", "no free connection"],
           [read(1), event, "a free connection"],
           [read(20)],

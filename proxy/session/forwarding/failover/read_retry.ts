@@ -82,8 +82,8 @@ function evictStatement(
   link: NodeLink,
   { kind, subject }: PendingResponse,
 ): boolean {
-  if (subject instanceof Portal && subject.statement.shared !== undefined)
-    ports.statements?.invalidate(link, subject.statement.shared);
+  if (subject instanceof Portal && subject.shared !== undefined)
+    ports.statements?.invalidate(link, subject.shared);
   if (subject instanceof Closing && subject.statement instanceof Prepared)
     return subject.statement.evictFrom(link);
   if (kind !== "Parse" || !(subject instanceof Prepared)) return false;

@@ -342,7 +342,6 @@ export class FastPath {
       this.#sendBegin(pendingBegin, route);
     this.#onSent(route, request);
     const { cached } = route;
-    if (cached.renaming !== undefined) this.#host.countBind(cached, route.link);
     const mayAutoPrepare =
       this.#implicitCode !== undefined &&
       cached.parse !== undefined &&

@@ -26,8 +26,6 @@ export interface FastPathHost {
   acquire(route: FastPathRoute): boolean;
   /** Whether the current connection has the shared statement, with the same columns. */
   hasShared(cached: FastPathRequest, link: NodeLink): boolean;
-  /** Called for each Bind of a shared statement. */
-  countBind(cached: FastPathRequest, link: NodeLink): void;
   /** The messages that replace a request with a Parse under `auto_prepare`, if any. */
   autoPrepare(route: FastPathRoute, request: Uint8Array): Uint8Array | undefined;
   mayDeferBegin(route: FastPathRoute): boolean;

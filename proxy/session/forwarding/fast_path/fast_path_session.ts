@@ -8,8 +8,7 @@ import { isBoundAsText } from "../../statements/parameters.ts";
 import type { SessionContext } from "../context.ts";
 import { deferredBeginsOf } from "../deferred_begins.ts";
 import { autoPrepare } from "../prepared/auto_prepare.ts";
-import { compareCachedColumns } from "../prepared/column_check.ts";
-import { countBind } from "../prepared/shared_copies.ts";
+import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
 import { CounterPair, type FastPathRoute, type FastPathRoutes } from "./fast_path_routes.ts";
@@ -116,11 +115,7 @@ export class FastPathSession implements FastPathHost {
   }
 
   hasShared({ named }: FastPathRequest, link: NodeLink): boolean {
-    return named !== undefined && compareCachedColumns(this.#session, named, link) === "same";
-  }
-
-  countBind({ named }: FastPathRequest, link: NodeLink): void {
-    if (named !== undefined) countBind(this.#session, named, link);
+    return named !== undefined && hasVerifiedCopy(this.#session, named, link);
   }
 
   autoPrepare({ cached, link }: FastPathRoute, request: Uint8Array): Uint8Array | undefined {

@@ -237,7 +237,8 @@ export class RouteLearner {
     if (batch === undefined || batch.request.parse || bytes.length > CACHED_REQUEST_SIZE_MAX)
       return undefined;
     const { statement } = batch;
-    if (this.#mayBeLost(statement)) return undefined;
+    // The server-side name of an initial statement is about to change.
+    if (statement.isInitial || this.#mayBeLost(statement)) return undefined;
     const { routes } = this.#lazyFastPath;
     const found = routes.find(bytes);
     if (found?.named === statement) return found;

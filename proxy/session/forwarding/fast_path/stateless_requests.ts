@@ -32,7 +32,7 @@ import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { InternalQueries } from "../internal_queries.ts";
 import { autoPrepare } from "../prepared/auto_prepare.ts";
-import { compareCachedColumns } from "../prepared/column_check.ts";
+import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import { RecentParses } from "./recent_parses.ts";
@@ -189,7 +189,7 @@ export class StatelessRequests implements RequestSender {
       // Whether the statement is prepared is known only after acquiring a connection.
       if (statement.shared !== undefined && !nodes.mayFollow(link.asList, link))
         return this.#wait(stateless, bytes, at, request.end);
-      if (compareCachedColumns(this.session, statement, link) !== "same") {
+      if (!hasVerifiedCopy(this.session, statement, link)) {
         this.#toPrepare = statement;
         return "fallback";
       }

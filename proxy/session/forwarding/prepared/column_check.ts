@@ -17,6 +17,7 @@ import {
   mayChangeColumns,
 } from "../../statements/columns.ts";
 import { parametersByName } from "../../statements/parameters.ts";
+import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { queryMarker } from "../internal_queries.ts";
@@ -28,21 +29,16 @@ import { findUsableCopy } from "./shared_copies.ts";
 /** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */
 type Comparison = "same" | "wait" | "changed";
 
-/**
- * Compares without a Describe if the pooled connection has a usable copy. Undefined if it
- * does not, or its columns are unknown.
- */
-export function compareCachedColumns(
+/** Whether the pooled connection has a usable copy whose columns need no Describe. */
+export function hasVerifiedCopy(
   session: SessionContext,
   statement: Prepared,
   link: NodeLink,
-): "same" | "changed" | undefined {
+): boolean {
   const { columns, analysis } = statement;
   const found = findUsableCopy(session, statement, link);
-  if (found === undefined) return undefined;
-  if (columns !== undefined && found.columns === undefined && mayChangeColumns(analysis))
-    return undefined;
-  return areSameColumns(columns, found.columns, session.router.replaysWal) ? "same" : "changed";
+  if (found === undefined) return false;
+  return columns === undefined || found.columns !== undefined || !mayChangeColumns(analysis);
 }
 
 /**
@@ -103,13 +99,10 @@ export class ColumnCheck {
       return areSameColumns(statement.columns, found.columns, replaysWal) ? "same" : "changed";
     }
     if (statement.hasNoParse || isOnNode) return "same";
-    const cached = compareCachedColumns(this.#session, statement, link);
-    if (cached === "same") statement.addLink(link);
-    if (cached === "changed" && !this.#session.responses.empty) {
-      this.#session.waitDrained(); // the error must follow the pending responses
-      return "wait";
+    if (hasVerifiedCopy(this.#session, statement, link)) {
+      statement.addLink(link);
+      return "same";
     }
-    if (cached !== undefined) return cached;
     const source = statement.on.find((each) => this.#session.nodes.canQuery(each));
     if (statement.on.some((each) => this.#session.nodes.mayReplayOwnLock(each)))
       statement.columns = expectedColumns(statement);
@@ -142,9 +135,10 @@ export class ColumnCheck {
    * portal's has no parameters.
    */
   collector(statement: Prepared, link: NodeLink, isPortal: boolean): PendingResponse["collect"] {
+    const { shared } = statement; // it may be promoted before the response
     const store = (columns: Columns) => {
       statement.columns ??= columns;
-      this.#store(statement, link, columns);
+      this.#store(shared, link, columns);
     };
     if (isPortal) return columnsReader(store);
     return descriptionReader((response, columns) => {
@@ -153,7 +147,7 @@ export class ColumnCheck {
     });
   }
 
-  #store({ shared }: Prepared, link: NodeLink, columns: Columns): void {
+  #store(shared: SharedStatement | undefined, link: NodeLink, columns: Columns): void {
     const { statements } = this.#session.ports;
     if (shared !== undefined) statements?.describe(link, shared, columns);
   }
@@ -191,7 +185,7 @@ export class ColumnCheck {
       // Revalidate the description, so that the next Describe needs no Parse and takes no snapshot.
       if (statement.description !== undefined && areEqual(statement.description.response, response))
         statement.description = { response, generation };
-      this.#store(statement, link, columns);
+      this.#store(statement.shared, link, columns);
     });
     sendDescribe(this.#session, link, statement.serverName, collect, undefined, "errors");
   }

@@ -35,6 +35,7 @@ export class Repreparer {
       statement.addLink(link);
       return;
     }
+    session.ports.statements?.recordReparse?.(link, statement.sql, shared);
     if (shared === undefined) this.#reserved.free(link, statement.name);
     else this.makeRoom(link, shared, statement);
     const message = typedParse(statement, session.router.replaysWal);
@@ -50,6 +51,7 @@ export class Repreparer {
       this.prepareOn(link, statement);
       return;
     }
+    this.#session.ports.statements?.recordReparse?.(link, statement.sql, undefined);
     this.#reserved.free(link, statement.name);
     const message = typedParse(statement, this.#session.router.replaysWal);
     const named = new ClientNameParse((hasFailed) => {
@@ -64,7 +66,8 @@ export class Repreparer {
    * Returns false if the PREPARE itself must be replayed.
    */
   parseTyped(link: NodeLink, statement: SqlStatement): boolean {
-    const { nodes, router } = this.#session;
+    const { nodes, ports, router } = this.#session;
+    ports.statements?.recordReparse?.(link, statement.sql, undefined);
     const message = nodes.isPooled ? typedParseOfSql(statement, router.replaysWal) : undefined;
     if (message === undefined) return false;
     const named = new ClientNameParse((hasFailed) => {

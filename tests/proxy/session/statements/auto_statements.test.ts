@@ -1,9 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../../core/base/state.ts";
-import {
-  AutoStatements,
-  mayDependOnParseTime,
-} from "../../../../proxy/session/statements/auto_statements.ts";
+import { AutoStatements } from "../../../../proxy/session/statements/auto_statements.ts";
+import { mayDependOnParseTime } from "../../../../proxy/session/statements/statement_usage.ts";
 import { parse } from "../../../cluster/harness/messages.ts";
 import { Fixture } from "../../../golden/fixture.ts";
 
@@ -31,16 +29,18 @@ test("the size of the repeated statements is bounded", () => {
   expect(use(statements, "SELECT 'first'", 1)).toBeUndefined();
 });
 
-test("a description expires after a second or DDL, and is replaced after a minute", () => {
+test("a validation lasts for a second or until DDL, and copies expire after a minute", () => {
   const statement = use(new AutoStatements(), "SELECT 1", 4);
-  const validate = (now: number) =>
+  const versionAt = (now: number) => {
     statement?.validate({ response: Uint8Array.of(1), generation: 0 }, now);
-  const first = validate(0);
-  expect(statement?.descriptionAt(0, 999)).toBe(first);
-  expect(statement?.descriptionAt(1, 999)).toBeUndefined();
-  expect(statement?.descriptionAt(0, 1000)).toBeUndefined();
-  expect(validate(1000)).toBe(first);
-  expect(validate(60_000)).not.toBe(first);
+    return statement?.version;
+  };
+  const first = versionAt(0);
+  expect(statement?.needsValidation(0, 999)).toBe(false);
+  expect(statement?.needsValidation(1, 999)).toBe(true);
+  expect(statement?.needsValidation(0, 1000)).toBe(true);
+  expect(versionAt(1000)).toBe(first);
+  expect(versionAt(60_000)).not.toBe(first);
 });
 
 test.each([

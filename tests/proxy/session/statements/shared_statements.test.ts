@@ -31,3 +31,13 @@ test("a lower limit evicts the least recently used statements", () => {
   cache.find(select(1));
   expect(cache.reprepare(select(4), 2)).toEqual([select(2), select(3)]);
 });
+
+test("an initial statement with a lasting copy is evicted before older statements", () => {
+  const [statements, cache] = [new SharedStatements(), new StatementCache()];
+  const select = (n: number) => statements.of(parse("s", `SELECT ${n}`), "");
+  const lasting = statements.lastingOf(parse("s", "SELECT 2"), "", []);
+  select(2).lasting = lasting;
+  for (const each of [select(1), lasting, select(2)]) cache.reprepare(each, 3);
+  expect(cache.reprepare(select(3), 3)).toEqual([select(2)]);
+  expect(cache.reprepare(select(4), 3)).toEqual([select(1)]);
+});
