@@ -157,7 +157,7 @@ test("a temporary table hides the table of a shared statement for its client onl
 });
 
 test("repeated Parses are counted", async () => {
-  const count = async () => Number((await client.rows("SHOW pool_isolation"))[0]?.reparses);
+  const count = async () => Number((await client.rows("SHOW pool_isolation"))[0]?.["reparses"]);
   await prepareAndRun(other, "SELECT 1 AS counted");
   const before = await count();
   await prepareAndRun(client, "SELECT 1 AS counted");
