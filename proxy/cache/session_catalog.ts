@@ -501,6 +501,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#trackTwoPhase(analysis);
     this.catalogAccess.onSettingChanges(analysis.settingChanges);
     if (analysis.statement.kind === "create_temp_table") this.#tempObjects = "some";
+    if (analysis.ddlScope === "temporary") this.#recordTempTables(analysis);
     if (this.#discardsTemporaries && discardsAll(analysis.statement))
       this.temporariesPossible = false;
     this.trackDdl(analysis, inTransaction);
@@ -517,7 +518,7 @@ export class SessionCatalog implements CatalogLookups {
     this.#transaction?.columns.clear();
     this.clearTemporaries();
     this.#temporariesChanged = true;
-    if (analysis.ddlScope === "temporary" && !runsDdl) return;
+    if ((analysis.ddlScope === "temporary" || this.#dropsTempTables(analysis)) && !runsDdl) return;
     if (analysis.ddlScope === "databases") this.#cache.recordDdl(undefined);
     // Other sessions may read the catalogs before the commit, which in a pipeline is at Sync. So
     // invalidate now and again at transaction end.
@@ -525,6 +526,24 @@ export class SessionCatalog implements CatalogLookups {
     this.#ranDdlSincePrepare = true;
     this.#transaction = undefined;
     if (!inTransaction) this.#cache.recordDdl(this.#shared.name);
+  }
+
+  /** The names of the temporary tables that this session has created. */
+  #createdTempTables: Set<string> | undefined;
+
+  #recordTempTables({ statement, multiStatement, changedTables }: StatementAnalysis): void {
+    if (multiStatement || statement.kind === "drop_table") return;
+    for (const name of changedTables) {
+      this.#createdTempTables ??= new Set();
+      if (this.#createdTempTables.size >= this.#cache.sizeMax) this.#createdTempTables.clear();
+      this.#createdTempTables.add(name);
+    }
+  }
+
+  /** A name counts once, since the next DROP would reach a permanent table that it had hidden. */
+  #dropsTempTables({ statement, multiStatement }: StatementAnalysis): boolean {
+    if (statement.kind !== "drop_table" || multiStatement) return false;
+    return statement.names.every((name) => this.#createdTempTables?.delete(name));
   }
 
   /** Returns whether one of these functions is known to run DDL. */

@@ -13,6 +13,4 @@ export interface PoolContext {
   readonly autoStatements: AutoStatements;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
-  /** Whether the user may read pg_proc. */
-  readonly mayReadCode: boolean;
 }

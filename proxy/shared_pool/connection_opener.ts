@@ -131,7 +131,7 @@ export class ConnectionOpener {
     const hasSucceeded = await runConnectQuery(server.backend, pool, this.#deps.log);
     const own = namesInCode(pool.connectQuery).filter((name) => name !== undefined);
     const isPrimary = this.#servesLogins(server.backend.node);
-    const settings = await readInitialSettings(server, this.#pools, { own, isPrimary });
+    const settings = await readInitialSettings(server, this.#pools, own);
     server.state.assumeSettings(settings);
     if (!hasSucceeded || !isPrimary || settings.key === this.connectSettings.key) return;
     this.connectSettings = settings;

@@ -2,14 +2,14 @@
 
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
-import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
+import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { backendViewOf } from "../backend/process_view.ts";
-import { CodeSummaries } from "../client_state/code/code_summaries.ts";
 import { ImplicitCode } from "../client_state/code/implicit_code.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
+import { queryCatalog } from "./catalog_query.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import { LoginCapacity } from "./login/login_capacity.ts";
 import type { SharedStartup } from "./login/startup_settings.ts";
@@ -87,16 +87,22 @@ export class SharedPools {
 
   #implicitCodeOf({ dbname: database, target }: PoolSettings): ImplicitCode {
     const isShared = target !== "standby"; // a lagging standby may lack a new trigger
-    let code = isShared ? this.#implicitCode.get(database) : undefined;
-    if (code === undefined) {
-      const summaries = new CodeSummaries(this.#log, database);
-      code = new ImplicitCode(
-        () => this.#engine.steadyClock(),
-        summaries,
-        () => this.#engine.relcache.recordExternalDdl(database),
-      );
-      if (isShared) this.#implicitCode.set(database, code);
-    }
+    const known = isShared ? this.#implicitCode.get(database) : undefined;
+    if (known !== undefined) return known;
+    const engine = this.#engine;
+    const users = () => [...this.#all.values()].filter((pools) => pools.implicitCode === code);
+    const code: ImplicitCode = new ImplicitCode({
+      database,
+      log: this.#log,
+      clock: () => engine.steadyClock(),
+      query: (node, sql) => queryCatalog(users, node, sql),
+      onExternalDdl: (node) => {
+        // On a standby the change may be the replay of known DDL.
+        if (!isShared || node === primaryOrMain(engine.state))
+          engine.relcache.recordExternalDdl(database);
+      },
+    });
+    if (isShared) this.#implicitCode.set(database, code);
     return code;
   }
 

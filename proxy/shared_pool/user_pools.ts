@@ -148,10 +148,6 @@ export class UserPools implements PoolContext {
       result?: LoginResult;
     }
   >();
-  /** The first login also checks whether reads run implicit code. */
-  #hasInspected = false;
-  /** Whether the user may read pg_proc. A denied lookup slows all users' writes for a minute. */
-  mayReadCode = false;
   clientCount = 0;
 
   constructor(options: {
@@ -454,8 +450,6 @@ export class UserPools implements PoolContext {
         secret: configuredSecret(this.settings, this.engine.login),
       };
     this.#mustReauthenticate = true;
-    this.mayReadCode = from.mayReadCode;
-    this.implicitCode.isInReads ||= from.implicitCode.isInReads;
   }
 
   get #hasLoginTrigger(): boolean {
@@ -690,13 +684,8 @@ export class UserPools implements PoolContext {
 
   async #buildResult(startup: SessionSettings, server: ServerConnection): Promise<LoginResult> {
     const settings = await this.#applyStartup(startup, server);
-    const { implicitCode, user } = this;
     const own = customNamesOf(settings.values);
-    const query = { own, suspected: [], hidden: !this.#hasInspected, functions: false };
-    const sessionState = await inspect(server.state, query, user);
-    this.#hasInspected = true;
-    this.mayReadCode ||= sessionState.hiddenInReads !== undefined;
-    implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
+    const sessionState = await inspect(server.state, { own, suspected: [] }, this.user);
     const { secretKey, negotiated, demand, processId } = server.backend;
     const { reported } = server.state;
     const parameters = new Map(reported.frames);

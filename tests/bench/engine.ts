@@ -14,7 +14,7 @@ import { accessCodes, catalogAccessSql } from "../../proxy/cache/catalog_access.
 import type { Engine } from "../../proxy/engine/engine.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
-import { noCode } from "../proxy/client_state/code/no_code.ts";
+import { noCodeRow } from "../proxy/client_state/code/no_code.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
 
@@ -116,15 +116,12 @@ const nothingLeft = rowOf(
       user: "ann",
       own: {},
       statements: 0,
-      functionsVersion: "1",
     }),
   ).toString("hex"),
 );
 /** Its answer about the database's code: there is none. The first row is that of a setting for the query. */
-const noCodeResponse = Buffer.concat([
-  row.subarray(0, -readyForQuery("I").length),
-  rowOf(null, JSON.stringify(noCode)),
-]);
+const codeResponse = (values: string[]) =>
+  Buffer.concat([row.subarray(0, -readyForQuery("I").length), rowOf(...values)]);
 
 /** What a server says to each message of the extended protocol. */
 const responses: { readonly [type: number]: Uint8Array } = {
@@ -168,8 +165,8 @@ export function responseTo(bytes: Uint8Array): Uint8Array {
   const first = bytes[0] as number;
   if (first === FRONTEND.Query) {
     if (bytes.length > 500 && Buffer.from(bytes).includes("pg_my_temp_schema")) return nothingLeft;
-    if (bytes.length > 500 && Buffer.from(bytes).includes("'extensionCalls'"))
-      return noCodeResponse;
+    const codeRow = bytes.length > 500 && noCodeRow(Buffer.from(bytes).toString());
+    if (codeRow) return codeResponse(codeRow);
     if (bytes[5] === 0x44) return done; // DISCARD ALL
     if (bytes.length < 400 || !Buffer.from(bytes).includes("get_xact_numscans")) return row;
     return Buffer.from(bytes).includes("to_regrole") ? firstFacts : presentFacts;

@@ -9,7 +9,7 @@ import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { parseOf } from "../../proxy/session/protocol/internal_messages.ts";
 import { channelsSql } from "../../proxy/shared_pool/listen/notifications.ts";
-import { noCode } from "../proxy/client_state/code/no_code.ts";
+import { noCodeRow } from "../proxy/client_state/code/no_code.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { query } from "./model/model_scripts.ts";
 import { ModelStore } from "./model/model_sql.ts";
@@ -86,9 +86,9 @@ export class SharedServer {
     const { sql } = this.#model;
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
     // The database has no code. The first row is that of a setting for the query.
-    if (text.includes("'extensionCalls'")) {
-      const summary = JSON.stringify(noCode);
-      const rows = [[null], [null, encodeText(summary)]];
+    const codeRow = noCodeRow(text);
+    if (codeRow !== undefined) {
+      const rows = [[null], codeRow.map(encodeText)];
       return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
     }
     const calls = [...text.matchAll(setName), ...text.matchAll(setConfig)];
@@ -99,7 +99,7 @@ export class SharedServer {
       const hex = Buffer.from(JSON.stringify(this.#sessionState())).toString("hex");
       return [encodeBackend({ kind: "DataRow", values: [encodeText(hex)] }), done];
     }
-    if (text === "RESET ALL") sql.settings = new Map(this.#defaults);
+    if (text.startsWith("RESET ALL")) sql.settings = new Map(this.#defaults);
     for (const [, name = "", value] of calls)
       sql.settings.set(name, value ?? this.#defaults.get(name) ?? "");
     return [done];
@@ -112,8 +112,6 @@ export class SharedServer {
       ...{
         set: set.map((each) => [...each, "user"]),
         own: {},
-        hiddenInReads: false,
-        functionsVersion: "1",
       },
       ...{ role: "none", firstRole: "none", user: "alice" },
       ...{ temporary: false, channels: isListening, locks: false, cursors: false },

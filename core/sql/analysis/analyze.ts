@@ -20,7 +20,7 @@ import {
 import { bareLockCall } from "./advisory_locks.ts";
 import { analyzeForCache, emptyCacheAnalysis, unknownCacheAnalysis } from "./cache_analysis.ts";
 import { changedTables, noTables } from "./changed_tables.ts";
-import { type DdlScope, ddlScopeOf, widerScope } from "./ddl_scope.ts";
+import { ddlScopeOfAll } from "./ddl_scope.ts";
 import { destinationOf, type KindReason } from "./destination.ts";
 import { locksExclusively } from "./exclusive_locks.ts";
 import { fastPathKindOf } from "./fast_path_kind.ts";
@@ -280,7 +280,7 @@ function analyzeStatements(
     writtenTables: writtenTablesOf(first, scan.tables, readBits),
     changedTables: changedTables(all, scan.targets),
     signalledPid: first.tag === "SelectStmt" ? routingPid(scan) : undefined,
-    ddlScope: all.reduce<DdlScope>((worst, each) => widerScope(worst, ddlScopeOf(each)), "nothing"),
+    ddlScope: ddlScopeOfAll(all),
     stateLevel: onlySettings ? "settings" : stateLevelOf(all, all.length === 1),
     hasOnlyLocalState: nodeSettingScope === "transaction" && !all.some(outlivesTransaction),
     addedState: addedStateOf(all, scan),

@@ -116,6 +116,7 @@ export function acquiredOnOneNode(raw: TaggedNode): SessionStateFlags {
       return acquiredByCalls(node) | acquiredByRelation(childNode(into, "rel"));
     }
     case "CallStmt":
+    case "DoStmt":
       return acquiredByCalls(node);
     case "PrepareStmt": {
       // Each EXECUTE repeats the calls, even after the state was released.

@@ -1,62 +1,95 @@
-/** Queries the code that is attached to relations, and how one relation leads to another. */
-import { catalogOid } from "../../cache/catalog_names.ts";
-import { isPermanentRule, isUserFunction, nameKeySql } from "./source_patterns.ts";
-import { mayHaveStatefulCall } from "./stored_trees.ts";
+/** Queries the code that is attached to relations, and how one object leads to another. */
+import {
+  asAscii,
+  isInExtension,
+  isPermanentSchema,
+  isUserObject,
+  nameKeySql,
+} from "./catalog_filters.ts";
+import type { CodeNode, Dependency } from "./code_graph.ts";
+import { functionKeysSql } from "./stored_functions.ts";
+import { functionTrees, needsAnalysis } from "./stored_trees.ts";
 
-/** An SQL expression: the `CodeNode` for this kind of access to a relation. */
+/** The result of `codeGraphSql`. */
+export type CodeGraphJson = {
+  readonly dependencies: readonly Dependency[];
+  /** Calls of an extension's function by a view or an expression. */
+  readonly extensionCalls: readonly Dependency[];
+  readonly trees: readonly (readonly [node: CodeNode, tree: string, via: string | null])[];
+  readonly functionKeys: readonly string[];
+  /** By OID. */
+  readonly relationNames: Readonly<Record<string, string>> | null;
+  /** Separated by spaces. */
+  readonly builtinNames: string;
+};
+
+/** An SQL expression: the `CodeNode` for this kind of access to a relation; NULL if that runs no code. */
 const relationNode = (access: string, oid: string): string =>
-  `(SELECT ${access} || ':' || ${nameKeySql("relname")} FROM pg_catalog.pg_class WHERE oid = ${oid} AND relkind <> 'm')`;
+  `(SELECT ${access} || ':' || ${nameKeySql("relname")} FROM pg_class
+    WHERE oid = ${oid} AND relkind <> 'm' AND relpersistence <> 't')`;
+const readOf = (oid: string): string => relationNode("'read'", oid);
 const writeOf = (oid: string): string => relationNode("'write'", oid);
+const isIn = (column: string, catalog: string): string => `${column} = '${catalog}'::regclass`;
 
-/** Each object with code: its address in pg_depend, the node that runs it, and its parse trees. */
+/** Each object with code: its address in pg_depend, the node that runs it, its description and its parse trees. */
 const objects = `
-  SELECT tableoid, oid, ${relationNode("CASE ev_type WHEN '1' THEN 'read' ELSE 'write' END", "ev_class")}, ev_class, ev_action, ev_qual
-    FROM pg_catalog.pg_rewrite WHERE ${isPermanentRule}
-  UNION ALL SELECT tableoid, oid, ${relationNode("CASE WHEN polcmd IN ('a', 'd') THEN 'write' ELSE 'read' END", "polrelid")}, polrelid, polqual, polwithcheck
-    FROM pg_catalog.pg_policy
-  UNION ALL SELECT tableoid, oid, ${writeOf("tgrelid")}, tgrelid, tgqual, NULL FROM pg_catalog.pg_trigger WHERE tgfoid >= 16384 OR tgqual IS NOT NULL
-  UNION ALL SELECT tableoid, oid, ${writeOf("adrelid")}, adrelid, adbin, NULL FROM pg_catalog.pg_attrdef
-  UNION ALL SELECT tableoid, oid, CASE conrelid WHEN 0 THEN 'domains' ELSE ${writeOf("conrelid")} END, conrelid, conbin, NULL
-    FROM pg_catalog.pg_constraint WHERE contype = 'c' AND oid >= 16384
-  UNION ALL SELECT tableoid, oid, 'domains', 0, typdefaultbin, NULL FROM pg_catalog.pg_type WHERE typtype = 'd' AND oid >= 16384
-  UNION ALL SELECT tableoid, oid, 'unnamed', 0, NULL, NULL FROM pg_catalog.pg_operator WHERE oid >= 16384
-  UNION ALL SELECT tableoid, oid, 'unnamed', 0, NULL, NULL FROM pg_catalog.pg_cast WHERE oid >= 16384
-  UNION ALL SELECT ${catalogOid("pg_proc")}, aggfnoid::pg_catalog.oid, 'unnamed', 0, NULL, NULL FROM pg_catalog.pg_aggregate WHERE aggfnoid::pg_catalog.oid >= 16384`;
+  SELECT tableoid, oid, ${relationNode("CASE ev_type WHEN '1' THEN 'read' ELSE 'write' END", "ev_class")}, ev_class,
+      CASE ev_type WHEN '1' THEN 'view ' ELSE concat('rule ', rulename, ' on ') END, concat(ev_action, ev_qual)
+    FROM pg_rewrite WHERE ${isUserObject}
+  UNION ALL SELECT tableoid, oid, ${relationNode("CASE WHEN polcmd IN ('a', 'd') THEN 'write' ELSE 'read' END", "polrelid")}, polrelid,
+      concat('policy ', polname, ' on '), concat(polqual, polwithcheck) FROM pg_policy
+  UNION ALL SELECT tableoid, oid, ${writeOf("tgrelid")}, tgrelid, concat('trigger ', tgname, ' on '), concat(tgqual)
+    FROM pg_trigger WHERE tgfoid >= 16384 OR tgqual IS NOT NULL
+  UNION ALL SELECT tableoid, oid, ${writeOf("adrelid")}, adrelid, 'a column default of ', concat(adbin) FROM pg_attrdef
+  UNION ALL SELECT tableoid, oid, CASE conrelid WHEN 0 THEN 'domains' ELSE ${writeOf("conrelid")} END, conrelid,
+      concat('constraint ', conname, CASE WHEN conrelid <> 0 THEN ' on ' END), concat(conbin)
+    FROM pg_constraint WHERE contype = 'c' AND ${isUserObject}
+  UNION ALL SELECT tableoid, oid, 'domains', 0, concat('domain ', typname), concat(typdefaultbin)
+    FROM pg_type WHERE typtype = 'd' AND ${isUserObject}
+  UNION ALL SELECT tableoid, oid, 'function:' || oid, 0, NULL, ${functionTrees("pg_proc")} FROM pg_proc
+    WHERE ${isUserObject} AND (prosrc = '' OR proargdefaults IS NOT NULL) AND ${isPermanentSchema("pronamespace")}
+      AND NOT (provolatile = 'i' AND ${isInExtension("pg_proc", "pg_proc.oid")})
+  UNION ALL SELECT tableoid, oid, 'unnamed', 0, concat('operator ', oprname), '' FROM pg_operator WHERE ${isUserObject}
+  UNION ALL SELECT tableoid, oid, 'unnamed', 0, 'a cast', '' FROM pg_cast WHERE ${isUserObject}
+  UNION ALL SELECT 'pg_proc'::regclass, aggfnoid::oid, 'unnamed', 0, concat('aggregate ', aggfnoid), ''
+    FROM pg_aggregate WHERE aggfnoid::oid >= 16384`;
 
-const isTriggerOnUserTable = `catalog = ${catalogOid("pg_trigger")} AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
-  WHERE classid = ${catalogOid("pg_class")} AND objid = relation AND deptype = 'e')`;
+const via = asAscii("description || concat(NULLIF(relation, 0)::regclass)");
 
-/** The WITH clause for `codeGraphFields`. OFFSET forces index lookups, as catalog statistics are often stale. */
-export const codeGraphTables = `WITH objects (catalog, id, node, relation, first, second) AS (${objects}),
-  uses AS (SELECT catalog, node, relation, used.* FROM objects, LATERAL (
-    SELECT DISTINCT refclassid, refobjid FROM pg_catalog.pg_depend WHERE classid = catalog AND objid = id AND deptype = 'n' OFFSET 0) AS used
+/** Functions, and triggers on the user's own tables, are checked in full even if they call an extension. */
+const isCheckedInFull = `NOT ${isInExtension("pg_proc", "refobjid")} OR node LIKE 'function:%'
+  OR ${isIn("catalog", "pg_trigger")} AND NOT ${isInExtension("pg_class", "relation")}`;
+
+/** OFFSET forces index lookups, as catalog statistics are often stale. */
+const tables = `WITH objects (catalog, id, node, relation, description, tree) AS (${objects}),
+  uses AS (SELECT catalog, node, relation, description, used.* FROM objects, LATERAL (
+    SELECT DISTINCT refclassid, refobjid FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'n' OFFSET 0) AS used
     WHERE node IS NOT NULL AND refobjid >= 16384),
-  calls AS (SELECT node, called.* FROM uses, LATERAL (
-    SELECT 'function:' || oid AS target, ${nameKeySql("proname")} AS name, ${isUserFunction} OR ${isTriggerOnUserTable} AS is_user
-    FROM pg_catalog.pg_proc AS function WHERE oid = refobjid OFFSET 0) AS called
-    WHERE refclassid = ${catalogOid("pg_proc")} AND (is_user OR node <> 'unnamed'))`;
+  calls AS (SELECT node, 'function:' || refobjid AS target, ${via} AS via, ${isCheckedInFull} AS is_checked
+    FROM uses WHERE ${isIn("refclassid", "pg_proc")} OFFSET 0)`;
 
-const usesRelation = `refclassid = ${catalogOid("pg_class")} AND refobjid <> relation`;
+const usesRelation = `${isIn("refclassid", "pg_class")} AND refobjid <> relation`;
+const mayWrite = `(${isIn("catalog", "pg_rewrite")} OR ${isIn("catalog", "pg_proc")})`;
 
-const dependencies = `SELECT node, target FROM calls WHERE is_user
-  UNION SELECT node, 'unnamed' FROM uses WHERE refclassid = ${catalogOid("pg_operator")}
-  UNION SELECT node, 'domains' FROM uses WHERE refclassid = ${catalogOid("pg_type")}
-  UNION SELECT node, ${relationNode("'read'", "refobjid")} FROM uses
-    WHERE ${usesRelation} AND catalog IN (${catalogOid("pg_rewrite")}, ${catalogOid("pg_policy")})
-  UNION SELECT ${writeOf("relation")}, ${writeOf("refobjid")} FROM uses WHERE ${usesRelation} AND catalog = ${catalogOid("pg_rewrite")}
-  UNION SELECT ${writeOf("inhparent")}, ${writeOf("inhrelid")} FROM pg_catalog.pg_inherits
-  UNION SELECT ${writeOf("confrelid")}, ${writeOf("conrelid")} FROM pg_catalog.pg_constraint
+const dependencies = `SELECT node, target, via FROM calls WHERE is_checked
+  UNION SELECT node, 'unnamed', NULL FROM uses WHERE ${isIn("refclassid", "pg_operator")}
+  UNION SELECT node, 'domains', NULL FROM uses WHERE ${isIn("refclassid", "pg_type")}
+  UNION SELECT node, ${readOf("refobjid")}, NULL FROM uses
+    WHERE ${usesRelation} AND (${mayWrite} OR ${isIn("catalog", "pg_policy")})
+  UNION SELECT COALESCE(${writeOf("relation")}, CASE relation WHEN 0 THEN node END), ${writeOf("refobjid")}, NULL
+    FROM uses WHERE ${usesRelation} AND ${mayWrite}
+  UNION SELECT ${writeOf("inhparent")}, ${writeOf("inhrelid")}, NULL FROM pg_inherits
+  UNION SELECT ${writeOf("confrelid")}, ${writeOf("conrelid")}, NULL FROM pg_constraint
     WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')`;
 
-/** `concat` makes the server decompress each tree only once. */
-const trees = `SELECT node, pg_catalog.regexp_replace(tree, '[^ -~]', '?', 'g')
-  FROM (SELECT node, pg_catalog.concat(first, second) AS tree FROM objects OFFSET 0) AS trees WHERE ${mayHaveStatefulCall("tree")}`;
+const triples = (query: string): string =>
+  `ARRAY(SELECT json_build_array(a, b, c) FROM (${query} OFFSET 0) AS triples (a, b, c) WHERE a IS NOT NULL AND b IS NOT NULL)`;
 
-const pairs = (query: string): string =>
-  `ARRAY(SELECT pg_catalog.json_build_array(a, b) FROM (${query} OFFSET 0) AS pairs (a, b) WHERE a IS NOT NULL AND b IS NOT NULL)`;
-
-/** Arguments for json_build_object(). */
-export const codeGraphFields = `'dependencies', ${pairs(dependencies)},
-  'extensionCalls', ${pairs("SELECT DISTINCT node, target FROM calls WHERE NOT is_user")},
-  'functions', ARRAY(SELECT DISTINCT name FROM calls),
-  'trees', ${pairs(trees)}`;
+export const codeGraphSql = `${tables} SELECT json_build_object(
+  'dependencies', ${triples(dependencies)},
+  'extensionCalls', ${triples("SELECT node, target, via FROM calls WHERE NOT is_checked AND node <> 'unnamed'")},
+  'trees', ${triples(`SELECT node, ${asAscii("tree")}, ${via} FROM objects WHERE ${needsAnalysis("tree")}`)},
+  'functionKeys', ${functionKeysSql},
+  'relationNames', (SELECT json_object_agg(oid, ${nameKeySql("relname")}) FROM pg_class
+    WHERE ${isUserObject} AND relkind IN ('r', 'p', 'v', 'f') AND relpersistence <> 't'),
+  'builtinNames', (SELECT string_agg(DISTINCT proname::text, ' ') FROM pg_proc WHERE NOT ${isUserObject}))`;

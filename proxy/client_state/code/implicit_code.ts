@@ -1,160 +1,183 @@
 /**
- * Triggers, rules, defaults, views and policies run code implicitly. It may change session state,
- * such as a row security tenant, which must not leak to the next client. The database is checked
- * periodically for such code.
+ * The stored code of one database. Functions, triggers, rules, defaults, views and policies may change
+ * session state, such as a row security tenant, which must not leak to the next client.
  */
-
+import type { BackendRefused } from "../../../core/auth/client.ts";
+import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
-import type { CodeSummaries } from "./code_summaries.ts";
-import { FunctionCache } from "./function_cache.ts";
-import {
-  isInCatalogs,
-  isUserOid,
-  settingPattern,
-  sourceWithoutComments,
-} from "./source_patterns.ts";
+import { settingClass } from "../plans/setting_classes.ts";
+import { TenantGuard } from "../plans/tenant_guard.ts";
+import type { Row } from "./catalog_filters.ts";
+import { type CodeEffect, unscanned, worseOf } from "./code_effects.ts";
+import type { CodeScan } from "./code_scan.ts";
+import type { PlanRisk } from "./plan_risk.ts";
+import { ServerCode } from "./server_code.ts";
+import { effectOfStatement, isDoBlock, mayUseTables } from "./statement_reach.ts";
 
-/** The prefilter is repeated because views can be created directly on the server. */
-const TTL_MS = 60_000;
+export interface ImplicitCodeDeps {
+  readonly database: string;
+  readonly log: Pick<Log, "write">;
+  clock(): number;
+  /** Runs a catalog query on a pooled connection. */
+  query(node: NodeId, sql: string): Promise<readonly Row[]>;
+  /** Reports DDL that bypassed pgpool. May call `invalidate`. */
+  onExternalDdl(node: NodeId): void;
+}
+
+const { cause } = unscanned;
+/** The full inspection also finds the names of new custom settings, which a probe needs. */
+const unchecked: CodeEffect = { kind: "implicit_code", cause };
+const unknownRisk: PlanRisk = { settings: settingClass.all, isPerClient: false, cause };
 
 export class ImplicitCode {
-  readonly #clock: () => number;
-  readonly summaries: CodeSummaries;
-  /** Invalidates all catalog caches of the database, including this one. */
-  readonly onExternalDdl: (() => void) | undefined;
-  #validUntil = Number.NEGATIVE_INFINITY;
-  /** The result of `implicitInReadsSql`. Does not expire. */
-  isInReads = false;
-  /** By node id, as a standby may have older functions. */
-  readonly #functions: (FunctionCache | undefined)[] = [];
-  /** Incremented on possible DDL. */
-  generation = 0;
+  readonly #deps: ImplicitCodeDeps;
+  /** By node id, as a standby may have older code. */
+  readonly #byNode: (ServerCode | undefined)[] = [];
+  readonly #servers: ServerCode[] = [];
+  readonly tenantGuard: TenantGuard;
+  #loggedRisk: string | undefined;
 
-  constructor(clock: () => number, summaries: CodeSummaries, onExternalDdl?: () => void) {
-    this.onExternalDdl = onExternalDdl;
-    this.summaries = summaries;
-    this.#clock = clock;
+  constructor(deps: ImplicitCodeDeps) {
+    this.#deps = deps;
+    this.tenantGuard = new TenantGuard(deps.clock);
   }
 
-  get isKnown(): boolean {
-    return this.#clock() < this.#validUntil;
+  functionsOn(node: NodeId): ServerCode {
+    return this.#byNode[node] ?? this.#addServer(node);
   }
 
-  functionsOn(node: NodeId): FunctionCache {
-    this.#functions[node] ??= new FunctionCache(this.#clock);
-    return this.#functions[node];
-  }
-
-  /**
-   * Whether the statement's functions and all code that they reach are known to be stateless on
-   * this node. If `isPinned`, any user-defined code counts, since it may remove the pin reason.
-   */
-  areCallsStateless(
-    node: NodeId,
-    { userFunctions }: StatementAnalysis,
-    isPinned: boolean,
-  ): boolean {
-    if (userFunctions.some(({ schema }) => schema === "pg_temp")) return false;
-    const functions = this.functionsOn(node);
-    const effect = functions.effectOf(userFunctions.map(({ name }) => name));
-    if (effect === "stateful" || functions.claimRefresh()) return false;
-    return effect === "nothing" || !(isPinned || this.#isSummaryBehind);
-  }
-
-  /** Whether the prefilter has found a view or policy that no summary has. */
-  get #isSummaryBehind(): boolean {
-    return this.isInReads && !this.summaries.isInReads;
-  }
-
-  /** Whether reading any relation may change session state. */
-  get readsChangeState(): boolean {
-    return this.isInReads || this.summaries.isInReads;
-  }
-
-  /** Whether the statement may change session state implicitly. True if that is unknown. */
-  mayChangeState(node: NodeId, analysis: StatementAnalysis): boolean {
-    const checksReads = this.readsChangeState && mayUseTables(analysis);
-    const checksWrites = writes(analysis);
-    if (!checksReads && !checksWrites) return false;
-    const { isValid, statefulCode } = this.functionsOn(node);
-    if (!isValid || statefulCode === undefined) return true;
-    if (checksReads && this.#readsStatefulRelation(analysis)) return true;
-    if (!checksWrites || !statefulCode.isInWrites) return false;
-    return !listsAllWrites(analysis) || statefulCode.isInWriteOf(analysis.changedTables);
-  }
-
-  /** Checks all nodes, since a standby may have replayed a view after its summary was loaded. */
-  #readsStatefulRelation(analysis: StatementAnalysis): boolean {
-    if (this.#isSummaryBehind || !listsAllTables(analysis)) return true;
-    return [...analysis.readTables, ...analysis.writtenTables].some(({ name }) =>
-      this.#functions.some((cache) => cache?.statefulCode?.isInReadOf(name)),
-    );
-  }
-
-  /**
-   * Whether to inspect after this statement, so that read-only workloads also refresh the cache.
-   */
-  claimRefresh(node: NodeId, analysis: StatementAnalysis): boolean {
-    if (!mayUseTables(analysis)) return false;
-    const functions = this.functionsOn(node);
-    // Any relation may be stateful until the pending load ends.
-    if (functions.statefulCode === undefined && functions.needsVersion) return true;
-    return !functions.isValid && functions.claimRefresh();
+  #addServer(node: NodeId): ServerCode {
+    const deps = this.#deps;
+    const server = new ServerCode({
+      clock: deps.clock,
+      query: (sql) => deps.query(node, sql),
+      onExternalDdl: () => deps.onExternalDdl(node),
+      onScanned: (scan) => this.#onScanned(node, scan),
+      onRefused: (error) => this.#warnUnreadable(error),
+    });
+    this.#byNode[node] = server;
+    this.#servers.push(server);
+    return server;
   }
 
   /** Called on possible DDL. */
-  invalidate(ofFunctions = true): void {
-    if (ofFunctions) for (const functions of this.#functions) functions?.invalidate();
-    this.generation++;
-    this.#validUntil = Number.NEGATIVE_INFINITY;
+  invalidate(): void {
+    for (const server of this.#servers) server.invalidate();
   }
 
-  /** Records a prefilter query, unless DDL may have run since it started at `generation`. */
-  markChecked(generation: number): void {
-    if (generation !== this.generation) return;
-    this.#validUntil = this.#clock() + TTL_MS;
+  // ---------------------------------------------------------------- session state
+
+  /** Whether reading any relation may change session state. */
+  get readsChangeState(): boolean {
+    for (const server of this.#servers) {
+      const { scan, changes } = server;
+      if (scan?.effects.reads.worst !== undefined) return true;
+      if (changes === "none") continue;
+      if ((typeof changes === "string" || changes.reads.worst) && server.isInUse) return true;
+    }
+    return false;
+  }
+
+  /** The effect of the stored code that a statement may reach. Also keeps the scan up to date. */
+  effectOf(node: NodeId, analysis: StatementAnalysis): CodeEffect | undefined {
+    const hasCalls = analysis.userFunctions.length > 0;
+    if (!hasCalls && !mayUseTables(analysis)) return undefined;
+    const own = this.functionsOn(node);
+    own.onUse();
+    this.tenantGuard.onStatement(analysis);
+    const { changes } = own;
+    if (changes === "unknown") return unchecked;
+    // The function may have been created directly on the server.
+    if (hasCalls && callsUnknown(own, analysis)) {
+      own.requestCheck();
+      return unchecked;
+    }
+    let effect: CodeEffect | undefined;
+    // A standby may have replayed DDL after its own scan, so the other servers count too.
+    for (const server of this.#servers) {
+      if (server.scan === undefined) continue;
+      const found = effectOfStatement(server.scan.effects, analysis);
+      if (found !== undefined && (server === own || server.isInUse))
+        effect = worseOf(effect, found);
+    }
+    if (changes === "none") return effect;
+    return worseOf(effect, changes === "all" ? unscanned : effectOfStatement(changes, analysis));
+  }
+
+  /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
+  callsSql(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
+    const { scan } = this.functionsOn(node);
+    return userFunctions.some(({ name }) => scan?.kindOf(name) !== "computes");
+  }
+
+  /** Whether the statement calls a function that may create or alter a permanent object. */
+  callsDdl(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
+    const { scan, changes } = this.functionsOn(node);
+    if (changes !== "none") return userFunctions.length > 0;
+    return userFunctions.some(({ name }) => scan?.kindOf(name) === "defines_objects");
+  }
+
+  // ---------------------------------------------------------------- plans
+
+  /** The cause, if no client may use another's plans. */
+  get perClientRisk(): PlanRisk | undefined {
+    for (const server of this.#servers) {
+      const risk = server.scan?.planRisk;
+      // The old scan of an unused server must not outlast the fix.
+      if (risk?.isPerClient && (server.isInUse || !this.#servers.some(isInUse))) return risk;
+    }
+    return undefined;
+  }
+
+  planRiskOn(node: NodeId): PlanRisk {
+    const { scan, changes } = this.functionsOn(node);
+    if (scan?.planRisk.isPerClient) return scan.planRisk;
+    const isCurrent = typeof changes === "string" ? changes === "none" : !changes.calls.worst;
+    return this.perClientRisk ?? (isCurrent && scan ? scan.planRisk : unknownRisk);
+  }
+
+  // ---------------------------------------------------------------- log
+
+  #onScanned(node: NodeId, { planRisk }: CodeScan): void {
+    const { log, database } = this.#deps;
+    log.write("DEBUG1", `scanned the stored code of database "${database}" on DB node ${node}`);
+    const { isPerClient, cause } = planRisk;
+    if (!isPerClient || cause === undefined) return;
+    const culprit = cause.function === undefined ? cause.via : `function ${cause.function}`;
+    if (culprit === this.#loggedRisk) return;
+    this.#loggedRisk = culprit;
+    const isImmutable = cause.reason === "immutable_reads_setting";
+    const problem = isImmutable
+      ? "is declared IMMUTABLE but depends on a setting or the role"
+      : cause.reason === "date_literal"
+        ? "has a date or time literal, and stored code changes a setting whose name is computed"
+        : "changes a setting that affects literals, such as TimeZone";
+    log.write("LOG", `cached plans in database "${database}" may embed settings`, {
+      detail: `The ${culprit} ${problem}. pgpool runs DISCARD PLANS when a connection changes clients.`,
+      hint: isImmutable
+        ? "Declare the function STABLE."
+        : "Use AT TIME ZONE or an explicit format instead of changing the setting.",
+    });
+  }
+
+  #warnUnreadable({ message }: BackendRefused): void {
+    const { log, database } = this.#deps;
+    log.write("WARNING", `could not read the functions and views of database "${database}"`, {
+      detail: `${message}. In transaction pooling, each statement that uses a table or function is followed by a query for session state.`,
+      hint: "Let at least one user of the database read the system catalogs.",
+    });
   }
 }
 
-const writes = ({ statement: { kind }, changedTables, executed }: StatementAnalysis): boolean =>
-  kind === "write" || kind === "copy" || executed.length > 0 || changedTables.length > 0;
+const isInUse = (server: ServerCode): boolean => server.isInUse;
 
-/** The analysis omits tables of later statements, cursors, EXECUTE, COPY TO and TRUNCATE CASCADE. */
-function listsAllTables(analysis: StatementAnalysis): boolean {
-  const { statement, isAnalysed, multiStatement, executed } = analysis;
-  if (!isAnalysed || multiStatement || executed.length > 0) return false;
-  if (statement.kind === "copy") return statement.fromClient;
-  return statement.kind === "select" || statement.kind === "write";
+function callsUnknown({ scan, changes }: ServerCode, analysis: StatementAnalysis): boolean {
+  // The names found in a DO block may be keywords or types.
+  if (scan === undefined || isDoBlock(analysis)) return false;
+  for (const { name, schema } of analysis.userFunctions) {
+    if (schema === "pg_temp" || scan.kindOf(name) !== undefined) continue;
+    if (typeof changes === "string" || changes.calls.of(name) === undefined) return true;
+  }
+  return false;
 }
-
-/** `changedTables` also covers later statements, except for EXECUTE and TRUNCATE CASCADE. */
-function listsAllWrites(analysis: StatementAnalysis): boolean {
-  const { isAnalysed, multiStatement, executed, locksExclusively } = analysis;
-  if (!multiStatement) return listsAllTables(analysis);
-  return isAnalysed && executed.length === 0 && !locksExclusively;
-}
-
-function mayUseTables(analysis: StatementAnalysis): boolean {
-  const { statement, multiStatement, onlySettings, readTables } = analysis;
-  if (multiStatement) return !onlySettings;
-  return (
-    readTables.length > 0 ||
-    writes(analysis) ||
-    statement.kind === "other" ||
-    statement.kind === "explain"
-  );
-}
-
-/** Whether an object of these catalogs calls a function with such code. Without the OFFSET the server may search all functions first. */
-const isCalledBy = (...catalogs: readonly string[]): string => `EXISTS (
-  SELECT FROM (SELECT prosrc FROM pg_catalog.pg_proc WHERE oid ${EQUALS} ANY (ARRAY(SELECT DISTINCT refobjid FROM pg_catalog.pg_depend
-    WHERE ${isInCatalogs(catalogs)} AND refclassid ${EQUALS} ${catalogOid("pg_proc")} AND ${isUserOid("objid")})) OFFSET 0) AS called
-  WHERE ${sourceWithoutComments} OPERATOR(pg_catalog.~*) $pgpool$${settingPattern}$pgpool$)`;
-
-/**
- * An SQL expression: whether a view or policy calls a function that changes session state. This
- * prefilter covers a missing or outdated summary. Only likely cases count, as it affects all reads.
- */
-export const implicitInReadsSql = isCalledBy("pg_rewrite", "pg_policy");

@@ -1,97 +1,158 @@
-/** Loads and analyzes functions, following their calls by name in any schema. */
-import {
-  pinningFunctions,
-  writingFunctions,
-} from "../../../core/sql/analysis/builtin_functions.ts";
-import {
-  analyzeCode,
-  type CodeAnalysis,
-  type Likelihood,
-} from "../../../core/sql/analysis/code_analysis.ts";
+/** Loads and analyzes the user-defined functions of a database, including those of extensions. */
+import { setImmediate } from "node:timers/promises";
+import { analyzeCode, type CodeAnalysis } from "../../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
-import { literal } from "../settings/session_settings.ts";
-import { isUserFunction, nameKey, nameKeySql } from "./source_patterns.ts";
+import {
+  asAscii,
+  type CatalogQuery,
+  isInExtension,
+  isPermanentSchema,
+  isUserObject,
+  nameKey,
+  nameKeySql,
+} from "./catalog_filters.ts";
+import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
 
-/** All names are `nameKey`s. */
-export type StoredFunction = {
+/** The names of relations and called functions are `nameKey`s. */
+export type StoredFunction = CodeProperties & {
   readonly oid: string;
   readonly name: string;
-  /** Whether its own code changes session state. */
-  readonly changesState: Likelihood;
+  /** With its schema, for messages. */
+  readonly label: string;
+  readonly isInExtension: boolean;
+  /** Whether it is IMMUTABLE and the planner can replace a call with its result. */
+  readonly isFoldable: boolean;
   /** Whether it may reach operators, casts, domains and the support functions of aggregates. */
   readonly runsSql: boolean;
+  readonly definesObject: boolean;
+  /** The settings in its SET clauses. */
+  readonly setClauses: readonly string[];
   readonly calls: readonly string[];
   readonly readTables: readonly string[];
   readonly writtenTables: readonly string[];
+  readonly readsComputedTable: boolean;
+  readonly writesComputedTable: boolean;
 };
 
-type Row = readonly (string | undefined)[];
-/** Resolves to undefined on failure. */
-export type CatalogQuery = (sql: string) => Promise<readonly Row[] | undefined>;
+/** By OID and xmin, so that a later scan loads only the changed ones. */
+export type StoredFunctions = ReadonlyMap<string, StoredFunction>;
 
-/** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
-const statelessCFunctions = "^(uuid_generate_v|gen_random_|gen_salt$|pgp_)";
+/** An SQL expression: the keys of `StoredFunctions`. */
+export const functionKeysSql = `ARRAY(SELECT concat(oid, ':', xmin) FROM pg_proc
+  WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")})`;
 
-const array = (names: readonly string[]): string =>
-  `ARRAY[${names.map(literal).join(", ")}]::pg_catalog.name[]`;
+const BATCH_SIZE = 200;
+/** The analysis yields to the event loop after this time. */
+const TIME_SLICE_MS = 4;
 
-/** Includes parameter defaults. The name in a definition is removed, as it would look like a call. */
-const source = `CASE WHEN prosrc = '' THEN pg_catalog.regexp_replace(pg_catalog.pg_get_functiondef(function.oid), '^[^(]*', '')
-  ELSE pg_catalog.concat_ws(';', pg_catalog.pg_get_expr(proargdefaults, 0), prosrc) END`;
+type FunctionJson = {
+  readonly key: string;
+  readonly name: string;
+  readonly label: string;
+  readonly language: string;
+  readonly volatility: "i" | "s" | "v";
+  readonly isTrigger: boolean;
+  readonly isAggregate: boolean;
+  readonly isInExtension: boolean;
+  readonly config: readonly string[];
+  /** Whether its search_path begins with pg_temp. */
+  readonly createsInTemp: boolean;
+  /** In hex. */
+  readonly parameters: string | null;
+  readonly source: string | null;
+};
 
-/** The calls of an extension's IMMUTABLE function are not followed, as in routing. */
-const functionsSql = (names: readonly string[]): string => `
-  SELECT function.oid, ${nameKeySql("proname")}, CASE
-    WHEN function.oid < 16384 THEN CASE WHEN proname = ANY (${array([...writingFunctions, ...pinningFunctions])}) THEN 'opaque' END
-    WHEN lanname IN ('sql', 'plpgsql') THEN CASE WHEN provolatile <> 'i' OR ${isUserFunction} THEN 'source' ELSE 'leaf' END
-    WHEN prosrc = 'aggregate_dummy' THEN 'leaf'
-    WHEN lanname NOT IN ('internal', 'c') THEN 'opaque'
-    WHEN provolatile = 'v' AND proname !~ ${literal(statelessCFunctions)}
-      AND prorettype <> 'pg_catalog.trigger'::pg_catalog.regtype THEN 'opaque' END,
-    CASE WHEN function.oid >= 16384 AND lanname IN ('sql', 'plpgsql') THEN ${inHex(source)} END
-  FROM pg_catalog.pg_proc AS function JOIN pg_catalog.pg_language AS language ON language.oid = prolang
-  WHERE ${names.includes("") ? nameKeySql("proname") : "proname"} = ANY (${array(names)})`;
+const functionsSql = (oids: readonly string[]): string => `SELECT json_build_object(
+    'key', concat(p.oid, ':', p.xmin), 'name', ${nameKeySql("proname")},
+    'label', ${asAscii("concat(pronamespace::regnamespace, '.', quote_ident(proname))")},
+    'language', ${asAscii("lanname::text")}, 'volatility', provolatile,
+    'isTrigger', prorettype = 'trigger'::regtype, 'isAggregate', prosrc = 'aggregate_dummy',
+    'isInExtension', ${isInExtension("pg_proc", "p.oid")},
+    'config', ARRAY(SELECT ${asAscii("lower(split_part(clause, '=', 1))")} FROM unnest(proconfig) AS clause),
+    'createsInTemp', concat(proconfig) ~ 'search_path=\\W*pg_temp',
+    'parameters', CASE WHEN lanname = 'plpgsql' THEN ${inHex("pg_get_function_identity_arguments(p.oid)")} END,
+    'source', CASE WHEN lanname NOT IN ('internal', 'c') THEN ${inHex("prosrc")} END)
+  FROM pg_proc AS p JOIN pg_language AS l ON l.oid = prolang WHERE p.oid = ANY ('{${oids.join(",")}}'::oid[])`;
 
-/** All overloads of these names, and all functions that they may call. */
+const oidOf = (key: string): string => key.slice(0, key.indexOf(":"));
+
 export async function readFunctions(
-  names: readonly string[],
   query: CatalogQuery,
-): Promise<readonly StoredFunction[] | undefined> {
-  const functions: StoredFunction[] = [];
+  keys: readonly string[],
+  previous: StoredFunctions,
+): Promise<StoredFunctions> {
+  const functions = new Map<string, StoredFunction>();
+  const missing: string[] = [];
+  for (const key of keys) {
+    const known = previous.get(key);
+    if (known === undefined) missing.push(oidOf(key));
+    else functions.set(key, known);
+  }
   // With a schema per tenant, many functions have the same source.
   const analyses = new Map<string, CodeAnalysis>();
-  const seen = new Set(names);
-  for (let next = [...seen]; next.length > 0; ) {
-    const rows = await query(functionsSql(next));
-    if (rows === undefined) return undefined;
-    const count = seen.size;
-    for (const [oid = "", name = "", kind, hex = ""] of rows) {
-      const code = analyses.get(hex) ?? analyzeCode(Buffer.from(hex, "hex").toString());
-      analyses.set(hex, code);
-      const calls = kind === "source" ? [...code.calls].map(nameKey) : [];
-      for (const called of calls) seen.add(called);
-      functions.push({
-        oid,
-        name,
-        changesState: kind === "opaque" ? "possible" : changesState(code),
-        runsSql: kind !== undefined,
-        calls,
-        readTables: [...code.readTables].map(nameKey),
-        writtenTables: [...code.writtenTables].map(nameKey),
-      });
+  for (let from = 0; from < missing.length; from += BATCH_SIZE) {
+    const rows = await query(functionsSql(missing.slice(from, from + BATCH_SIZE)));
+    let yieldAt = performance.now() + TIME_SLICE_MS;
+    for (const [column = ""] of rows) {
+      const json = JSON.parse(column) as FunctionJson;
+      const { source, parameters } = json;
+      const text = `${parameters} ${source}`;
+      const code = analyses.get(text) ?? analyzeCode(decode(source), decode(parameters));
+      analyses.set(text, code);
+      functions.set(json.key, functionOf(json, code));
+      if (performance.now() < yieldAt) continue;
+      await setImmediate();
+      yieldAt = performance.now() + TIME_SLICE_MS;
     }
-    next = [...seen].slice(count);
   }
   return functions;
 }
 
-function changesState(code: CodeAnalysis): Likelihood {
-  const effects = [code.sessionSetting, code.parserSetting, code.sessionObject];
-  if (effects.includes("likely")) return "likely";
-  const isOpaque =
-    code.dynamicSql === "fragment" ||
-    code.dynamicSql === "statement" ||
-    code.readsComputedTable ||
-    code.writesComputedTable;
-  return isOpaque || effects.includes("possible") ? "possible" : "no";
+const decode = (hex: string | null): string => Buffer.from(hex ?? "", "hex").toString();
+
+const temporaryObject: OwnEffect = {
+  reason: "session_object",
+  needsFullInspection: false,
+  isVisible: false,
+};
+
+function functionOf(json: FunctionJson, code: CodeAnalysis): StoredFunction {
+  const { key, name, label, language, volatility, isInExtension } = json;
+  const isSql = language === "sql" || language === "plpgsql";
+  const isCompiled = language === "c" || language === "internal";
+  // The calls of an extension's IMMUTABLE function are not followed, as in routing.
+  const followsCalls = !(isInExtension && volatility === "i");
+  const properties = propertiesOf(code);
+  const ofDdl = json.createsInTemp && code.runsDdl ? temporaryObject : undefined;
+  const effect = isSql
+    ? (properties.effect ?? ofDdl)
+    : opaqueEffect(json, isCompiled, properties.effect);
+  return {
+    ...properties,
+    ...{ oid: oidOf(key), name, label, isInExtension, effect },
+    isFoldable: volatility === "i" && !json.isTrigger && !isCompiled,
+    runsSql: !isCompiled || json.isAggregate || effect !== undefined,
+    definesObject: code.definesObject,
+    setClauses: json.config,
+    calls: followsCalls ? [...code.calls].map(nameKey) : [],
+    readTables: [...code.readTables].map(nameKey),
+    writtenTables: [...code.writtenTables].map(nameKey),
+    readsComputedTable: code.readsComputedTable,
+    writesComputedTable: code.writesComputedTable,
+  };
+}
+
+/** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
+const statelessCFunctions = /^(?:uuid_generate_v|gen_random_|gen_salt$|pgp_)/;
+
+function opaqueEffect(
+  { name, volatility, isTrigger, isAggregate }: FunctionJson,
+  isCompiled: boolean,
+  inSource: OwnEffect | undefined,
+): OwnEffect | undefined {
+  const isStateless =
+    volatility !== "v" || isTrigger || isAggregate || statelessCFunctions.test(name);
+  if (isCompiled && isStateless) return undefined;
+  const isVisible = inSource?.isVisible === true;
+  return { reason: "opaque_code", needsFullInspection: !isCompiled, isVisible };
 }

@@ -1,66 +1,95 @@
 /**
- * Finds stateful calls in the stored parse trees of views, expressions and functions. pg_depend omits
- * built-in functions, but their OIDs are stable across versions.
+ * Analyzes the stored parse trees of views, expressions and SQL-standard function bodies. pg_depend
+ * omits built-in functions, but their OIDs are stable across versions.
  */
 import { parserSettings } from "../../../core/sql/analysis/code_analysis.ts";
-import { literal } from "../settings/session_settings.ts";
-import { isUserFunction } from "./source_patterns.ts";
+import {
+  areCustom,
+  type CodeProperties,
+  type OwnEffect,
+  type SettingName,
+} from "./code_properties.ts";
 
-const SET_CONFIG = ":funcid 2078 ";
-const SETSEED = ":funcid 1599 ";
-/** The OIDs from 2880 to 2889 are those of the session's advisory locks. 2884 and 2885 release one. */
-const ADVISORY = ":funcid 288";
+const call = (oid: number): string => `:funcid ${oid} `;
+const SET_CONFIG = call(2078);
+const currentSetting = [2077, 3294].map(call);
+/** setseed() and the functions that acquire a session-level advisory lock. */
+const sessionObject = [1599, 2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889].map(call);
 /** query_to_xml(), query_to_xml_and_xmlschema(), ts_rewrite() and ts_stat() run SQL from an argument. */
-const dynamicSql = [2924, 2930, 3685, 3689, 3690].map((oid) => `:funcid ${oid} `);
-const sessionLevelCall = [SETSEED, `${ADVISORY}[0-36-9] `, ...dynamicSql].join("|");
+const dynamicSql = [2924, 2930, 3685, 3689, 3690].map(call);
+/** current_role, current_user, user and session_user. */
+const role = [9, 10, 11, 12].map((op) => `{SQLVALUEFUNCTION :op ${op} `);
+const PG_SETTINGS = ":aliasname pg_settings ";
 
-/** An SQL prefilter for `changesState`. Much quicker than a regular expression. */
-export const mayHaveStatefulCall = (tree: string): string =>
-  [SET_CONFIG, SETSEED, ADVISORY, ...dynamicSql]
-    .map((call) => `pg_catalog.strpos(${tree}, '${call}') > 0`)
-    .join(" OR ");
+/**
+ * An SQL expression: the parameter defaults and any SQL-standard body of a row of pg_proc. The whole
+ * row stands in for the body, since servers before PostgreSQL 14 lack that column.
+ * pg_get_functiondef() would wait for the locks on the body's tables.
+ */
+export const functionTrees = (row: string): string =>
+  `CASE WHEN prosrc = '' THEN concat(${row}) ELSE concat(proargdefaults) END`;
 
-export const changesState = (tree: string): boolean =>
-  outlastsTransaction(tree) ||
-  namesInTrees([tree]).some((name) => parserSettings.has(name.toLowerCase()));
+const containsAny = (tree: string, parts: readonly string[]): string =>
+  parts.map((part) => `strpos(${tree}, '${part}') > 0`).join(" OR ");
 
-/** Whether a call in the tree has an effect beyond its transaction. */
-export function outlastsTransaction(tree: string): boolean {
-  if (new RegExp(sessionLevelCall).test(tree)) return true;
-  for (const { index } of tree.matchAll(new RegExp(SET_CONFIG, "g")))
-    if (!constantTrue.test(lastArgument(tree.slice(index)))) return true;
-  return false;
+export const callsSetConfig = (tree: string): string => containsAny(tree, [SET_CONFIG]);
+
+/** An SQL condition: `analyzeTree` may find something. Much quicker than a regular expression. */
+export const needsAnalysis = (tree: string): string =>
+  containsAny(tree, [
+    ...[SET_CONFIG, ...currentSetting, call(1599), ":funcid 288", ...dynamicSql],
+    ...["{SQLVALUEFUNCTION :op 9", "{SQLVALUEFUNCTION :op 1", PG_SETTINGS],
+  ]);
+
+export function analyzeTree(tree: string): CodeProperties {
+  const has = (parts: readonly string[]) => parts.some((part) => tree.includes(part));
+  const changes = argumentsOfCalls(tree, SET_CONFIG);
+  const changedSettings = changes.map(nameIn);
+  const sessionSettings = changes.filter((args) => !isTrue(args.at(-1))).map(nameIn);
+  const readSettings = currentSetting.flatMap((each) => argumentsOfCalls(tree, each)).map(nameIn);
+  if (has(role)) readSettings.push("role");
+  if (has([PG_SETTINGS])) readSettings.push(undefined);
+  if (has([PG_SETTINGS]) && has([":commandType 2 "])) sessionSettings.push(undefined); // UPDATE
+
+  const found = (reason: OwnEffect["reason"], needsFullInspection: boolean): OwnEffect => ({
+    reason,
+    needsFullInspection,
+    isVisible: true,
+  });
+  let effect: OwnEffect | undefined;
+  if (has(dynamicSql)) effect = found("dynamic_statement", true);
+  else if (changedSettings.some((name) => parserSettings.has(name ?? "")))
+    effect = found("parser_setting", true);
+  else if (sessionSettings.length > 0)
+    effect = found("session_setting", !areCustom(sessionSettings));
+  else if (has(sessionObject)) effect = found("session_object", false);
+  return { effect, readSettings, changedSettings, sessionSettings, hasDateLiteral: false };
 }
 
-/** A call with a constant first argument. Captures its bytes after the 4-byte length. */
-const namedCall = String.raw`${SET_CONFIG}[^{]*\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]`;
+/** The first argument, if it is a constant. Its bytes follow a 4-byte length. */
+function nameIn([first = ""]: readonly string[]): SettingName {
+  const bytes = /^\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]/.exec(first)?.[1];
+  return bytes && Buffer.from(bytes.split(" ").map(Number)).toString().toLowerCase();
+}
 
-/**
- * An SQL expression: such calls in the functions with a body in SQL-standard form. It searches the whole row, as servers
- * before PostgreSQL 14 lack the column. pg_get_functiondef() would wait for the locks on the tables of a body.
- */
-export const callsInBodiesSql = `ARRAY(SELECT DISTINCT found[1] FROM (
-    SELECT pg_catalog.concat(function) AS tree FROM pg_catalog.pg_proc AS function
-    WHERE prosrc = '' AND ${isUserFunction} OFFSET 0) AS trees,
-  pg_catalog.regexp_matches(tree, ${literal(`(${namedCall})`)}, 'g') AS found)`;
+const isTrue = (argument = ""): boolean => /^\{CONST .*:constvalue 1 \[[0 ]* 1 /.test(argument);
 
-/** The names that these trees, or parts of trees, give to set_config() as constants. */
-export const namesInTrees = (trees: readonly string[]): readonly string[] =>
-  trees
-    .flatMap((tree) => [...tree.matchAll(new RegExp(namedCall, "g"))])
-    .map(([, bytes = ""]) => Buffer.from(bytes.split(" ").map(Number)).toString());
+function argumentsOfCalls(tree: string, called: string): (readonly string[])[] {
+  const calls: (readonly string[])[] = [];
+  for (let at = tree.indexOf(called); at >= 0; at = tree.indexOf(called, at + 1))
+    calls.push(childNodes(tree.slice(at)));
+  return calls;
+}
 
-const constantTrue = /^\{CONST .*:constvalue 1 \[[0 ]* 1 /;
-
-/**
- * `call` starts inside a call node. Nodes are enclosed in braces, and a backslash escapes a
- * character in a name.
- */
-function lastArgument(call: string): string {
+/** `rest` starts inside a node. Nodes are enclosed in braces, and a backslash escapes a character. */
+function childNodes(rest: string): readonly string[] {
+  const children: string[] = [];
   let [depth, from] = [0, 0];
-  for (const { 0: found, index } of call.matchAll(/\\.|[{}]/g)) {
+  for (const { 0: found, index } of rest.matchAll(/\\+.|[{}]/g)) {
     if (found === "{" && depth++ === 0) from = index;
-    else if (found === "}" && depth-- === 0) return call.slice(from, index);
+    if (found !== "}") continue;
+    if (depth-- === 0) break;
+    if (depth === 0) children.push(rest.slice(from, index));
   }
-  return "";
+  return children;
 }

@@ -1,7 +1,7 @@
 /** Queries all session state of a connection, which takes milliseconds. */
-import { CatalogReader } from "../code/catalog_reader.ts";
+import { catalogPreamble } from "../code/catalog_filters.ts";
 import type { ConnectionState } from "../connection_state.ts";
-import { internalQuery, isPermissionDenied } from "../internal_query.ts";
+import { internalQuery, isPermissionDenied, QUERY_TIMEOUT_MS } from "../internal_query.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { Assignments } from "../settings/assignments.ts";
 import { customNamesOf } from "../settings/session_settings.ts";
@@ -16,40 +16,24 @@ export type InspectedClient = {
   /** Custom settings that the client's startup packet or SQL names. */
   readonly own: ReadonlySet<string>;
   readonly assignments: Assignments | undefined;
-  readonly isPrimary: boolean;
 };
 
-/** Also refreshes the function cache. Only the primary is sure to have the latest views. */
+/** Also reads the custom settings that stored code may have set. */
 export async function inspectClient(
   connection: ConnectionState,
-  { implicitCode, user }: PoolContext,
-  { own, assignments, isPrimary }: InspectedClient,
+  { implicitCode, user }: Pick<PoolContext, "implicitCode" | "user">,
+  { own, assignments }: InspectedClient,
 ): Promise<SessionState> {
-  const cache = implicitCode.functionsOn(connection.backend.node);
-  const reader = new CatalogReader(connection.backend);
-  const initial = customNamesOf(connection.settings.values);
-  const query = (hidden: boolean, functions: boolean) => {
-    const suspected = [...new Set([...initial, ...cache.settings])].filter(
-      (name) => !own.has(name),
-    );
-    return inspect(connection, { own: [...own], suspected, hidden, functions }, user, assignments);
-  };
-  const { generation } = implicitCode;
-  const { settings, needsVersion, generation: ofFunctions } = cache;
-  const checksViews = isPrimary && !implicitCode.isKnown;
-  const sessionState = await query(checksViews, needsVersion);
-  if (checksViews) implicitCode.markChecked(generation);
-  implicitCode.isInReads = sessionState.hiddenInReads ?? implicitCode.isInReads;
-  if (needsVersion) {
-    if (isPrimary && cache.isExternalChange(sessionState.functionsVersion))
-      implicitCode.onExternalDdl?.();
-    await cache.updateVersion(sessionState.functionsVersion, ofFunctions, reader);
-    implicitCode.summaries.update(cache, isPrimary);
-  }
-  await cache.loadEffects(reader);
-  return cache.settings.every((name) => settings.includes(name))
-    ? sessionState
-    : query(false, false);
+  const { backend, settings } = connection;
+  const code = implicitCode.functionsOn(backend.node);
+  await code.checkChanges(async (sql) => {
+    // The server must time out before pgpool does, or the connection is lost.
+    const { row } = await internalQuery(backend, catalogPreamble(QUERY_TIMEOUT_MS / 2) + sql);
+    return row === undefined ? [] : [row];
+  });
+  const names = new Set([...customNamesOf(settings.values), ...code.settings]);
+  const suspected = [...names].filter((name) => !own.has(name));
+  return inspect(connection, { own: [...own], suspected }, user, assignments);
 }
 
 export async function inspect(
@@ -58,24 +42,22 @@ export async function inspect(
   user: string,
   assignments?: Assignments,
 ): Promise<SessionState> {
-  const { hidden, functions, suspected } = query;
   const result = await internalQuery(connection.backend, sessionStateSql(query)).catch(
     (error: unknown) => {
-      if (!isPermissionDenied(error) || !(hidden || functions || suspected.length > 0)) throw error;
+      if (!isPermissionDenied(error) || query.suspected.length === 0) throw error;
       return undefined;
     },
   );
-  if (result === undefined) {
-    // The user cannot read function source, or an extension hides a setting.
-    const less = hidden || functions ? { hidden: false, functions: false } : { suspected: [] };
-    return inspect(connection, { ...query, ...less }, user, assignments);
-  }
+  // An extension may hide a setting from this user.
+  if (result === undefined)
+    return inspect(connection, { ...query, suspected: [] }, user, assignments);
   const { row, timeout } = result;
   const { values } = connection.settings;
   const isChosen = (name: string, value: string) =>
     assignments?.hasChosen(name, value) === true || values.get(name) === value;
   const isAssigned = (name: string) => assignments?.has(name) === true || values.has(name);
   const sessionState = parseSessionState(row?.[0], { user, isChosen, isAssigned, timeout });
+  connection.planOrigin.onSettings(sessionState.settings);
   connection.onInspected(sessionState);
   return sessionState;
 }

@@ -2,8 +2,9 @@
 
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { FunctionName, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
+import { isDoBlock } from "../code/statement_reach.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { changesStateOnlyByCalls, mayChangeState } from "./session_state.ts";
 
@@ -24,29 +25,32 @@ export type SessionEffect = {
 
 const nothing: SessionEffect = { kind: "nothing" };
 const named: SessionEffect = { kind: "named" };
+const text: SessionEffect = { kind: "text" };
 
 /** Must be called once per message sent, since it also refreshes `implicitCode`. */
 export function sessionEffectOf(
-  { implicitCode, mayReadCode }: PoolContext,
+  { implicitCode }: PoolContext,
   node: NodeId,
   label: NodeStatementLabel,
   analysis: StatementAnalysis,
   isPinned: boolean,
 ): SessionEffect {
-  const { addedState, prepares, ddlScope, userFunctions } = analysis;
-  const onlyCalls = changesStateOnlyByCalls(analysis);
+  const { addedState, prepares, userFunctions } = analysis;
   // A prepared statement may run after its functions have changed.
-  const runsNow = label !== "Parse" && prepares.length === 0;
-  const isKnown =
-    runsNow &&
-    (onlyCalls || addedState !== "anything") &&
-    (userFunctions.length === 0 || implicitCode.areCallsStateless(node, analysis, isPinned));
-  if (ddlScope !== "nothing" && !isKnown && label !== "Parse")
-    implicitCode.invalidate(ddlScope !== "temporary");
-  const isImplicit =
-    implicitCode.mayChangeState(node, analysis) ||
-    (mayReadCode && runsNow && implicitCode.claimRefresh(node, analysis));
-  if (!mayChangeState(analysis) || (isKnown && onlyCalls))
-    return isImplicit ? { kind: "implicit_code" } : nothing;
-  return isKnown && !isImplicit ? named : { kind: "text" };
+  if (label === "Parse") return mayChangeState(analysis) ? text : nothing;
+  // The catalog caches know only the functions that they have looked up for routing.
+  if (isDoBlock(analysis) && implicitCode.callsDdl(node, analysis)) implicitCode.invalidate();
+  const ofCode = implicitCode.effectOf(node, analysis);
+  const needsFull = ofCode?.kind === "implicit_code";
+  if (!mayChangeState(analysis)) return ofCode ?? nothing;
+
+  const onlyCalls = changesStateOnlyByCalls(analysis);
+  if (prepares.length > 0 || (!onlyCalls && addedState === "anything")) return text;
+  if (needsFull) return { kind: "text", cause: ofCode.cause };
+  // Any user-defined code may remove the pin reason.
+  if (isPinned && implicitCode.callsSql(node, analysis)) return text;
+  if (userFunctions.some(isTemporary)) return text;
+  return ofCode ?? (onlyCalls ? nothing : named);
 }
+
+const isTemporary = ({ schema }: FunctionName): boolean => schema === "pg_temp";

@@ -12,14 +12,10 @@ import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_
 import { STATEMENT_STRING } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
-import { selectWithoutJit } from "../../../core/sql/syntax/without_jit.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import { decodeText } from "../../../core/wire/text.ts";
-import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
+import { EQUALS } from "../../cache/catalog_names.ts";
 import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
-import { codeVersionSql } from "../code/code_summary.ts";
-import { changedSql } from "../code/function_settings.ts";
-import { implicitInReadsSql } from "../code/implicit_code.ts";
 import {
   AUTHORIZATION,
   literal,
@@ -29,6 +25,7 @@ import {
   settingsOf,
 } from "../settings/session_settings.ts";
 import type { PinReason } from "./pin_reason.ts";
+import { pinReasonOf, type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 
 /** The result of an inspection. */
 export type SessionState = {
@@ -47,10 +44,6 @@ export type SessionState = {
   readonly statements: number;
   /** Whether SQL PREPARE created any of them. */
   readonly bySql: boolean;
-  /** Whether reads may change state implicitly; undefined if not queried. */
-  readonly hiddenInReads: boolean | undefined;
-  /** The value of `codeVersionSql`; undefined when it was not in the query. */
-  readonly functionsVersion: string | undefined;
 };
 
 /** What to query besides pg_settings. */
@@ -59,10 +52,6 @@ export type InspectOptions = {
   readonly own: readonly string[];
   /** Custom settings that a function may have set. */
   readonly suspected: readonly string[];
-  /** Whether to check views and policies for stateful calls. */
-  readonly hidden: boolean;
-  /** Whether to include `codeVersionSql`. */
-  readonly functions: boolean;
 };
 
 /** Terminates a client whose session state on a node cannot be restored. */
@@ -85,6 +74,7 @@ export class SessionStateLost extends PgpoolError {
 export const mayChangeState = (analysis: StatementAnalysis): boolean =>
   analysis.userFunctions.length > 0 ||
   analysis.ddlScope !== "nothing" ||
+  (analysis.statement.kind === "other" && analysis.statement.tag === "RefreshMatViewStmt") ||
   changesStateDirectly(analysis);
 
 /** Whether only the functions or the procedure that the statement calls may change the session. */
@@ -211,16 +201,23 @@ function argumentsOf(call: string): string {
   return "";
 }
 
-const hasTemporarySchemaSql = "pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) '0'";
-
-export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
-  WHERE locktype ${EQUALS} 'advisory' AND pid ${EQUALS} pg_catalog.pg_backend_pid())`;
+/**
+ * An SQL expression: an object with those of the settings that differ from what a RESET would give,
+ * except for those in `listed`. It resets them until the query ends.
+ */
+const changedSql = (names: readonly string[]): string => `(
+  SELECT pg_catalog.json_object_agg(name, value)
+  FROM (SELECT name, pg_catalog.current_setting(name, true) AS value
+    FROM pg_catalog.unnest(ARRAY[${names.map(literal).join(", ")}]) AS name OFFSET 0) AS suspected
+  WHERE CASE WHEN value IS NULL OR value ${EQUALS} '' THEN false
+    WHEN name ${EQUALS} ANY (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM listed) THEN false
+    ELSE value OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, NULL, true) END)`;
 
 /** Reads the value of `inHex`. */
 export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
 
 /** A query that returns one row with one column. */
-export function sessionStateSql({ own, suspected, hidden, functions }: InspectOptions): string {
+export function sessionStateSql({ own, suspected }: InspectOptions): string {
   const named = own.flatMap((name) => [
     literal(name),
     `pg_catalog.current_setting(${literal(name)}, true)`,
@@ -232,18 +229,9 @@ export function sessionStateSql({ own, suspected, hidden, functions }: InspectOp
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
-    `'temporarySchema', ${hasTemporarySchemaSql}`,
-    `'temporary', ${hasTemporarySchemaSql} AND EXISTS (SELECT FROM pg_catalog.pg_depend
-       WHERE refclassid ${EQUALS} ${catalogOid("pg_namespace")} AND refobjid ${EQUALS} pg_catalog.pg_my_temp_schema())`,
-    "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
-    `'locks', ${hasLocksSql}`,
-    "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
-    "'statements', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_statements)",
-    "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
+    sessionObjectFields,
   ];
-  if (hidden) columns.push(`'hiddenInReads', ${implicitInReadsSql}`);
-  if (functions) columns.push(`'functionsVersion', ${codeVersionSql}`);
-  if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected, "listed")}`);
+  if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected)}`);
   // Before the November 2024 minor releases, reverting the next call would restore a role that
   // DISCARD ALL had reset.
   columns.push(
@@ -253,30 +241,19 @@ export function sessionStateSql({ own, suspected, hidden, functions }: InspectOp
   columns.push("'firstRole', pg_catalog.set_config('role', NULL, true)");
   const result = `pg_catalog.json_build_object(${columns.join(", ")})::pg_catalog.text`;
   const listed = `SELECT name, context, source, setting ${EQUALS} reset_val AS usual FROM pg_catalog.pg_settings`;
-  const select =
-    hidden || functions ? selectWithoutJit([inHex(result)]) : `SELECT ${inHex(result)}`;
-  return `${SET_READ_COMMITTED}; WITH listed AS (${listed}) ${select}`;
+  return `${SET_READ_COMMITTED}; WITH listed AS (${listed}) SELECT ${inHex(result)}`;
 }
 
 /** `isDefault`: RESET would not change the value. */
 type SettingRow = readonly [name: string, value: string, context: string, isUsual: boolean];
 
-type StateJson = {
+type StateJson = SessionObjects & {
   readonly set: readonly SettingRow[] | null;
   readonly superuser: "on" | "off";
   readonly role: string;
   readonly firstRole: string;
   readonly user: string;
   readonly own: { readonly [name: string]: string | null };
-  readonly temporarySchema: boolean;
-  readonly temporary: boolean;
-  readonly channels: boolean;
-  readonly locks: boolean;
-  readonly cursors: boolean;
-  readonly statements: number;
-  readonly bySql: boolean;
-  readonly hiddenInReads?: boolean;
-  readonly functionsVersion?: string;
   readonly suspected?: { readonly [name: string]: string } | null;
 };
 
@@ -317,8 +294,8 @@ export function parseSessionState(
   // Changing the session user clears the default role.
   const defaultRole = json.user === user ? json.firstRole : "none";
   if (json.role !== defaultRole || isChosen(ROLE, json.role)) values.set(ROLE, json.role);
-  const { statements, bySql, hiddenInReads, functionsVersion } = json;
-  const ofSession = {
+  const { statements, bySql } = json;
+  return {
     settings: settingsOf(values),
     privileged,
     nonTransferable,
@@ -328,16 +305,4 @@ export function parseSessionState(
     statements,
     bySql,
   };
-  return {
-    ...ofSession,
-    hiddenInReads,
-    functionsVersion,
-  };
-}
-
-function pinReasonOf({ temporary, channels, locks, cursors }: StateJson): PinReason | undefined {
-  if (temporary) return "temporary_objects";
-  if (cursors) return "holdable_cursor";
-  if (channels) return locks ? "channels_and_locks" : "only_channels";
-  return locks ? "only_locks" : undefined;
 }

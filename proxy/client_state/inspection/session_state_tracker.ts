@@ -354,7 +354,7 @@ export class SessionStateTracker {
       ...customNamesOf(startup.settings.values),
       ...(this.#customSettings ?? []),
     ]);
-    const query = { ...state, pool, connection, own, isPrimary };
+    const query = { ...state, pool, connection, own };
     state.ranAlone = state.setBySql = state.hasUnnamed = state.needsProbe = state.usesLocks = false;
     state.assignments = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have

@@ -1,12 +1,23 @@
 /** Keeps a cached plan that may embed one client's setting from another client. */
+import type { IsolationCause } from "../../../core/admin/isolation.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { isDoBlock } from "../code/statement_reach.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
-import { hasTenant, isRoleSetting, type SessionSettings } from "../settings/session_settings.ts";
+import type { SessionSettings } from "../settings/session_settings.ts";
+import {
+  type SettingClasses,
+  sessionClassOf,
+  settingClass,
+  settingClassOf,
+} from "./setting_classes.ts";
+
+const notRecentlyScanned: IsolationCause = { reason: "code_not_scanned" };
 
 /** Whether no client may use another's plans. */
 export const needsOwnPlans = ({ implicitCode }: PoolContext): boolean =>
-  implicitCode.summaries.planScope === "client";
+  implicitCode.perClientRisk !== undefined;
 
 /**
  * Records an acquire, and returns whether DISCARD PLANS must run first. `isFinal` is false while an
@@ -14,20 +25,33 @@ export const needsOwnPlans = ({ implicitCode }: PoolContext): boolean =>
  */
 export function mustDiscardPlans(
   pool: PoolContext,
-  { planOrigin }: ConnectionState,
+  { planOrigin, backend }: ConnectionState,
   settings: SessionSettings,
   isFinal: boolean,
   isOtherClient: boolean,
 ): boolean {
-  if (hasTenant(settings)) planOrigin.onTenant();
-  const { planScope } = pool.implicitCode.summaries;
-  const mustDiscard = planOrigin.onAcquire(
-    planScope,
-    isFinal ? settings.key : undefined,
-    isOtherClient,
-  );
-  if (mustDiscard) pool.isolation.record("plan_discard", undefined);
-  return mustDiscard;
+  const known = isFinal ? settings : undefined;
+  planOrigin.onAcquire(known, isOtherClient);
+  const cause = planOrigin.isShared
+    ? causeOfDiscard(pool, backend.node, planOrigin.varied)
+    : undefined;
+  if (cause === undefined) return false;
+  planOrigin.restart(known);
+  pool.isolation.record("plan_discard", cause);
+  return true;
+}
+
+function causeOfDiscard(
+  { implicitCode }: PoolContext,
+  node: NodeId,
+  varied: SettingClasses,
+): IsolationCause | undefined {
+  const risk = implicitCode.planRiskOn(node);
+  if (risk.isPerClient || (varied & risk.settings) !== 0) return risk.cause;
+  // Local tenants do not count: a plan that embeds one is wrong on a direct connection too.
+  if ((varied & settingClass.sessionTenant) === 0) return undefined;
+  const isTrusted = implicitCode.tenantGuard.trusts(implicitCode.functionsOn(node));
+  return isTrusted ? undefined : notRecentlyScanned;
 }
 
 /** `hasUntracked`: the client may have changed a setting since it acquired the connection. */
@@ -36,19 +60,18 @@ export function recordPlannedStatement(
   analysis: StatementAnalysis,
   hasUntracked: boolean,
 ): void {
-  if (setsTenant(analysis)) planOrigin.onTenant();
-  // EXECUTE can hide a local set_config().
-  if (hasUntracked || analysis.executed.length > 0) planOrigin.onSettingChange();
+  for (const { name, isLocal } of analysis.settingChanges) {
+    // The Parse of set_config($1, …) changes nothing, and its Execute has the name.
+    if (name === undefined && !hasUntracked) continue;
+    planOrigin.onSettingChange(isLocal ? settingClassOf(name) : sessionClassOf(name));
+  }
+  if (mayHideChange(analysis)) planOrigin.onSettingChange(settingClassOf(undefined));
+  // This matters only while the function is not scanned.
+  else if (analysis.userFunctions.length > 0) planOrigin.onSettingChange(settingClass.tenant);
 }
 
-/**
- * Whether the statement may set a custom setting or the role for the session. Local values do not
- * count, since a plan that embeds one is wrong on a direct connection too.
- */
-const setsTenant = ({ settingChanges }: StatementAnalysis): boolean =>
-  settingChanges.some(
-    ({ name, to, isLocal }) =>
-      to === "value" &&
-      !isLocal &&
-      (name === undefined || name.includes(".") || isRoleSetting(name)),
-  );
+/** Whether the statement may run a SET LOCAL that `settingChanges` lacks. */
+const mayHideChange = (analysis: StatementAnalysis): boolean =>
+  analysis.executed.length > 0 ||
+  isDoBlock(analysis) ||
+  (!analysis.isAnalysed && analysis.nodeSettingScope !== "nothing");

@@ -2,51 +2,58 @@
  * Tracks for which clients and settings a connection may have cached plans, in prepared statements
  * or inside functions.
  */
-import type { PlanScope } from "../code/plan_scope.ts";
+import type { SessionSettings } from "../settings/session_settings.ts";
+import { differingClasses, type SettingClasses, settingClass } from "./setting_classes.ts";
 
 export class PlanOrigin {
   #clients: "none" | "one" | "several" = "none";
-  /** Undefined if the settings are unknown or have varied. */
-  #settingsKey: string | undefined;
-  #hasTenants = false;
+  /** Undefined if no client has used the connection, or its settings were unknown. */
+  #settings: SessionSettings | undefined;
+  #varied: SettingClasses = settingClass.none;
 
-  /** Records an acquire. Returns whether the caller must run DISCARD PLANS first. */
-  onAcquire(scope: PlanScope, settingsKey: string | undefined, isOtherClient: boolean): boolean {
+  /** Whether it may have another client's plans. A client keeps its own, as on a direct connection. */
+  get isShared(): boolean {
+    return this.#clients === "several";
+  }
+
+  /** The settings that have had more than one value since the plans were last discarded. */
+  get varied(): SettingClasses {
+    return this.#varied;
+  }
+
+  /** `settings` is undefined while an inspection may still change them. */
+  onAcquire(settings: SessionSettings | undefined, isOtherClient: boolean): void {
     if (this.#clients === "none") {
-      this.#restart(settingsKey);
-      return false;
+      this.restart(settings);
+      return;
     }
     if (isOtherClient) this.#clients = "several";
-    if (settingsKey !== this.#settingsKey) this.onSettingChange();
-    // A client keeps its own plans, as on a direct connection.
-    if (this.#clients === "one") return false;
-    if (scope === "pool" && !this.#hasTenants) return false;
-    if (scope !== "client" && this.#settingsKey !== undefined) return false;
-    this.#restart(settingsKey);
-    return true;
+    if (settings === undefined) this.onSettingChange();
+    else this.onSettings(settings);
   }
 
-  #restart(settingsKey: string | undefined): void {
+  /** The connection has no plans, and now serves a client with these settings. */
+  restart(settings: SessionSettings | undefined): void {
     this.#clients = "one";
-    this.#settingsKey = settingsKey;
+    this.#settings = settings;
+    this.#varied = settings === undefined ? settingClass.all : settingClass.none;
   }
 
-  onSettingChange(): void {
-    this.#settingsKey = undefined;
+  onSettings(settings: SessionSettings): void {
+    const before = this.#settings;
+    if (before !== undefined && before.key !== settings.key)
+      this.#varied |= differingClasses(before, settings);
+    this.#settings = settings;
   }
 
-  /**
-   * From now on, only clients with equal settings share plans. The scope can miss an IMMUTABLE
-   * function that was just created on the server, which would expose another tenant's rows.
-   */
-  onTenant(): void {
-    this.#hasTenants = true;
+  onSettingChange(classes: SettingClasses = settingClass.all): void {
+    this.#varied |= classes;
   }
 
   /** The requested DISCARD PLANS may not have run. */
   invalidate(): void {
     this.#clients = "several";
-    this.#settingsKey = undefined;
+    this.#varied = settingClass.all;
   }
 
   /** Called after DISCARD ALL. */

@@ -73,10 +73,6 @@ export const isRoleSetting = (name: string): boolean => name === ROLE || name ==
 export const hasRole = ({ values }: SessionSettings): boolean =>
   values.has(ROLE) || values.has(AUTHORIZATION);
 
-/** Row security identifies a tenant by a custom setting or by the role. */
-export const hasTenant = (settings: SessionSettings): boolean =>
-  hasCustomSettings(settings) || hasRole(settings);
-
 /** On a busy server a shorter timeout may cancel even a trivial statement. */
 const SHORT_TIMEOUT_MS = 50;
 

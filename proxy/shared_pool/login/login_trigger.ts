@@ -13,7 +13,7 @@ export async function takeTriggerSettings(
   server: ServerConnection,
   pools: InspectedPools,
 ): Promise<SessionSettings> {
-  const settings = await readInitialSettings(server, pools, { own: [], isPrimary: true });
+  const settings = await readInitialSettings(server, pools, []);
   await server.state.discardAll();
   return settings;
 }

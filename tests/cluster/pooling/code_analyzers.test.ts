@@ -2,8 +2,8 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { functionSql, parseFunctionInfo } from "../../../proxy/cache/function_lookup.ts";
-import { readFunctions } from "../../../proxy/client_state/code/stored_functions.ts";
 import { codeCases } from "../../core/sql/analysis/code_bodies.ts";
+import { scanThrough } from "../harness/code_scan.ts";
 import { Postgres, RawClient, Scope } from "../harness/harness.ts";
 
 let scope: Scope;
@@ -30,7 +30,10 @@ test.each(codeCases)("session setting in %j: %s", async (code, likelihood) => {
     SET work_mem = '7MB'; SELECT f()`);
   const hasChanged = (await query("SHOW work_mem"))[0]?.[0] !== "7MB";
   expect(hasChanged).toBe(likelihood !== "no");
-  expect((await readFunctions(["f"], query))?.[0]?.changesState).toBe(likelihood);
+  const [stored] = (await scanThrough(client)).functions.values();
+  expect(stored?.effect?.isVisible).toBe(
+    { no: undefined, possible: false, likely: true }[likelihood],
+  );
 
   const [row] = await query(`SELECT ${functionSql(qualifiedName(undefined, "f"))}`);
   const { sessionEffect, mayHideSettings } = parseFunctionInfo(row?.[0] ?? "");

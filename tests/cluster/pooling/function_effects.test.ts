@@ -1,11 +1,7 @@
 /** Which functions may leave session state. pgpool queries the server only after those. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import {
-  type FunctionEffect,
-  StatefulCode,
-} from "../../../proxy/client_state/code/stateful_code.ts";
-import { readFunctions } from "../../../proxy/client_state/code/stored_functions.ts";
+import { scanThrough, untilUninspected } from "../harness/code_scan.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
 const login = { user: "postgres", database: "test" };
@@ -65,7 +61,7 @@ const bodies = {
 };
 
 test("the effect of a function is that of all code that it may reach", async () => {
-  const expected: Record<string, FunctionEffect> = {
+  const expected: Record<string, string> = {
     ...{ jsonb_set: "nothing", similarity: "nothing", twice: "stateless", gen_salt: "nothing" },
     upper: "stateful",
   };
@@ -78,14 +74,11 @@ test("the effect of a function is that of all code that it may reach", async () 
     }
   }
   await RawClient.session(server, login, async (client) => {
-    const query = async (sql: string) => {
-      const { rows, errors } = await client.query(sql);
-      expect(errors).toEqual([]);
-      return rows.map((row) => row.map((value) => value ?? undefined));
-    };
-    const functions = (await readFunctions(Object.keys(expected), query)) ?? [];
-    const code = new StatefulCode({ dependencies: [], extensionCalls: [], stateful: [] }, []);
-    expect(Object.fromEntries(code.effectsOf(functions))).toMatchObject(expected);
+    const { effects, kindOf } = await scanThrough(client);
+    const effectOf = (name: string) =>
+      effects.calls.of(name) ? "stateful" : kindOf(name) === "computes" ? "nothing" : "stateless";
+    const names = Object.keys(expected);
+    expect(Object.fromEntries(names.map((name) => [name, effectOf(name)]))).toEqual(expected);
   });
 }, 60_000);
 
@@ -108,11 +101,9 @@ test("harmless functions and triggers cost no internal query, until one is repla
     "CALL idle()",
     "SELECT regexp_replace('a', 'a', 'b')",
   ];
-  const lookups = () => server.log().split("pg_listening_channels").length;
-  const before = lookups();
-  for (let i = 0; i < 50; i++) for (const sql of calls) await a.rows(sql);
-  // The first call of each name is followed by an inspection, and so is one call in ten seconds.
-  expect(lookups() - before).toBeLessThan(20);
+  await untilUninspected(server, async () => {
+    for (let i = 0; i < 5; i++) for (const sql of calls) await a.rows(sql);
+  });
 
   await b.rows(`CREATE OR REPLACE FUNCTION twice(int) RETURNS int LANGUAGE sql
     AS $$SELECT set_config('app.tenant', $1::text, false)::int$$`);
@@ -188,11 +179,10 @@ test("an extension's overloads and its own trigger cost no internal query", asyn
   await pgpool.untilServing();
   const connect = () => RawClient.login(pgpool.tcp, { ...login, database: "extended" });
   const [a, b] = [await connect(), await connect()];
-  const lookups = () => server.log().split("pg_listening_channels").length;
-  const before = lookups();
-  for (let i = 0; i < 50; i++)
-    for (const sql of ["SELECT transform(1)", "INSERT INTO plain VALUES (1)"]) await a.rows(sql);
-  expect(lookups() - before).toBeLessThan(20);
+  await untilUninspected(server, async () => {
+    for (const sql of ["SELECT transform(1)", "INSERT INTO plain VALUES (1)", "SELECT"])
+      await a.rows(sql);
+  });
   const route = await a.rows("PGPOOL EXPLAIN ROUTE SELECT transform(1)");
   expect(route).toMatchObject([{ reason: "load_balanced" }]);
 

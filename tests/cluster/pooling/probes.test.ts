@@ -63,7 +63,7 @@ const warmUp = (client: RawClient) =>
 test.each([
   "SELECT 1",
   "SET statement_timeout = 60000",
-  "SET app.user = 'é'",
+  "SET app.name = 'é'",
   "DEALLOCATE ALL",
   "DISCARD ALL",
 ])("calls are only probed after %s", (sql) =>

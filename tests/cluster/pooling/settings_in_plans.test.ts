@@ -1,5 +1,6 @@
 /** A cached plan must not carry one client's setting to another. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { untilUninspected } from "../harness/code_scan.ts";
 import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
@@ -25,7 +26,9 @@ async function withClients(schema: string, body: (a: RawClient, b: RawClient) =>
   await server.sql(`CREATE TABLE t (); ${schema}`, login.database);
   await RawClient.session(pgpool.tcp, login, (a) =>
     RawClient.session(pgpool.tcp, login, async (b) => {
-      for (const client of [a, b]) await client.rows("TABLE t");
+      await untilUninspected(server, async () => {
+        for (const sql of ["TABLE t", "TABLE t", "SELECT"]) await a.rows(sql);
+      });
       await body(a, b);
     }),
   );
@@ -47,6 +50,7 @@ const tenant = immutable("current_setting('app.' || 'tenant')");
 const hour = immutable("to_char(to_timestamp(0), 'FMHH24')");
 const offset = "(-date_part('epoch', '1970-01-01'::timestamptz) / 3600)::int";
 const setter = `CREATE FUNCTION enter(text) RETURNS text RETURN set_config('app.tenant', $1, true)`;
+const unrelated = "CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN $1 * 2";
 const stable = `${plpgsql("current_setting('app.tenant')")}; ${setter}`;
 
 test.each([
@@ -126,6 +130,10 @@ test.each([
   ["equal settings", immutable("'constant'"), "SET app.tenant = ?", "aa"],
   ["no IMMUTABLE function", stable, "SET application_name = ?", "ab"],
   ["local tenants and no IMMUTABLE function", stable, "BEGIN; SET LOCAL app.tenant = ?; END", "ab"],
+  ["session tenants", `${stable}; ${unrelated}`, "SET app.tenant = ?", "ab"],
+  ["local tenants", `${stable}; ${unrelated}`, "BEGIN; SET LOCAL app.tenant = ?; END", "ab"],
+  ["another work_mem", unrelated, "SET work_mem = 10?", "12"],
+  ["another time zone and no code", "", "SET timezone = ?", "12"],
 ])("clients share plans with %s", (_, schema, set, values) =>
   withClients(schema, async (...clients) => {
     const readAll = async () => {
@@ -136,10 +144,10 @@ test.each([
         await client.rows(set.replace("?", `${values[i]}`));
     };
     await setAll();
-    await readAll();
-    const from = server.log().length;
-    if (set.includes("LOCAL")) await setAll();
-    await readAll();
-    expect(server.log().slice(from)).not.toContain("DISCARD");
+    await untilUninspected(server, async () => {
+      if (set.includes("LOCAL")) await setAll();
+      await readAll();
+      await readAll();
+    });
   }),
 );

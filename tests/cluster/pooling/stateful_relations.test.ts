@@ -1,5 +1,6 @@
 /** Only statements whose relations reach stateful code are followed by an inspection. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { untilUninspected } from "../harness/code_scan.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
 const sets = "set_config('work_mem', '7MB', false)";
@@ -44,17 +45,10 @@ test.each([
   "SELECT * FROM plain_view",
 ])("%s needs no inspection", (sql) => expectNoInspection(sql));
 
-async function expectNoInspection(sql: string, client = a) {
-  const from = server.log().length;
-  for (let n = 0; n < 20; n++) await client.rows(sql);
-  // A function's first call and the periodic refresh are inspected.
-  const inspections =
-    server
-      .log()
-      .slice(from)
-      .match(/pg_listening_channels/g) ?? [];
-  expect(inspections.length).toBeLessThan(5);
-}
+const expectNoInspection = (sql: string, client = a) =>
+  untilUninspected(server, async () => {
+    for (let n = 0; n < 10; n++) await client.rows(sql);
+  });
 
 /** The unrelated statements share a fast-path route with `sql`. */
 async function expectNoLeak(sql: string, client = a, other = b) {
@@ -66,7 +60,7 @@ async function expectNoLeak(sql: string, client = a, other = b) {
   }
 }
 
-/** Runs each statement separately, so that the last alone must refresh the summary. */
+/** Runs each statement separately, so that the last alone must refresh the scan. */
 async function recreate(definitions: readonly string[]) {
   await a.rows("DROP TABLE IF EXISTS u, t CASCADE");
   for (const sql of definitions) await a.rows(sql);

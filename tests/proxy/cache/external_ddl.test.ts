@@ -3,8 +3,6 @@ import { expect, test } from "bun:test";
 import type { DatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
-import { FunctionCache } from "../../../proxy/client_state/code/function_cache.ts";
-import { noCode } from "../client_state/code/no_code.ts";
 import { cacheParams } from "./cache_params.ts";
 
 test("standby errors invalidate a database at most every ten seconds", () => {
@@ -15,18 +13,6 @@ test("standby errors invalidate a database at most every ten seconds", () => {
   for (; now < 15_000; now += 1000) cache.suspectExternalDdl("db");
   expect(invalidatedAt).toEqual([0, 10_000]);
   expect(cache.session("db").generation).toBe(2);
-});
-
-test("the function cache reports only an unannounced version change", async () => {
-  const cache = new FunctionCache(() => 0);
-  expect(cache.isExternalChange("a")).toBe(false);
-  await cache.updateVersion("a", 0, {
-    summary: async () => noCode,
-    functions: async () => [],
-  });
-  expect(["a", "b"].map((version) => cache.isExternalChange(version))).toEqual([false, true]);
-  cache.invalidate();
-  expect(cache.isExternalChange("b")).toBe(false);
 });
 
 test("the query cache reports only an unannounced catalog change", () => {

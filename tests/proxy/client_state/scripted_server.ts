@@ -5,6 +5,7 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import { Backend } from "../../../proxy/backend/backend.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import { type Conn, noopHandler } from "../../../proxy/transport/conn.ts";
+import { noCodeRow } from "./code/no_code.ts";
 
 /** Overrides the JSON of an inspection. A rejection closes the connection. */
 export type Script = (sql: string) => object | Promise<object>;
@@ -19,10 +20,13 @@ export class ScriptedServer {
 
   constructor(node: NodeId, script: Script = () => ({})) {
     const respond = async (sql: string) => {
+      const ready = encodeBackend({ kind: "ReadyForQuery", status: "I" });
+      const code = noCodeRow(sql)?.map((value) => Buffer.from(value));
+      if (code) return Buffer.concat([encodeBackend({ kind: "DataRow", values: code }), ready]);
       const json = JSON.stringify({ ...clean, ...(await script(sql)) });
       const values = [Buffer.from(Buffer.from(json).toString("hex"))];
       const row = sql.includes("pg_settings") ? [encodeBackend({ kind: "DataRow", values })] : [];
-      return Buffer.concat([...row, encodeBackend({ kind: "ReadyForQuery", status: "I" })]);
+      return Buffer.concat([...row, ready]);
     };
     const send = (bytes: Uint8Array) => {
       if (bytes[0] !== FRONTEND.Query) return this.received.push(Buffer.from(bytes).toString()) > 0;

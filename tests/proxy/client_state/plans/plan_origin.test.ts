@@ -1,34 +1,59 @@
 import { expect, test } from "bun:test";
-import type { PlanScope } from "../../../../proxy/client_state/code/plan_scope.ts";
 import { PlanOrigin } from "../../../../proxy/client_state/plans/plan_origin.ts";
+import { settingClass } from "../../../../proxy/client_state/plans/setting_classes.ts";
+import { TenantGuard } from "../../../../proxy/client_state/plans/tenant_guard.ts";
+import {
+  noSettings,
+  settingsOf,
+} from "../../../../proxy/client_state/settings/session_settings.ts";
 
-/** Each acquire is a client's letter and the number of its settings, if they are known. */
-test.each<[PlanScope, string, string]>([
-  ["pool", "a1 b2 c", ""],
-  ["settings", "a1 b1 c2 d2", "c2"],
-  ["settings", "a1 a2 b2", "b2"],
-  ["settings", "a1 b1 b2", "b2"],
-  ["settings", "a b c1", "b c1"],
-  ["client", "a1 a2 b2 b2 c2", "b2 c2"],
-])("with scope %s, the acquires %p discard plans at %p", (scope, acquires, expected) => {
+const { none, format, tenant, sessionTenant, other, all } = settingClass;
+const only = (name: string) => settingsOf(new Map([[name, "1"]]));
+
+test.each([
+  ["application_name", none],
+  ["lock_timeout", none],
+  ["timezone", format],
+  ["app.tenant", tenant | sessionTenant],
+  ["role", tenant | sessionTenant],
+  ["work_mem", other],
+])("a differing %s is remembered after it has been restored", (name, classes) => {
   const origin = new PlanOrigin();
-  const discarding = acquires
-    .split(" ")
-    .filter(([client, key], i, all) => origin.onAcquire(scope, key, all[i - 1]?.[0] !== client));
-  expect(discarding.join(" ")).toBe(expected);
+  for (const settings of [noSettings, only(name), noSettings]) origin.onAcquire(settings, true);
+  expect([origin.isShared, origin.varied]).toEqual([true, classes]);
+  origin.restart(noSettings);
+  expect([origin.isShared, origin.varied]).toEqual([false, none]);
 });
 
-test("plans that were shared before the scope narrowed are discarded", () => {
+test("one client shares no plans, whatever its settings", () => {
   const origin = new PlanOrigin();
-  origin.onAcquire("pool", "1", true);
-  origin.onAcquire("pool", "2", true);
-  expect(origin.onAcquire("settings", "2", false)).toBe(true);
+  origin.onAcquire(only("role"), true);
+  origin.onAcquire(undefined, false);
+  expect([origin.isShared, origin.varied]).toEqual([false, all]);
 });
 
 test("a discard that may not have run is repeated", () => {
   const origin = new PlanOrigin();
-  origin.onAcquire("settings", "1", true);
-  origin.onAcquire("settings", "2", true);
+  origin.restart(noSettings);
   origin.invalidate();
-  expect(origin.onAcquire("settings", "2", false)).toBe(true);
+  origin.onAcquire(noSettings, false);
+  expect([origin.isShared, origin.varied]).toEqual([true, all]);
+});
+
+test("tenants share plans only after a recent check that follows each new relation", () => {
+  let now = 0;
+  const scan = { refreshedAt: -1, refreshes: 0, refresh: () => void scan.refreshes++ };
+  const guard = new TenantGuard(() => now);
+  const read = () => guard.onStatement({ readTables: [{ name: "v" }], writtenTables: [] } as never);
+  expect([guard.trusts(scan), scan.refreshes]).toEqual([false, 1]);
+  scan.refreshedAt = now = 10;
+  expect([guard.trusts(scan), scan.refreshes]).toEqual([true, 1]);
+  read();
+  expect([guard.trusts(scan), scan.refreshes]).toEqual([false, 2]);
+  scan.refreshedAt = now = 20;
+  read();
+  now = 1500;
+  expect([guard.trusts(scan), scan.refreshes]).toEqual([true, 3]);
+  now = 2500;
+  expect(guard.trusts(scan)).toBe(false);
 });

@@ -1,14 +1,13 @@
 /** A client's leases with a mock session, on a primary and a standby with one connection each. */
 import type { PgpoolError } from "../../../../core/base/errors.ts";
 import { type NodeId, nodeId } from "../../../../core/base/state.ts";
-import { CodeSummaries } from "../../../../proxy/client_state/code/code_summaries.ts";
-import { ImplicitCode } from "../../../../proxy/client_state/code/implicit_code.ts";
 import { CurrvalUsage } from "../../../../proxy/client_state/sequences/currval_usage.ts";
 import { noSettings } from "../../../../proxy/client_state/settings/session_settings.ts";
 import { NodeLink, nullSink } from "../../../../proxy/session/protocol/pending_response.ts";
 import { ClientLeases } from "../../../../proxy/shared_pool/lease/client_leases.ts";
 import type { ServerConnection } from "../../../../proxy/shared_pool/server_connection.ts";
 import { parser } from "../../../golden/fixture.ts";
+import { noCode } from "../../client_state/code/no_code.ts";
 import { emptyLoginResponse, ScriptedServer } from "../../client_state/scripted_server.ts";
 
 export const [primary, standby] = [nodeId(0), nodeId(1)];
@@ -74,7 +73,7 @@ export class LeaseFixture {
       pools: {
         user: "u",
         pool: poolOf ?? ((node: NodeId) => pools[node]),
-        implicitCode: new ImplicitCode(() => 0, new CodeSummaries(host.log, "d")),
+        implicitCode: noCode(),
         isolation: { record() {} },
       },
       login: {

@@ -1,6 +1,6 @@
 /** Implicitly invoked code must not leak settings between clients. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { implicitInReadsSql } from "../../../proxy/client_state/code/implicit_code.ts";
+import { untilUninspected } from "../harness/code_scan.ts";
 import { gatherResult, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
@@ -138,13 +138,10 @@ test("a user who may not read all catalogs keeps what a view's function sets", (
     "limited",
   ));
 
-async function readWithoutLookup(a: RawClient, b: RawClient) {
-  // The first read is followed by the code lookup.
-  for (const sql of ["TABLE v", "SELECT"]) await a.rows(sql);
-  const from = server.log().length;
-  for (const client of [a, b, a, b]) await client.rows("TABLE v");
-  expect(server.log().slice(from)).not.toMatch(/pg_listening_channels|DISCARD/);
-}
+const readWithoutLookup = (a: RawClient, b: RawClient) =>
+  untilUninspected(server, async () => {
+    for (const client of [a, b, a, b]) await client.rows("TABLE v");
+  });
 
 test("views with local settings add no internal query to reads", () =>
   sharing(
@@ -203,42 +200,7 @@ test.each([
         }
       }
       await pgpool.logged(new RegExp(`plans in database "d${databases}" may embed settings`));
+      await pgpool.logged(/function public.tenant is declared IMMUTABLE/);
     },
   ),
 );
-
-test("the prefilter finds views whose function changes a session setting", async () => {
-  const inReads = () => server.value(`SELECT ${implicitInReadsSql}`);
-  const setter = (name: string, isLocal: boolean) =>
-    `CREATE FUNCTION ${name}() RETURNS text LANGUAGE sql AS $$SELECT set_config('a.b', lower(upper('--')), ${isLocal})$$`;
-  await server.sql(`${setter("briefly", true)}; CREATE VIEW brief AS SELECT briefly()`);
-  await server.sql(`${setter("lastingly", false)}; CREATE TABLE u (v text DEFAULT lastingly())`);
-  expect(await inReads()).toBe("f");
-  await server.sql(`CREATE FUNCTION harmless() RETURNS bool LANGUAGE plpgsql AS $$BEGIN
-    -- the tenant; set by the application
-    /* never use pg_advisory_lock */ SET  LOCAL a.b = '--';
-    RETURN set_config('a.b', lower('c'), true) = 'c' AND coalesce(NULL, false);
-  END$$; CREATE VIEW calm AS SELECT harmless()`);
-  expect(await inReads()).toBe("f");
-  await server.sql("CREATE VIEW lasting AS SELECT lastingly()");
-  expect(await inReads()).toBe("t");
-  for (const rest of ["':)', false", "lower(lower(lower(lower('c')))), false", "'c', 1 = 2"]) {
-    await server.sql(`CREATE OR REPLACE FUNCTION lastingly() RETURNS text LANGUAGE sql
-      AS $$SELECT set_config('a.b', ${rest})$$`);
-    expect(await inReads()).toBe("t");
-  }
-}, 60_000);
-
-test("the prefilter reads only the source of functions that views call", () =>
-  sharing(
-    `${functions}; CREATE VIEW v AS SELECT outer_one(); CREATE TABLE t (a text DEFAULT outer_one())`,
-    async (client) => {
-      // The server chooses such a plan by itself when a database has a few extensions.
-      await client.rows("SET enable_nestloop = off");
-      const plan = await client.query(`EXPLAIN ANALYZE SELECT ${implicitInReadsSql}`);
-      const searches = plan.rows
-        .join("\n")
-        .matchAll(/Filter: .*regexp_replace.*\s+Rows Removed by Filter: (\d+)/g);
-      expect([...searches].map(([, count]) => count)).toEqual(["1"]);
-    },
-  ));

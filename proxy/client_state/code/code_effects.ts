@@ -1,0 +1,98 @@
+/** The effect on session state of calling each function, and of reading or writing each relation. */
+import type { IsolationCause } from "../../../core/admin/isolation.ts";
+import {
+  pinningFunctions,
+  writingFunctions,
+} from "../../../core/sql/analysis/builtin_functions.ts";
+import { nameKey } from "./catalog_filters.ts";
+import type { Causes, CodeGraph, CodeNode } from "./code_graph.ts";
+import type { OwnEffect } from "./code_properties.ts";
+
+/** The query that must follow a statement: a probe, or a full inspection. */
+export type CodeEffect = {
+  readonly kind: "probe" | "implicit_code";
+  readonly cause: IsolationCause;
+};
+
+type MaybeEffect = CodeEffect | undefined;
+
+export const worseOf = (a: MaybeEffect, b: MaybeEffect): MaybeEffect =>
+  a === undefined || (a.kind === "probe" && b?.kind === "implicit_code") ? b : a;
+
+/** Effects by name. Lookups allocate nothing. */
+export class EffectTable {
+  readonly #byName = new Map<string, CodeEffect>();
+  /** The worst effect, for statements whose names are unknown. */
+  worst: MaybeEffect;
+
+  add(name: string, effect: CodeEffect): void {
+    this.#byName.set(name, effect);
+    this.worst = worseOf(this.worst, effect);
+  }
+
+  of(name: string): MaybeEffect {
+    return this.worst && this.#byName.get(nameKey(name));
+  }
+}
+
+export class CodeEffects {
+  readonly calls = new EffectTable();
+  readonly reads = new EffectTable();
+  readonly writes = new EffectTable();
+  /** Column types are not tracked, so a stateful domain affects all writes. */
+  readonly ofDomains: MaybeEffect;
+
+  constructor(effects: ReadonlyMap<CodeNode, CodeEffect>) {
+    const tables = { call: this.calls, read: this.reads, write: this.writes };
+    for (const [node, effect] of effects) {
+      const [, access, name = ""] = /^(call|read|write):(.*)/.exec(node) ?? [];
+      if (access !== undefined) tables[access as keyof typeof tables].add(name, effect);
+    }
+    this.ofDomains = effects.get("domains");
+  }
+}
+
+export function effectsOf(graph: CodeGraph): CodeEffects {
+  const effects = new Map<CodeNode, CodeEffect>();
+  for (const [node, cause] of reaching(graph, () => true, true))
+    effects.set(node, { kind: "probe", cause });
+  // A computed table name rarely is that of the one stateful table, so it costs only a probe.
+  for (const [node, cause] of reaching(graph, (own) => own.needsFullInspection, false))
+    effects.set(node, { kind: "implicit_code", cause });
+  return new CodeEffects(effects);
+}
+
+export const unscanned: CodeEffect = { kind: "probe", cause: { reason: "code_not_scanned" } };
+
+/** A probe for everything that reaches one of the changed nodes. */
+export function effectsOfChanges(graph: CodeGraph, changed: readonly CodeNode[]): CodeEffects {
+  const affected = graph.dependentsOf(
+    changed.map((node) => [node, unscanned.cause]),
+    { extensionCalls: true, computedTables: true },
+  );
+  return new CodeEffects(new Map([...affected.keys()].map((node) => [node, unscanned])));
+}
+
+const opaqueBuiltins = [...writingFunctions, ...pinningFunctions].map(
+  (name) => [`call:${name}`, { reason: "opaque_code", function: `pg_catalog.${name}` }] as const,
+);
+
+/** The nodes that reach code with such an effect. */
+function reaching(
+  graph: CodeGraph,
+  matches: (effect: OwnEffect) => boolean,
+  computedTables: boolean,
+): Causes {
+  const targets = (isVisible: boolean) =>
+    graph.units.flatMap(({ node, properties: { effect }, location }) =>
+      effect?.isVisible === isVisible && matches(effect)
+        ? [[node, { reason: effect.reason, ...location }] as const]
+        : [],
+    );
+  // Only visible effects count in extensions, or views such as pg_stat_statements would be stateful.
+  const visible = graph.dependentsOf(targets(true), { extensionCalls: true, computedTables });
+  return graph.dependentsOf([...visible, ...targets(false), ...opaqueBuiltins], {
+    extensionCalls: false,
+    computedTables,
+  });
+}

@@ -1,0 +1,51 @@
+/** What a function or a stored expression does itself, without the code that it calls. */
+import type { IsolationReason } from "../../../core/admin/isolation.ts";
+import type { CodeAnalysis } from "../../../core/sql/analysis/code_analysis.ts";
+
+/** A setting's name in lowercase; undefined if it is computed. */
+export type SettingName = string | undefined;
+
+export type OwnEffect = {
+  readonly reason: IsolationReason;
+  /** Whether a probe would be wasted or insufficient. */
+  readonly needsFullInspection: boolean;
+  /** Whether the source shows the effect, as opposed to not ruling it out. */
+  readonly isVisible: boolean;
+};
+
+export type CodeProperties = {
+  /** Undefined if it leaves no session state. */
+  readonly effect: OwnEffect | undefined;
+  readonly readSettings: readonly SettingName[];
+  /** Both local and session changes. */
+  readonly changedSettings: readonly SettingName[];
+  readonly sessionSettings: readonly SettingName[];
+  readonly hasDateLiteral: boolean;
+};
+
+export function propertiesOf(code: CodeAnalysis): CodeProperties {
+  return {
+    effect: effectOf(code),
+    readSettings: [...code.readSettings],
+    changedSettings: [...code.changedSettings],
+    sessionSettings: [...code.sessionSettings],
+    hasDateLiteral: code.hasDateLiteral,
+  };
+}
+
+function effectOf(code: CodeAnalysis): OwnEffect | undefined {
+  const { dynamicSql, sessionSetting, parserSetting, sessionObject, sessionSettings } = code;
+  const isVisible = [sessionSetting, parserSetting, sessionObject].includes("likely");
+  const full = (reason: IsolationReason) => ({ reason, needsFullInspection: true, isVisible });
+  const probe = (reason: IsolationReason) => ({ reason, needsFullInspection: false, isVisible });
+  if (dynamicSql === "statement") return full("dynamic_statement");
+  if (!areCustom(sessionSettings)) return full("session_setting");
+  if (parserSetting !== "no") return full("parser_setting");
+  if (sessionSetting !== "no") return probe("session_setting");
+  if (sessionObject !== "no") return probe("session_object");
+  return dynamicSql === "fragment" ? probe("dynamic_fragment") : undefined;
+}
+
+/** Built-in settings may affect parsing or need privileges, which only a full inspection handles. */
+export const areCustom = (names: Iterable<SettingName>): boolean =>
+  [...names].every((name) => name?.includes(".") === true);

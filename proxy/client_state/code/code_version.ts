@@ -1,0 +1,179 @@
+/** Two queries that show whether stored code has changed since a scan. Both cost much less than a scan. */
+import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
+import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
+import { literal } from "../settings/session_settings.ts";
+import {
+  asAscii,
+  type CatalogQuery,
+  isPermanentRelation,
+  isPermanentSchema,
+  isUserObject,
+  nameKeySql,
+} from "./catalog_filters.ts";
+import type { CodeNode } from "./code_graph.ts";
+import { analyzeTree, callsSetConfig, functionTrees } from "./stored_trees.ts";
+
+type Catalog = {
+  readonly name: string;
+  readonly filter: string;
+  /** An SQL expression: the `Owner` that runs a row's code. */
+  readonly owner: string;
+  /** The columns with parse trees. */
+  readonly trees?: string;
+};
+
+/** A function or relation, with its current name, or a node that has neither OID nor name. */
+type Owner =
+  | readonly [kind: "call" | "read" | "write", oid: string, name: string]
+  | readonly [kind: "domains" | "unnamed"];
+
+const ownerOf = (access: string, oid: string): string =>
+  `ARRAY['${access}', ${oid}::text, (SELECT ${nameKeySql("relname")} FROM pg_class AS c WHERE c.oid = ${oid})]`;
+
+const catalogs: readonly Catalog[] = [
+  {
+    name: "pg_proc",
+    filter: `${isUserObject} AND ${isPermanentSchema("pronamespace")}`,
+    owner: `ARRAY['call', oid::text, ${nameKeySql("proname")}]`,
+    trees: functionTrees("pg_proc"),
+  },
+  {
+    name: "pg_rewrite",
+    filter: `${isUserObject} AND ${isPermanentRelation("ev_class")}`,
+    owner: ownerOf("read", "ev_class"),
+    trees: "ev_action, ev_qual",
+  },
+  {
+    name: "pg_policy",
+    filter: isPermanentRelation("polrelid"),
+    owner: ownerOf("read", "polrelid"),
+    trees: "polqual, polwithcheck",
+  },
+  { name: "pg_operator", filter: isUserObject, owner: "ARRAY['unnamed']" },
+  { name: "pg_cast", filter: isUserObject, owner: "ARRAY['unnamed']" },
+  {
+    name: "pg_type",
+    filter: `typtype = 'd' AND ${isPermanentSchema("typnamespace")}`,
+    owner: "ARRAY['domains']",
+    trees: "typdefaultbin",
+  },
+  {
+    name: "pg_constraint",
+    filter: `contype IN ('c', 'f') AND ${isPermanentSchema("connamespace")}`,
+    owner: `CASE WHEN contypid <> 0 THEN ARRAY['domains'] WHEN contype = 'f' THEN ${ownerOf("write", "confrelid")}
+      ELSE ${ownerOf("write", "conrelid")} END`,
+    trees: "conbin",
+  },
+  {
+    name: "pg_trigger",
+    filter: `(tgfoid >= 16384 OR tgqual IS NOT NULL) AND ${isPermanentRelation("tgrelid")}`,
+    owner: ownerOf("write", "tgrelid"),
+    trees: "tgqual",
+  },
+  {
+    name: "pg_attrdef",
+    filter: isPermanentRelation("adrelid"),
+    owner: ownerOf("write", "adrelid"),
+    trees: "adbin",
+  },
+  {
+    name: "pg_inherits",
+    filter: isPermanentRelation("inhrelid"),
+    owner: ownerOf("write", "inhparent"),
+  },
+];
+
+/** The graph refers to relations by name, so renaming one with code changes it. */
+const relations: Catalog = {
+  name: "pg_class",
+  filter: `${isUserObject} AND relpersistence <> 't' AND (relhasrules OR relrowsecurity OR relhastriggers
+    OR relhassubclass OR relchecks > 0 OR oid IN (SELECT adrelid FROM pg_attrdef))`,
+  owner: `ARRAY[CASE WHEN relhasrules OR relrowsecurity THEN 'read' ELSE 'write' END, oid::text, ${nameKeySql("relname")}]`,
+};
+
+export type CodeVersion = {
+  /** Changes with any permanent object that a scan reads. */
+  readonly checksum: string;
+  /** All transactions before this one had ended. */
+  readonly xmin: number;
+};
+
+const checksums = [
+  ...catalogs.map(
+    ({ name, filter }) =>
+      `(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM ${name} WHERE ${filter})`,
+  ),
+  // The xmin of pg_class would also change with each TRUNCATE.
+  `(SELECT sum(hashtext(concat(oid, relname))) FROM pg_class WHERE ${relations.filter})`,
+];
+const versionSql = `SELECT concat(${checksums.join(", ")}) AS code_version,
+  txid_snapshot_xmin(txid_current_snapshot()) % 4294967296`;
+
+export async function readVersion(query: CatalogQuery): Promise<CodeVersion> {
+  const [[checksum = "", xmin] = []] = await query(versionSql);
+  return { checksum, xmin: Number(xmin) };
+}
+
+export type CodeChanges = {
+  /** The nodes with new code; undefined if there are too many. */
+  readonly nodes: readonly CodeNode[] | undefined;
+  /** The settings that the changed code may set for the session. */
+  readonly settings: readonly (string | undefined)[];
+};
+
+const CHANGES_MAX = 2000;
+/** Spares the transfer of source that cannot name a custom setting. */
+const mayNameSetting = literal(String.raw`set_config|\mset\s+(session\s+)?[\w"]+\.`);
+
+function changesSql(since: CodeVersion | undefined): string {
+  const isNew = since === undefined ? "true" : `age(xmin) <= age('${since.xmin}'::xid)`;
+  // CASE spares old rows the filter's subqueries.
+  const changed = ({ name, filter }: Catalog) =>
+    `FROM ${name} WHERE CASE WHEN ${isNew} THEN ${filter} END`;
+  const owners = [...catalogs, relations].map(
+    (catalog) => `SELECT ${catalog.owner} ${changed(catalog)}`,
+  );
+  const limit = since === undefined ? 0 : CHANGES_MAX;
+  const trees = catalogs.flatMap((catalog) =>
+    catalog.trees === undefined ? [] : [`SELECT concat(${catalog.trees}) ${changed(catalog)}`],
+  );
+  return `SELECT json_build_object(
+    'changedOwners', ARRAY(SELECT to_json(owner) FROM (${owners.join(" UNION ALL ")} LIMIT ${limit}) AS owners (owner)),
+    'sources', ARRAY(SELECT DISTINCT ${inHex("prosrc")} FROM pg_proc
+      WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${mayNameSetting} END),
+    'trees', ARRAY(SELECT ${asAscii("tree")} FROM (${trees.join(" UNION ALL ")} OFFSET 0) AS trees (tree)
+      WHERE ${callsSetConfig("tree")}))`;
+}
+
+type ChangesJson = {
+  readonly changedOwners: readonly Owner[];
+  readonly sources: readonly string[];
+  readonly trees: readonly string[];
+};
+
+/**
+ * Finds new and altered objects. Dropped ones do not matter, since they only remove code.
+ * `relationNames` are those of the last scan, by OID.
+ */
+export async function readChanges(
+  query: CatalogQuery,
+  since: CodeVersion | undefined,
+  relationNames: Readonly<Record<string, string>>,
+): Promise<CodeChanges> {
+  const [[json = ""] = []] = await query(changesSql(since));
+  const { changedOwners, sources, trees } = JSON.parse(json) as ChangesJson;
+  const analyses = [
+    ...sources.map((hex) => analyzeCode(Buffer.from(hex, "hex").toString())),
+    ...trees.map(analyzeTree),
+  ];
+  const nodes = changedOwners.flatMap((owner): CodeNode[] => {
+    if (owner.length === 1) return [owner[0]];
+    const [kind, oid, name] = owner;
+    if (kind === "call") return [`call:${name}`, `function:${oid}`];
+    return [`${kind}:${name}`, `${kind}:${relationNames[oid] ?? name}`];
+  });
+  return {
+    nodes: since === undefined || changedOwners.length === CHANGES_MAX ? undefined : nodes,
+    settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
+  };
+}

@@ -1,0 +1,115 @@
+/**
+ * Finds the settings that cached plans can embed. A plan contains the results of IMMUTABLE functions
+ * and the values of date and time literals, and either can depend on a setting.
+ */
+import type { IsolationCause, IsolationReason } from "../../../core/admin/isolation.ts";
+import { type SettingClasses, settingClass, settingClassOf } from "../plans/setting_classes.ts";
+import { type Causes, type CodeGraph, type CodeUnit, nodeOf } from "./code_graph.ts";
+import type { SettingName } from "./code_properties.ts";
+import type { StoredFunction } from "./stored_functions.ts";
+
+export type PlanRisk = {
+  /** Clients share plans only if their settings of these classes are equal. */
+  readonly settings: SettingClasses;
+  /** Clients never share plans, since pgpool cannot see all changes of such a setting. */
+  readonly isPerClient: boolean;
+  readonly cause: IsolationCause | undefined;
+};
+
+const noRisk: PlanRisk = { settings: settingClass.none, isPerClient: false, cause: undefined };
+const allEdges = { extensionCalls: true, computedTables: true };
+
+export function planRiskOf(graph: CodeGraph): PlanRisk {
+  const own = graph.functions.filter(({ isInExtension }) => !isInExtension);
+  const foldable = own.filter(({ isFoldable }) => isFoldable);
+  const embedding = (matches: (name: SettingName) => boolean) => {
+    const readers = reaching(graph, ({ properties }) => properties.readSettings.some(matches));
+    return causeIn(foldable, readers, "immutable_reads_setting");
+  };
+
+  const ofTenant = embedding((name) => isIn(name, settingClass.tenant));
+  if (ofTenant !== undefined) return perClient(ofTenant);
+  const ofChanged = dateSettingChange(graph, own);
+  if (ofChanged !== undefined) return perClient(ofChanged);
+
+  const changed = new Set(
+    [
+      ...graph.units.flatMap(({ properties }) => properties.changedSettings),
+      ...own.flatMap(({ setClauses }) => setClauses),
+    ].filter((name) => name !== undefined && settingClassOf(name) !== settingClass.none),
+  );
+  const ofBuiltin = embedding((name) => changed.has(name));
+  if (ofBuiltin !== undefined) return perClient(ofBuiltin);
+  const ofOther = embedding((name) => isIn(name, settingClass.other));
+  if (ofOther !== undefined)
+    return { ...noRisk, settings: settingClass.format | settingClass.other, cause: ofOther };
+
+  // Built-in functions such as to_char() read the format settings without naming them.
+  const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
+  const formatting = literal ?? foldable[0];
+  if (formatting === undefined) return noRisk;
+  const reason = literal ? "date_literal" : "immutable_reads_setting";
+  return {
+    ...noRisk,
+    settings: settingClass.format,
+    cause: { reason, function: formatting.label },
+  };
+}
+
+/** Finds code that may change a date setting for a plan, which no inspection would notice. */
+function dateSettingChange(
+  graph: CodeGraph,
+  own: readonly StoredFunction[],
+): IsolationCause | undefined {
+  const inExtensions = new Set(graph.functions.filter((each) => each.isInExtension).map(nodeOf));
+  const changing = (matches: (name: SettingName) => boolean) =>
+    graph.units.find(
+      ({ node, properties }) => !inExtensions.has(node) && properties.changedSettings.some(matches),
+    );
+  const isFormat = (name: SettingName) => name !== undefined && isIn(name, settingClass.format);
+
+  // The literal may also be in a client's prepared statement.
+  const byName = changing(isFormat);
+  if (byName !== undefined) return { reason: "parser_setting", ...byName.location };
+  const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
+  if (literal !== undefined && changing((name) => name === undefined))
+    return { reason: "date_literal", function: literal.label };
+
+  // A SET clause affects only the functions that its function calls.
+  const withClause = own.filter(({ setClauses }) => setClauses.some(isFormat));
+  const exposed = new Set(
+    own
+      .filter((each) => (each.hasDateLiteral || each.isFoldable) && !withClause.includes(each))
+      .map(nodeOf),
+  );
+  if (withClause.length === 0) return undefined;
+  return causeIn(
+    withClause,
+    reaching(graph, ({ node }) => exposed.has(node)),
+    "parser_setting",
+  );
+}
+
+const isIn = (name: SettingName, classes: SettingClasses): boolean =>
+  (settingClassOf(name) & classes) !== 0;
+
+const perClient = (cause: IsolationCause): PlanRisk => ({
+  settings: settingClass.all,
+  isPerClient: true,
+  cause,
+});
+
+const reaching = (graph: CodeGraph, matches: (unit: CodeUnit) => boolean): Causes =>
+  graph.dependentsOf(
+    graph.units.filter(matches).map(({ node }) => [node, { reason: "immutable_reads_setting" }]),
+    allEdges,
+  );
+
+function causeIn(
+  candidates: readonly StoredFunction[],
+  reached: Causes,
+  reason: IsolationReason,
+): IsolationCause | undefined {
+  const found = candidates.find((each) => reached.has(nodeOf(each)));
+  return found && { reason, function: found.label };
+}

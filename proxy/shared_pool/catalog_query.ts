@@ -1,0 +1,68 @@
+/** Runs the queries of a background scan on the pooled connections of a database. */
+import { setTimeout as sleep } from "node:timers/promises";
+import { BackendRefused } from "../../core/auth/client.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { catalogPreamble, type Row } from "../client_state/code/catalog_filters.ts";
+import { isPermissionDenied } from "../client_state/internal_query.ts";
+import type { UserPools } from "./user_pools.ts";
+
+const STATEMENT_TIMEOUT_MS = 60_000;
+const POLL_INTERVAL_MS = 5;
+const POLLS_MAX = 200;
+/** A longer wait would keep a drained pool from closing. The next statement restarts the scan. */
+const ACQUIRE_TIMEOUT_MS = 5000;
+
+/** `users` returns the database's pools. If one user may not read the catalogs, the next is tried. */
+export async function queryCatalog(
+  users: () => readonly UserPools[],
+  node: NodeId,
+  sql: string,
+): Promise<readonly Row[]> {
+  const denied = new Map<UserPools, BackendRefused>();
+  for (;;) {
+    const pools = await choosePools(() => users().filter((each) => !denied.has(each)), node);
+    if (pools === undefined)
+      throw denied.values().next().value ?? new BackendUnavailable("no connection for the scan");
+    const result = await runOn(pools, node, sql);
+    if (!(result instanceof BackendRefused)) return result;
+    if (!isPermissionDenied(result)) throw result;
+    denied.set(pools, result);
+  }
+}
+
+/**
+ * Avoids opening a connection for the scan: it would enlarge the pool, and could block a DROP DATABASE
+ * for which the pool was drained.
+ */
+async function choosePools(
+  users: () => readonly UserPools[],
+  node: NodeId,
+): Promise<UserPools | undefined> {
+  for (let polls = 0; ; polls++) {
+    const open = users().filter(({ pools, engine, name }) => {
+      const isStopping = engine.isClosing || engine.gate.isPaused(name);
+      return pools[node]?.hasConnections === true && !isStopping;
+    });
+    const ready =
+      open.find((each) => each.pool(node).idleCount > 0) ??
+      // In session mode a release may take hours.
+      open.find((each) => each.pool(node).isExhausted && each.settings.mode !== "session");
+    if (ready !== undefined || open.length === 0) return ready;
+    if (polls === POLLS_MAX) return open.find((each) => !each.pool(node).isExhausted);
+    await sleep(POLL_INTERVAL_MS, undefined, { ref: false });
+  }
+}
+
+/** Returns a server error instead of throwing it, since that would close the connection. */
+const runOn = (pools: UserPools, node: NodeId, sql: string) =>
+  pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), async (backend) => {
+    try {
+      const query = catalogPreamble(STATEMENT_TIMEOUT_MS) + sql;
+      return (await queryRows(backend, query, 2 * STATEMENT_TIMEOUT_MS)).slice(1);
+    } catch (error) {
+      if (error instanceof BackendRefused) return error;
+      throw error;
+    }
+  });
