@@ -32,7 +32,7 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
   },
   opaque_code: {
     description: "is written in a language that pgpool does not analyze",
-    fix: "If it has no side effects, declare it STABLE. Otherwise, rewrite it in SQL or PL/pgSQL.",
+    fix: "Rewrite it in SQL or PL/pgSQL. A C function without side effects can be declared STABLE instead.",
   },
   utility_statement: {
     description: "is DDL, a DO block or SQL that pgpool cannot parse",
