@@ -35,6 +35,8 @@ export class ImplicitCode {
   /** By node id, as a standby may have older code. */
   readonly #byNode: (ServerCode | undefined)[] = [];
   readonly #servers: ServerCode[] = [];
+  /** The custom settings that stored code may set, on any server. */
+  settings: readonly string[] = [];
   readonly tenantGuard: TenantGuard;
   #loggedRisk: string | undefined;
 
@@ -53,12 +55,20 @@ export class ImplicitCode {
       clock: deps.clock,
       query: (sql) => deps.query(node, sql),
       onExternalDdl: () => deps.onExternalDdl(node),
+      onSettingsChanged: () => {
+        this.settings = [...new Set(this.#servers.flatMap(({ settings }) => settings))];
+      },
       onScanned: (scan) => this.#onScanned(node, scan),
       onRefused: (error) => this.#warnUnreadable(error),
     });
     this.#byNode[node] = server;
     this.#servers.push(server);
     return server;
+  }
+
+  /** Makes the next statement on each server check for DDL that bypassed pgpool. */
+  expire(): void {
+    for (const server of this.#servers) server.expire();
   }
 
   /** Called on possible DDL. */
@@ -93,16 +103,14 @@ export class ImplicitCode {
       own.requestCheck();
       return unchecked;
     }
-    let effect: CodeEffect | undefined;
-    // A standby may have replayed DDL after its own scan, so the other servers count too.
+    let effect = changes === "all" ? unscanned : undefined;
+    // A standby may have replayed DDL after its own check, so the other servers count too.
     for (const server of this.#servers) {
-      if (server.scan === undefined) continue;
-      const found = effectOfStatement(server.scan.effects, analysis);
+      const found = effectOn(server, analysis);
       if (found !== undefined && (server === own || server.isInUse))
-        effect = worseOf(effect, found);
+        effect = worseOf(found, effect);
     }
-    if (changes === "none") return effect;
-    return worseOf(effect, changes === "all" ? unscanned : effectOfStatement(changes, analysis));
+    return effect;
   }
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
@@ -171,6 +179,16 @@ export class ImplicitCode {
 }
 
 const isInUse = (server: ServerCode): boolean => server.isInUse;
+
+function effectOn(
+  { scan, changes }: ServerCode,
+  analysis: StatementAnalysis,
+): CodeEffect | undefined {
+  const effect = scan && effectOfStatement(scan.effects, analysis);
+  return typeof changes === "string"
+    ? effect
+    : worseOf(effect, effectOfStatement(changes, analysis));
+}
 
 function callsUnknown({ scan, changes }: ServerCode, analysis: StatementAnalysis): boolean {
   // The names found in a DO block may be keywords or types.

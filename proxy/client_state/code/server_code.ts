@@ -33,6 +33,7 @@ export interface ServerCodeDeps {
   readonly query: CatalogQuery;
   /** The version has changed without an invalidation. */
   onExternalDdl(): void;
+  onSettingsChanged(): void;
   onScanned(scan: CodeScan): void;
   onRefused(error: BackendRefused): void;
 }
@@ -83,6 +84,10 @@ export class ServerCode {
   /** Called on possible DDL. */
   invalidate(): void {
     this.#generation++;
+    this.#changes = "unknown";
+  }
+
+  expire(): void {
     this.#changes = "unknown";
   }
 
@@ -174,10 +179,11 @@ export class ServerCode {
     this.#expiresAt = this.#deps.clock() + TTL_MS;
   }
 
-  /** Keeps the array if its names are unchanged, so that callers can cache by identity. */
   #setSettings(names: readonly SettingName[]): void {
     const settings = [...new Set(names)].filter(isCustomName).slice(0, SETTINGS_MAX).sort();
-    if (settings.join() !== this.settings.join()) this.settings = settings;
+    if (settings.join() === this.settings.join()) return;
+    this.settings = settings;
+    this.#deps.onSettingsChanged();
   }
 }
 

@@ -31,7 +31,7 @@ export async function inspectClient(
     const { row } = await internalQuery(backend, catalogPreamble(QUERY_TIMEOUT_MS / 2) + sql);
     return row === undefined ? [] : [row];
   });
-  const names = new Set([...customNamesOf(settings.values), ...code.settings]);
+  const names = new Set([...customNamesOf(settings.values), ...implicitCode.settings]);
   const suspected = [...names].filter((name) => !own.has(name));
   return inspect(connection, { own: [...own], suspected }, user, assignments);
 }

@@ -59,10 +59,10 @@ async function queryNamed(
 
 async function probe(query: StateQuery): Promise<FoundState> {
   const { pool, connection, own, locks, cause } = query;
-  const { settings, backend } = connection;
+  const { settings } = connection;
   pool.isolation.record("probe", cause);
   connection.suspectUnlisted();
-  const inCode = pool.implicitCode.functionsOn(backend.node).settings;
+  const inCode = pool.implicitCode.settings;
   const customNames = new Set([...own, ...customNamesOf(settings.values), ...inCode]);
   const result = await connection.probe.run(connection, [...customNames]);
   if (result === undefined || !connection.probe.confirms(result, settings))

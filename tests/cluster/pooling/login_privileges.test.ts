@@ -84,7 +84,7 @@ test(
     await primary.sql(`CREATE ROLE ${role} ROLE ${user}`);
     const login = { database: user, parameters: { role } };
     const client = await connect(login);
-    const before = await client.rows("SELECT pg_backend_pid()");
+    const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
     for (const [change, sqlstate] of [
       [`ALTER DATABASE ${user} CONNECTION LIMIT 0`, "53300"],
       [
@@ -95,7 +95,11 @@ test(
     ] as const) {
       await primary.sql(change);
       await expect(connect(login)).rejects.toThrow(sqlstate);
-      expect(await client.rows("SELECT pg_backend_pid()")).toEqual(before);
+      // A function call could be probed, after which the revoked role would be set again.
+      expect(await client.rows("SELECT user")).toEqual([{ user: role }]);
+      expect(await primary.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe(
+        "1",
+      );
     }
   }),
 );
