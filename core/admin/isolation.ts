@@ -33,6 +33,8 @@ export type IsolationReason =
   | "code_not_scanned"
   /** Is declared IMMUTABLE but reaches a setting. */
   | "immutable_reads_setting"
+  /** Is IMMUTABLE, and the clients differ in a setting that built-in functions read. */
+  | "format_setting"
   /** Has a date or time literal, whose value depends on settings. */
   | "date_literal"
   /** The client uses currval() or lastval(). */

@@ -48,6 +48,10 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
     description: "is declared IMMUTABLE but depends on a setting",
     fix: "Declare it STABLE with ALTER FUNCTION.",
   },
+  format_setting: {
+    description: "is IMMUTABLE, and its result may depend on TimeZone or another format setting",
+    fix: "Give all clients of a pool the same TimeZone, DateStyle and extra_float_digits.",
+  },
   date_literal: {
     description: "has a date or time literal, whose value depends on settings",
     fix: "Pass the value as a parameter, or give all clients the same TimeZone and DateStyle.",

@@ -48,7 +48,7 @@ export function planRiskOf(graph: CodeGraph): PlanRisk {
   const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
   const formatting = literal ?? foldable[0];
   if (formatting === undefined) return noRisk;
-  const reason = literal ? "date_literal" : "immutable_reads_setting";
+  const reason = literal ? "date_literal" : "format_setting";
   return {
     ...noRisk,
     settings: settingClass.format,
