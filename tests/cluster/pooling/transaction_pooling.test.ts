@@ -268,7 +268,11 @@ test.each([
     (query) => /LOCK|COPY|SELECT 1|pg_sleep/.test(query ?? ""),
     { what: "the client's statement to reach the server" },
   );
-  expect(await poolOf(pgpool)).toEqual({ inUse: 1, waiting: 0 });
+  await eventually(
+    () => poolOf(pgpool),
+    ({ inUse, waiting }) => inUse === 1 && waiting === 0,
+    { what: "the scan of stored code to release its connection" },
+  );
   client.destroy();
   await nobodyHolds(pgpool);
   expect(
