@@ -199,11 +199,11 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     "SET LOCAL lock_timeout = 5000",
     "SET lock_timeout = 5000",
     "SET TRANSACTION READ ONLY",
-  ])("a statement that runs only after %s is parsed once", async (setting) => {
+  ])("a statement that runs only after %s keeps its lasting copy", async (setting) => {
     const client = await logIn(alone.tcp);
     const log = new StatementLog(primary);
     const read = `SELECT 1 /* ${setting} */`;
-    for (const first of [[parse("s", read)], [], []]) {
+    for (const first of [[parse("s", read)], [], [], []]) {
       for (const sql of ["BEGIN", setting]) await client.rows(sql);
       client.send(...first, bind("s"), execute(), sync);
       await client.until("Z");
@@ -213,7 +213,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     const steps = log
       .take()
       .flatMap(({ kind, sql }) => (sql === read && kind !== "bind" ? [kind] : []));
-    expect(steps).toEqual(["parse", "execute", "execute", "execute"]);
+    expect(steps).toEqual(["parse", "execute", "parse", "execute", "execute", "execute"]);
   });
 
   test.each([
@@ -260,7 +260,8 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       client.send(...first, bind("s"), execute(), sync);
       return (await client.until("Z")).find(({ type }) => type === "D")?.body.toString();
     };
-    const before = await preparedAt(parse("s", "SELECT timestamptz 'now'"));
+    await preparedAt(parse("s", "SELECT timestamptz 'now'"));
+    const before = await preparedAt(); // from the lasting copy
     for (const sql of ["BEGIN", "SET LOCAL application_name = job"]) await client.rows(sql);
     expect(await preparedAt()).toBe(before ?? "no row");
     await client.rows("COMMIT");
