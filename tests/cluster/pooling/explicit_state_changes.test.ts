@@ -290,7 +290,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       await client.until("Z");
       await client.rows("DISCARD TEMP");
     }
-    const [{ count } = {}] = await client.rows("SELECT count(*) FROM pg_prepared_statements");
+    const [{ count } = {}] = await client.rows(
+      "SELECT count(*) FROM pg_prepared_statements WHERE name <> 'pgpool_probe'",
+    );
     await client.terminate();
     expect(Number(count)).toBeLessThanOrEqual(200);
   });
