@@ -30,6 +30,9 @@ const { cause } = unscanned;
 const unchecked: CodeEffect = { kind: "implicit_code", cause };
 const unknownRisk: PlanRisk = { settings: settingClass.all, isPerClient: false, cause };
 
+/** Unscanned code may change a date setting locally, which a probe does not notice. */
+const pendingRisk: PlanRisk = { ...unknownRisk, isPerClient: true };
+
 export class ImplicitCode {
   readonly #deps: ImplicitCodeDeps;
   /** By node id, as a standby may have older code. */
@@ -98,6 +101,8 @@ export class ImplicitCode {
     this.tenantGuard.onStatement(analysis);
     const { changes } = own;
     if (changes === "unknown") return unchecked;
+    // Plans stay shared while the code is unreadable, so only this keeps a function's TimeZone out of them.
+    if (hasCalls && changes === "all" && own.wasRefused) return unchecked;
     // The function may have been created directly on the server.
     if (hasCalls && callsUnknown(own, analysis)) {
       own.requestCheck();
@@ -139,10 +144,13 @@ export class ImplicitCode {
   }
 
   planRiskOn(node: NodeId): PlanRisk {
-    const { scan, changes } = this.functionsOn(node);
+    const server = this.functionsOn(node);
+    const { scan, changes } = server;
     if (scan?.planRisk.isPerClient) return scan.planRisk;
-    const isCurrent = typeof changes === "string" ? changes === "none" : !changes.calls.worst;
-    return this.perClientRisk ?? (isCurrent && scan ? scan.planRisk : unknownRisk);
+    const { perClientRisk } = this;
+    if (perClientRisk !== undefined) return perClientRisk;
+    if (changes === "none") return scan?.planRisk ?? unknownRisk;
+    return server.isInUse && !server.wasRefused ? pendingRisk : unknownRisk;
   }
 
   // ---------------------------------------------------------------- log

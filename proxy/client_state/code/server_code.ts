@@ -43,6 +43,8 @@ export class ServerCode {
   scan: CodeScan | undefined;
   /** The custom settings that stored code may set. Complete unless `changes` is `unknown`. */
   settings: readonly string[] = [];
+  /** Whether the server refused the last refresh, so that no scan is expected soon. */
+  wasRefused = false;
   /** When the last successful refresh started. */
   refreshedAt = Number.NEGATIVE_INFINITY;
   #version: CodeVersion | undefined;
@@ -58,7 +60,6 @@ export class ServerCode {
   #isCheckRequested = false;
   #check: { readonly generation: number; readonly done: Promise<void> } | undefined;
   #isRefreshing = false;
-  #wasRefused = false;
 
   constructor(deps: ServerCodeDeps) {
     this.#deps = deps;
@@ -160,7 +161,7 @@ export class ServerCode {
     }
     this.#version = version;
     this.#versionGeneration = generation;
-    this.#wasRefused = false;
+    this.wasRefused = false;
     if (generation !== this.#generation) return;
     this.refreshedAt = startedAt;
     this.#setChanges("none");
@@ -169,8 +170,8 @@ export class ServerCode {
   #onFailure(error: unknown): void {
     const isRefused = error instanceof BackendRefused;
     this.#retryAt = this.#deps.clock() + (isRefused ? RETRY_AFTER_REFUSAL_MS : RETRY_INTERVAL_MS);
-    if (!isRefused || this.#wasRefused) return;
-    this.#wasRefused = true;
+    if (!isRefused || this.wasRefused) return;
+    this.wasRefused = true;
     this.#deps.onRefused(error);
   }
 
