@@ -37,6 +37,10 @@ export type IsolationReason =
   | "format_setting"
   /** Has a date or time literal, whose value depends on settings. */
   | "date_literal"
+  /** Can be inlined, and not every role may execute it. */
+  | "restricted_function"
+  /** The clients differ in a session-level custom setting or role. */
+  | "session_tenant"
   /** The client uses currval() or lastval(). */
   | "sequence_state"
   /** The connection had no copy of the statement. */

@@ -56,6 +56,14 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
     description: "has a date or time literal, whose value depends on settings",
     fix: "Pass the value as a parameter, or give all clients the same TimeZone and DateStyle.",
   },
+  restricted_function: {
+    description: "can be inlined into plans, but not every role may execute it",
+    fix: "Grant EXECUTE to PUBLIC, or write it in PL/pgSQL and declare it STABLE or VOLATILE.",
+  },
+  session_tenant: {
+    description: "runs with another session-level custom setting or role than other clients",
+    fix: "Set the tenant in each transaction, with SET LOCAL or set_config(..., true).",
+  },
   sequence_state: {
     description: "uses currval() or lastval()",
     fix: "Use INSERT ... RETURNING.",

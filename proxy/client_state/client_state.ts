@@ -11,6 +11,8 @@ import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analys
 import { changedParameters } from "../backend/backend.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
+import { unscanned } from "./code/code_effects.ts";
+import { mayUseTables } from "./code/statement_reach.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
 import { describePin } from "./inspection/pin_reason.ts";
@@ -24,7 +26,7 @@ import { LocalSettings } from "./settings/local_settings.ts";
 import type { NamedChanges } from "./settings/named_changes.ts";
 import type { ReportedParameters } from "./settings/reported_parameters.ts";
 import { restorationAfter, type StartupState } from "./settings/restored_settings.ts";
-import { ISOLATION, type SessionSettings } from "./settings/session_settings.ts";
+import { createsInTemp, ISOLATION, type SessionSettings } from "./settings/session_settings.ts";
 import { isCacheableSet, type SetCache } from "./settings/set_cache.ts";
 
 export interface ClientHost {
@@ -150,7 +152,15 @@ export class ClientState implements PooledState {
     const runsNow =
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
     if (runsNow) this.localSettings.record(node, analysis);
-    const effect = sessionEffectOf(this.pool, node, label, analysis, this.isPinned(node));
+    const hasCalls = analysis.userFunctions.length > 0;
+    const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.settings));
+    const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
+    if (runsNow && (hasCalls || mayUseTables(analysis))) {
+      const { implicitCode } = this.pool;
+      connection?.codeUse.onUse(implicitCode);
+      if (hasCalls && implicitCode.changesCode(node, analysis))
+        connection?.codeUse.onChange(implicitCode);
+    }
     if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.ensureTracker();
     this.tracker?.record(node, label, sql, analysis, effect);
     const hasUntracked = this.localSettings.hasChanges || this.tracker?.isDirty === true;
@@ -181,7 +191,7 @@ export class ClientState implements PooledState {
   /** Called for an idle connection on the fast path. If false, `takeChange` must follow. */
   isUnchanged(node: NodeId, connection: ConnectionState): boolean {
     if (connection.hasParameterDrift) return false;
-    this.deferredInspection?.onIdle(node, connection);
+    this.#onIdle(node, connection);
     if (this.tracker?.isDirty === true) return false;
     this.localSettings.onTransactionEnd(node);
     return !this.localSettings.hasChanges;
@@ -194,13 +204,19 @@ export class ClientState implements PooledState {
     isPrimary: boolean,
     mayInfer: boolean,
   ): StateChange {
-    this.deferredInspection?.onIdle(node, connection);
+    this.#onIdle(node, connection);
     this.localSettings.onTransactionEnd(node);
     const { tracker } = this;
     const mayHaveChanged =
       tracker?.onIdle(node) === true || (connection.hasParameterDrift && !this.isPinned(node));
     if (!mayHaveChanged) return "none";
     return mayInfer && tracker?.tryInfer(node, connection, isPrimary) ? "inferred" : "unknown";
+  }
+
+  #onIdle(node: NodeId, connection: ConnectionState): void {
+    if (connection.codeUse.onTransactionEnd(this.pool.implicitCode))
+      this.ensureTracker().requireInspection(node, unscanned.cause);
+    this.deferredInspection?.onIdle(node, connection);
   }
 
   /** Counts a reset that the client's last inspected statement has made necessary. */

@@ -4,6 +4,7 @@ import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { StatementCache } from "../session/statements/shared_statements.ts";
+import { CodeUse } from "./code/code_use.ts";
 import type { Probe } from "./inspection/probe.ts";
 import type { SessionObjects } from "./inspection/session_objects.ts";
 import type { SessionState } from "./inspection/session_state.ts";
@@ -67,6 +68,7 @@ export class ConnectionState {
   /** The prepared statements that all clients share. */
   readonly statements = new StatementCache();
   readonly planOrigin = new PlanOrigin();
+  readonly codeUse = new CodeUse();
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
   /** The SQL of the probe's prepared statement, if the connection has one. */

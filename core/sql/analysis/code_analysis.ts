@@ -37,7 +37,8 @@ const NESTING_MAX = 4;
 const beforeStatement = wordSet("; begin then else loop");
 /** These follow a variable, or a column in a CASE expression. */
 const afterVariable = wordSet(": = end else when");
-const roleKeywords = wordSet("current_user current_role session_user");
+const roleKeywords = wordSet("current_user current_role session_user user");
+const privilegeFunction = /^(?:pg_has_role|has_\w+_privilege|row_security_active)$/;
 const month = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)";
 const dateLiteral = new RegExp(
   String.raw`^\s*(?:\d+[-/.]\d+[-/.]\d|\d+:\d\d|\d{8}|(?:\d+[- ])?${month}[a-z]*[- ]\d|(?:now|today|tomorrow|yesterday)\b)`,
@@ -131,7 +132,8 @@ function scanTokens(code: CodeTokens, context: Context): boolean {
     if (word === "select") position.command = word;
     if (previous !== "." || code.name(at - 2) === undefined) scanName(code, at, position, found);
     if (code.word(at + 1) === "(") scanSettingCall(code, at, found);
-    if (roleKeywords.has(word)) found.readSettings.add("role");
+    if (roleKeywords.has(word) ? previous !== "." : privilegeFunction.test(word))
+      found.readSettings.add("role");
     found.writesComputedTable ||= word === "cascade" && position.command === "truncate";
     if (word === "do") scanDoBlock(code, at, context);
     // As in plpy.execute() of other languages.

@@ -10,14 +10,14 @@ import type { OwnEffect } from "./code_properties.ts";
 
 /** The query that must follow a statement: a probe, or a full inspection. */
 export type CodeEffect = {
-  readonly kind: "probe" | "implicit_code";
+  readonly kind: "probe" | "inspection";
   readonly cause: IsolationCause;
 };
 
 type MaybeEffect = CodeEffect | undefined;
 
 export const worseOf = (a: MaybeEffect, b: MaybeEffect): MaybeEffect =>
-  a === undefined || (a.kind === "probe" && b?.kind === "implicit_code") ? b : a;
+  a === undefined || (a.kind === "probe" && b?.kind === "inspection") ? b : a;
 
 /** Effects by name. Lookups allocate nothing. */
 export class EffectTable {
@@ -58,7 +58,7 @@ export function effectsOf(graph: CodeGraph): CodeEffects {
     effects.set(node, { kind: "probe", cause });
   // A computed table name rarely is that of the one stateful table, so it costs only a probe.
   for (const [node, cause] of reaching(graph, (own) => own.needsFullInspection, false))
-    effects.set(node, { kind: "implicit_code", cause });
+    effects.set(node, { kind: "inspection", cause });
   return new CodeEffects(effects);
 }
 

@@ -6,11 +6,16 @@ import { CodeGraph, type CodeUnit, nodeOf } from "./code_graph.ts";
 import { type CodeGraphJson, codeGraphSql } from "./code_graph_sql.ts";
 import type { SettingName } from "./code_properties.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
-import { readFunctions, type StoredFunctions } from "./stored_functions.ts";
+import { readFunctions, type StoredFunction, type StoredFunctions } from "./stored_functions.ts";
 import { analyzeTree } from "./stored_trees.ts";
 
-/** `defines_objects`: runs SQL that may create or alter a permanent object. */
-export type FunctionKind = "computes" | "runs_sql" | "defines_objects";
+export type FunctionKind =
+  | "computes"
+  | "runs_sql"
+  /** May create or alter a permanent object. */
+  | "defines_objects"
+  /** May create a trigger, and some trigger function can change session state. */
+  | "adds_effects";
 
 export type CodeScan = {
   readonly effects: CodeEffects;
@@ -47,23 +52,34 @@ export async function scanCode(query: CatalogQuery, previous?: CodeScan): Promis
     settings: [...trees.map((tree) => tree.properties), ...functions].flatMap(
       ({ sessionSettings }) => sessionSettings,
     ),
-    kindOf: kindsOf(graph, builtinsOf(json.builtinNames)),
+    kindOf: kindsOf(graph, effects, builtinsOf(json.builtinNames)),
     graph,
     functions: stored,
     relationNames: json.relationNames ?? {},
   };
 }
 
-function kindsOf(graph: CodeGraph, builtins: ReadonlySet<string>): CodeScan["kindOf"] {
-  const defining = graph.dependentsOf(
-    graph.functions
-      .filter(({ definesObject }) => definesObject)
-      .map((each) => [nodeOf(each), { reason: "utility_statement" }]),
-    { extensionCalls: false, computedTables: false },
+function kindsOf(
+  graph: CodeGraph,
+  { calls }: CodeEffects,
+  builtins: ReadonlySet<string>,
+): CodeScan["kindOf"] {
+  const callersOf = (matches: (each: StoredFunction) => boolean) =>
+    graph.dependentsOf(
+      graph.functions
+        .filter(matches)
+        .map((each) => [nodeOf(each), { reason: "utility_statement" }]),
+      { extensionCalls: false, computedTables: false },
+    );
+  const hasStatefulTrigger = graph.functions.some(
+    ({ isTrigger, name }) => isTrigger && calls.of(name),
   );
+  const addingEffects = callersOf(({ createsTrigger }) => createsTrigger && hasStatefulTrigger);
+  const defining = callersOf(({ definesObject }) => definesObject);
   const kinds = new Map<string, FunctionKind>();
   for (const { name, runsSql } of graph.functions) {
-    if (defining.has(`call:${name}`)) kinds.set(name, "defines_objects");
+    if (addingEffects.has(`call:${name}`)) kinds.set(name, "adds_effects");
+    else if (defining.has(`call:${name}`)) kinds.set(name, "defines_objects");
     else kinds.set(name, runsSql ? "runs_sql" : (kinds.get(name) ?? "computes"));
   }
   return (name) => kinds.get(name) ?? (builtins.has(name) ? "computes" : kinds.get(nameKey(name)));

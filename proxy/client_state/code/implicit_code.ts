@@ -7,7 +7,6 @@ import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { settingClass } from "../plans/setting_classes.ts";
-import { TenantGuard } from "../plans/tenant_guard.ts";
 import type { Row } from "./catalog_filters.ts";
 import { type CodeEffect, unscanned, worseOf } from "./code_effects.ts";
 import type { CodeScan } from "./code_scan.ts";
@@ -27,8 +26,13 @@ export interface ImplicitCodeDeps {
 
 const { cause } = unscanned;
 /** The full inspection also finds the names of new custom settings, which a probe needs. */
-const unchecked: CodeEffect = { kind: "implicit_code", cause };
-const unknownRisk: PlanRisk = { settings: settingClass.all, isPerClient: false, cause };
+const mustCheck: CodeEffect = { kind: "inspection", cause };
+const unknownRisk: PlanRisk = {
+  settings: settingClass.all,
+  isPerClient: false,
+  cause,
+  roleCause: cause,
+};
 
 /** Unscanned code may change a date setting locally, which a probe does not notice. */
 const pendingRisk: PlanRisk = { ...unknownRisk, isPerClient: true };
@@ -40,15 +44,15 @@ export class ImplicitCode {
   readonly #servers: ServerCode[] = [];
   /** The custom settings that stored code may set, on any server. */
   settings: readonly string[] = [];
-  readonly tenantGuard: TenantGuard;
+  /** Incremented on possible DDL. */
+  generation = 0;
   #loggedRisk: string | undefined;
 
   constructor(deps: ImplicitCodeDeps) {
     this.#deps = deps;
-    this.tenantGuard = new TenantGuard(deps.clock);
   }
 
-  functionsOn(node: NodeId): ServerCode {
+  codeOn(node: NodeId): ServerCode {
     return this.#byNode[node] ?? this.#addServer(node);
   }
 
@@ -76,6 +80,7 @@ export class ImplicitCode {
 
   /** Called on possible DDL. */
   invalidate(): void {
+    this.generation++;
     for (const server of this.#servers) server.invalidate();
   }
 
@@ -96,17 +101,16 @@ export class ImplicitCode {
   effectOf(node: NodeId, analysis: StatementAnalysis): CodeEffect | undefined {
     const hasCalls = analysis.userFunctions.length > 0;
     if (!hasCalls && !mayUseTables(analysis)) return undefined;
-    const own = this.functionsOn(node);
+    const own = this.codeOn(node);
     own.onUse();
-    this.tenantGuard.onStatement(analysis);
     const { changes } = own;
-    if (changes === "unknown") return unchecked;
+    if (changes === "unknown") return mustCheck;
     // Plans stay shared while the code is unreadable, so only this keeps a function's TimeZone out of them.
-    if (hasCalls && changes === "all" && own.wasRefused) return unchecked;
+    if (hasCalls && changes === "all" && own.wasRefused) return mustCheck;
     // The function may have been created directly on the server.
     if (hasCalls && callsUnknown(own, analysis)) {
       own.requestCheck();
-      return unchecked;
+      return mustCheck;
     }
     let effect = changes === "all" ? unscanned : undefined;
     // A standby may have replayed DDL after its own check, so the other servers count too.
@@ -120,15 +124,26 @@ export class ImplicitCode {
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
   callsSql(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
-    const { scan } = this.functionsOn(node);
+    const { scan } = this.codeOn(node);
     return userFunctions.some(({ name }) => scan?.kindOf(name) !== "computes");
   }
 
-  /** Whether the statement calls a function that may create or alter a permanent object. */
-  callsDdl(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
-    const { scan, changes } = this.functionsOn(node);
-    if (changes !== "none") return userFunctions.length > 0;
-    return userFunctions.some(({ name }) => scan?.kindOf(name) === "defines_objects");
+  /**
+   * Whether the statement's functions may change what other statements do to the session. Frequently
+   * called ones create partitions, so only a DO block counts for DDL in general.
+   */
+  changesCode(node: NodeId, analysis: StatementAnalysis): boolean {
+    const { scan, changes } = this.codeOn(node);
+    const isBlock = isDoBlock(analysis);
+    for (const { name } of analysis.userFunctions) {
+      const kind = scan?.kindOf(name);
+      if (
+        kind === "adds_effects" ||
+        (isBlock && (kind === "defines_objects" || changes !== "none"))
+      )
+        return true;
+    }
+    return false;
   }
 
   // ---------------------------------------------------------------- plans
@@ -144,7 +159,7 @@ export class ImplicitCode {
   }
 
   planRiskOn(node: NodeId): PlanRisk {
-    const server = this.functionsOn(node);
+    const server = this.codeOn(node);
     const { scan, changes } = server;
     if (scan?.planRisk.isPerClient) return scan.planRisk;
     const { perClientRisk } = this;

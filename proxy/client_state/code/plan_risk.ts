@@ -14,20 +14,35 @@ export type PlanRisk = {
   /** Clients never share plans, since pgpool cannot see all changes of such a setting. */
   readonly isPerClient: boolean;
   readonly cause: IsolationCause | undefined;
+  /** Defined if plans must not cross roles. The privilege for an inlined call is checked only in planning. */
+  readonly roleCause?: IsolationCause | undefined;
 };
 
 const noRisk: PlanRisk = { settings: settingClass.none, isPerClient: false, cause: undefined };
 const allEdges = { extensionCalls: true, computedTables: true };
 
+/** Built-in functions whose result can depend on TimeZone or DateStyle. */
+const dateFunctions = /^(?:to_char|to_date|to_timestamp|date_trunc|date_part|extract)$/;
+
 export function planRiskOf(graph: CodeGraph): PlanRisk {
   const own = graph.functions.filter(({ isInExtension }) => !isInExtension);
+  const restricted = own.find(({ isRestricted }) => isRestricted);
+  const roleCause =
+    restricted && ({ reason: "restricted_function", function: restricted.label } as const);
+  return { ...settingRiskOf(graph, own), roleCause };
+}
+
+function settingRiskOf(graph: CodeGraph, own: readonly StoredFunction[]): PlanRisk {
   const foldable = own.filter(({ isFoldable }) => isFoldable);
   const embedding = (matches: (name: SettingName) => boolean) => {
-    const readers = reaching(graph, ({ properties }) => properties.readSettings.some(matches));
+    const readers = callersOf(graph, ({ properties }) => properties.readSettings.some(matches));
     return causeIn(foldable, readers, "immutable_reads_setting");
   };
 
-  const ofTenant = embedding((name) => isIn(name, settingClass.tenant));
+  // Changes of settings without a class, such as application_name, are not tracked.
+  const ofTenant = embedding(
+    (name) => isIn(name, settingClass.tenant) || !isIn(name, settingClass.all),
+  );
   if (ofTenant !== undefined) return perClient(ofTenant);
   const ofChanged = dateSettingChange(graph, own);
   if (ofChanged !== undefined) return perClient(ofChanged);
@@ -71,9 +86,20 @@ function dateSettingChange(
   // The literal may also be in a client's prepared statement.
   const byName = changing(isFormat);
   if (byName !== undefined) return { reason: "parser_setting", ...byName.location };
-  const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
-  if (literal !== undefined && changing((name) => name === undefined))
-    return { reason: "date_literal", function: literal.label };
+  if (changing((name) => name === undefined)) {
+    const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
+    if (literal !== undefined) return { reason: "date_literal", function: literal.label };
+    const usingDates = new Set(
+      own.filter(({ calls }) => calls.some((name) => dateFunctions.test(name))).map(nodeOf),
+    );
+    const foldable = own.filter(({ isFoldable }) => isFoldable);
+    const folded = causeIn(
+      foldable,
+      callersOf(graph, ({ node }) => usingDates.has(node)),
+      "immutable_reads_setting",
+    );
+    if (folded !== undefined) return folded;
+  }
 
   // A SET clause affects only the functions that its function calls.
   const withClause = own.filter(({ setClauses }) => setClauses.some(isFormat));
@@ -85,7 +111,7 @@ function dateSettingChange(
   if (withClause.length === 0) return undefined;
   return causeIn(
     withClause,
-    reaching(graph, ({ node }) => exposed.has(node)),
+    callersOf(graph, ({ node }) => exposed.has(node)),
     "parser_setting",
   );
 }
@@ -99,7 +125,7 @@ const perClient = (cause: IsolationCause): PlanRisk => ({
   cause,
 });
 
-const reaching = (graph: CodeGraph, matches: (unit: CodeUnit) => boolean): Causes =>
+const callersOf = (graph: CodeGraph, matches: (unit: CodeUnit) => boolean): Causes =>
   graph.dependentsOf(
     graph.units.filter(matches).map(({ node }) => [node, { reason: "immutable_reads_setting" }]),
     allEdges,

@@ -46,7 +46,7 @@ export class ServerCode {
   /** Whether the server refused the last refresh, so that no scan is expected soon. */
   wasRefused = false;
   /** When the last successful refresh started. */
-  refreshedAt = Number.NEGATIVE_INFINITY;
+  #refreshedAt = Number.NEGATIVE_INFINITY;
   #version: CodeVersion | undefined;
   #changes: Changes = "unknown";
   /** Incremented on possible DDL. */
@@ -79,7 +79,7 @@ export class ServerCode {
     this.#usedAt = now;
     if (now >= this.#expiresAt) this.#changes = "unknown";
     if (this.#changes === "unknown") return;
-    if (this.#changes !== "none" || now - this.refreshedAt >= REFRESH_INTERVAL_MS) this.refresh();
+    if (this.#changes !== "none" || now - this.#refreshedAt >= REFRESH_INTERVAL_MS) this.refresh();
   }
 
   /** Called on possible DDL. */
@@ -163,7 +163,7 @@ export class ServerCode {
     this.#versionGeneration = generation;
     this.wasRefused = false;
     if (generation !== this.#generation) return;
-    this.refreshedAt = startedAt;
+    this.#refreshedAt = startedAt;
     this.#setChanges("none");
   }
 

@@ -22,6 +22,10 @@ export type StoredFunction = CodeProperties & {
   readonly isInExtension: boolean;
   /** Whether it is IMMUTABLE and the planner can replace a call with its result. */
   readonly isFoldable: boolean;
+  /** Whether the planner may inline or fold it although not every role may execute it. */
+  readonly isRestricted: boolean;
+  readonly isTrigger: boolean;
+  readonly createsTrigger: boolean;
   /** Whether it may reach operators, casts, domains and the support functions of aggregates. */
   readonly runsSql: boolean;
   readonly definesObject: boolean;
@@ -53,6 +57,8 @@ type FunctionJson = {
   readonly volatility: "i" | "s" | "v";
   readonly isTrigger: boolean;
   readonly isAggregate: boolean;
+  readonly isPublic: boolean;
+  readonly isSecurityDefiner: boolean;
   readonly isInExtension: boolean;
   readonly config: readonly string[];
   /** Whether its search_path begins with pg_temp. */
@@ -67,6 +73,7 @@ const functionsSql = (oids: readonly string[]): string => `SELECT json_build_obj
     'label', ${asAscii("concat(pronamespace::regnamespace, '.', quote_ident(proname))")},
     'language', ${asAscii("lanname::text")}, 'volatility', provolatile,
     'isTrigger', prorettype = 'trigger'::regtype, 'isAggregate', prosrc = 'aggregate_dummy',
+    'isPublic', has_function_privilege('public', p.oid, 'EXECUTE'), 'isSecurityDefiner', prosecdef,
     'isInExtension', ${isInExtension("pg_proc", "p.oid")},
     'config', ARRAY(SELECT ${asAscii("lower(split_part(clause, '=', 1))")} FROM unnest(proconfig) AS clause),
     'createsInTemp', concat(proconfig) ~ 'search_path=\\W*pg_temp',
@@ -122,6 +129,7 @@ function functionOf(json: FunctionJson, code: CodeAnalysis): StoredFunction {
   const isCompiled = language === "c" || language === "internal";
   // The calls of an extension's IMMUTABLE function are not followed, as in routing.
   const followsCalls = !(isInExtension && volatility === "i");
+  const isInlinable = language === "sql" && !json.isSecurityDefiner && json.config.length === 0;
   const properties = propertiesOf(code);
   const ofDdl = json.createsInTemp && code.runsDdl ? temporaryObject : undefined;
   const effect = isSql
@@ -131,6 +139,9 @@ function functionOf(json: FunctionJson, code: CodeAnalysis): StoredFunction {
     ...properties,
     ...{ oid: oidOf(key), name, label, isInExtension, effect },
     isFoldable: volatility === "i" && !json.isTrigger && !isCompiled,
+    isRestricted: !json.isPublic && (volatility === "i" || isInlinable),
+    isTrigger: json.isTrigger,
+    createsTrigger: code.createsTrigger,
     runsSql: !isCompiled || json.isAggregate || effect !== undefined,
     definesObject: code.definesObject,
     setClauses: json.config,
@@ -154,5 +165,6 @@ function opaqueEffect(
     volatility !== "v" || isTrigger || isAggregate || statelessCFunctions.test(name);
   if (isCompiled && isStateless) return undefined;
   const isVisible = inSource?.isVisible === true;
-  return { reason: "opaque_code", needsFullInspection: !isCompiled, isVisible };
+  // A probe does not read the settings of libraries, such as the one that set_limit() changes.
+  return { reason: "opaque_code", needsFullInspection: true, isVisible };
 }

@@ -19,6 +19,10 @@ const sessionObject = [1599, 2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889].map
 const dynamicSql = [2924, 2930, 3685, 3689, 3690].map(call);
 /** current_role, current_user, user and session_user. */
 const role = [9, 10, 11, 12].map((op) => `{SQLVALUEFUNCTION :op ${op} `);
+/** pg_has_role() and has_table_privilege(). */
+const privileges = [2705, 2706, 2707, 2708, 2709, 2710, 1922, 1923, 1924, 1925, 1926, 1927].map(
+  call,
+);
 const PG_SETTINGS = ":aliasname pg_settings ";
 
 /**
@@ -38,6 +42,7 @@ export const callsSetConfig = (tree: string): string => containsAny(tree, [SET_C
 export const needsAnalysis = (tree: string): string =>
   containsAny(tree, [
     ...[SET_CONFIG, ...currentSetting, call(1599), ":funcid 288", ...dynamicSql],
+    ...[":funcid 270", ":funcid 271", ":funcid 192"],
     ...["{SQLVALUEFUNCTION :op 9", "{SQLVALUEFUNCTION :op 1", PG_SETTINGS],
   ]);
 
@@ -47,7 +52,7 @@ export function analyzeTree(tree: string): CodeProperties {
   const changedSettings = changes.map(nameIn);
   const sessionSettings = changes.filter((args) => !isTrue(args.at(-1))).map(nameIn);
   const readSettings = currentSetting.flatMap((each) => argumentsOfCalls(tree, each)).map(nameIn);
-  if (has(role)) readSettings.push("role");
+  if (has(role) || has(privileges)) readSettings.push("role");
   if (has([PG_SETTINGS])) readSettings.push(undefined);
   if (has([PG_SETTINGS]) && has([":commandType 2 "])) sessionSettings.push(undefined); // UPDATE
 

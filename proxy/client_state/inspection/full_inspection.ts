@@ -25,7 +25,7 @@ export async function inspectClient(
   { own, assignments }: InspectedClient,
 ): Promise<SessionState> {
   const { backend, settings } = connection;
-  const code = implicitCode.functionsOn(backend.node);
+  const code = implicitCode.codeOn(backend.node);
   await code.checkChanges(async (sql) => {
     // The server must time out before pgpool does, or the connection is lost.
     const { row } = await internalQuery(backend, catalogPreamble(QUERY_TIMEOUT_MS / 2) + sql);

@@ -13,15 +13,18 @@ import {
   AUTHORIZATION,
   literal,
   ROLE,
+  SET_READ_COMMITTED,
   type SessionSettings,
 } from "../settings/session_settings.ts";
 import { type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 import { fromHex } from "./session_state.ts";
 
-export const PROBE_STATEMENT = "pgpool_probe";
+const PROBE_STATEMENT = "pgpool_probe";
+const DEFERRABLE = "default_transaction_deferrable";
 
 /** Settings of libraries are read like custom ones, since only some connections have loaded them. */
-const settableNamesSql = `SELECT pg_catalog.string_agg(name, ',') FROM pg_catalog.pg_settings
+const settableNamesSql = `${SET_READ_COMMITTED}; SELECT pg_catalog.string_agg(name, ','),
+  pg_catalog.bool_or(name ${EQUALS} '${DEFERRABLE}' AND reset_val ${EQUALS} 'on') FROM pg_catalog.pg_settings
   WHERE context ${EQUALS} ANY ('{user,superuser}') AND name OPERATOR(pg_catalog.!~) '[.]'`;
 
 const valuesOf = (names: string): string =>
@@ -43,24 +46,33 @@ export type ProbeResult = SessionObjects & {
 
 type ProbedConnection = {
   readonly backend: Backend;
+  readonly settings: SessionSettings;
   /** The SQL of its `PROBE_STATEMENT`, if it has one. */
   preparedProbe: string | undefined;
 };
 
 /** Shared by the connections of one pool and server. */
 export class Probe {
-  #query: { readonly builtinNames: readonly string[]; readonly sql: string } | undefined;
+  #query:
+    | {
+        readonly builtinNames: readonly string[];
+        readonly sql: string;
+        readonly isDeferrable: boolean;
+      }
+    | undefined;
   /** The values of settings that no client has changed, unless they are empty. */
   readonly #defaults = new Map<string, string>();
 
-  /** Undefined if the server returns an error. */
+  /** Undefined if a full inspection is needed, as after an error. */
   async run(
     connection: ProbedConnection,
     customNames: readonly string[],
   ): Promise<ProbeResult | undefined> {
     const { backend } = connection;
     const query = this.#query ?? (await this.#buildQuery(backend));
-    if (query === undefined) return undefined;
+    // A prepared statement cannot choose its isolation level, so it could wait for a safe snapshot.
+    if (query === undefined || query.isDeferrable || connection.settings.values.has(DEFERRABLE))
+      return undefined;
     const sql = connection.preparedProbe === query.sql ? undefined : query.sql;
     const statement = { name: PROBE_STATEMENT, sql };
     const row = await rowUnlessRefused(
@@ -86,7 +98,7 @@ export class Probe {
       AUTHORIZATION,
       ...listed.filter((name) => !isTransactionMode(name)),
     ];
-    this.#query = { builtinNames, sql: probeSql(builtinNames) };
+    this.#query = { builtinNames, sql: probeSql(builtinNames), isDeferrable: row[1] === "t" };
     return this.#query;
   }
 

@@ -4,7 +4,6 @@ import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { FunctionName, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
-import { isDoBlock } from "../code/statement_reach.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { changesStateOnlyByCalls, mayChangeState } from "./session_state.ts";
 
@@ -18,7 +17,7 @@ export type SessionEffect = {
     /** The SQL or its functions may change anything. */
     | "text"
     /** Only implicit code may change state. */
-    | "implicit_code";
+    | "inspection";
   /** Why the server must be queried. The default is the statement itself. */
   readonly cause?: IsolationCause;
 };
@@ -27,28 +26,28 @@ const nothing: SessionEffect = { kind: "nothing" };
 const named: SessionEffect = { kind: "named" };
 const text: SessionEffect = { kind: "text" };
 
-/** Must be called once per message sent, since it also refreshes `implicitCode`. */
+/**
+ * Must be called once per message sent, since it also refreshes `implicitCode`. `inspectsCalls`: any
+ * function that runs SQL counts, since it may remove a pin reason or create a table in pg_temp.
+ */
 export function sessionEffectOf(
   { implicitCode }: PoolContext,
   node: NodeId,
   label: NodeStatementLabel,
   analysis: StatementAnalysis,
-  isPinned: boolean,
+  inspectsCalls: boolean,
 ): SessionEffect {
   const { addedState, prepares, userFunctions } = analysis;
   // A prepared statement may run after its functions have changed.
   if (label === "Parse") return mayChangeState(analysis) ? text : nothing;
-  // The catalog caches know only the functions that they have looked up for routing.
-  if (isDoBlock(analysis) && implicitCode.callsDdl(node, analysis)) implicitCode.invalidate();
   const ofCode = implicitCode.effectOf(node, analysis);
-  const needsFull = ofCode?.kind === "implicit_code";
+  const needsFull = ofCode?.kind === "inspection";
   if (!mayChangeState(analysis)) return ofCode ?? nothing;
 
   const onlyCalls = changesStateOnlyByCalls(analysis);
   if (prepares.length > 0 || (!onlyCalls && addedState === "anything")) return text;
   if (needsFull) return { kind: "text", cause: ofCode.cause };
-  // Any user-defined code may remove the pin reason.
-  if (isPinned && implicitCode.callsSql(node, analysis)) return text;
+  if (inspectsCalls && implicitCode.callsSql(node, analysis)) return text;
   if (userFunctions.some(isTemporary)) return text;
   return ofCode ?? (onlyCalls ? nothing : named);
 }

@@ -159,7 +159,7 @@ export class SessionStateTracker {
   /** Whether the node may have changes that the SQL does not name. */
   hasUnnamedChanges(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
-    return state?.needsInspection === true && state.hasUnnamed;
+    return state?.needsInspection === true && (state.hasUnnamed || state.needsProbe);
   }
 
   isPinned(node: NodeId): boolean {
@@ -279,8 +279,9 @@ export class SessionStateTracker {
     if (permanentPin !== undefined) this.#stateOf(node).permanentPin = permanentPin;
   }
 
-  requireInspection(node: NodeId): void {
+  requireInspection(node: NodeId, cause?: IsolationCause): void {
     const state = this.#stateOf(node);
+    if (!state.needsInspection) state.cause = cause ?? state.cause;
     this.isDirty = state.needsInspection = state.hasUnnamed = true;
   }
 

@@ -22,7 +22,7 @@ import {
   parseKeyOf,
   type SessionSettings,
 } from "../settings/session_settings.ts";
-import { needsOwnPlans } from "./plan_isolation.ts";
+import { hasPlansOfOtherRole, needsOwnPlans } from "./plan_isolation.ts";
 
 export interface StatementUser {
   readonly mode: PoolMode;
@@ -128,8 +128,12 @@ export class ClientStatements implements StatementSharing {
   #parsesSame(node: NodeId, { kind, settings }: SharedStatement): boolean {
     const user = this.#user;
     if (settings !== parseKeyOf(user.settings) || this.#mayParseDifferently(node)) return false;
+    if (!user.localSettings.affectsNamesOn(node)) return true;
     // Only a lasting statement has verified columns, which another search_path could change.
-    return kind === "lasting" || !user.localSettings.affectsNamesOn(node);
+    const connection = user.connectionOf(node);
+    return (
+      kind === "lasting" && connection !== undefined && !hasPlansOfOtherRole(user.pool, connection)
+    );
   }
 
   /** Whether the client may have temporary objects, or settings that its parse key lacks. */

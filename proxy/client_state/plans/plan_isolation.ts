@@ -13,7 +13,7 @@ import {
   settingClassOf,
 } from "./setting_classes.ts";
 
-const notRecentlyScanned: IsolationCause = { reason: "code_not_scanned" };
+const sessionTenants: IsolationCause = { reason: "session_tenant" };
 
 /** Whether no client may use another's plans. */
 export const needsOwnPlans = ({ implicitCode }: PoolContext): boolean =>
@@ -48,10 +48,19 @@ function causeOfDiscard(
 ): IsolationCause | undefined {
   const risk = implicitCode.planRiskOn(node);
   if (risk.isPerClient || (varied & risk.settings) !== 0) return risk.cause;
-  // Local tenants do not count: a plan that embeds one is wrong on a direct connection too.
-  if ((varied & settingClass.sessionTenant) === 0) return undefined;
-  const isTrusted = implicitCode.tenantGuard.trusts(implicitCode.functionsOn(node));
-  return isTrusted ? undefined : notRecentlyScanned;
+  if ((varied & settingClass.role) !== 0 && risk.roleCause !== undefined) return risk.roleCause;
+  // The scan can miss an IMMUTABLE function that was just created directly on the server. Local
+  // tenants do not count: a plan that embeds one is wrong on a direct connection too.
+  return (varied & settingClass.sessionTenant) === 0 ? undefined : sessionTenants;
+}
+
+/** Whether the client has changed its role since acquiring a connection with other clients' plans. */
+export function hasPlansOfOtherRole(
+  { implicitCode }: PoolContext,
+  { planOrigin, backend }: ConnectionState,
+): boolean {
+  if (!planOrigin.isShared || (planOrigin.varied & settingClass.role) === 0) return false;
+  return implicitCode.planRiskOn(backend.node).roleCause !== undefined;
 }
 
 /** `hasUntracked`: the client may have changed a setting since it acquired the connection. */

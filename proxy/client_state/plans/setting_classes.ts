@@ -16,7 +16,9 @@ export const settingClass = {
   sessionTenant: 4,
   /** Any other built-in setting. */
   other: 8,
-  all: 15,
+  /** The role, which is also a tenant setting. */
+  role: 16,
+  all: 31,
 } as const;
 
 const formatSettings: ReadonlySet<string> = new Set([
@@ -27,8 +29,9 @@ const formatSettings: ReadonlySet<string> = new Set([
 
 /** A computed name, given as undefined, may be in any class. */
 export function settingClassOf(name: string | undefined): SettingClasses {
-  if (name === undefined) return settingClass.format | settingClass.tenant | settingClass.other;
-  if (name.includes(".") || isRoleSetting(name)) return settingClass.tenant;
+  if (name === undefined) return settingClass.all & ~settingClass.sessionTenant;
+  if (isRoleSetting(name)) return settingClass.tenant | settingClass.role;
+  if (name.includes(".")) return settingClass.tenant;
   if (name === "application_name" || name.endsWith("_timeout") || isTransactionMode(name))
     return settingClass.none;
   // Plans contain strings in the server's encoding.

@@ -68,6 +68,12 @@ export function hasCustomSettings(settings: SessionSettings): boolean {
   return settings.hasCustom;
 }
 
+const startsWithTemp = /^\W*pg_temp/;
+
+/** Whether a CREATE TABLE without a schema makes a temporary table. */
+export const createsInTemp = ({ values }: SessionSettings): boolean =>
+  startsWithTemp.test(values.get("search_path") ?? "");
+
 export const isRoleSetting = (name: string): boolean => name === ROLE || name === AUTHORIZATION;
 
 export const hasRole = ({ values }: SessionSettings): boolean =>

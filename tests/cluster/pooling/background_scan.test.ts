@@ -54,8 +54,8 @@ test("dynamic SQL costs according to what can vary in it", async () => {
     function: "public.run",
     via: "trigger copy on public.notes",
   };
-  expect(effects.writes.of("notes")).toEqual({ kind: "implicit_code", cause } as never);
-  expect(effects.calls.of("add_note")).toEqual({ kind: "implicit_code", cause } as never);
+  expect(effects.writes.of("notes")).toEqual({ kind: "inspection", cause } as never);
+  expect(effects.calls.of("add_note")).toEqual({ kind: "inspection", cause } as never);
   expect(effects.calls.of("put")).toEqual({ kind: "probe", cause } as never);
   expect(effects.calls.of("peek")).toBeUndefined();
   expect(effects.calls.of("scratch")?.cause.reason).toBe("session_object");

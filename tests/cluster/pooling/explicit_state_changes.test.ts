@@ -6,6 +6,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { identifierList } from "../../../core/sql/analysis/set_values.ts";
+import { untilUninspected } from "../harness/code_scan.ts";
 import {
   cString,
   defaultChecks,
@@ -181,6 +182,9 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     [2, ["SELECT 1, pg_advisory_lock(1)", "SELECT pg_advisory_unlock(1)"]],
   ])("pgpool runs %d short internal queries after %j", async (count, texts) => {
     const client = await logIn(alone.tcp);
+    await untilUninspected(primary, async () => {
+      for (const sql of ["INSERT INTO t VALUES (1)", "SELECT 1"]) await client.rows(sql);
+    });
     const log = new StatementLog(primary);
     const output = [...texts, "SELECT 2"];
     // The first round fills caches, and pgpool refreshes some periodically, so the best round counts.

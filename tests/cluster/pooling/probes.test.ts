@@ -10,12 +10,16 @@ import {
 } from "../harness/harness.ts";
 
 let scope: Scope;
+let server: Postgres;
 let pgpool: Pgpool;
 
 beforeAll(async () => {
   scope = new Scope();
-  const server = await Postgres.create(scope);
-  await server.sql(`CREATE ROLE guest;
+  server = await Postgres.create(scope);
+  await server.sql(`CREATE ROLE guest; CREATE EXTENSION pg_trgm; CREATE TABLE t (n int);
+    CREATE FUNCTION count_of(source text) RETURNS SETOF int8 LANGUAGE plpgsql AS
+      $$BEGIN RETURN QUERY EXECUTE 'SELECT count(*) FROM ' || source; END$$;
+    CREATE FUNCTION make() RETURNS void LANGUAGE plpgsql AS $$BEGIN CREATE TABLE made (); END$$;
     CREATE FUNCTION find(condition text) RETURNS SETOF int LANGUAGE plpgsql AS
       $$BEGIN RETURN QUERY EXECUTE 'SELECT 1 WHERE ' || condition; END$$;
     CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '7', false) <> ''$$;
@@ -116,3 +120,43 @@ test.each([
     expect(await pinned()).toBe("0");
   }),
 );
+
+test.each([
+  ["a function in a dynamic FROM clause", "SELECT count_of('en' || 'ter()')", "app.tenant", "7"],
+  ["a C function", "SELECT set_limit(0.75)", "pg_trgm.similarity_threshold", "0.75"],
+])("a setting from %s follows its client alone", (_, sql, name, value) =>
+  session((client) =>
+    session(async (other) => {
+      await warmUp(client);
+      await client.rows(sql);
+      expect(await setting(other, name)).not.toBe(value);
+      expect(await setting(client, name)).toBe(value);
+    }),
+  ),
+);
+
+test("a table that a function creates in pg_temp through search_path pins the connection", () =>
+  session(async (client) => {
+    await warmUp(client);
+    for (const sql of ["SET search_path = pg_temp, public", "SELECT public.make()", "SELECT 1"])
+      await client.rows(sql);
+    expect((await client.rows("SHOW pool_server_pools"))[0]?.["in_use"]).toBe("1");
+  }));
+
+test("a deferrable session does not wait for a serializable writer after a call", () =>
+  session(async (client) => {
+    await warmUp(client);
+    await client.rows(
+      "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE READ ONLY DEFERRABLE",
+    );
+    await client.rows("BEGIN");
+    const pid = await client.rows("SELECT pg_backend_pid(), find('true')");
+    await RawClient.session(server, { user: "postgres", database: "test" }, async (writer) => {
+      await writer.rows("BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO t VALUES (1)");
+      await client.rows("COMMIT");
+      await client.rows("BEGIN ISOLATION LEVEL READ COMMITTED");
+      // A probe that timed out would have cost the connection.
+      expect(await client.rows("SELECT pg_backend_pid(), find('true')")).toEqual(pid);
+      await client.rows("COMMIT");
+    });
+  }));

@@ -50,6 +50,7 @@ const tenant = immutable("current_setting('app.' || 'tenant')");
 const hour = immutable("to_char(to_timestamp(0), 'FMHH24')");
 const offset = "(-date_part('epoch', '1970-01-01'::timestamptz) / 3600)::int";
 const setter = `CREATE FUNCTION enter(text) RETURNS text RETURN set_config('app.tenant', $1, true)`;
+const localSetter = `CREATE FUNCTION apply(text, text) RETURNS text LANGUAGE sql AS 'SELECT set_config($1, $2, true)'`;
 const unrelated = "CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN $1 * 2";
 const stable = `${plpgsql("current_setting('app.tenant')")}; ${setter}`;
 
@@ -57,6 +58,27 @@ test.each([
   ["a local tenant in PL/pgSQL", tenant, "SET LOCAL app.tenant = ?", "cached", "ab"],
   ["a tenant set by a function", `${tenant}; ${setter}`, "SELECT enter(?)", "cached", "ab"],
   ["a role", immutable("current_user::text"), "SET LOCAL ROLE ?", "cached", "ab"],
+  [
+    "a role's membership",
+    immutable("CASE WHEN pg_has_role('a', 'member') THEN 'a' ELSE 'b' END"),
+    "SET LOCAL ROLE ?",
+    "cached",
+    "ab",
+  ],
+  [
+    "application_name",
+    immutable("current_setting('application_name')"),
+    "SET application_name = ?",
+    "cached",
+    "ab",
+  ],
+  [
+    "a time zone with a computed name",
+    `${hour}; ${localSetter}`,
+    "SELECT apply('TimeZone', ?)",
+    "cached",
+    "12",
+  ],
   ["a local time zone", hour, "SELECT set_config('timezone', ?, true)", "cached", "12"],
   ["the time zone of a literal", plpgsql(offset), "SET timezone = ?", "cached", "12"],
 ])("%s does not reach another client", (_, schema, set, name, values) =>
@@ -130,7 +152,7 @@ test.each([
   ["equal settings", immutable("'constant'"), "SET app.tenant = ?", "aa"],
   ["no IMMUTABLE function", stable, "SET application_name = ?", "ab"],
   ["local tenants and no IMMUTABLE function", stable, "BEGIN; SET LOCAL app.tenant = ?; END", "ab"],
-  ["session tenants", `${stable}; ${unrelated}`, "SET app.tenant = ?", "ab"],
+  ["local roles", unrelated, "BEGIN; SET LOCAL ROLE ?; END", "ab"],
   ["local tenants", `${stable}; ${unrelated}`, "BEGIN; SET LOCAL app.tenant = ?; END", "ab"],
   ["another work_mem", unrelated, "SET work_mem = 10?", "12"],
   ["another time zone and no code", "", "SET timezone = ?", "12"],
@@ -151,3 +173,41 @@ test.each([
     });
   }),
 );
+
+test.each(["SET LOCAL ROLE", "SET ROLE"])(
+  "%s does not get another role's plan with an inlined function",
+  (set) =>
+    withClients(
+      `CREATE FUNCTION secret() RETURNS text STABLE LANGUAGE sql AS $$SELECT 'key'$$;
+     REVOKE ALL ON FUNCTION secret FROM PUBLIC`,
+      async (owner, guest) => {
+        for (let round = 0; round < 4; round++) {
+          const sql = round === 0 ? "SELECT secret()" : undefined;
+          for (let n = 0; n < 3; n++)
+            expect(await run(owner, n === 0 ? sql : undefined)).toBe("key");
+          await guest.rows(`BEGIN; ${set} b`);
+          expect(await run(guest, sql)).toBeUndefined();
+          await guest.rows("ROLLBACK");
+        }
+      },
+    ),
+);
+
+test("a temporary table from a function hides the table of a shared statement at once", () =>
+  withClients(
+    `CREATE TABLE items AS SELECT 'permanent' AS v;
+     CREATE FUNCTION stage() RETURNS void LANGUAGE plpgsql AS
+       $$BEGIN CREATE TEMP TABLE items ON COMMIT DROP AS SELECT 'temporary' AS v; END$$`,
+    async (a, b) => {
+      const runThrice = async (client: RawClient) => [
+        await run(client, "SELECT v || '' FROM items"),
+        await run(client),
+        await run(client),
+      ];
+      await b.rows("SELECT stage()");
+      expect(await runThrice(a)).toEqual(Array(3).fill("permanent"));
+      await b.rows("BEGIN; SELECT stage()");
+      expect(await runThrice(b)).toEqual(Array(3).fill("temporary"));
+      await b.rows("COMMIT");
+    },
+  ));

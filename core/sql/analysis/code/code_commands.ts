@@ -30,6 +30,7 @@ export function scanObjectCommand(code: CodeTokens, at: number, found: Findings)
   const isUnknown = type === "%" || isComputed(code.name(typeAt) ?? "");
   found.definesObject ||= isUnknown || definedTypes.has(type);
   if (command === "alter") return;
+  found.createsTrigger ||= type === "trigger";
   if (isUnknown) found.addDynamicSql("statement");
   if (!passiveTypes.has(type)) found.suspect("sessionObject");
   found.runsDdl ||= !temporaryWords.has(type);

@@ -45,7 +45,9 @@ export function scanName(
   const role = roleOf(code, from, position);
   const isCall = code.word(last + 1) === "(" && (role === undefined || role === "read");
   for (let at = from; at <= last; at += 2) {
-    const isName = code.word(at) === TEXT && (role !== undefined || isField || last > from);
+    // After FROM, text can also be a function call or a subquery.
+    const isObject = role === "write" || role === "object";
+    const isName = code.word(at) === TEXT && (isObject || isField || last > from);
     if (!isName && hasFreeText(code.word(at))) found.addDynamicSql("fragment");
   }
   if (isComputed(name)) {

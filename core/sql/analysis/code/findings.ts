@@ -57,6 +57,7 @@ export class Findings {
   runsDdl = false;
   /** Creates or alters a permanent object that determines what statements read or write. */
   definesObject = false;
+  createsTrigger = false;
   createsTemporary = false;
 
   suspect(effect: "sessionSetting" | "parserSetting" | "sessionObject"): void {

@@ -1,7 +1,6 @@
 import { expect, test } from "bun:test";
 import { PlanOrigin } from "../../../../proxy/client_state/plans/plan_origin.ts";
 import { settingClass } from "../../../../proxy/client_state/plans/setting_classes.ts";
-import { TenantGuard } from "../../../../proxy/client_state/plans/tenant_guard.ts";
 import {
   noSettings,
   settingsOf,
@@ -15,7 +14,7 @@ test.each([
   ["lock_timeout", none],
   ["timezone", format],
   ["app.tenant", tenant | sessionTenant],
-  ["role", tenant | sessionTenant],
+  ["role", tenant | sessionTenant | settingClass.role],
   ["work_mem", other],
 ])("a differing %s is remembered after it has been restored", (name, classes) => {
   const origin = new PlanOrigin();
@@ -38,22 +37,4 @@ test("a discard that may not have run is repeated", () => {
   origin.invalidate();
   origin.onAcquire(noSettings, false);
   expect([origin.isShared, origin.varied]).toEqual([true, all]);
-});
-
-test("tenants share plans only after a recent check that follows each new relation", () => {
-  let now = 0;
-  const scan = { refreshedAt: -1, refreshes: 0, refresh: () => void scan.refreshes++ };
-  const guard = new TenantGuard(() => now);
-  const read = () => guard.onStatement({ readTables: [{ name: "v" }], writtenTables: [] } as never);
-  expect([guard.trusts(scan), scan.refreshes]).toEqual([false, 1]);
-  scan.refreshedAt = now = 10;
-  expect([guard.trusts(scan), scan.refreshes]).toEqual([true, 1]);
-  read();
-  expect([guard.trusts(scan), scan.refreshes]).toEqual([false, 2]);
-  scan.refreshedAt = now = 20;
-  read();
-  now = 1500;
-  expect([guard.trusts(scan), scan.refreshes]).toEqual([true, 3]);
-  now = 2500;
-  expect(guard.trusts(scan)).toBe(false);
 });

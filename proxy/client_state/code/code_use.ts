@@ -1,0 +1,33 @@
+/**
+ * Relates one transaction to changes of stored code. A statement's effect is decided when it is
+ * sent, but it may then wait for a migration's lock and run the new code.
+ */
+import type { ImplicitCode } from "./implicit_code.ts";
+
+const UNUSED = -1;
+
+export class CodeUse {
+  /** The code's generation at the transaction's first statement that may reach it. */
+  #generation = UNUSED;
+  /** Whether the transaction may change code in a way that the catalog caches do not see. */
+  #changesCode = false;
+
+  onUse({ generation }: ImplicitCode): void {
+    if (this.#generation === UNUSED) this.#generation = generation;
+  }
+
+  /** Others may check the catalogs before the commit, so the code is invalidated again then. */
+  onChange(code: ImplicitCode): void {
+    this.#changesCode = true;
+    code.invalidate();
+  }
+
+  /** Returns whether the code may have changed while the transaction used it. */
+  onTransactionEnd(code: ImplicitCode): boolean {
+    if (this.#changesCode) code.invalidate();
+    const hasChanged = this.#generation !== UNUSED && this.#generation !== code.generation;
+    this.#generation = UNUSED;
+    this.#changesCode = false;
+    return hasChanged;
+  }
+}
