@@ -71,8 +71,7 @@ export class ConnectionState {
   readonly codeUse = new CodeUse();
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
-  /** The SQL of the probe's prepared statement, if the connection has one. */
-  preparedProbe: string | undefined;
+  hasProbeStatement = false;
   /**
    * Custom settings with unknown names can be neither listed nor copied. `own`: the current client may
    * have some. `foreign`: an earlier one, so the next setup must start with RESET ALL.
@@ -286,14 +285,14 @@ export class ConnectionState {
   ): void {
     if (hasTemporarySchema) this.#recordTempBuffers();
     // A function may have prepared or deallocated statements, and it is unknown which.
-    const expected = this.statements.size + (this.preparedProbe === undefined ? 0 : 1);
+    const expected = this.statements.size + (this.hasProbeStatement ? 1 : 0);
     if (bySql || statements !== expected) this.needsDeallocate = true;
   }
 
   /** Called when DEALLOCATE ALL or DISCARD ALL is sent. */
   onDeallocateAll(): void {
     this.statements.clear();
-    this.preparedProbe = undefined;
+    this.hasProbeStatement = false;
   }
 
   /**

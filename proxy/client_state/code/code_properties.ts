@@ -49,3 +49,6 @@ function effectOf(code: CodeAnalysis): OwnEffect | undefined {
 /** Built-in settings may affect parsing or need privileges, which only a full inspection handles. */
 export const areCustom = (names: Iterable<SettingName>): boolean =>
   [...names].every((name) => name?.includes(".") === true);
+
+export const mayChangeBuiltin = ({ effect, sessionSettings }: CodeProperties): boolean =>
+  effect?.reason === "dynamic_statement" || !areCustom(sessionSettings);

@@ -4,7 +4,7 @@ import { type CatalogQuery, nameKey } from "./catalog_filters.ts";
 import { type CodeEffects, effectsOf } from "./code_effects.ts";
 import { CodeGraph, type CodeUnit, nodeOf } from "./code_graph.ts";
 import { type CodeGraphJson, codeGraphSql } from "./code_graph_sql.ts";
-import type { SettingName } from "./code_properties.ts";
+import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
 import { readFunctions, type StoredFunction, type StoredFunctions } from "./stored_functions.ts";
 import { analyzeTree } from "./stored_trees.ts";
@@ -22,6 +22,8 @@ export type CodeScan = {
   readonly planRisk: PlanRisk;
   /** The settings that the code may set for the session. Those of extensions come last. */
   readonly settings: readonly SettingName[];
+  /** Whether some code may change a built-in setting for the session. */
+  readonly changesBuiltin: boolean;
   /** The worst case of all overloads; undefined if the scan found no such function. */
   kindOf(name: string): FunctionKind | undefined;
   /** These serve to follow later changes. */
@@ -52,6 +54,7 @@ export async function scanCode(query: CatalogQuery, previous?: CodeScan): Promis
     settings: [...trees.map((tree) => tree.properties), ...functions].flatMap(
       ({ sessionSettings }) => sessionSettings,
     ),
+    changesBuiltin: graph.units.some(({ properties }) => mayChangeBuiltin(properties)),
     kindOf: kindsOf(graph, effects, builtinsOf(json.builtinNames)),
     graph,
     functions: stored,

@@ -122,6 +122,12 @@ export class ImplicitCode {
     return effect;
   }
 
+  /** Whether any stored code, which a dynamic query could call, may change a built-in setting for the session. */
+  mayChangeBuiltin(node: NodeId): boolean {
+    const { scan, changes } = this.codeOn(node);
+    return changes !== "none" || scan?.changesBuiltin !== false;
+  }
+
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
   callsSql(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
     const { scan } = this.codeOn(node);

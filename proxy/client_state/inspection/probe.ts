@@ -1,7 +1,7 @@
 /**
  * Verifies that a connection still has the settings that pgpool knows, and finds objects that pin
- * it. This is for code that could change session state but rarely does. It costs a tenth of a full
- * inspection, because it is prepared and reads the settings by name instead of from pg_settings.
+ * it. This is for code that could change session state but rarely does. It costs a fraction of a
+ * full inspection, because it is prepared and reads settings by name instead of from pg_settings.
  */
 import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
@@ -11,7 +11,6 @@ import { EQUALS } from "../../cache/catalog_names.ts";
 import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../internal_query.ts";
 import {
   AUTHORIZATION,
-  literal,
   ROLE,
   SET_READ_COMMITTED,
   type SessionSettings,
@@ -27,105 +26,84 @@ const settableNamesSql = `${SET_READ_COMMITTED}; SELECT pg_catalog.string_agg(na
   pg_catalog.bool_or(name ${EQUALS} '${DEFERRABLE}' AND reset_val ${EQUALS} 'on') FROM pg_catalog.pg_settings
   WHERE context ${EQUALS} ANY ('{user,superuser}') AND name OPERATOR(pg_catalog.!~) '[.]'`;
 
-const valuesOf = (names: string): string =>
-  `ARRAY(SELECT pg_catalog.current_setting(pg_catalog.unnest(${names}), true))`;
+/** These decide what a client may access, so each probe reads them. */
+const accessSettings = [ROLE, AUTHORIZATION, "search_path"];
 
-const probeSql = (builtinNames: readonly string[]): string =>
-  `SELECT ${inHex(`pg_catalog.json_build_object(${sessionObjectFields},
-    'builtin', ${valuesOf(`${literal(`{${builtinNames.join()}}`)}::pg_catalog.text[]`)},
-    'custom', ${valuesOf("pg_catalog.string_to_array($1, ',')")})::pg_catalog.text`)}`;
-
-type Values = readonly (string | null)[];
+const valuesSql =
+  "ARRAY(SELECT pg_catalog.current_setting(pg_catalog.unnest(pg_catalog.string_to_array($1, ',')), true))";
+const probeSql = `SELECT ${inHex(`pg_catalog.json_build_object(${sessionObjectFields}, 'values', ${valuesSql})::pg_catalog.text`)}`;
 
 export type ProbeResult = SessionObjects & {
-  readonly builtinNames: readonly string[];
-  readonly builtin: Values;
-  readonly customNames: readonly string[];
-  readonly custom: Values;
+  readonly names: readonly string[];
+  readonly values: readonly (string | null)[];
+};
+
+export type ProbedSettings = {
+  readonly custom: Iterable<string>;
+  /** Whether to read all built-in settings, which takes longer than the rest of the probe. */
+  readonly allBuiltin: boolean;
 };
 
 type ProbedConnection = {
   readonly backend: Backend;
   readonly settings: SessionSettings;
-  /** The SQL of its `PROBE_STATEMENT`, if it has one. */
-  preparedProbe: string | undefined;
+  hasProbeStatement: boolean;
 };
 
 /** Shared by the connections of one pool and server. */
 export class Probe {
-  #query:
-    | {
-        readonly builtinNames: readonly string[];
-        readonly sql: string;
-        readonly isDeferrable: boolean;
-      }
-    | undefined;
+  #settable: { readonly names: readonly string[]; readonly isDeferrable: boolean } | undefined;
   /** The values of settings that no client has changed, unless they are empty. */
   readonly #defaults = new Map<string, string>();
 
   /** Undefined if a full inspection is needed, as after an error. */
   async run(
     connection: ProbedConnection,
-    customNames: readonly string[],
+    { custom, allBuiltin }: ProbedSettings,
   ): Promise<ProbeResult | undefined> {
-    const { backend } = connection;
-    const query = this.#query ?? (await this.#buildQuery(backend));
+    const { backend, settings, hasProbeStatement } = connection;
+    const settable = this.#settable ?? (await this.#readSettable(backend));
     // A prepared statement cannot choose its isolation level, so it could wait for a safe snapshot.
-    if (query === undefined || query.isDeferrable || connection.settings.values.has(DEFERRABLE))
+    if (settable === undefined || settable.isDeferrable || settings.values.has(DEFERRABLE))
       return undefined;
-    const sql = connection.preparedProbe === query.sql ? undefined : query.sql;
-    const statement = { name: PROBE_STATEMENT, sql };
+    const names = [...accessSettings, ...custom, ...(allBuiltin ? settable.names : [])];
+    const statement = { name: PROBE_STATEMENT, sql: hasProbeStatement ? undefined : probeSql };
     const row = await rowUnlessRefused(
-      queryPrepared(backend, statement, [customNames.join()], QUERY_TIMEOUT_MS),
+      queryPrepared(backend, statement, [names.join()], QUERY_TIMEOUT_MS),
     );
-    connection.preparedProbe = row && query.sql;
-    if (row?.[0] === undefined) {
-      this.#query = undefined; // the role may not read all of these settings
-      return undefined;
-    }
-    return Object.assign(JSON.parse(fromHex(row[0])), {
-      builtinNames: query.builtinNames,
-      customNames,
-    });
+    connection.hasProbeStatement = row !== undefined;
+    if (row?.[0] !== undefined) return Object.assign(JSON.parse(fromHex(row[0])), { names });
+    this.#settable = undefined; // the role may not read all of these settings
+    return undefined;
   }
 
-  async #buildQuery(backend: Backend) {
+  async #readSettable(backend: Backend) {
     const row = await rowUnlessRefused(queryRows(backend, settableNamesSql, QUERY_TIMEOUT_MS));
     if (row?.[0] === undefined) return undefined;
-    const listed = row[0].split(",").map(settingName);
-    const builtinNames = [
-      ROLE,
-      AUTHORIZATION,
-      ...listed.filter((name) => !isTransactionMode(name)),
-    ];
-    this.#query = { builtinNames, sql: probeSql(builtinNames), isDeferrable: row[1] === "t" };
-    return this.#query;
+    const names = row[0]
+      .split(",")
+      .map(settingName)
+      .filter((name) => !isTransactionMode(name));
+    this.#settable = { names, isDeferrable: row[1] === "t" };
+    return this.#settable;
   }
 
   /** Whether each value is that of `settings`, or else the default. */
-  confirms(result: ProbeResult, settings: SessionSettings): boolean {
-    const isExpected = (name: string, value: string | null = null) => {
+  confirms({ names, values }: ProbeResult, settings: SessionSettings): boolean {
+    return names.every((name, at) => {
+      const value = values[at] ?? null;
       const assigned = settings.values.get(name);
       if (assigned === undefined)
         return value === null || value === (this.#defaults.get(name) ?? "");
       return value === assigned || (value !== null && isSameDuration(name, value, assigned));
-    };
-    const { builtinNames, builtin, customNames, custom } = result;
-    return (
-      builtinNames.every((name, at) => isExpected(name, builtin[at])) &&
-      customNames.every((name, at) => isExpected(name, custom[at]))
-    );
+    });
   }
 
   /** Records the defaults, given the `settings` that a full inspection found right after the probe. */
-  learn(
-    { builtinNames, builtin, customNames, custom }: ProbeResult,
-    { values }: SessionSettings,
-  ): void {
-    const names = [...builtinNames, ...customNames];
-    for (const [at, value] of [...builtin, ...custom].entries()) {
-      const name = names[at] as string;
-      if (value === null || values.has(name)) continue;
+  learn({ names, values }: ProbeResult, settings: SessionSettings): void {
+    for (const [at, name] of names.entries()) {
+      const value = values[at] ?? null;
+      if (value === null || settings.values.has(name)) continue;
       if (value === "") this.#defaults.delete(name);
       else this.#defaults.set(name, value);
     }

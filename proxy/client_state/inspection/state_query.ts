@@ -62,9 +62,10 @@ async function probe(query: StateQuery): Promise<FoundState> {
   const { settings } = connection;
   pool.isolation.record("probe", cause);
   connection.suspectUnlisted();
-  const inCode = pool.implicitCode.settings;
-  const customNames = new Set([...own, ...customNamesOf(settings.values), ...inCode]);
-  const result = await connection.probe.run(connection, [...customNames]);
+  const { implicitCode } = pool;
+  const custom = new Set([...own, ...customNamesOf(settings.values), ...implicitCode.settings]);
+  const allBuiltin = implicitCode.mayChangeBuiltin(connection.backend.node);
+  const result = await connection.probe.run(connection, { custom, allBuiltin });
   if (result === undefined || !connection.probe.confirms(result, settings))
     return await inspectFully(query, result);
   connection.onProbed(result);

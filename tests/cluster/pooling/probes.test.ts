@@ -23,6 +23,7 @@ beforeAll(async () => {
     CREATE FUNCTION find(condition text) RETURNS SETOF int LANGUAGE plpgsql AS
       $$BEGIN RETURN QUERY EXECUTE 'SELECT 1 WHERE ' || condition; END$$;
     CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '7', false) <> ''$$;
+    CREATE FUNCTION grow() RETURNS bool LANGUAGE sql AS $$SELECT set_config('work_mem', '5MB', false) <> ''$$;
     CREATE FUNCTION scratch() RETURNS bool LANGUAGE plpgsql AS
       $$BEGIN CREATE TEMP TABLE scratch (); RETURN true; END$$`);
   const config = { ...defaultChecks, pool_mode: "transaction", default_pool_size: 1 };
@@ -80,7 +81,7 @@ test.each([
 );
 
 test.each([
-  ["work_mem", "5MB", "set_config('work_mem', '5MB', false) <> ''"],
+  ["work_mem", "5MB", "grow()"],
   ["role", "guest", "set_config('role', 'guest', false) <> ''"],
   ["app.tenant", "7", "enter()"],
 ])("%s set by one call follows its client alone", (name, value, condition) =>
