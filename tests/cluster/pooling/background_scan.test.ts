@@ -83,7 +83,7 @@ test.each<[string, boolean, string[]]>([
     [plpgsql("f()", "int", `PERFORM ${tenant}`), folded("PERFORM 1")],
   ],
   ["the server version", false, [folded("PERFORM current_setting('server_version_num')")]],
-  ["application_name", false, [folded("PERFORM current_setting('application_name')")]],
+  ["application_name", true, [folded("PERFORM current_setting('application_name')")]],
 ])(
   "an IMMUTABLE function and %s: plans are per client: %p",
   async (_, isPerClient, definitions) => {
