@@ -30,6 +30,8 @@ export interface Borrower extends Waiter {
   readonly settings: SessionSettings;
   /** An idle connection with this `acquireId` is preferred to all others. */
   readonly preferredAcquireId?: number | undefined;
+  /** No other connection will do, so it waits for that one if an internal query has it. */
+  readonly needsPreferred?: boolean;
   /** Undefined if the client is not waiting, and so will release its connection. */
   readonly awaitedPool: ServerPool | undefined;
   /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
@@ -118,6 +120,8 @@ export class ServerPool {
   readonly listenConnections: ListenConnections = new ListenConnections(this);
   readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
+  /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
+  readonly #claims = new Map<ServerConnection, Borrower>();
   #opening = 0;
   /** Dedicated login connections that count toward the limits. */
   #logins = 0;
@@ -202,7 +206,23 @@ export class ServerPool {
   /** Acquires an idle connection unless others are waiting. */
   tryAcquire(borrower: Borrower): ServerConnection | undefined {
     if (this.#waiting.size > 0 || this.#idle.length === 0) return undefined;
-    return this.#acquireIdle(borrower);
+    return this.#claimable(borrower) === undefined ? this.#acquireIdle(borrower) : undefined;
+  }
+
+  #claimable(borrower: Borrower): ServerConnection | undefined {
+    if (borrower.needsPreferred !== true) return undefined;
+    for (const [server, holder] of this.#all)
+      if (holder?.isInternal && server.acquireId === borrower.preferredAcquireId) return server;
+    return undefined;
+  }
+
+  /** Moves the borrower that claims the connection to the queue. */
+  #endClaim(server: ServerConnection): void {
+    const borrower = this.#claims.get(server);
+    if (borrower === undefined) return;
+    this.#claims.delete(server);
+    this.#waiting.add(borrower, this.now);
+    this.serve();
   }
 
   /**
@@ -250,6 +270,11 @@ export class ServerPool {
 
   /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
   wait(borrower: Borrower): void {
+    const claimed = this.#claimable(borrower);
+    if (claimed !== undefined) {
+      this.#claims.set(claimed, borrower);
+      return;
+    }
     this.#waiting.add(borrower, this.#deps.clock());
     const { size } = this.#deps.limits();
     if (this.#waiting.size <= this.#opening || this.#isRefused) return;
@@ -257,6 +282,7 @@ export class ServerPool {
   }
 
   cancelWait(borrower: Borrower): void {
+    for (const [server, each] of this.#claims) if (each === borrower) this.#claims.delete(server);
     this.#endWait(borrower, this.now);
   }
 
@@ -404,12 +430,16 @@ export class ServerPool {
       this.drop(server);
       return;
     }
-    const next = this.#waiterFor(server, now);
-    if (next === undefined || this.#idle.length > 0 || !server.state.canApply(next.settings)) {
+    const claimant = this.#claims.size > 0 ? this.#claims.get(server) : undefined;
+    const next = claimant ?? this.#waiterFor(server, now);
+    const hasChoice = claimant === undefined && this.#idle.length > 0;
+    if (next === undefined || hasChoice || !server.state.canApply(next.settings)) {
       this.#addIdle(server);
-      if (next !== undefined) this.serve();
+      if (claimant !== undefined) this.#endClaim(server);
+      else if (next !== undefined) this.serve();
       return;
     }
+    if (claimant !== undefined) this.#claims.delete(server);
     this.#deps.watch(server);
     this.#endWait(next, now);
     this.#all.set(server, next);
@@ -507,6 +537,7 @@ export class ServerPool {
     this.#isRefused = false;
     this.#onResize();
     this.#deps.caps?.admit(this);
+    this.#endClaim(server);
     if (this.wantsMore) this.#openIfAllowed();
   }
 

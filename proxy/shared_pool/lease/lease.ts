@@ -140,6 +140,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     return this.setup.prefersLastConnection ? this.affinity.acquireId : undefined;
   }
 
+  get needsPreferred(): boolean {
+    return this.setup.sequences.usesCurrval;
+  }
+
   /** The pool for which the client waits, which may be that of another server. */
   get awaitedPool(): ServerPool | undefined {
     return this.#owner.awaitedPool;

@@ -102,7 +102,8 @@ test("a client keeps its advisory lock though the internal query for it was canc
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await whileAsked(
       "pg_locks",
-      () => client.rows("SELECT pg_advisory_lock(2)"),
+      // The result of a plain call would show that the lock is held.
+      () => client.rows("SELECT pg_advisory_lock(id + 1) FROM t WHERE id = 1"),
       (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
     );
     await RawClient.session(pgpool.tcp, login, async (other) => {

@@ -2,7 +2,15 @@
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { RESERVATION_MS } from "../../../proxy/client_state/sequences/currval_usage.ts";
-import { cString, frame, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import {
+  cString,
+  eventually,
+  frame,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+} from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 import { gatherResult, type QueryResult } from "../harness/raw_client.ts";
 
@@ -124,15 +132,30 @@ test("a first call finds no other client's value on a connection that is still r
 test("a client returns to its last connection, though another one became idle later", async () => {
   const connect = await poolOf(2);
   const [client, other] = [await connect(), await connect()];
-  // The first write is followed by pgpool's question for triggers, during which its connection is not idle.
-  await client.rows(insert);
-  await client.rows("SELECT 1");
   await other.rows(`BEGIN; ${insert}`);
   const own = outcome(await client.query(insert));
   await other.rows("COMMIT");
   expect(outcome(await client.query("SELECT lastval()"))).toBe(own);
   await Promise.all([client.terminate(), other.terminate()]);
 }, 120_000);
+
+test.each([
+  ["ends", "SELECT 1", true],
+  ["loses it", "SELECT pg_terminate_backend(?)", false],
+])("a call waits for its connection until the background scan %s", async (_, event, isKept) => {
+  const client = await (await poolOf(2))();
+  await RawClient.session({ host: "127.0.0.1", port: primary.port }, login, async (locker) => {
+    await locker.rows("BEGIN; LOCK pg_catalog.pg_policy");
+    const [[id, pid] = []] = (await client.query(`${insert}, pg_backend_pid()`)).rows;
+    const blocked = `SELECT count(*) FROM pg_locks WHERE NOT granted AND pid = ${pid}`;
+    await eventually(async () => (await primary.value(blocked)) === "1");
+    const call = client.query("SELECT lastval()");
+    await primary.sql(event.replace("?", `${pid}`));
+    await locker.rows("COMMIT");
+    expect(outcome(await call)).toBe(isKept ? id : NOT_DEFINED);
+  });
+  await client.terminate();
+});
 
 test("a first call after an empty transaction finds no other client's value", async () => {
   const connect = await poolOf(1);
