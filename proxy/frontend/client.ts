@@ -455,8 +455,11 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
       const backend = leases ? leases.serverOf(link.id)?.backend : set.backends[link.id];
       if (backend?.isRetired !== true) continue;
       // A commit on a replaced primary would be lost, whereas a read may finish.
-      if (link === session.primaryLink) session.nodeLost(link, "the server was replaced");
-      else if (leases === undefined) session.retire(link, true);
+      if (link === session.primaryLink) {
+        session.nodeLost(link, "the server was replaced");
+        // A statement may be waiting for an internal query on that connection.
+        if (leases !== undefined && !this.#done) session.nodesChanged();
+      } else if (leases === undefined) session.retire(link, true);
     }
   }
 

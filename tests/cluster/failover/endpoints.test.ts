@@ -183,3 +183,32 @@ pgTest(
   },
   60_000,
 );
+
+pgTest(
+  "a statement that waits for an internal query continues when the server is replaced",
+  async () => {
+    await using scope = new Scope();
+    const [first, second] = [await primaryWithTable(scope), await primaryWithTable(scope)];
+    const rw = await Service.create(scope, first);
+    const config = { backend_clustering_mode: "raw", pool_mode: "transaction", workers: 1 };
+    const pgpool = await Pgpool.create(scope, { backends: [rw], config });
+    const client = await connect(scope, pgpool);
+    await RawClient.session(first, { user: superuser, database: "test" }, async (locker) => {
+      // The first write is followed by a probe, which reads this view.
+      await locker.rows("BEGIN; LOCK pg_catalog.pg_cursors");
+      await client.rows(WRITE);
+      await eventually(
+        async () => (await first.value("SELECT count(*) FROM pg_locks WHERE NOT granted")) === "1",
+      );
+      const waiting = client.rows(READ);
+      await pgpool.sql("SHOW pool_version"); // pgpool has read the statement by then
+      rw.targets = [second];
+      // Another pool opens a connection, which reveals the new server.
+      await RawClient.session(pgpool.tcp, { user: superuser, database: "postgres" }, (other) =>
+        other.rows(READ),
+      );
+      expect(numberIn(await waiting)).toBe(second.port);
+    });
+  },
+  60_000,
+);
