@@ -12,7 +12,7 @@ test("the resets of a client that reads slowly go to a server, which can be paus
       if (Buffer.from(bytes).includes("DISCARD ALL")) runs++;
     },
   });
-  Object.assign(fixture.session.ports.leases ?? {}, { isInLoginState: true });
+  Object.assign(fixture.session.ports.leases?.state ?? {}, { isInLoginState: true });
   const resetThrice = () => {
     for (let i = 0; i < 3; i++) {
       fixture.send(messageOf("Q DISCARD ALL"));

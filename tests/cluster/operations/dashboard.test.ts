@@ -102,10 +102,10 @@ describe("the API", () => {
         await expect(client.rows("SELECT 1 / 0")).rejects.toThrow("division by zero");
         return historySchema.parse((await api("/history"))[1]).samples;
       },
-      (all) => all.some((sample) => sample.connected === 1 && sample.p95_ms !== null),
+      (all) => all.at(-1)?.connected === 1 && (all.at(-1)?.server_errors_per_second ?? 0) > 0,
       { deadlineMs: 30_000, what: "a sample with the client's queries" },
     );
-    expect(samples.at(-1)?.server_errors_per_second).toBeGreaterThan(0);
+    expect(samples.at(-1)?.p95_ms).toBeNumber();
     expect(samples.at(-1)?.queries_per_second).toBeGreaterThan(0);
     await client.terminate();
   });

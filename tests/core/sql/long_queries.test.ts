@@ -39,7 +39,7 @@ const script = `
   const names = ${JSON.stringify([
     ...[
       "proxy/parser/parser.ts",
-      "proxy/shared_pool/session_state.ts",
+      "proxy/client_state/inspection/session_state.ts",
       "core/sql/syntax/tokens.ts",
       "core/log/redact.ts",
     ],
