@@ -4,11 +4,15 @@ import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { type Command, defineCommand, usageError, type Values } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { Progress } from "../cli/progress.ts";
+import { checkBeforeStart } from "../rejoin/before_start.ts";
 import { conninfoOfUrl, findPrimary } from "../rejoin/find_primary.ts";
 import { enterAsOwner, findBindir } from "../rejoin/host.ts";
+import type { RejoinOptions } from "../rejoin/job.ts";
 import { Journal } from "../rejoin/journal.ts";
+import { majorVersionOf } from "../rejoin/layout.ts";
 import { Programs } from "../rejoin/programs.ts";
 import { rejoin } from "../rejoin/rejoin.ts";
+import { resumeSwap } from "../rejoin/swap.ts";
 
 const DEFAULT_TIMEOUT_SECONDS = 300;
 
@@ -18,7 +22,7 @@ const flags = {
     arg: "DATADIR",
     brief: "the data directory, which may be empty or missing",
   },
-  "discard-diverged": { brief: "discard committed transactions that the primary lacks" },
+  "discard-diverged": { brief: "discard data that may exist only in DATADIR" },
   "application-name": { arg: "NAME", brief: "the standby's name (default: unchanged)" },
   slot: {
     short: "S",
@@ -29,11 +33,14 @@ const flags = {
   "config-file": { arg: "FILE", brief: "postgresql.conf, if outside DATADIR (default: detected)" },
   bindir: { arg: "DIRECTORY", brief: "location of PostgreSQL's programs (default: detected)" },
   "no-start": { brief: "leave starting the server to a service manager" },
+  "before-start": {
+    brief: "exit with 0 when the server may be started, after repairing it if necessary",
+  },
   log: { short: "l", arg: "FILE", brief: "the server's output (default: DATADIR/server.log)" },
   timeout: {
     short: "t",
     arg: "SECONDS",
-    brief: `wait for the started server to stream (default: ${DEFAULT_TIMEOUT_SECONDS})`,
+    brief: `wait for the started server to stream, or with --before-start for the other servers (default: ${DEFAULT_TIMEOUT_SECONDS})`,
   },
   help: { short: "h", brief: "print this help" },
 } as const;
@@ -47,6 +54,9 @@ export const rejoinCommand: Command<typeof flags> = defineCommand({
 a host list that includes it, or pgpool. The server is stopped, repaired with pg_rewind or
 pg_basebackup if necessary, and started with its own configuration. After an interruption, run the
 command again.
+
+--before-start is for ExecStartPre or a container entrypoint; URL then lists all servers. It leaves
+the current primary and a healthy standby unchanged, and neither stops nor starts the server.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, [url, extra], call) {
@@ -63,18 +73,13 @@ command again.
     );
     const directory = enterAsOwner(values.pgdata);
     const signal = abortOnSignals();
-    const primary = await findPrimary(
-      new Programs(findBindir(bindir, directory), signal),
-      conninfo,
-    );
-    call.out(`the primary is ${primary.name}, on timeline ${primary.history.timeline}\n`);
-    const programs = new Programs(findBindir(bindir, directory, primary.major), signal);
+    const programsOf = (major?: number) =>
+      new Programs(findBindir(bindir, directory, major), signal);
     const { isTTY, columns } = process.stdout;
     const progress = new Progress({ write: call.out, isTerminal: isTTY === true, width: columns });
+    const isBeforeStart = values["before-start"] === true;
     const journal = new Journal(directory);
-    const result = await rejoin({
-      programs,
-      primary,
+    const options: RejoinOptions = {
       directory,
       progress,
       journal,
@@ -85,14 +90,25 @@ command again.
         port: values.port === undefined ? undefined : Number(values.port),
       },
       discardsDiverged: values["discard-diverged"] === true,
-      startsServer: values["no-start"] !== true,
+      startsServer: values["no-start"] !== true && !isBeforeStart,
       logFile: logFile ?? join(directory, "server.log"),
       timeoutSeconds: Number(values.timeout ?? DEFAULT_TIMEOUT_SECONDS),
       warn: (message) => {
         progress.end();
         call.err(`WARNING:  ${message}\n`);
       },
-    }).finally(() => {
+    };
+    const run = async (): Promise<string> => {
+      resumeSwap(options);
+      const primary = isBeforeStart
+        ? await checkBeforeStart(options, programsOf(majorVersionOf(directory)), conninfo)
+        : await findPrimary(programsOf(), conninfo);
+      if (typeof primary === "string") return primary;
+      progress.end();
+      call.out(`the primary is ${primary.name}, on timeline ${primary.history.timeline}\n`);
+      return await rejoin({ ...options, primary, programs: programsOf(primary.major) });
+    };
+    const result = await run().finally(() => {
       progress.end();
       journal.close();
     });

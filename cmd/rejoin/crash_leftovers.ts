@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
-import { readOptional } from "./data_directory.ts";
+import { readOptional } from "./files.ts";
 import { requireStopped } from "./server.ts";
 
 const EXIT_TIMEOUT_MS = 10_000;

@@ -1,5 +1,5 @@
 /** Reads the control file and the WAL of a data directory. Changes nothing. */
-import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync } from "node:fs";
+import { closeSync, existsSync, openSync, readSync } from "node:fs";
 import { join } from "node:path";
 import { formatLsn, parseLsn } from "../../core/cluster/lsn.ts";
 import {
@@ -10,25 +10,30 @@ import {
   type WalScan,
 } from "../../core/cluster/rejoin.ts";
 import type { WalPosition } from "../../core/cluster/timeline.ts";
+import { entriesOf, readOptional } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
-/** Empty if the file does not exist. */
-export const readOptional = (path: string): string =>
-  existsSync(path) ? readFileSync(path, "utf8") : "";
-
-/** Empty if the directory does not exist. */
-export const entriesOf = (path: string): string[] => (existsSync(path) ? readdirSync(path) : []);
+export const CONTROL_FILE = "global/pg_control";
 
 type Segment = WalPosition & { readonly path: string };
 
 export type DataDirectory = Target & {
   readonly isShutDown: boolean;
+  /** A base backup that has never been started. */
+  readonly isBackup: boolean;
+  /** pg_rewind requires wal_log_hints or data checksums. */
+  readonly logsHints: boolean;
   readonly segmentSize: bigint;
   /** The segments that contain WAL, oldest first. */
   readonly segments: readonly Segment[];
 };
 
 export async function readDataDirectory(programs: Programs, path: string): Promise<DataDirectory> {
+  if (!existsSync(join(path, CONTROL_FILE))) {
+    throw new RejoinFailed(`directory "${path}" is not empty and is not a data directory`, {
+      hint: "Specify the server's data_directory, or an empty directory.",
+    });
+  }
   const lines = await programs.run("pg_controldata", ["-D", path]);
   const field = (label: string): string => {
     const line = lines.find((each) => each.startsWith(`${label}:`));
@@ -44,23 +49,23 @@ export async function readDataDirectory(programs: Programs, path: string): Promi
     segments.at(-1)?.timeline ?? 0,
   );
   const historyFile = `${timeline.toString(16).toUpperCase().padStart(8, "0")}.history`;
+  const state = field("Database cluster state");
+  const isBackup =
+    existsSync(join(path, "backup_label")) && !existsSync(join(path, "postmaster.pid"));
   return {
     systemIdentifier: field("Database system identifier"),
     history: parseHistory(timeline, readOptional(join(path, "pg_wal", historyFile))),
-    isStandby: isStandby(path, field("Database cluster state")),
-    isShutDown: field("Database cluster state").startsWith("shut down"),
+    // standby.signal proves nothing, since a running primary ignores it.
+    isStandby: isBackup || state === "in archive recovery" || state === "shut down in recovery",
+    isShutDown: state.startsWith("shut down"),
+    isBackup,
+    logsHints:
+      field("wal_log_hints setting") === "on" || field("Data page checksum version") !== "0",
     checkpoint: parseLsn(field("Latest checkpoint location")) ?? 0n,
     minRecoveryPoint: parseLsn(field("Minimum recovery ending location")) ?? 0n,
     segmentSize,
     segments,
   };
-}
-
-/** standby.signal proves nothing, since a running primary ignores it. */
-function isStandby(path: string, state: string): boolean {
-  const isUnusedBackup =
-    existsSync(join(path, "backup_label")) && !existsSync(join(path, "postmaster.pid"));
-  return isUnusedBackup || state === "in archive recovery" || state === "shut down in recovery";
 }
 
 function listSegments(directory: string, size: bigint): readonly Segment[] {

@@ -8,6 +8,7 @@ import {
   RejoinFailed,
   type Source,
 } from "../../core/cluster/rejoin.ts";
+import { describePeers, type Peer, primariesOf } from "../../core/cluster/rejoin_start.ts";
 import { primaryTimelineSql } from "../../core/cluster/timeline.ts";
 import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
 import { errorOutput, type Programs } from "./programs.ts";
@@ -36,31 +37,42 @@ export function conninfoOfUrl(url: string, { PGPASSWORD }: NodeJS.ProcessEnv): C
 }
 
 export async function findPrimary(programs: Programs, url: Conninfo): Promise<Primary> {
-  const results = await Promise.all(
-    serversOf(url).map((address) => probeHost(programs, url, address).catch(errorOutput)),
-  );
-  const primary = newestPrimary(results.filter((result) => typeof result !== "string"));
+  const peers = await probeHosts(programs, url, serversOf(url));
+  const primary = newestPrimary(primariesOf(peers));
   if (primary !== undefined) return primary;
   throw new RejoinFailed("could not find the primary", {
-    detail: results.join("; "),
+    detail: describePeers(peers),
     hint: "The URL must name a superuser, and the primary, a host list that includes it, or pgpool.",
   });
 }
 
+export function probeHosts(
+  programs: Programs,
+  url: Conninfo,
+  addresses: readonly Address[],
+): Promise<Peer<Primary>[]> {
+  return Promise.all(
+    addresses.map((address) =>
+      probeHost(programs, url, address).catch((error: unknown) => unknown(errorOutput(error))),
+    ),
+  );
+}
+
+const unknown = (reason: string): Peer<Primary> => ({ role: "unknown", reason });
 const nameOf = ({ host, port }: Address): string => `${host}:${port}`;
 const isLoopback = (host: string): boolean => /^(\/|127\.|localhost$|::1$|$)/.test(host);
 
-/** Resolves to the primary, or to the reason why this host does not lead to one. */
+/** A pgpool stands for its primary. */
 async function probeHost(
   programs: Programs,
   url: Conninfo,
   address: Address,
-): Promise<Primary | string> {
+): Promise<Peer<Primary>> {
   const conninfo = withServerAddress(url, address.host, address.port);
   const rows = await programs.query(conninfo, "SHOW pool_nodes").catch(errorOutput);
   if (typeof rows === "string") {
     // PostgreSQL rejects the unknown parameter by name.
-    return rows.includes("pool_nodes") ? await probeServer(programs, url, address) : rows;
+    return rows.includes("pool_nodes") ? await probeServer(programs, url, address) : unknown(rows);
   }
   const nodes = rows.map(([id = "", host = "", port, status, , , role]) => ({
     id,
@@ -69,13 +81,16 @@ async function probeHost(
     isPrimary: role === "primary" && (status === "up" || status === "waiting"),
   }));
   const node = nodes.find(({ isPrimary }) => isPrimary);
-  if (node === undefined) return `pgpool at ${nameOf(address)} has no primary`;
+  if (node === undefined) return unknown(`pgpool at ${nameOf(address)} has no primary`);
   if (isLoopback(node.host) && !(await isThisHost(address.host))) {
-    return `pgpool at ${nameOf(address)} knows the primary only by the local address ${nameOf(node)}`;
+    return unknown(
+      `pgpool at ${nameOf(address)} knows the primary only by the local address ${nameOf(node)}`,
+    );
   }
-  const primary = await probeServer(programs, url, node);
-  if (typeof primary === "string") return primary;
-  return { ...primary, isConfirmed: true, pgpool: { conninfo, nodes } };
+  const peer = await probeServer(programs, url, node);
+  if (peer.role === "primary") return { ...peer, isConfirmed: true, pgpool: { conninfo, nodes } };
+  // The same standby may also be in the host list, and must not count twice.
+  return unknown(describePeers([peer]));
 }
 
 const identitySql = `SELECT pg_catalog.current_setting('is_superuser'),
@@ -83,27 +98,35 @@ const identitySql = `SELECT pg_catalog.current_setting('is_superuser'),
   (pg_catalog.pg_control_system()).system_identifier,
   CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN ${primaryTimelineSql} END`;
 
+/** The control file of a standby shows a new timeline late, and its WAL receiver may not be running. */
+const receivedTimelineSql = `SELECT pg_catalog.max(pg_catalog.substr(name, 1, 8) COLLATE "C")
+  FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'`;
+
 async function probeServer(
   programs: Programs,
   url: Conninfo,
   { host, port }: Address,
-): Promise<Primary | string> {
+): Promise<Peer<Primary>> {
   const name = nameOf({ host, port });
   const conninfo = withServerAddress(url, host, port);
   const [row = []] = await programs.query(conninfo, identitySql);
   const [isSuperuser, version, systemIdentifier = "", hex] = row;
   const major = Number(version);
-  if (!hex) return `${name} is a standby`;
-  if (isSuperuser !== "on") return `the user is not a superuser on ${name}`;
-  if (major < 12) return `${name} is older than PostgreSQL 12`;
+  if (isSuperuser !== "on") return unknown(`the user is not a superuser on ${name}`);
+  if (major < 12) return unknown(`${name} is older than PostgreSQL 12`);
+  if (!hex) {
+    const timeline = Number.parseInt(await programs.value(conninfo, receivedTimelineSql), 16);
+    return { role: "standby", name, systemIdentifier, timeline };
+  }
   const timeline = Number.parseInt(hex, 16);
   const historySql = `SELECT pg_catalog.pg_read_file('pg_wal/${hex}.history')`;
   const lines = timeline === 1 ? [] : await programs.query(conninfo, historySql);
   const history = parseHistory(timeline, lines.join("\n"));
-  return { name, host, port, conninfo, major, systemIdentifier, history, isConfirmed: false };
+  const source = { name, systemIdentifier, history, isConfirmed: false };
+  return { role: "primary", ...source, host, port, conninfo, major };
 }
 
-async function isThisHost(host: string): Promise<boolean> {
+export async function isThisHost(host: string): Promise<boolean> {
   if (isLoopback(host)) return true;
   const own = Object.values(networkInterfaces()).flatMap((each) => each ?? []);
   const found = await lookup(host, { all: true }).catch(() => []);

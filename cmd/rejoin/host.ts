@@ -6,7 +6,7 @@ import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { canRun, serverOwner } from "../setup/owner.ts";
 import { majorOf } from "../setup/postgres_finder.ts";
-import { entriesOf } from "./data_directory.ts";
+import { entriesOf } from "./files.ts";
 import { lastCommandLine } from "./server.ts";
 
 /** Creates the directory if necessary, and returns its real path. Root switches to its owner. */

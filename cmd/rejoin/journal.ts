@@ -1,66 +1,69 @@
 /**
- * Saves a server's own files while pg_rewind or pg_basebackup overwrites them, and records that the data
- * directory is incomplete. It is stored elsewhere, because pg_rewind removes unknown files.
+ * Records that a data directory is incomplete, and saves the server's own files while pg_rewind
+ * overwrites them. It is stored elsewhere, because pg_rewind removes unknown files.
  */
 import { Buffer } from "node:buffer";
-import {
-  accessSync,
-  closeSync,
-  constants,
-  cpSync,
-  existsSync,
-  fsyncSync,
-  lstatSync,
-  mkdirSync,
-  openSync,
-  readFileSync,
-  realpathSync,
-  renameSync,
-  rmSync,
-  writeFileSync,
-} from "node:fs";
+import { existsSync, lstatSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { z } from "zod";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { parsePid } from "../cli/pid_file.ts";
-import { entriesOf, readOptional } from "./data_directory.ts";
+import { CONTROL_FILE } from "./data_directory.ts";
+import {
+  attempt,
+  copyDurably,
+  entriesOf,
+  isInside,
+  isWritable,
+  makeDirectory,
+  readOptional,
+  remove,
+  requireSpace,
+  sizeOf,
+  sync,
+  writeDurably,
+} from "./files.ts";
+import { layoutOf, ownFiles } from "./layout.ts";
 import { runsProgram } from "./server.ts";
+
+const swapSchema = z.object({
+  step: z.enum(["remove", "install"]),
+  major: z.number(),
+  /** The staged directories and their destinations. */
+  moves: z.array(z.object({ from: z.string(), to: z.string() })),
+});
 
 const recordSchema = z.object({
   systemIdentifier: z.string(),
   /** The original control file, in base64. */
   control: z.string(),
-  /** The target of the pg_wal link. */
   walDirectory: z.string().optional(),
-  /** Locations by OID. */
   tablespaces: z.record(z.string(), z.string()),
+  /** Absent if the data is overwritten in place: by pg_rewind, or in release 0.4.0 by any copy. */
+  swap: swapSchema.optional(),
 });
 
+export type Swap = z.infer<typeof swapSchema>;
 export type JournalRecord = z.infer<typeof recordSchema>;
 
 /** Distinguishes our base backup from one that an operator restored after an interrupted run. */
 export const BACKUP_LABEL = "pgpool rejoin";
 const OWN_LABEL = new RegExp(`^(BACKUP METHOD: pg_rewind|LABEL: ${BACKUP_LABEL})$`, "m");
 
-const CLUSTER_ENTRY =
-  /^(base|global|pg_(?!log$)[a-z_]+|PG_VERSION|backup_(label|manifest).*|tablespace_map.*|postmaster\.pid|\w+\.signal|\.s\.PGSQL\..*)$/;
-
-/** Configuration files, certificates, scripts and logs. */
-const ownEntries = (directory: string) =>
-  entriesOf(directory).filter((name) => !CLUSTER_ENTRY.test(name));
-
-export const remove = (path: string): void => rmSync(path, { recursive: true, force: true });
-
 export class Journal {
   readonly #directory: string;
   readonly #path: string;
+  readonly #recordFile: string;
+  readonly #files: string;
 
   /** Locks the data directory against another run until `close`. */
   constructor(directory: string) {
     this.#directory = directory;
     this.#path = journalPath(directory);
-    mkdirSync(this.#path, { recursive: true, mode: 0o700 });
+    this.#recordFile = join(this.#path, "record.json");
+    this.#files = join(this.#path, "files");
+    makeDirectory(this.#path, 0o700);
     const lock = join(this.#path, "pid");
     const pid = parsePid(readOptional(lock));
     if (pid !== undefined && pid !== process.pid && runsProgram(pid, /rejoin/)) {
@@ -69,60 +72,85 @@ export class Journal {
     writeFileSync(lock, `${process.pid}\n`);
   }
 
-  get #recordFile(): string {
-    return join(this.#path, "record.json");
-  }
-
   /** The record of an interrupted run, unless the directory has been used or restored since. */
   pending(): JournalRecord | undefined {
-    if (!existsSync(this.#recordFile)) return undefined;
-    const record = recordSchema.parse(JSON.parse(readOptional(this.#recordFile)));
+    const record = this.#read();
+    if (record === undefined) return undefined;
     const identifier = systemIdentifierOf(this.#control());
     if (identifier !== undefined && identifier !== record.systemIdentifier) return undefined;
-    // Both programs write backup_label before the control file.
+    // backup_label is always written before the control file.
     const hasOwnLabel = OWN_LABEL.test(readOptional(join(this.#directory, "backup_label")));
     return hasOwnLabel || ["", record.control].includes(this.#control()) ? record : undefined;
   }
 
-  begin(systemIdentifier: string): JournalRecord {
-    const files = join(this.#path, "files");
-    remove(this.#recordFile);
-    remove(files);
-    mkdirSync(files);
-    copyOwnEntries(this.#directory, files);
-    const links = join(this.#directory, "pg_tblspc");
-    const tablespaces = entriesOf(links).flatMap((oid) => {
-      const location = linkTarget(join(links, oid));
-      return location === undefined ? [] : [[oid, location] as const];
-    });
-    const record = {
-      systemIdentifier,
-      control: this.#control(),
-      walDirectory: linkTarget(join(this.#directory, "pg_wal")),
-      tablespaces: Object.fromEntries(tablespaces),
-    };
-    writeDurably(this.#recordFile, JSON.stringify(record));
-    return record;
+  /** Drops a record that is not pending. Returns where its saved files, perhaps the only copy, now are. */
+  abandon(): string | undefined {
+    const hasFiles = existsSync(this.#recordFile) && entriesOf(this.#files).length > 0;
+    const path = `${this.#path}.${Date.now()}`;
+    if (hasFiles) renameSync(this.#files, path);
+    this.commit();
+    return hasFiles ? path : undefined;
   }
 
-  /** Replaces the primary's files with the saved ones. A new standby has none, and keeps the primary's. */
-  restoreFiles(): void {
-    const files = join(this.#path, "files");
-    if (entriesOf(files).length === 0) return;
-    for (const name of ownEntries(this.#directory)) remove(join(this.#directory, name));
-    copyOwnEntries(files, this.#directory);
+  beginRewind(systemIdentifier: string, major: number): JournalRecord {
+    this.commit();
+    const paths = ownFiles(this.#directory, major);
+    requireSpace(paths.map((path) => [this.#path, sizeOf(join(this.#directory, path))]));
+    for (const path of paths) copyDurably(join(this.#directory, path), join(this.#files, path));
+    return this.#write(this.#describe(systemIdentifier));
+  }
+
+  beginSwap(systemIdentifier: string, swap: Swap): JournalRecord {
+    return this.#write({ ...this.#describe(systemIdentifier), swap });
+  }
+
+  advanceSwap(record: JournalRecord, swap: Swap): void {
+    this.#write({ ...record, swap });
+  }
+
+  /** Replaces the primary's files with the saved ones. */
+  restoreFiles({ tablespaces }: JournalRecord, major: number): void {
+    for (const path of ownFiles(this.#files, major)) {
+      // pg_rewind removes the link of a tablespace that the primary lacks.
+      const [, oid = "", rest = ""] = /^pg_tblspc\/(\d+)\/(.*)/s.exec(path) ?? [];
+      const location = tablespaces[oid];
+      const target = location === undefined ? join(this.#directory, path) : join(location, rest);
+      attempt(() => remove(target), "EBUSY"); // a mount point
+      copyDurably(join(this.#files, path), target);
+    }
+  }
+
+  /** Whether the server had this own file before pg_rewind ran. */
+  hasSaved(path: string): boolean {
+    return lstatSync(join(this.#files, path), { throwIfNoEntry: false }) !== undefined;
   }
 
   commit(): void {
     remove(this.#recordFile);
+    sync(this.#path);
+    remove(this.#files);
   }
 
   close(): void {
     remove(existsSync(this.#recordFile) ? join(this.#path, "pid") : this.#path);
   }
 
+  #read(): JournalRecord | undefined {
+    if (!existsSync(this.#recordFile)) return undefined;
+    return recordSchema.parse(JSON.parse(readOptional(this.#recordFile)));
+  }
+
+  #write(record: JournalRecord): JournalRecord {
+    writeDurably(this.#recordFile, JSON.stringify(record));
+    return record;
+  }
+
+  #describe(systemIdentifier: string): JournalRecord {
+    return { systemIdentifier, control: this.#control(), ...layoutOf(this.#directory) };
+  }
+
   #control(): string {
-    const path = join(this.#directory, "global/pg_control");
+    const path = join(this.#directory, CONTROL_FILE);
     return existsSync(path) ? readFileSync(path, "base64") : "";
   }
 }
@@ -139,7 +167,7 @@ function journalPath(directory: string): string {
   const sibling = `${directory}.pgpool_rejoin`;
   const home = findAccountSync()?.home ?? "/";
   const paths = [sibling, join(home, `.pgpool_rejoin${encodeURIComponent(directory)}`)].filter(
-    (path) => !path.startsWith(`${directory}/`),
+    (path) => !isInside(path, directory),
   );
   const path =
     paths.find((each) => existsSync(each)) ?? paths.find((each) => isWritable(dirname(each)));
@@ -153,48 +181,4 @@ function journalPath(directory: string): string {
     throw new RejoinFailed(`directory "${path}" belongs to another user`);
   }
   return path;
-}
-
-function isWritable(path: string): boolean {
-  try {
-    accessSync(path, constants.W_OK);
-    return true;
-  } catch {
-    return false;
-  }
-}
-
-const linkTarget = (path: string): string | undefined =>
-  existsSync(path) && lstatSync(path).isSymbolicLink() ? realpathSync(path) : undefined;
-
-function copyOwnEntries(from: string, to: string): void {
-  for (const name of ownEntries(from)) {
-    cpSync(join(from, name), join(to, name), { recursive: true, verbatimSymlinks: true });
-    syncTree(join(to, name));
-  }
-  sync(to);
-}
-
-function syncTree(path: string): void {
-  const stat = lstatSync(path);
-  if (stat.isDirectory()) for (const name of entriesOf(path)) syncTree(join(path, name));
-  if (!stat.isSymbolicLink()) sync(path);
-}
-
-function sync(path: string): void {
-  const file = openSync(path, "r");
-  try {
-    fsyncSync(file);
-  } finally {
-    closeSync(file);
-  }
-}
-
-export function writeDurably(path: string, text: string): void {
-  const temporary = `${path}.tmp`;
-  // A data directory may allow group access.
-  writeFileSync(temporary, text, { mode: lstatSync(dirname(path)).mode & 0o640 });
-  sync(temporary);
-  renameSync(temporary, path);
-  sync(dirname(path));
 }

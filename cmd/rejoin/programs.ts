@@ -1,7 +1,7 @@
 /** Runs PostgreSQL's programs. Queries use psql, so that they connect exactly as pg_rewind does. */
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { join } from "node:path";
+import { resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { type Conninfo, formatConninfo } from "../../core/cluster/conninfo.ts";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
@@ -11,12 +11,16 @@ type RunOptions = {
   readonly server?: { readonly option: string; readonly conninfo: Conninfo };
   /** Receives the standard output, which is then not collected. */
   readonly onLine?: (line: string) => void;
+  /** Receives the standard error, except for progress reports. */
+  readonly onMessage?: (line: string) => void;
   readonly onProgress?: (fraction: number) => void;
   readonly timeoutMs?: number;
+  readonly cwd?: string;
 };
 
 export class ProgramFailed extends RejoinFailed {}
 
+export const NO_TIMEOUT = 0;
 const QUERY_TIMEOUT_MS = 20_000;
 const ERROR_LINES = 5;
 const FIELD_SEPARATOR = "\x1f";
@@ -40,11 +44,11 @@ export class Programs {
   /** Resolves to the lines of the standard output. */
   async run(name: string, args: readonly string[], options: RunOptions = {}): Promise<string[]> {
     this.#signal.throwIfAborted();
-    const { server, onLine, onProgress, timeoutMs } = options;
+    const { server, onLine, onMessage, onProgress, timeoutMs, cwd = "/" } = options;
     const connection =
       server === undefined ? [] : [server.option, conninfoArgument(server.conninfo)];
-    const child = spawn(join(this.#directory, name), [...args, ...connection], {
-      cwd: "/",
+    const child = spawn(resolve(this.#directory, name), [...args, ...connection], {
+      cwd,
       // The output is parsed, so it must not be translated.
       env: { ...process.env, LANGUAGE: "C", PGPASSWORD: server?.conninfo.get("password") },
       stdio: ["ignore", "pipe", "pipe"],
@@ -55,8 +59,9 @@ export class Programs {
     createInterface(child.stdout).on("line", onLine ?? ((line) => output.push(line)));
     createInterface(child.stderr).on("line", (line) => {
       const percent = / kB \((\d+)%\)/.exec(line)?.[1];
-      if (percent === undefined) errors.push(line.trim());
-      else onProgress?.(Number(percent) / 100);
+      if (percent !== undefined) return onProgress?.(Number(percent) / 100);
+      errors.push(line.trim());
+      onMessage?.(line);
     });
     const stop = () => {
       child.kill();

@@ -1,110 +1,102 @@
-/** The steps of `pgpool rejoin`. core/cluster/rejoin.ts makes the decisions. */
+/** The steps of `pgpool rejoin`. Every check that needs no change precedes the first change. */
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import {
-  forkOf,
-  planRejoin,
-  RejoinFailed,
-  type RejoinPlan,
-  requireSameCluster,
-} from "../../core/cluster/rejoin.ts";
+import { countOf, forkOf, fullCopyLoss, requireSameCluster } from "../../core/cluster/rejoin.ts";
+import { checkCopy, copy, removeAbandonedCopy } from "./copy.ts";
 import { removeLockFiles } from "./crash_leftovers.ts";
-import { type DataDirectory, entriesOf, readDataDirectory, scanWal } from "./data_directory.ts";
-import type { Journal, JournalRecord } from "./journal.ts";
-import { errorOutput } from "./programs.ts";
+import { CONTROL_FILE } from "./data_directory.ts";
+import { remove } from "./files.ts";
+import type { Job } from "./job.ts";
+import type { JournalRecord } from "./journal.ts";
+import {
+  contentsOf,
+  hasOwnFiles,
+  isEmpty,
+  layoutOf,
+  removeClusterFiles,
+  restoreLinks,
+} from "./layout.ts";
+import { makePlan, type Plan, requirePermission } from "./plan.ts";
 import {
   chooseReplication,
   createSlot,
   DEFAULT_NAME,
-  type Overrides,
   type Replication,
   testReplicationLogin,
   walSenders,
   writeStandbyConfig,
 } from "./replication.ts";
-import { isRunning, requireStopped, Server, serverFailure } from "./server.ts";
-import { copy, isWalRetained, removeEntries, rewind, type Transfer } from "./transfer.ts";
-
-export type Rejoin = Transfer & {
-  readonly journal: Journal;
-  readonly overrides: Overrides;
-  readonly configFile: string | undefined;
-  readonly discardsDiverged: boolean;
-  readonly startsServer: boolean;
-  readonly logFile: string;
-  readonly timeoutSeconds: number;
-  readonly warn: (message: string) => void;
-};
-
-type Plan = RejoinPlan & { readonly data: DataDirectory };
+import { rewind } from "./rewind.ts";
+import { isRunning, Server, serverFailure } from "./server.ts";
+import { requireOwnLocations } from "./tablespaces.ts";
+import { archiveRemainingWal } from "./wal.ts";
 
 const POLL_INTERVAL_MS = 200;
 
 /** Resolves to a description of the result. */
-export async function rejoin(job: Rejoin): Promise<string> {
-  const { programs, primary, directory, journal, overrides } = job;
-  const interrupted = isRunning(directory) ? undefined : journal.pending();
-  if (interrupted !== undefined) {
-    requireSameCluster(interrupted.systemIdentifier, primary);
-    job.warn("the previous run did not finish, so a full copy is needed");
-    journal.restoreFiles();
-  }
-  const hasData = interrupted === undefined && entriesOf(directory).length > 0;
-  let plan = hasData ? await makePlan(job) : undefined;
+export async function rejoin(job: Job): Promise<string> {
+  const { programs, primary, directory, overrides } = job;
+  const interrupted = await recoverInterruptedRun(job);
+  removeAbandonedCopy(directory);
+  const hasData = interrupted === undefined && !isEmpty(directory);
   const server = new Server(programs, directory, job.configFile);
+  let plan = hasData ? await makePlan(job, server) : undefined;
   if (hasData) await server.requireOwnConfig();
-  // The settings in a partial copy are the primary's.
-  const isPartialCopy = interrupted?.control === "";
-  const replication = await chooseReplication(
-    programs,
-    primary,
-    isPartialCopy ? undefined : server,
-    overrides,
-  );
+  await requireOwnLocations(job);
+  // Release 0.4.0 copied in place, so the files of an incomplete new standby are the primary's.
+  const isPartialCopy = interrupted?.control === "" && interrupted.swap === undefined;
+  const keepsOwnFiles = !isPartialCopy && hasOwnFiles(directory, primary.major);
+  const ownSettings = isPartialCopy ? undefined : server;
+  const replication = await chooseReplication(programs, primary, ownSettings, overrides);
   const { name, slot } = replication;
   await testReplicationLogin(programs, replication);
   if (name === DEFAULT_NAME) {
     job.warn("the standby has no name; set --application-name to its backend_application_name");
   }
-  if (plan !== undefined && isRunning(directory)) {
-    if (await isStreaming(job, plan, replication))
+  for (const option of server.standbyOptions)
+    job.warn(`remove ${option} from the server's command line, where it overrides the new value`);
+  if (plan === undefined || plan.method === "copy") await checkCopy(job);
+  if (plan !== undefined) {
+    if (isRunning(directory) && (await isStreaming(job, plan, replication)))
       return `"${name}" is already streaming from ${primary.name}`;
-    job.progress.show("stopping the server", undefined);
-    // A shutdown checkpoint would remove WAL that pg_rewind needs.
-    await server.stop(job.discardsDiverged && !plan.data.isStandby ? "immediate" : "fast");
-  }
-  if (hasData) {
-    await removeLockFiles(directory, await server.setting("unix_socket_directories"));
-    plan = await makePlan(job); // it may have committed more, or have been promoted
+    plan = await stopServer(job, server, plan);
   }
   if (slot !== "") await createSlot(programs, primary, slot);
-  await synchronize(job, server, replication, plan, interrupted);
-  writeStandbyConfig(directory, replication, overrides.port);
-  journal.commit();
+  if (plan !== undefined && (await repairInPlace(job, server, plan))) {
+    writeStandbyConfig(directory, replication, overrides.port);
+    job.journal.commit();
+  } else await copy(job, replication, keepsOwnFiles);
   if (!job.startsServer) return `"${name}" will stream from ${primary.name} when it is started`;
   await startStreaming(job, server, name);
   return `"${name}" is streaming from ${primary.name}`;
 }
 
-async function makePlan({ programs, primary, directory, discardsDiverged }: Rejoin): Promise<Plan> {
-  if (!existsSync(join(directory, "global/pg_control"))) {
-    throw new RejoinFailed(`directory "${directory}" is not empty and is not a data directory`, {
-      hint: "Specify the server's data_directory, or an empty directory.",
-    });
+/** Resolves to the record of a run that left the data unusable, after restoring the server's own files. */
+async function recoverInterruptedRun(job: Job): Promise<JournalRecord | undefined> {
+  const { directory, journal, primary } = job;
+  const record = isRunning(directory) ? undefined : journal.pending();
+  if (record === undefined) {
+    const path = journal.abandon();
+    if (path !== undefined) job.warn(`the files that an interrupted run saved are in "${path}"`);
+    return undefined;
   }
-  const data = await readDataDirectory(programs, directory);
-  const scan = await scanWal(programs, data, forkOf(data.history, primary.history));
-  const plan = planRejoin(data, primary, scan);
-  if (plan.loss === undefined || discardsDiverged) return { ...plan, data };
-  throw new RejoinFailed("the data directory has diverged from the primary", {
-    detail: plan.loss,
-    hint: "Save any data that you need, then run the command again with --discard-diverged.",
-  });
+  requireSameCluster(record.systemIdentifier, primary);
+  job.warn("the previous run did not finish, so a full copy is needed");
+  if (record.swap === undefined) journal.restoreFiles(record, primary.major);
+  restoreLinks(directory, record);
+  await requireOwnLocations(job);
+  if (!existsSync(join(directory, CONTROL_FILE))) {
+    // These fragments only take the space that the copy needs.
+    const layout = layoutOf(directory);
+    removeClusterFiles(directory, primary.major);
+    restoreLinks(directory, layout);
+  }
+  return record;
 }
 
 async function isStreaming(
-  { programs, primary }: Rejoin,
+  { programs, primary }: Job,
   { data }: Plan,
   { name, isCurrent }: Replication,
 ): Promise<boolean> {
@@ -114,42 +106,43 @@ async function isStreaming(
   return (await walSenders(programs, primary, name)).length > 0;
 }
 
-/** Uses the planned method, and a full copy if that fails or there is no usable data. */
-async function synchronize(
-  job: Rejoin,
-  server: Server,
-  { conninfo }: Replication,
-  plan: Plan | undefined,
-  interrupted: JournalRecord | undefined,
-): Promise<void> {
-  const { primary, directory, journal } = job;
-  let record = interrupted;
-  if (plan?.loss !== undefined) job.warn(`discarding the server's diverged data. ${plan.loss}`);
-  if (plan?.method === "follow") {
-    // An old primary's slots have no consumers, and would retain WAL forever.
-    if (!plan.data.isStandby) removeEntries(join(directory, "pg_replslot"));
-    if (await isWalRetained(job, plan.data)) return;
-    job.warn("the primary has removed the required WAL, so a full copy is needed");
-  } else if (plan?.method === "rewind") {
-    try {
-      if (!plan.data.isShutDown) {
-        job.progress.show("running crash recovery", undefined);
-        await server.finishCrashRecovery(primary.major);
-      }
-      record = journal.begin(primary.systemIdentifier);
-      await rewind(job, plan.data);
-      journal.restoreFiles();
-      return;
-    } catch (error) {
-      job.warn(`could not rewind, so a full copy is needed: ${errorOutput(error)}`);
-    }
+/** Resolves to the final plan, since the server may have committed more or have been promoted. */
+async function stopServer(job: Job, server: Server, { data }: Plan): Promise<Plan> {
+  if (isRunning(job.directory)) {
+    job.progress.show("stopping the server", undefined);
+    // A shutdown checkpoint would remove WAL that pg_rewind needs.
+    await server.stop(job.discardsDiverged && !data.isStandby ? "immediate" : "fast");
   }
-  requireStopped(directory);
-  await copy(job, record ?? journal.begin(primary.systemIdentifier), conninfo);
-  journal.restoreFiles();
+  await removeLockFiles(job.directory, await server.setting("unix_socket_directories"));
+  const plan = await makePlan(job, server);
+  const unarchived = await archiveRemainingWal(job, server, plan.data);
+  if (unarchived > 0) discard(job, `It has ${countOf(unarchived, "unarchived WAL segment")}.`);
+  return plan;
 }
 
-async function startStreaming(job: Rejoin, server: Server, name: string): Promise<void> {
+function discard(job: Job, loss: string): void {
+  requirePermission(job, loss);
+  job.warn(`discarding data that the primary may lack. ${loss}`);
+}
+
+/** Resolves to false if a full copy is needed. */
+async function repairInPlace(job: Job, server: Server, plan: Plan): Promise<boolean> {
+  if (plan.loss !== undefined) discard(job, plan.loss);
+  if (plan.method === "copy") return false;
+  if (plan.method === "follow") {
+    // An old primary's slots have no consumers, and would retain WAL forever.
+    const slots = join(job.directory, "pg_replslot");
+    if (!plan.data.isStandby) for (const name of contentsOf(slots)) remove(join(slots, name));
+    return true;
+  }
+  const failure = await rewind(job, server, plan.data);
+  if (failure === undefined) return true;
+  if (failure.isDamaged) job.warn(`a full copy is needed, because ${failure.reason}`);
+  else discard(job, fullCopyLoss(failure.reason));
+  return false;
+}
+
+async function startStreaming(job: Job, server: Server, name: string): Promise<void> {
   const { programs, primary, directory, progress, logFile, timeoutSeconds } = job;
   const deadline = performance.now() + timeoutSeconds * 1000;
   const before = await walSenders(programs, primary, name);

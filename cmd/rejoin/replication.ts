@@ -8,9 +8,8 @@ import {
 } from "../../core/cluster/conninfo.ts";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
-import { readOptional } from "./data_directory.ts";
+import { readOptional, writeDurably } from "./files.ts";
 import { nameInPgpool, type Primary } from "./find_primary.ts";
-import { writeDurably } from "./journal.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 import type { Server } from "./server.ts";
 
@@ -58,11 +57,15 @@ export async function chooseReplication(
   return { conninfo, name, slot, isCurrent };
 }
 
+/** Like the WAL receiver, looks up the password file entry for the database "replication". */
+export const replicationLogin = (conninfo: Conninfo): Map<string, string> =>
+  new Map(conninfo).set("dbname", "replication");
+
 export async function testReplicationLogin(
   programs: Programs,
   { conninfo }: Replication,
 ): Promise<void> {
-  const login = new Map(conninfo).set("replication", "true");
+  const login = replicationLogin(conninfo).set("replication", "true");
   await programs.query(login, "IDENTIFY_SYSTEM").catch((error: unknown) => {
     throw new RejoinFailed("could not open a replication connection to the primary", {
       detail: errorOutput(error),

@@ -1,13 +1,16 @@
 /** Controls the local PostgreSQL server, with the options that it was last started with. */
-import { existsSync, realpathSync, rmSync } from "node:fs";
+import { existsSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
-import { entriesOf, readOptional } from "./data_directory.ts";
+import { entriesOf, readOptional, writeDurably } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
 const DEBIAN_CONFIG_ROOT = "/etc/postgresql";
 const LOG_LINES = 5;
+/** On the command line, these would override postgresql.auto.conf. */
+const STANDBY_OPTION =
+  /^(?:--|-c)?(primary[_-]conninfo|primary[_-]slot[_-]name|recovery[_-]target[_-]timeline)=/;
 
 /** Parses postmaster.opts. */
 export function lastCommandLine(directory: string): {
@@ -26,8 +29,23 @@ export function isRunning(directory: string): boolean {
   const [first = "", path] = readOptional(join(directory, "postmaster.pid")).split("\n");
   const pid = parsePid(first);
   // A copied directory has the pid file of another server.
-  return pid !== undefined && isSamePath(path, directory) && runsProgram(pid, /post(gres|master)/);
+  if (pid === undefined || !isSamePath(path, directory)) return false;
+  // A restarted container reuses the postmaster's pid for its entrypoint.
+  if (pid === process.pid || pid === process.ppid) return false;
+  return runsProgram(pid, /post(gres|master)/) && mayRunIn(pid, directory);
 }
+
+/** After a reboot, the pid may belong to another cluster's postmaster. */
+function mayRunIn(pid: number, directory: string): boolean {
+  try {
+    return readlinkSync(`/proc/${pid}/cwd`) === directory;
+  } catch {
+    return true;
+  }
+}
+
+export const hasStandbySignal = (directory: string): boolean =>
+  existsSync(join(directory, "standby.signal"));
 
 export function requireStopped(directory: string): void {
   if (!isRunning(directory)) return;
@@ -39,6 +57,11 @@ export function requireStopped(directory: string): void {
 /** After a reboot, a recorded pid may belong to another program. */
 export const runsProgram = (pid: number, name: RegExp): boolean =>
   isAlive(pid) && (process.platform !== "linux" || name.test(readOptional(`/proc/${pid}/cmdline`)));
+
+/** Removes the matching arguments, with the `-c` before each. */
+function withoutOptions(args: readonly string[], matches: (at: number) => boolean): string[] {
+  return args.filter((arg, at) => !matches(at) && !(arg === "-c" && matches(at + 1)));
+}
 
 function findConfigFile(directory: string, args: readonly string[]): string {
   const named = args
@@ -71,16 +94,31 @@ export class Server {
     // The recorded paths may be relative, or those of the directory that this one was copied from.
     const isPath = (at: number) =>
       args[at - 1] === "-D" || /^(-D|(--|-c)?config[_-]file=)/.test(args[at] ?? "");
-    const others = args.filter((arg, at) => !isPath(at) && !(arg === "-c" && isPath(at + 1)));
+    const others = withoutOptions(args, isPath);
     const isExternal = this.#configFile !== join(directory, "postgresql.conf");
     this.#args = isExternal ? [...others, "-c", `config_file=${this.#configFile}`] : others;
   }
 
-  /** The value in the configuration files. Empty if there are none yet. */
+  /** The value on the command line or in the configuration files. Empty if there are none yet. */
   async setting(name: string): Promise<string> {
     if (!existsSync(this.#configFile)) return "";
     const args = ["-C", name, "-D", this.#directory, ...this.#args];
     return (await this.#programs.run("postgres", args))[0] ?? "";
+  }
+
+  /** The replication settings on the command line. `start` omits them, but a service manager would not. */
+  get standbyOptions(): readonly string[] {
+    return this.#args.flatMap((arg) => STANDBY_OPTION.exec(arg)?.[1] ?? []);
+  }
+
+  /** Lets pg_rewind fetch WAL from the archive. It reads restore_command from the files only. */
+  async rewindOptions(major: number): Promise<readonly string[]> {
+    const isExternal = this.#configFile !== join(this.#directory, "postgresql.conf");
+    if (major < (isExternal ? 15 : 13)) return [];
+    const file = ["-D", this.#directory, "-c", `config_file=${this.#configFile}`];
+    const [command] = await this.#programs.run("postgres", ["-C", "restore_command", ...file]);
+    if (!command) return [];
+    return ["--restore-target-wal", ...(isExternal ? [`--config-file=${this.#configFile}`] : [])];
   }
 
   /** Otherwise PostgreSQL would run on another server's data. */
@@ -100,25 +138,28 @@ export class Server {
 
   /** pg_rewind can do this itself, but its checkpoint would remove WAL that it then needs. */
   async finishCrashRecovery(major: number): Promise<void> {
-    rmSync(join(this.#directory, "standby.signal"), { force: true });
+    const signal = join(this.#directory, "standby.signal");
+    const isStandby = existsSync(signal);
     const keepWal = major >= 13 ? "wal_keep_size=1000TB" : "wal_keep_segments=100000000";
-    const settings = ["-c", `config_file=${this.#configFile}`, "-c", keepWal];
-    await this.#programs.run("postgres", [
-      "--single",
-      "-D",
-      this.#directory,
-      ...settings,
-      "template1",
-    ]);
+    const args = ["--single", "-D", this.#directory, ...this.#args, "-c", keepWal, "template1"];
+    // Single-user mode refuses to run as a standby.
+    rmSync(signal, { force: true });
+    try {
+      await this.#programs.run("postgres", args);
+    } finally {
+      if (isStandby) writeDurably(signal, "");
+    }
   }
 
   async start(logFile: string, timeoutSeconds: number, port: number | undefined): Promise<void> {
     await this.requireOwnConfig();
     const isOverridden = port !== undefined && (await this.setting("port")) !== String(port);
+    const kept = withoutOptions(this.#args, (at) => STANDBY_OPTION.test(this.#args[at] ?? ""));
     // pg_ctl passes these to a shell.
-    const options = [...this.#args, ...(isOverridden ? ["-p", String(port)] : [])].flatMap(
-      (arg) => ["-o", `'${arg.replaceAll("'", "'\\''")}'`],
-    );
+    const options = [...kept, ...(isOverridden ? ["-p", String(port)] : [])].flatMap((arg) => [
+      "-o",
+      `'${arg.replaceAll("'", "'\\''")}'`,
+    ]);
     const args = ["start", "-D", this.#directory, "-l", logFile, "-t", String(timeoutSeconds)];
     await this.#programs.run("pg_ctl", [...args, ...options]).catch((error: unknown) => {
       throw serverFailure("the server did not start", logFile, errorOutput(error));

@@ -35,6 +35,16 @@ export function forkOf(a: History, b: History): WalPosition | undefined {
 export const segmentStart = (name: string, size: bigint): bigint =>
   (BigInt(`0x${name.slice(8, 16)}`) << 32n) + BigInt(`0x${name.slice(16, 24)}`) * size;
 
+/** The file that recovery along `history` reads for this position. */
+export function segmentName(history: History, position: bigint, size: bigint): string {
+  const start = position - (position % size);
+  // The segment in which a timeline begins is named after that timeline.
+  const { timeline } = history.switches.find(({ lsn }) => lsn >= start + size) ?? history;
+  return [BigInt(timeline), start >> 32n, (start & 0xffff_ffffn) / size]
+    .map((field) => field.toString(16).toUpperCase().padStart(8, "0"))
+    .join("");
+}
+
 export type Source = {
   /** host:port */
   readonly name: string;
@@ -85,7 +95,7 @@ export type WalScan = { readonly lastRecord: bigint | undefined; readonly commit
 
 export type RejoinPlan = {
   readonly method: "follow" | "rewind" | "copy";
-  /** Describes the committed data that would be discarded. */
+  /** Describes the data that would be discarded. */
   readonly loss?: string;
 };
 
@@ -117,6 +127,59 @@ export function planRejoin(target: Target, source: Source, scan: WalScan): Rejoi
   const isWalMissing = lastRecord === undefined || lastRecord < target.checkpoint;
   if (isWalMissing) return { method: "rewind", loss: unknown };
   if (commits === 0) return { method: "rewind" };
-  const count = `${commits} committed transaction${commits === 1 ? "" : "s"}`;
+  const count = countOf(commits, "committed transaction");
   return { method: "rewind", loss: `It has ${count} after ${position} that the primary lacks.` };
+}
+
+export const countOf = (count: number, noun: string): string =>
+  `${count} ${noun}${count === 1 ? "" : "s"}`;
+
+/** What the timeline histories do not show. */
+export type Conditions = {
+  readonly isStandby: boolean;
+  /** A base backup that has never been started. */
+  readonly isBackup: boolean;
+  /** It has replayed more of the primary's timeline than the primary has written. */
+  readonly isAhead: boolean;
+  /** The primary or the archive has the WAL that it needs to catch up. */
+  readonly isWalAvailable: boolean;
+  /** Why pg_rewind cannot be used. */
+  readonly rewindObstacle: string | undefined;
+  /** Unlogged relations whose rows would survive a restart as a primary. */
+  readonly unloggedRelations: number;
+  /** Logical replication slots that the primary lacks. */
+  readonly logicalSlots: readonly string[];
+  /** Files in database directories that PostgreSQL did not create. */
+  readonly unknownFiles: readonly string[];
+};
+
+/** Even without diverged commits, the old files may be the last copy of an earlier state. */
+export const fullCopyLoss = (reason: string): string =>
+  `A full copy must replace it, because ${reason}.`;
+
+/** Falls back to a full copy where necessary, and adds all else that the method would discard. */
+export function completePlan(plan: RejoinPlan, conditions: Conditions): RejoinPlan {
+  const { isStandby, unloggedRelations, logicalSlots, unknownFiles } = conditions;
+  const reason = fullCopyReason(plan, conditions);
+  const method = reason === undefined ? plan.method : "copy";
+  const losses = [
+    plan.loss,
+    reason !== undefined && fullCopyLoss(reason),
+    method !== "follow" && conditions.isBackup && "It is a base backup.",
+    unloggedRelations > 0 && `It has data in ${countOf(unloggedRelations, "unlogged relation")}.`,
+    (method !== "follow" || !isStandby) &&
+      logicalSlots.length > 0 &&
+      `It has logical replication slots that the primary lacks: ${logicalSlots.join(", ")}.`,
+    method !== "follow" &&
+      unknownFiles.length > 0 &&
+      `It has ${countOf(unknownFiles.length, "unknown file")} in its databases, such as "${unknownFiles[0]}".`,
+  ].filter((loss) => typeof loss === "string");
+  return losses.length === 0 ? { method } : { method, loss: losses.join(" ") };
+}
+
+function fullCopyReason({ method }: RejoinPlan, conditions: Conditions): string | undefined {
+  if (method === "copy") return "it was promoted separately";
+  if (conditions.isAhead) return "it has replayed WAL that the primary lacks";
+  if (!conditions.isWalAvailable) return "the primary has removed the required WAL";
+  return method === "rewind" ? conditions.rewindObstacle : undefined;
 }

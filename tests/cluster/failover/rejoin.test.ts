@@ -1,7 +1,16 @@
 /** `pgpool rejoin`, and the automatic attachment that follows. The demo test covers starting the server. */
 
 import { expect } from "bun:test";
-import { existsSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { join } from "node:path";
 import { EtcdMembers } from "../harness/etcd.ts";
 import {
@@ -11,47 +20,12 @@ import {
   untilStatuses,
   withTestCluster,
 } from "../harness/failover_fixture.ts";
-import {
-  eventually,
-  Postgres,
-  runCommand,
-  Scope,
-  superuser,
-  testNeeding,
-} from "../harness/harness.ts";
-import { ourBinary } from "../harness/pgpool.ts";
+import { eventually, mustRun, Postgres, Scope, testNeeding } from "../harness/harness.ts";
+import { failure, hba, rejoin, untilStreaming } from "../harness/rejoin.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const rejoinTest = await testNeeding("postgres (system)", "dist/pgpool");
 const etcdTest = await testNeeding("postgres (system)", "dist/pgpool", "etcd");
-
-const hba = ["host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"];
-
-function rejoin(directory: string, hosts: readonly { port: number }[], ...options: string[]) {
-  const url = `postgres://${superuser}:secret@${hosts.map(({ port }) => `127.0.0.1:${port}`)}/postgres`;
-  const argv = [
-    ourBinary()?.path ?? "",
-    "rejoin",
-    "-D",
-    directory,
-    "--no-start",
-    ...options,
-    url,
-  ] as const;
-  return runCommand(argv, { deadlineMs: 60_000 });
-}
-
-const failure = (text: string) => ({ code: 1, stderr: expect.stringContaining(text) });
-
-const untilStreaming = (primary: Postgres, name: string) =>
-  eventually(
-    () =>
-      primary.sql(
-        `SELECT FROM pg_stat_replication WHERE application_name = '${name}' AND state = 'streaming'`,
-      ),
-    (rows) => rows.length === 1,
-    { deadlineMs: 30_000, what: `${name} to stream` },
-  );
 
 rejoinTest(
   "a diverged primary is rewound on request, and a restarted pgpool attaches it",
@@ -102,11 +76,11 @@ rejoinTest(
 );
 
 rejoinTest(
-  "an interrupted copy is repeated with the server's own files, and an empty directory is filled",
+  "an interrupted copy keeps the old data, one of release 0.4.0 is finished, and an empty directory is filled",
   async () => {
     await using scope = new Scope();
-    const old = await Postgres.create(scope, { hba });
-    const next = await old.createStandby();
+    const old = await Postgres.create(scope, { hba, settings: { wal_log_hints: "on" } });
+    const next = await old.createStandby({ wal_log_hints: "on" });
     expect(await rejoin(old.dataDir, [next])).toMatchObject(failure("is a standby"));
     await next.sql("SELECT pg_promote()");
     await old.sql("CREATE TABLE diverged ()");
@@ -120,16 +94,36 @@ rejoinTest(
     const fake = (name: string, body: string) =>
       writeFileSync(join(bin, name), `#!/bin/sh\n${body}\n`, { mode: 0o755 });
     fake("pg_rewind", 'echo "$* PGPASSWORD=$PGPASSWORD" >&2; exit 1');
-    fake("pg_basebackup", 'echo "port = 1" > "$2/postgresql.conf"; kill -INT $PPID; exec sleep 60');
+    fake(
+      "pg_basebackup",
+      'mkdir "$2"; echo "port = 1" > "$2/postgresql.conf"; kill -INT $PPID; exec sleep 60',
+    );
+    const entries = readdirSync(old.dataDir).filter((name) => name !== "postmaster.pid");
     const interrupted = await rejoin(old.dataDir, [next], "--discard-diverged", `--bindir=${bin}`);
     expect(interrupted.stderr).toContain("interrupted");
     expect(interrupted.stderr.match(/\S*secret/g)).toEqual(["PGPASSWORD=secret"]);
+    expect(readdirSync(old.dataDir).sort()).toEqual(entries.sort());
+    expect(await rejoin(old.dataDir, [next])).toMatchObject(failure("1 committed transaction"));
 
+    // Release 0.4.0 saved the server's own files, emptied the directory, and copied in place.
+    const journal = `${old.dataDir}.pgpool_rejoin`;
+    mkdirSync(join(journal, "files"), { recursive: true });
+    for (const name of entries.filter((each) => each.endsWith(".conf")))
+      renameSync(join(old.dataDir, name), join(journal, "files", name));
+    const record = {
+      systemIdentifier: await next.value("SELECT system_identifier FROM pg_control_system()"),
+      control: readFileSync(join(old.dataDir, "global/pg_control"), "base64"),
+      tablespaces: {},
+    };
+    writeFileSync(join(journal, "record.json"), JSON.stringify(record));
+    for (const name of ["global", "pg_wal"]) rmSync(join(old.dataDir, name), { recursive: true });
+    writeFileSync(join(old.dataDir, "postgresql.conf"), "port = 1\n");
+    await mustRun(["chown", "-R", `--reference=${old.dataDir}`, journal]);
     expect(await rejoin(old.dataDir, [next], "--application-name=repaired")).toMatchObject({
       code: 0,
     });
     expect(config()).toBe(before);
-    expect(existsSync(`${old.dataDir}.pgpool_rejoin`)).toBe(false);
+    expect(existsSync(journal)).toBe(false);
     await old.start();
     await untilStreaming(next, "repaired");
 

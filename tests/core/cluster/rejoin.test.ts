@@ -1,10 +1,13 @@
 import { expect, test } from "bun:test";
 import {
+  type Conditions,
+  completePlan,
   forkOf,
   newestPrimary,
   parseHistory,
   planRejoin,
   type Source,
+  segmentName,
   segmentStart,
   type Target,
 } from "../../../core/cluster/rejoin.ts";
@@ -85,4 +88,52 @@ test("the newest of several primaries is chosen, and a tie is refused", () => {
   expect(() =>
     newestPrimary([source, { ...other, history: third, systemIdentifier: "8" }]),
   ).toThrow("both primaries");
+});
+
+test("a segment is named after the timeline on which it ends", () => {
+  const size = 0x10_0000n;
+  const history = parseHistory(3, "1 0/280000\n2 0/400000\n");
+  const names = [0x1f_ffffn, 0x20_0000n, 0x3f_ffffn, 0x40_0000n, 0x1_0010_0000n].map((position) =>
+    segmentName(history, position, size),
+  );
+  expect(names).toEqual([
+    "000000010000000000000001",
+    "000000020000000000000002",
+    "000000020000000000000003",
+    "000000030000000000000004",
+    "000000030000000100000001",
+  ]);
+});
+
+const plain: Conditions = {
+  isStandby: false,
+  isBackup: false,
+  isAhead: false,
+  isWalAvailable: true,
+  rewindObstacle: undefined,
+  unloggedRelations: 0,
+  logicalSlots: [],
+  unknownFiles: [],
+};
+
+test.each([
+  ["follow", {}, "follow", undefined],
+  ["rewind", {}, "rewind", undefined],
+  ["copy", {}, "copy", "promoted separately"],
+  ["follow", { isWalAvailable: false }, "copy", "removed the required WAL"],
+  ["follow", { isAhead: true }, "copy", "replayed WAL that the primary lacks"],
+  ["rewind", { rewindObstacle: "of hints" }, "copy", "because of hints"],
+  ["follow", { isStandby: true, isBackup: true }, "follow", undefined],
+  ["rewind", { isStandby: true, isBackup: true }, "rewind", "base backup"],
+  ["follow", { unloggedRelations: 1 }, "follow", "1 unlogged relation."],
+  ["follow", { logicalSlots: ["cdc"] }, "follow", "lacks: cdc"],
+  ["follow", { isStandby: true, logicalSlots: ["cdc"] }, "follow", undefined],
+  ["rewind", { isStandby: true, logicalSlots: ["cdc"] }, "rewind", "lacks: cdc"],
+  ["follow", { unknownFiles: ["base/5/1.bak"] }, "follow", undefined],
+  ["rewind", { unknownFiles: ["base/5/1.bak"] }, "rewind", "base/5/1.bak"],
+] as const)("%s with %j becomes %s, and discards: %s", (planned, conditions, method, loss) => {
+  expect(completePlan({ method: planned }, { ...plain, ...conditions })).toEqual({
+    method,
+    loss: loss && expect.stringContaining(loss),
+  });
 });

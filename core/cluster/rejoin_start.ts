@@ -1,0 +1,104 @@
+/** Decides whether a stopped server may start, for `pgpool rejoin --before-start`. */
+import {
+  type History,
+  newestPrimary,
+  RejoinFailed,
+  requireSameCluster,
+  type Source,
+} from "./rejoin.ts";
+
+/** The result of probing another host. */
+export type Peer<T extends Source> =
+  | ({ readonly role: "primary" } & T)
+  | {
+      readonly role: "standby";
+      readonly name: string;
+      readonly systemIdentifier: string;
+      /** The newest timeline of which it has WAL. */
+      readonly timeline: number;
+    }
+  | { readonly role: "unknown"; readonly reason: string };
+
+export const primariesOf = <T extends Source>(peers: readonly Peer<T>[]): T[] =>
+  peers.flatMap((peer) => (peer.role === "primary" ? [peer] : []));
+
+export const describePeers = (peers: readonly Peer<Source>[]): string =>
+  peers
+    .map((peer) => (peer.role === "unknown" ? peer.reason : `${peer.name} is a ${peer.role}`))
+    .join("; ");
+
+export type StoppedServer = {
+  readonly systemIdentifier: string;
+  readonly history: History;
+  /** It would start as a primary without standby.signal, whatever it was before. */
+  readonly hasStandbySignal: boolean;
+  readonly wasStandby: boolean;
+};
+
+export type StartDecision<T> =
+  | { readonly action: "start" }
+  /** A standby is rejoined only if it has diverged. */
+  | { readonly action: "rejoin"; readonly primary: T }
+  | { readonly action: "wait"; readonly reason: string };
+
+/**
+ * `server` is undefined if the directory has no usable data. `peers` excludes the server itself.
+ * @throws RejoinFailed if only an operator can choose between two primaries
+ */
+export function decideStart<T extends Source>(
+  server: StoppedServer | undefined,
+  peers: readonly Peer<T>[],
+): StartDecision<T> {
+  const primaries = primariesOf(peers);
+  if (server?.hasStandbySignal) return decideStandbyStart(server, primaries);
+  const primary = newestPrimary(primaries);
+  if (server === undefined) {
+    if (primary !== undefined) return { action: "rejoin", primary };
+    return { action: "wait", reason: "the data directory must be copied from a primary" };
+  }
+  if (primary === undefined) return decidePrimaryStart(server, peers);
+  requireSameCluster(server.systemIdentifier, primary);
+  const [own, other] = [server.history.timeline, primary.history.timeline];
+  if (other > own || (other === own && server.wasStandby)) return { action: "rejoin", primary };
+  throw new RejoinFailed(`the server would be a second primary beside ${primary.name}`, {
+    detail: `It is on timeline ${own}, and that server is on timeline ${other}.`,
+    hint: "Decide which server to keep, and stop the other.",
+  });
+}
+
+/** A standby accepts no writes, and a primary waits for its standbys, so it never waits itself. */
+function decideStandbyStart<T extends Source>(
+  { systemIdentifier, history }: StoppedServer,
+  primaries: readonly T[],
+): StartDecision<T> {
+  const [primary] = primaries;
+  const isSuperseded =
+    primary !== undefined &&
+    primaries.every(({ name }) => name === primary.name) &&
+    primary.systemIdentifier === systemIdentifier &&
+    primary.history.timeline > history.timeline;
+  return isSuperseded ? { action: "rejoin", primary } : { action: "start" };
+}
+
+/** No primary responds, but an unreachable server may have been promoted. */
+function decidePrimaryStart<T extends Source>(
+  { systemIdentifier, history, wasStandby }: StoppedServer,
+  peers: readonly Peer<T>[],
+): StartDecision<T> {
+  const standbys = peers.flatMap((peer) =>
+    peer.role === "standby" && peer.systemIdentifier === systemIdentifier ? [peer] : [],
+  );
+  const newer = standbys.find(({ timeline }) => timeline > history.timeline);
+  if (newer !== undefined) {
+    return {
+      action: "wait",
+      reason: `${newer.name} is on timeline ${newer.timeline}, so another server was promoted`,
+    };
+  }
+  if (standbys.length === peers.length) return { action: "start" };
+  if (wasStandby) return { action: "wait", reason: "it was a standby, and has no standby.signal" };
+  // Two primaries on different timelines cannot both have a majority.
+  const votes = 1 + standbys.filter(({ timeline }) => timeline === history.timeline).length;
+  if (2 * votes > peers.length + 1) return { action: "start" };
+  return { action: "wait", reason: "too few standbys confirm that no other server was promoted" };
+}
