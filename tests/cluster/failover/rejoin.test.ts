@@ -3,7 +3,6 @@
 import { expect } from "bun:test";
 import {
   existsSync,
-  mkdirSync,
   readdirSync,
   readFileSync,
   renameSync,
@@ -105,9 +104,14 @@ rejoinTest(
     expect(readdirSync(old.dataDir).sort()).toEqual(entries.sort());
     expect(await rejoin(old.dataDir, [next])).toMatchObject(failure("1 committed transaction"));
 
+    fake("pg_rewind", 'echo "port = 1" > "$2/postgresql.conf"; kill -KILL $PPID');
+    await rejoin(old.dataDir, [next], "--discard-diverged", `--bindir=${bin}`);
+    const resumed = await rejoin(old.dataDir, [old, next], "--before-start", `--bindir=${bin}`);
+    expect(resumed).toMatchObject(failure("the previous run did not finish"));
+    expect(config()).toBe(before);
+
     // Release 0.4.0 saved the server's own files, emptied the directory, and copied in place.
     const journal = `${old.dataDir}.pgpool_rejoin`;
-    mkdirSync(join(journal, "files"), { recursive: true });
     for (const name of entries.filter((each) => each.endsWith(".conf")))
       renameSync(join(old.dataDir, name), join(journal, "files", name));
     const record = {

@@ -182,7 +182,7 @@ rejoinTest(
       old,
       "test -s pg_dumps/last -a -s pg_wal/notes -a -s base/notes -a ! -e next.key",
     );
-    expect(readdirSync(archive)).toContain(segment);
+    expect(readdirSync(archive)).toContain(String(segment));
     await old.start();
     await untilStreaming(next, "zero");
     expect(await rowsOf(old)).toBeNull();
