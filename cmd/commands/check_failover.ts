@@ -4,6 +4,7 @@ import {
   assessFailover,
   type FailoverServer,
   SUPERUSER_HINT,
+  suspensionAdvice,
 } from "../../core/cluster/failover_coverage.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
@@ -44,7 +45,7 @@ export async function checkFailover(deps: ProbeDeps): Promise<readonly Advice[]>
   if (!usesBuiltInPromotion(deps.config())) return [];
   const { servers, failures } = await readFailoverServers(deps);
   const hasPrimary = servers.some(({ primaryInfo }) => primaryInfo !== undefined);
-  if (failures.length > 0 && !hasPrimary) return failures;
+  if (failures.length > 0 && !hasPrimary) return [...suspensionAdvice(deps.config()), ...failures];
   return [...failures, ...assessFailover(deps.config(), servers)];
 }
 

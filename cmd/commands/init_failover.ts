@@ -15,6 +15,11 @@ import { readFailoverServers, usesBuiltInPromotion } from "./check_failover.ts";
 
 type FailoverSetup = { readonly sections: readonly Section[]; readonly advice: readonly Advice[] };
 
+const STARTUP: Section = {
+  comment: "Replaces a primary that failed while pgpool was stopped, if that is safe.",
+  values: { promote_at_startup: "on" },
+};
+
 /**
  * `configWith` returns the configuration with more sections, under the command's overrides.
  *
@@ -39,7 +44,7 @@ export async function planFailover(
     comment: "Replaces an unresponsive primary. Requires named synchronous standbys.",
     values: { synchronous_fencing: isFencingSafe(configWith([names]), servers) ? "on" : "off" },
   };
-  const sections = [names, fencing];
+  const sections = [names, fencing, STARTUP];
   const advice = assessFailover(configWith(sections), servers);
   rejectBlockers(advice);
   return { sections, advice };

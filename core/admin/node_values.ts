@@ -30,6 +30,7 @@ const backendValues: { readonly [N in PerNodeName<"backend">]: Reader<BackendCon
   backend_data_directory: (node) => node.data_directory,
   backend_flag: (node) => formatBackendFlag(node.flag),
   backend_application_name: (node) => node.application_name,
+  backend_failover_priority: (node) => node.failover_priority,
   health_check_period: (node) => node.health_check_period,
   health_check_timeout: (node) => node.health_check_timeout,
   health_check_user: (node) => node.health_check_user,

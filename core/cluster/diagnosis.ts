@@ -217,6 +217,14 @@ function failoverAdvice(config: Config): readonly Advice[] {
       cure: "Set failover_method = promote, or a failover_command. If a managed service or another tool promotes, set failover_method = external.",
     });
   }
+  const isBuiltIn = config.failover_method === "promote" && config.failover_command === "";
+  if (!config.auto_promote && !isBuiltIn) {
+    advice.push({
+      harm: "configuration",
+      message: "auto_promote = off has no effect: it suspends only built-in promotion",
+      cure: "Clear failover_command, or pause the cluster manager.",
+    });
+  }
   const unchecked = used.filter(({ health_check_period }) => health_check_period === 0);
   if (unchecked.length > 0) {
     const ids = unchecked.map(({ id }) => id).join(", ");

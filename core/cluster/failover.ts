@@ -276,7 +276,9 @@ function* resume(
     return "done";
   }
   const former = { ...withNode(state, node, { status: "up" }, 0), primary: node };
-  const why = "a previous leader did not complete the failover";
+  // Makes writes wait for the promotion in a pgpool that did not see the primary fail.
+  if (hasBuiltinSwitchover(state, rules)) yield { kind: "change", lostPrimary: node };
+  const why = "the failed primary has not been replaced";
   return yield* degenerate({ nodes: [node], state: former, rules, why });
 }
 

@@ -3,9 +3,11 @@
 import type { NodeId } from "../base/state.ts";
 import { type Config, isUsed } from "../config/schema.ts";
 import type { Advice } from "./diagnosis.ts";
-import { decidePromotion } from "./promotion.ts";
+import { decidePromotion, SUSPENDED } from "./promotion.ts";
+import { isPromotable } from "./promotion_candidate.ts";
 import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_input.ts";
 import { restartGraceMs } from "./promotion_limits.ts";
+import { waitsForNamedStandbys } from "./promotion_startup.ts";
 import { type SwitchoverServer, unmetPrecondition } from "./switchover.ts";
 import { parseSyncNames } from "./synchronous.ts";
 import { failoverFencingRisk } from "./synchronous_fencing.ts";
@@ -32,24 +34,33 @@ export function assessFailover(
   config: Config,
   servers: readonly FailoverServer[],
 ): readonly Advice[] {
+  if (!config.auto_promote) return suspensionAdvice(config);
   const crash = simulateCrash(config, servers);
   if (crash === undefined)
     return [blocked("exactly one reachable server must be a primary", "Repair the cluster first.")];
   const blocker = promotionBlocker(config, crash);
   if (blocker !== undefined) return [blocker, ...nameAdvice(config, crash)];
-  const standbys = servers.filter(({ node }) => node !== crash.lost);
+  const standbys = servers.filter(
+    ({ node }) => node !== crash.lost && config.backends[node]?.failover_priority !== 0,
+  );
   return [
     ...nameAdvice(config, crash),
     ...standbys.flatMap((standby) => successorAdvice(config, crash, standby)),
+    ...servers.flatMap((server) => repointAdvice(config, server)),
+    ...crash.standbys.flatMap((standby) => candidateAdvice(config, crash, standby)),
     ...servers.filter(({ rejectsReplication }) => rejectsReplication).map(hbaWarning),
     ...lagAdvice(crash),
     crashCoverage(config, crash),
     silenceCoverage(config, crash),
+    startupCoverage(config, crash),
     dataLoss(config, crash),
     ...switchoverCoverage(config, crash, servers),
     rejoinCoverage(servers),
   ];
 }
+
+export const suspensionAdvice = ({ auto_promote }: Config): readonly Advice[] =>
+  auto_promote ? [] : [blocked(SUSPENDED, "Set auto_promote = on after the maintenance.")];
 
 export function isFencingSafe(config: Config, servers: readonly FailoverServer[]): boolean {
   const crash = simulateCrash(config, servers);
@@ -76,7 +87,11 @@ function simulateCrash(config: Config, servers: readonly FailoverServer[]): Cras
     maxLag: config.failover_max_lag,
     standbys: servers
       .filter(({ node }) => node !== lost)
-      .map((each) => ({ ...each, streaming: false })),
+      .map((each) => {
+        const priority = config.backends[each.node]?.failover_priority;
+        // The servers were queried at different times, so an excluded one may only seem to be ahead.
+        return { ...each, priority, lsn: priority === 0 ? 0n : each.lsn, streaming: false };
+      }),
     detached: [],
     primaries: [],
     others: config.backends
@@ -108,7 +123,7 @@ function promotionBlocker(config: Config, crash: Crash): Advice | undefined {
   if (config.backends[lost]?.flag.allowToFailover === false)
     return blocked(`backend_flag${lost} is DISALLOW_TO_FAILOVER`, "Remove the flag.");
   // Any standby may have the most WAL when the primary fails.
-  const denied = standbys.find(({ mayPromote }) => !mayPromote);
+  const denied = standbys.find(({ mayPromote, priority }) => !mayPromote && priority !== 0);
   if (denied !== undefined) {
     const user = config.recovery_user || config.sr_check_user;
     return blocked(
@@ -150,6 +165,38 @@ function nameAdvice(config: Config, { standbys }: Crash): readonly Advice[] {
   });
 }
 
+function repointAdvice(config: Config, server: FailoverServer): readonly Advice[] {
+  const { node, repointBlocker } = server;
+  if (repointBlocker === undefined || config.follow_primary_command !== "") return [];
+  return [
+    warning(
+      `node ${node} could not be repointed to a new primary: ${repointBlocker}`,
+      "pgpool changes primary_conninfo with ALTER SYSTEM. Allow that and move the setting to a configuration file, or set follow_primary_command.",
+    ),
+  ];
+}
+
+function candidateAdvice(config: Config, crash: Crash, standby: StandbyReport): readonly Advice[] {
+  const { node, priority, isDelayed } = standby;
+  const setting = `backend_failover_priority${node}`;
+  if (priority !== 0) {
+    if (!isDelayed || !isPromotable(standby)) return [];
+    const message = `node ${node} has delayed or paused replay: it is promoted only as a last resort`;
+    return [note(message, `To exclude it, set ${setting} = 0.`)];
+  }
+  const message = `node ${node} is never promoted (${setting} is 0)`;
+  const rule = parseSyncNames(crash.primaryInfo.syncNames);
+  const isListed =
+    typeof rule === "object" && rule.names.includes(configuredName(config, node).toLowerCase());
+  if (waitsForNamedStandbys(crash.primaryInfo) && !isListed) return [note(message)];
+  return [
+    warning(
+      `${message}, and blocks a failover if it has the most WAL`,
+      "To avoid that, use synchronous replication and list only the other servers in synchronous_standby_names.",
+    ),
+  ];
+}
+
 /** Problems that appear only after `standby` is promoted. */
 function successorAdvice(config: Config, crash: Crash, standby: FailoverServer): readonly Advice[] {
   const { node, syncNames } = standby;
@@ -168,7 +215,10 @@ function successorAdvice(config: Config, crash: Crash, standby: FailoverServer):
     if (asyncReason(crash) !== undefined) return [];
     return [warning(`${after}, replication would be asynchronous`, sameList)];
   }
-  const listed = followers.filter((each) =>
+  const canFollow = ({ repointBlocker }: StandbyReport) =>
+    repointBlocker === undefined || config.follow_primary_command !== "";
+  const following = followers.filter(canFollow);
+  const listed = following.filter((each) =>
     rule.names.some(
       (name) => name === "*" || name === configuredName(config, each.node).toLowerCase(),
     ),
@@ -177,7 +227,7 @@ function successorAdvice(config: Config, crash: Crash, standby: FailoverServer):
   return [
     warning(
       `${after}, commits would wait: too few standbys remain for synchronous_standby_names = '${syncNames}'`,
-      followers.length < rule.count
+      following.length < rule.count
         ? "Add a standby, or rejoin the old primary after each failover."
         : sameList,
     ),
@@ -219,6 +269,18 @@ function silenceCoverage(config: Config, crash: Crash): Advice {
   if (!config.synchronous_fencing)
     return uncovered("synchronous_fencing is off", "These servers allow synchronous_fencing = on.");
   return note(`${subject}: a standby is promoted after synchronous fencing`);
+}
+
+function startupCoverage(config: Config, { primaryInfo }: Crash): Advice {
+  const subject = "primary failure while pgpool is stopped";
+  if (!config.promote_at_startup)
+    return note(`${subject}: not covered (promote_at_startup is off)`);
+  if (config.failover_max_lag < 0 || waitsForNamedStandbys(primaryInfo))
+    return note(`${subject}: a standby is promoted at startup if all standbys respond`);
+  return note(
+    `${subject}: not covered (the replication lag would be unknown)`,
+    "Use named synchronous standbys, or accept any loss with failover_max_lag = -1.",
+  );
 }
 
 /** Why commits do not wait for a standby; undefined if they do. */

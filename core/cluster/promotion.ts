@@ -6,6 +6,15 @@
 
 import type { Lineage, NodeId } from "../base/state.ts";
 import { formatLsn } from "./lsn.ts";
+import { hasFinishedWriting } from "./primary_shutdown.ts";
+import {
+  bestOf,
+  chooseCandidate,
+  excludedCommitRisk,
+  exclusionReason,
+  isPreferred,
+  isPromotable,
+} from "./promotion_candidate.ts";
 import type {
   DetachedStandby,
   OtherPrimary,
@@ -14,6 +23,7 @@ import type {
   StandbyReport,
 } from "./promotion_input.ts";
 import { excessiveLag } from "./promotion_limits.ts";
+import { serverOnNewerTimeline, startupRisk } from "./promotion_startup.ts";
 import { dataLossRisk } from "./synchronous.ts";
 import { failoverFencingRisk } from "./synchronous_fencing.ts";
 
@@ -38,7 +48,20 @@ type PromotionDecision =
   /** No promotion yet. `soon`: a quick retry will probably succeed. */
   | { readonly kind: "wait"; readonly why: string; readonly soon: boolean };
 
+export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
+
 export function decidePromotion(input: PromotionInput): PromotionDecision {
+  const decision = decideFailover(
+    hasFinishedWriting(input) ? { ...input, oldPrimary: { kind: "refused" } } : input,
+  );
+  // These change no server.
+  if (decision.kind === "return" || decision.kind === "attach") return decision;
+  if (input.isSuspended) return wait(SUSPENDED);
+  const risk = decision.kind === "wait" ? undefined : startupRisk(input);
+  return risk === undefined ? decision : wait(risk);
+}
+
+function decideFailover(input: PromotionInput): PromotionDecision {
   const { lost, oldPrimary } = input;
   const responds = oldPrimary.kind === "primary" || oldPrimary.kind === "standby";
   if (input.mayBeRestarting && input.mayReturn && !responds)
@@ -136,6 +159,9 @@ export function forcedPromotionRefusal(
 function decideUnfenced(input: PromotionInput): PromotionDecision {
   const { lost, oldPrimary, fence, primaryInfo, standbys, pendingPromotion } = input;
   if (oldPrimary.kind === "primary") {
+    const newer = serverOnNewerTimeline(input);
+    if (newer !== undefined)
+      return wait(`node ${lost} responds again, but node ${newer} is on a newer timeline`);
     if (input.mayReturn) return { kind: "return" };
     return wait(
       `node ${lost} was detached by an admin command and is still running as the primary`,
@@ -176,10 +202,10 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
       : `node ${stillStreaming.node} is still streaming from the old primary`;
     return wait(why, "soon");
   }
-  const eligible = standbys.filter((each) => each.timeline >= timeline && each.hasTarget !== true);
+  const eligible = standbys.filter((each) => each.timeline >= timeline && isPromotable(each));
   // The pending promotion may still complete, and a second one would cause split brain.
   const requested = eligible.find(({ node }) => node === pendingPromotion?.node);
-  const best = requested ?? bestOf(eligible);
+  const best = requested ?? chooseCandidate(input, eligible);
   // It or its upstream was promoted externally, and the lost primary may have accepted writes long
   // after that.
   if (requested === undefined && best !== undefined && best.timeline > timeline) {
@@ -193,8 +219,8 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   const gap = dataLossRisk(input, best);
   if (gap !== undefined) return wait(gap);
   if (best === undefined) {
-    const limited = standbys.find((each) => each.timeline >= timeline);
-    if (limited !== undefined) return wait(`node ${limited.node} has a recovery target`);
+    const excluded = standbys.find((each) => each.timeline >= timeline);
+    if (excluded !== undefined) return wait(exclusionReason(excluded));
     return wait(`no standby has followed to timeline ${timeline}`);
   }
   if (pendingPromotion?.found.kind === "standby" && requested === undefined) {
@@ -203,12 +229,15 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
     );
   }
   if (!best.mayPromote) {
-    return wait(`node ${best.node} has the most WAL, but the user may not run pg_promote() there`);
+    return wait(
+      `node ${best.node} is the best candidate, but the user may not run pg_promote() there`,
+    );
   }
   if (requested !== undefined) return decideOnCandidate(best, [], lost);
   const decision = decideOnCandidate(best, detached, lost);
-  const lag = decision.kind === "promote" ? excessiveLag(input, best) : undefined;
-  return lag === undefined ? decision : wait(lag);
+  if (decision.kind !== "promote") return decision;
+  const loss = excludedCommitRisk(input, best) ?? excessiveLag(input, best);
+  return loss === undefined ? decision : wait(loss);
 }
 
 /** A primary exists already. It may have been promoted long ago, so it is used only if the standbys follow it. */
@@ -230,12 +259,12 @@ function decideOnCandidate(
   detached: readonly DetachedStandby[],
   lost: NodeId,
 ): PromotionDecision {
-  const preferred = detached.filter((each) => each.hasTarget !== true && isPreferred(each, best));
+  const preferred = detached.filter((each) => isPromotable(each) && isPreferred(each, best));
   const { node, lsn, timeline } = bestOf(preferred.filter((each) => each.mayAttach)) ?? best;
   if (timeline > best.timeline) {
     return wait(`node ${node} is on timeline ${timeline}, which node ${lost} never had`);
   }
-  const why = `most WAL received: ${formatLsn(lsn)} on timeline ${timeline}`;
+  const why = `WAL received up to ${formatLsn(lsn)} on timeline ${timeline}`;
   if (node !== best.node) return { kind: "attach", node, why };
   return { kind: "promote", node, why, isContested: preferred.length > 0 };
 }
@@ -245,14 +274,6 @@ const wait = (why: string, soon?: "soon"): PromotionDecision => ({
   why,
   soon: soon === "soon",
 });
-
-const bestOf = (standbys: readonly StandbyReport[]): StandbyReport | undefined =>
-  standbys.find((one) => !standbys.some((other) => isPreferred(other, one)));
-
-function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
-  if (one.timeline !== other.timeline) return one.timeline > other.timeline;
-  return one.lsn === other.lsn ? one.node < other.node : one.lsn > other.lsn;
-}
 
 /** Rejects standbys that belong to another cluster. */
 function systemIdMismatch(

@@ -11,7 +11,12 @@ export type OldPrimary =
   /** pgpool could not connect because of local resource exhaustion. */
   | { readonly kind: "unknown"; readonly why: string }
   /** No usable response. `isAlive` is true if a server rejected the login. */
-  | { readonly kind: "unclear"; readonly why: string; readonly isAlive: boolean };
+  | {
+      readonly kind: "unclear";
+      readonly why: string;
+      readonly isAlive: boolean;
+      readonly isShuttingDown?: boolean;
+    };
 
 /** Whether `fence_command` is unset, available, or has succeeded. */
 export type Fence = "none" | "possible" | "done";
@@ -30,6 +35,12 @@ export type StandbyReport = {
   /** The user lacks the privilege to see the upstream. Implies `streaming`. */
   readonly isSourceHidden?: boolean;
   readonly mayPromote: boolean;
+  /** `backend_failover_priority`; 1 if undefined. */
+  readonly priority?: number | undefined;
+  /** Its replay is paused, or delayed by `recovery_min_apply_delay`. */
+  readonly isDelayed?: boolean;
+  /** The location of its last restartpoint, if that is a shutdown checkpoint. */
+  readonly shutdownCheckpoint?: bigint | undefined;
   /** It has a recovery target, at which it would drop the rest of its WAL. */
   readonly hasTarget?: boolean;
   /** It is still replaying WAL received before its restart, so its WAL may extend past `lsn`. */
@@ -38,8 +49,10 @@ export type StandbyReport = {
   readonly upstreamLsn?: bigint | undefined;
   /** The name under which its walreceiver connects. */
   readonly applicationName?: string;
-  /** Whether pgpool can change its `primary_conninfo` without a restart. */
+  /** Whether the user and the version allow changing its `primary_conninfo` without a restart. */
   readonly mayDisconnect?: boolean;
+  /** Why ALTER SYSTEM cannot change its `primary_conninfo`, even for a superuser. */
+  readonly repointBlocker?: string | undefined;
   /** The primary from which `synchronous_fencing` has disconnected it. */
   readonly fencedPrimary?: NodeId | undefined;
   /** A walreceiver was running or connecting just before `lsn` was read. */
@@ -96,6 +109,12 @@ export type PromotionInput = {
   readonly maxLag: number;
   /** It has been down for less than `restartGraceMs`. */
   readonly mayBeRestarting: boolean;
+  /** `auto_promote` is off. */
+  readonly isSuspended?: boolean;
+  /** This process has never seen a primary, so `primaryInfo` comes from pgpool_primary. */
+  readonly isStartup?: boolean;
+  /** See `PrimaryRecord`. */
+  readonly wasSeenStopped?: boolean;
   /** Its last known WAL position. */
   readonly primaryLsn: bigint | undefined;
   readonly primaryInfo: PrimaryInfo | undefined;

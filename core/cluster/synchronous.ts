@@ -80,14 +80,17 @@ export function dataLossRisk(
   const reachable = new Set(standbys.map(({ node }) => node));
   const unreachable = others.filter(({ node }) => !reachable.has(node));
   const isBeyond = (each: StandbyReport) => each.hasTarget && each.lsn > (best?.lsn ?? each.lsn);
-  if (primaryInfo === undefined) {
+  if (primaryInfo === undefined || input.isStartup) {
     const ineligible = standbys.find(
       (each) => each !== best && (isBeyond(each) || each.isEndUnknown),
     );
     const node = (ineligible ?? unreachable[0])?.node;
-    if (node === undefined) return undefined;
-    return `node ${node} ${faultOf(ineligible)}, and the primary's synchronous_standby_names is unknown`;
+    const unknown = input.isStartup
+      ? "the cluster may have changed while pgpool was stopped"
+      : "the primary's synchronous_standby_names is unknown";
+    if (node !== undefined) return `node ${node} ${faultOf(ineligible)}, and ${unknown}`;
   }
+  if (primaryInfo === undefined) return undefined;
   const rule = parseSyncNames(primaryInfo.syncNames);
   if (rule === undefined) return undefined; // asynchronous: no durability guarantee
   if (rule === "unreadable") {

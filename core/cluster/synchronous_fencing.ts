@@ -52,6 +52,9 @@ export function failoverFencingRisk(input: PromotionInput): string | undefined {
   const fixed = standbys.find(({ mayDisconnect }) => mayDisconnect !== true);
   if (fixed !== undefined)
     return `disconnecting node ${fixed.node} requires a superuser and PostgreSQL 13 or later`;
+  const blocked = standbys.find(({ repointBlocker }) => repointBlocker !== undefined);
+  if (blocked !== undefined)
+    return `node ${blocked.node} cannot be disconnected: ${blocked.repointBlocker}`;
   const missing = others.filter(({ node }) => !standbys.some((each) => each.node === node));
   if (primaryInfo === undefined) {
     if (!standbys.some(({ fencedPrimary }) => fencedPrimary === lost))

@@ -135,6 +135,7 @@ function backendOf(settings: Settings, id: NodeId, socketDirectory: string): Bac
     data_directory: value("backend_data_directory"),
     flag: parseBackendFlag(`backend_flag${id}`, value("backend_flag")),
     application_name: value("backend_application_name"),
+    failover_priority: value("backend_failover_priority"),
     health_check_period: value("health_check_period"),
     health_check_timeout: value("health_check_timeout"),
     health_check_user: value("health_check_user"),

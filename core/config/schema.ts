@@ -26,6 +26,8 @@ export type BackendConfig = {
   readonly data_directory: string;
   readonly flag: BackendFlag;
   readonly application_name: string;
+  /** 0 excludes it from automatic promotion. */
+  readonly failover_priority: number;
   /**
    * Seconds; 0 turns the check off. This and the following parameters may be set for one node or for all.
    */

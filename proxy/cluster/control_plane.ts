@@ -178,13 +178,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
       deps,
       state: () => controller.state,
       log,
-      storedLsn: (node) => this.#lastPrimary.lsnOf(deps.addressOf(node)),
+      lastPrimary: this.#lastPrimary,
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
       resume: (node) =>
         void this.execute(
           { kind: "resume", node, byOperator: false },
-          "resumed an interrupted failover",
+          "the primary failed before this pgpool took over",
         ),
       attach: (node, asBefore) => {
         const request = { kind: "attach", node, asBefore } as const;

@@ -36,7 +36,10 @@ import type { Switchover } from "./switchover.ts";
 
 export type FailoverPorts = {
   readonly controller: Controller;
-  readonly rules: () => FailoverRules & { readonly search_primary_node_timeout: number };
+  readonly rules: () => FailoverRules & {
+    readonly search_primary_node_timeout: number;
+    readonly auto_promote?: boolean;
+  };
   readonly log: Log;
   readonly pid: number;
   /** Probes the live nodes once for the primary. */
@@ -117,6 +120,8 @@ export class Failover {
   #searchPending = false;
   /** Start of the current search in milliseconds, if any. */
   #searchingSince: number | undefined;
+  /** When a search last found automatic failover suspended. Its timeout starts over from there. */
+  #suspendedAt = Number.NEGATIVE_INFINITY;
   /** Released when the current transition ends. */
   #drained: Drained | undefined;
   #runningSwitchover: Promise<AdminResult> | undefined;
@@ -453,8 +458,8 @@ export class Failover {
 
   #shouldStopSearch(since: number): boolean {
     const { controller, log, clock, rules } = this.#ports;
-    const { search_primary_node_timeout: seconds, failover_method } = rules();
-    // With failover_method = promote the lost primary may return without an order.
+    const { search_primary_node_timeout: seconds, failover_method, auto_promote } = rules();
+    // With failover_method = promote the lost primary is reattached if it returns.
     const mayReturn = failover_method === "promote" && this.#lost?.mayReturn === true;
     if (mainNode(controller.state) === undefined && !mayReturn) {
       const message =
@@ -463,7 +468,9 @@ export class Failover {
       return true;
     }
     const graceMs = mayReturn ? restartGraceMs(this.#lost && rules().backends[this.#lost.node]) : 0;
-    if (seconds === 0 || clock() - since < graceMs + seconds * 1000) return false;
+    if (failover_method === "promote" && auto_promote === false) this.#suspendedAt = clock();
+    const elapsedMs = clock() - Math.max(since, this.#suspendedAt);
+    if (seconds === 0 || elapsedMs < graceMs + seconds * 1000) return false;
     log.write("LOG", "failed to find primary node", {
       detail: `find_primary_node_repeatedly: expired after ${seconds} seconds`,
     });

@@ -4,6 +4,7 @@ import type { Clock, Log } from "../../core/base/ports.ts";
 import type { BackendNode, Lineage } from "../../core/base/state.ts";
 import { whyIneligible } from "../../core/cluster/primary.ts";
 import {
+  differsOnlyInPosition,
   formatPrimaryRecord,
   isSamePrimary,
   type PrimaryRecord,
@@ -46,8 +47,8 @@ export class LastPrimary {
   }
 
   /** Undefined unless this server was the last primary. */
-  lsnOf(address: Pick<BackendNode, "hostname" | "port">): bigint | undefined {
-    return this.#record?.server === serverOf(address) ? this.#record.lsn : undefined;
+  recordOf(address: Pick<BackendNode, "hostname" | "port">): PrimaryRecord | undefined {
+    return this.#record?.server === serverOf(address) ? this.#record : undefined;
   }
 
   /** An unusable file does not prevent startup, like an unusable pgpool_status. */
@@ -89,18 +90,30 @@ export class LastPrimary {
 
   /** Records a probe of the primary. */
   update(record: PrimaryRecord): void {
-    const { clock, log, onChange } = this.#ports;
+    const { config, log, onChange } = this.#ports;
     const before = this.#record;
     const [from, to] = [before?.lineage.systemIdentifier, record.lineage.systemIdentifier];
     if (from !== undefined && from !== to)
       log.write("WARNING", `the primary ${record.server} belongs to a different database cluster`, {
         detail: `The system identifier changed from ${from} to ${to}.`,
       });
-    this.#record = record;
+    // Only built-in promotion keeps the replication settings current.
+    const isSampled = isSamePrimary(record, before) && config().failover_method === "promote";
     this.#isFromFile = false;
-    const isDue = record.lsn !== this.#saved?.lsn && clock() - this.#savedAt >= SAVE_INTERVAL_MS;
-    if (isDue || !isSamePrimary(record, this.#saved)) this.#save();
+    this.#set({ ...record, replication: isSampled ? before?.replication : undefined });
     if (!isSamePrimary(record, before)) onChange(record.lineage);
+  }
+
+  /** Records a sample of built-in promotion. Only `update` changes which server is the primary. */
+  updateSample(record: PrimaryRecord): void {
+    if (isSamePrimary(record, this.#record)) this.#set(record);
+  }
+
+  #set(record: PrimaryRecord): void {
+    this.#record = record;
+    const isDue =
+      record.lsn !== this.#saved?.lsn && this.#ports.clock() - this.#savedAt >= SAVE_INTERVAL_MS;
+    if (isDue || !differsOnlyInPosition(record, this.#saved)) this.#save();
   }
 
   /** Saves a position that `update` has deferred. */

@@ -1,19 +1,25 @@
 /** Caches the primary's WAL position and replication settings, which a promotion needs after it is lost. */
 
 import type { NodeId } from "../../core/base/state.ts";
+import { serverOf } from "../../core/cluster/primary_record.ts";
+import { SUSPENDED } from "../../core/cluster/promotion.ts";
 import { synchronousSince, withFormerStandbys } from "../../core/cluster/synchronous.ts";
 import { isUsed } from "../../core/config/schema.ts";
 import { classifyFailure, reasonOf } from "../backend/connection.ts";
+import type { LastPrimary } from "./last_primary.ts";
 import { type PrimaryReport, queryPrimaryInfo, type ServerAccess } from "./promotion_queries.ts";
 
 export class PrimaryMonitor {
   readonly #servers: ServerAccess;
+  readonly #lastPrimary: LastPrimary;
   #last: PrimaryReport | undefined;
   #downSince: number | undefined;
   #lastWarning = "";
+  #wasSuspended = false;
 
-  constructor(servers: ServerAccess) {
+  constructor(servers: ServerAccess, lastPrimary: LastPrimary) {
     this.#servers = servers;
+    this.#lastPrimary = lastPrimary;
   }
 
   /** The last sample, if it is from this node. */
@@ -47,6 +53,22 @@ export class PrimaryMonitor {
     }
   }
 
+  /** Records that the last sample of `node` is final, for a pgpool that restarts during the failover. */
+  markStopped(node: NodeId): void {
+    const report = this.reportOf(node);
+    if (report !== undefined) this.#persist(report, true);
+  }
+
+  /** Logs each change of `auto_promote`. */
+  logSuspension(): void {
+    const { config, log } = this.#servers;
+    const isSuspended = !config().auto_promote;
+    if (isSuspended === this.#wasSuspended) return;
+    this.#wasSuspended = isSuspended;
+    if (isSuspended) log.write("WARNING", SUSPENDED);
+    else log.write("LOG", "automatic failover is resumed");
+  }
+
   /** Warns once for each reason that a promotion would not be possible. */
   warnOnce(node: NodeId, reason: string): void {
     if (reason === this.#lastWarning || this.#servers.signal.aborted) return;
@@ -66,11 +88,26 @@ export class PrimaryMonitor {
       synchronousSince: synchronousSince(report, lsn, before),
       lsn,
     };
+    this.#persist(this.#last, false);
     this.#lastWarning = "";
+    if (!config().auto_promote) return;
     if (before?.node === node && before.timeline === timeline && before.syncNames === syncNames)
       return;
     const syncMode = syncNames === "" ? "asynchronous" : `synchronous with ${syncNames}`;
     const detail = `timeline ${timeline}, ${syncMode}`;
     log.write("LOG", `if node ${node} is lost a standby will be promoted`, { detail });
+  }
+
+  #persist(report: PrimaryReport, wasSeenStopped: boolean): void {
+    const { node, systemIdentifier, timeline, lsn } = report;
+    const backend = this.#servers.config().backends[node];
+    if (backend === undefined) return;
+    this.#lastPrimary.updateSample({
+      server: serverOf(backend),
+      lineage: { systemIdentifier, timeline },
+      lsn,
+      replication: report,
+      wasSeenStopped,
+    });
   }
 }

@@ -8,9 +8,14 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
 import type { LostPrimary } from "../../core/cluster/failover.ts";
+import {
+  isShutdownMessage,
+  nodesNeedingRestartpoint,
+} from "../../core/cluster/primary_shutdown.ts";
 import { decidePromotion, forcedPromotionRefusal } from "../../core/cluster/promotion.ts";
 import type { Fence, OldPrimary, PromotionInput } from "../../core/cluster/promotion_input.ts";
 import { restartGraceMs } from "../../core/cluster/promotion_limits.ts";
+import { failedPrimary, recordedPrimaryInfo } from "../../core/cluster/promotion_startup.ts";
 import { isUnfenced } from "../../core/cluster/synchronous_fencing.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../backend/backend.ts";
@@ -25,6 +30,7 @@ import {
 } from "../backend/connection.ts";
 import { acceptsWrites } from "../backend/server_probes.ts";
 import { backendAt } from "./backend_lookup.ts";
+import type { LastPrimary } from "./last_primary.ts";
 import { PRIMARY_LEASE_MS } from "./primary_lease.ts";
 import { PrimaryMonitor } from "./primary_monitor.ts";
 import {
@@ -39,12 +45,11 @@ export type PromotionPorts = {
   readonly deps: ProbeDeps;
   readonly state: () => ClusterState;
   readonly log: Log;
-  /** The last primary's position in pgpool_primary, for a failover resumed after a restart. */
-  readonly storedLsn: (node: NodeId) => bigint | undefined;
+  readonly lastPrimary: LastPrimary;
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
   readonly hasWatchdog: boolean;
   readonly isLeader: () => boolean;
-  /** Queues the rest of a failover that another process began. */
+  /** Queues the failover of a primary that is already detached. */
   readonly resume: (lost: NodeId) => void;
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
   readonly attach: (node: NodeId, asBefore: boolean) => void;
@@ -80,6 +85,7 @@ export class Promotion {
   #promoting: NodeId | undefined;
   /** The lost primary that fence_command has shut down, while it has no successor. */
   #fenced: NodeId | undefined;
+  #hasSeenPrimary = false;
   /** Whether this process has worked on the current failover. */
   #hasElected = false;
   /** Whether the standbys were checked since this process became the leader or the primary changed. */
@@ -96,7 +102,7 @@ export class Promotion {
       signal: this.#stop.signal,
       withNode: (node, run) => this.#withNode(node, run),
     };
-    this.#monitor = new PrimaryMonitor(servers);
+    this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary);
     this.#repointer = new Repointer(servers);
   }
 
@@ -122,6 +128,9 @@ export class Promotion {
       const input = await this.#collectInput(lost, fencedState);
       const decision = decidePromotion(input);
       if (this.#stop.signal.aborted || !this.#ports.isLeader()) return undefined;
+      // A primary that an operator detached kept running without being sampled.
+      if (input.oldPrimary.kind === "refused" && lost.mayReturn)
+        this.#monitor.markStopped(lost.node);
       switch (decision.kind) {
         case "return":
           this.#ports.log.write("LOG", `the primary is reachable again: node ${lost.node}`);
@@ -164,6 +173,7 @@ export class Promotion {
             continue;
           }
           this.#logWaitReason(decision.why);
+          await this.#createRestartpoints(nodesNeedingRestartpoint(input));
           return undefined;
       }
     }
@@ -223,6 +233,13 @@ export class Promotion {
     return true;
   }
 
+  /** After an error or a timeout, the next attempt tries again. */
+  async #createRestartpoints(nodes: readonly NodeId[]): Promise<void> {
+    await Promise.allSettled(
+      nodes.map((node) => this.#withNode(node, (backend) => queryRows(backend, "CHECKPOINT"))),
+    );
+  }
+
   /** Suppresses consecutive duplicates. */
   #logWaitReason(why: string): void {
     if (this.#lastWaitReason === why) return;
@@ -255,6 +272,8 @@ export class Promotion {
     clearTimeout(this.#timer);
     this.#refreshing = true;
     this.#refreshAgain = false;
+    this.#failOverAtStartup();
+    if (this.#isEnabled) this.#monitor.logSuspension();
     const { primary } = this.#ports.state();
     if (this.#isEnabled && primary !== undefined) {
       await this.#monitor.sample(primary);
@@ -291,6 +310,22 @@ export class Promotion {
     if (lost !== undefined && !this.#hasElected && state().ongoing === undefined) resume(lost);
   }
 
+  /** A primary that is down at startup is detached like a standby, which starts no failover. */
+  #failOverAtStartup(): void {
+    const { state, lastPrimary, isLeader, resume } = this.#ports;
+    this.#hasSeenPrimary ||= state().primary !== undefined;
+    if (!this.#isStartup || this.#hasElected || !isLeader()) return;
+    const lost = failedPrimary(state(), lastPrimary.record);
+    if (lost !== undefined) resume(lost);
+  }
+
+  get #isStartup(): boolean {
+    const { promote_at_startup, failover_command } = this.#ports.deps.config();
+    return (
+      this.#isEnabled && promote_at_startup && failover_command === "" && !this.#hasSeenPrimary
+    );
+  }
+
   // ---------------------------------------------------------------- promotion
 
   async #collectInput(lost: LostPrimary, known: OldPrimary | undefined): Promise<PromotionInput> {
@@ -298,7 +333,9 @@ export class Promotion {
     const config = this.#ports.deps.config();
     const { backends, fence_command: fencing } = config;
     const mayBeRestarting = this.#monitor.downtimeMs() < restartGraceMs(backends[lost.node]);
-    const primaryInfo = this.#monitor.reportOf(lost.node);
+    const sample = this.#monitor.reportOf(lost.node);
+    const record = this.#ports.lastPrimary.recordOf(this.#ports.deps.addressOf(lost.node));
+    const isStartup = this.#isStartup;
     const fence: Fence = this.#fenced === lost.node ? "done" : fencing === "" ? "none" : "possible";
     const nodes = state.nodes.filter(({ id, port }) => port !== 0 && id !== lost.node);
     const live = nodes.filter(isLive);
@@ -322,8 +359,11 @@ export class Promotion {
       synchronousFencing: config.synchronous_fencing,
       maxLag: config.failover_max_lag,
       mayBeRestarting,
-      primaryLsn: primaryInfo?.lsn ?? this.#ports.storedLsn(lost.node),
-      primaryInfo,
+      isSuspended: !this.#ports.deps.config().auto_promote,
+      isStartup,
+      wasSeenStopped: record?.wasSeenStopped === true,
+      primaryLsn: sample?.lsn ?? record?.lsn,
+      primaryInfo: isStartup ? recordedPrimaryInfo(lost.node, record) : sample,
       standbys: attached.filter(({ inRecovery }) => inRecovery),
       detached: detached.filter(({ inRecovery }) => inRecovery),
       primaries: [...attached, ...detached].filter(({ inRecovery }) => !inRecovery),
@@ -338,7 +378,8 @@ export class Promotion {
     const reports = nodes.map(async ({ id, status, isRetired }) => {
       const report = await this.#reportOf(id, upstreams);
       const mayAttach = status === "down" && isRetired !== true && !this.#ports.hasWatchdog;
-      return report === undefined ? [] : [{ ...report, mayAttach }];
+      const priority = this.#ports.deps.config().backends[id]?.failover_priority;
+      return report === undefined ? [] : [{ ...report, mayAttach, priority }];
     });
     return (await Promise.all(reports)).flat();
   }
@@ -371,7 +412,8 @@ export class Promotion {
       const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
       if (failureKind === "refused") return { kind: "refused" };
       if (failureKind === "unknown") return { kind: "unknown", why };
-      return { kind: "unclear", why, isAlive: failureKind === "alive" };
+      const isShuttingDown = error instanceof BackendRefused && isShutdownMessage(why);
+      return { kind: "unclear", why, isAlive: failureKind === "alive", isShuttingDown };
     }
   }
 

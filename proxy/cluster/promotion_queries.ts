@@ -81,7 +81,8 @@ const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map((end) => `reco
  * Reports the newest timeline the standby has reached. The control file lags until the next
  * restartpoint, minutes later, and an exited walreceiver shows nothing, but received WAL file names
  * start with the timeline. (A history file proves nothing: a standby fetches it even if it cannot
- * follow.) A standby requests WAL only after replaying all it had at startup.
+ * follow.) A standby requests WAL only after replaying all it had at startup. Only a shutdown
+ * checkpoint is its own redo point: an online one follows a record of the running transactions.
  */
 const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   (SELECT system_identifier FROM pg_catalog.pg_control_system()),
@@ -97,14 +98,20 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   pg_catalog.concat(${targetSettings.map((name) => `pg_catalog.current_setting('${name}')`)}) <> '',
   pg_catalog.pg_last_wal_receive_lsn() IS NULL AND CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
     THEN pg_catalog.current_setting('primary_conninfo') <> '' ELSE true END,
-  receiver.latest_end_lsn
+  receiver.latest_end_lsn,
+  CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused()
+    OR pg_catalog.current_setting('recovery_min_apply_delay') <> '0' END,
+  (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn)
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 /** pg_stat_wal_receiver omits a walreceiver that is still connecting. */
 const receiverSql = `SELECT (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo'),
   pg_catalog.current_setting('cluster_name'),
   pg_catalog.current_setting('is_superuser')::bool AND pg_catalog.current_setting('server_version_num')::int >= 130000,
-  EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'walreceiver')`;
+  EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'walreceiver'),
+  CASE WHEN pg_catalog.current_setting('allow_alter_system', true) = 'off' THEN 'allow_alter_system is off'
+    WHEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo') = 'command line'
+    THEN 'primary_conninfo is set on its command line' END`;
 
 export type ServerReport = StandbyReport & { readonly inRecovery: boolean };
 
@@ -134,8 +141,11 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
     hasTarget: row[8] === "t",
     isEndUnknown: row[9] === "t",
     upstreamLsn: parseLsn(row[10]),
+    isDelayed: row[11] === "t",
+    shutdownCheckpoint: parseLsn(row[12]),
     applicationName: conninfo?.get("application_name") || receiver[1] || "walreceiver",
     mayDisconnect: receiver[2] === "t",
+    repointBlocker: receiver[4],
     fencedPrimary: inRecovery ? fencedPrimaryOf(conninfo) : undefined,
     hasReceiver: receiver[3] === "t",
   };

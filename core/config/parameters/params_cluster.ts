@@ -49,6 +49,15 @@ export const backendParams = {
     context: "reload",
     brief: "application_name of the walreceiver of a backend",
   },
+  backend_failover_priority: {
+    type: "int",
+    initial: 1,
+    min: 0,
+    perNode: "backend",
+    context: "reload",
+    since: "0.5",
+    brief: "Built-in promotion prefers higher values among standbys with equal WAL; 0 means never",
+  },
   connect_timeout: {
     type: "int",
     initial: 10000,
@@ -142,6 +151,20 @@ export const failoverParams = {
     context: "reload",
     since: "0.1",
     brief: "Who promotes a standby: failover_command, pgpool itself, or an external system",
+  },
+  auto_promote: {
+    type: "bool",
+    initial: true,
+    context: "reload",
+    since: "0.5",
+    brief: "With failover_method = promote, off suspends automatic failover for maintenance",
+  },
+  promote_at_startup: {
+    type: "bool",
+    initial: false,
+    context: "restart",
+    since: "0.5",
+    brief: "Let built-in promotion replace a primary that failed before pgpool started",
   },
   failover_max_lag: {
     type: "long",

@@ -1,6 +1,8 @@
-/** Built-in promotion: the lag limit, restarts, forced promotion and synchronous fencing. */
+/** Built-in promotion: the candidate, the lag limit, restarts, shutdowns, forced promotion and fencing. */
 
 import { expect } from "bun:test";
+import { existsSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
 import {
   expectAllAcked,
   Load,
@@ -12,6 +14,7 @@ import {
 } from "../harness/failover_fixture.ts";
 import {
   eventually,
+  mustRun,
   type Pgpool,
   type Postgres,
   RawClient,
@@ -191,4 +194,80 @@ test("a commit whose wait for a standby is canceled is not acknowledged", async 
     ]);
     expect(outcome).toContain("the wait for synchronous replication was canceled");
   });
+}, 120_000);
+
+test("a pgpool that starts after the failure promotes the current standby, once it is allowed to", async () => {
+  const config = { ...fencing, promote_at_startup: true, backend_failover_priority1: 5 };
+  await withTestCluster(2, config, async ({ nodes, pgpool }) => {
+    const [old, delayed, current] = nodes;
+    await delayed?.sql("ALTER SYSTEM SET recovery_min_apply_delay = '8h'");
+    await makeSynchronous(nodes);
+    await pgpool.logged(/synchronous with ANY 1/, deadlineMs);
+    pgpool.reload({ auto_promote: false });
+    await pgpool.logged(/automatic failover is suspended/, deadlineMs);
+    await pgpool.kill();
+    await old?.sql("CREATE TABLE acked AS SELECT 1 AS id");
+    // A clean shutdown leaves both standbys with the same WAL.
+    await old?.stop();
+    await pgpool.start();
+    await pgpool.logged(/no standby is promoted\n.*is suspended/, deadlineMs);
+    expect(await current?.isInRecovery()).toBe(true);
+    pgpool.reload({ auto_promote: true });
+    await pgpool.logged(/automatic failover is resumed/, deadlineMs);
+    await untilPrimary(pgpool, 2);
+    expect(await current?.sql("TABLE acked")).toEqual([{ id: "1" }]);
+  });
+}, 120_000);
+
+test("an asynchronous primary that fails while pgpool is stopped is awaited", async () => {
+  const config = { failover_method: "promote", promote_at_startup: true };
+  await withTestCluster(1, config, async ({ nodes: [primary, standby], pgpool }) => {
+    await pgpool.logged(/a standby will be promoted/, deadlineMs);
+    await pgpool.kill();
+    await primary?.stop();
+    await pgpool.start();
+    await pgpool.logged(/failover_max_lag cannot be checked/, deadlineMs);
+    await primary?.start();
+    await untilPrimary(pgpool, 0);
+    expect(await standby?.isInRecovery()).toBe(true);
+  });
+}, 120_000);
+
+test("a primary in shutdown is replaced only after its last session has ended", async () => {
+  const config = { failover_method: "promote", search_primary_node_timeout: 0 };
+  const settings = { archive_mode: "on", archive_command: "while [ -e hung ]; do sleep 0.1; done" };
+  await withTestCluster(
+    1,
+    config,
+    async ({ nodes: [primary, standby], pgpool, scope }) => {
+      if (primary === undefined) throw new Error("no primary");
+      const hung = join(primary.dataDir, "hung");
+      writeFileSync(hung, "");
+      await pgpool.logged(/a standby will be promoted/, deadlineMs);
+      const login = { user: superuser, database: "test" };
+      const client = await RawClient.login({ path: primary.socketPath }, login, deadlineMs);
+      scope.defer(() => client.destroy());
+      const stop = [
+        primary.program("pg_ctl"),
+        "-W",
+        "-D",
+        primary.dataDir,
+        "-m",
+        "smart",
+        "stop",
+      ] as const;
+      try {
+        await mustRun(stop, { owner: scope.owner });
+        await pgpool.logged(/could not confirm that node 0 is down.*shutting down/, deadlineMs);
+        await client.rows("CREATE TABLE late AS SELECT 1 AS id");
+        await client.terminate();
+        await untilPrimary(pgpool, 1);
+        expect(existsSync(join(primary.dataDir, "postmaster.pid"))).toBe(true);
+        expect(await standby?.sql("TABLE late")).toEqual([{ id: "1" }]);
+      } finally {
+        rmSync(hung);
+      }
+    },
+    { settings },
+  );
 }, 120_000);

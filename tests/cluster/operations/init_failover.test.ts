@@ -51,7 +51,8 @@ test("init --failover writes a configuration that switches over, or nothing", as
   const written = await run([...init, "-crecovery_user=dba"]);
   expect(written.code).toBe(0);
   expect(written.stdout).toContain("switchover: available");
-  expect(written.stdout).not.toContain("pg_hba.conf");
+  expect(written.stdout).toContain("a standby is promoted at startup");
+  expect(written.stdout).not.toMatch(/pg_hba.conf|could not be repointed/);
   const printed = (label: string) =>
     new RegExp(`${label}(.*)`).exec(written.stdout)?.[1]?.trim().split(" ") ?? [];
   const file = ["-f", join(directory, "pgpool.conf")];

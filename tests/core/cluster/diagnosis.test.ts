@@ -116,3 +116,9 @@ test("unrelated servers are detected", () => {
     "data: the servers have different system identifiers, so they are not one cluster",
   ]);
 });
+
+test("auto_promote = off is reported where it suspends nothing", () => {
+  const findings = (conf: string) => output(`${healthy} auto_promote = off ${conf}`).join("\n");
+  expect(findings("")).toContain("auto_promote = off has no effect");
+  expect(findings("failover_method = promote")).not.toContain("auto_promote");
+});

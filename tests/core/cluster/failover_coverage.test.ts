@@ -54,7 +54,7 @@ function assess(scenario: Scenario): readonly string[] {
       `backend_hostname${id} = 'h${id}' backend_port${id} = 5432 backend_application_name${id} = 's${id}'`,
   );
   const { config } = load(`${backends.join("\n")}
-    failover_method = promote synchronous_fencing = on recovery_user = 'admin'
+    failover_method = promote synchronous_fencing = on recovery_user = 'admin' promote_at_startup = on
     health_check_period = 1 health_check_max_retries = 7 ${scenario.conf ?? ""}`);
   return assessFailover(config, serversOf(scenario)).map(
     ({ harm, message }) => `${harm}: ${message}`,
@@ -65,6 +65,7 @@ test("three synchronous servers are fully covered", () => {
   expect(assess({})).toEqual([
     "note: primary crash or shutdown: a standby is promoted, unless the primary restarts within 7 s",
     "note: primary host or network failure: a standby is promoted after synchronous fencing",
+    "note: primary failure while pgpool is stopped: a standby is promoted at startup if all standbys respond",
     "note: data loss in a failover: none, except in sessions that lower synchronous_commit",
     "note: switchover: available, without data loss",
     'note: old primary: "pgpool rejoin" makes it a standby with pg_rewind',
@@ -76,6 +77,11 @@ test.each<[string, Scenario]>([
   ["DISALLOW_TO_FAILOVER", { conf: "backend_flag0 = 'DISALLOW_TO_FAILOVER'" }],
   ['standby "s2" does not respond', { reachable: [0, 1] }],
   ["must be a primary", { reachable: [1, 2] }],
+  ["automatic failover is suspended", { conf: "auto_promote = off" }],
+  [
+    "node 1 may not be promoted",
+    { conf: "backend_failover_priority1 = 0 backend_failover_priority2 = 0" },
+  ],
   ["another cluster", { standby: { systemIdentifier: "2" } }],
 ])("a blocked promotion promises nothing: %s", (text, scenario) => {
   expect(assess(scenario)).toEqual([expect.stringMatching(new RegExp(`^failover: .*${text}`))]);
@@ -97,6 +103,17 @@ test.each<[string, Scenario]>([
   ["switchover to node 1: not available (commits would block", { syncNames: "s1" }],
   ["may not follow", { standby: { mayDisconnect: false } }],
   ["no standby could follow node 1", { standby: { rejectsReplication: true } }],
+  ["node 1 could not be repointed to a new primary: why", { standby: { repointBlocker: "why" } }],
+  ["not covered (node 1 cannot be disconnected: why)", { standby: { repointBlocker: "why" } }],
+  ["node 2, commits would wait", { standby: { repointBlocker: "why" } }],
+  ["node 1 has delayed or paused replay", { standby: { isDelayed: true } }],
+  ["is 0), and blocks a failover", { conf: "backend_failover_priority2 = 0" }],
+  [
+    "note: node 2 is never promoted",
+    { syncNames: "s0, s1", conf: "backend_failover_priority2 = 0" },
+  ],
+  ["not covered (promote_at_startup is off)", { conf: "promote_at_startup = off" }],
+  ["not covered (the replication lag would be unknown)", { syncNames: "" }],
   ["full copy", { standby: { canRewind: false } }],
 ])("a gap is reported without failing doctor: %s", (text, scenario) => {
   const findings = assess(scenario).join("\n");

@@ -2,6 +2,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { formatLsn } from "../../../core/cluster/lsn.ts";
+import { nodesNeedingRestartpoint } from "../../../core/cluster/primary_shutdown.ts";
 import { decidePromotion, forcedPromotionRefusal } from "../../../core/cluster/promotion.ts";
 import type {
   DetachedStandby,
@@ -126,9 +127,9 @@ describe("candidate selection", () => {
       /soon: node 2 may still be streaming from the old primary: checking requires pg_read_all_stats/,
     ],
     [
-      "not the second best where the best cannot be",
+      "no other standby if the user may not promote the best one",
       { standbys: [standby(1), standby(2, { lsn: 2000n, mayPromote: false })] },
-      /node 2 has the most WAL, but/,
+      /node 2 is the best candidate, but/,
     ],
   ];
   test.each(rows)("%s", (_, changes, expected) => {
@@ -642,6 +643,19 @@ describe("synchronous fencing", () => {
       { standbys: [connected(1)], primaryInfo: memoryWith("ANY 2 (s1, s2)") },
       "disconnect 1",
     ],
+    [
+      "a standby that cannot be reconfigured",
+      { standbys: [connected(1), connected(2, { repointBlocker: "why" })] },
+      "node 2 cannot be disconnected: why",
+    ],
+    [
+      "which does not block the replacement of a stopped primary",
+      {
+        oldPrimary: { kind: "refused" },
+        standbys: [connected(1), connected(2, { repointBlocker: "why" })],
+      },
+      "promote 1",
+    ],
     ["no privilege", { standbys: one }, "superuser"],
     ["unknown settings", { primaryInfo: undefined }, "is unknown"],
     ["resumed after a restart", { primaryInfo: undefined, standbys: partial }, "disconnect 2"],
@@ -659,4 +673,203 @@ describe("synchronous fencing", () => {
     expect(isUnfenced("ANY 2 (s1, s2, s3)", ["S1", "s3"])).toBe(true);
     expect(isUnfenced("ANY 2 (s1, s2, s3)", ["s1", "other"])).toBe(false);
   });
+});
+
+const synchronous = (names: string) => ({ ...memoryWith(names), synchronousSince: 900n });
+
+describe("priorities and delayed standbys", () => {
+  const ahead = { lsn: 1001n };
+  const [delayed, never] = [{ isDelayed: true }, { priority: 0 }];
+  const mayHold = "(backend_failover_priority1 is 0), but may hold acknowledged commits";
+  test.each<[string, Partial<StandbyReport>, Partial<PromotionInput>, string]>([
+    [
+      "a higher priority wins a tie",
+      {},
+      { standbys: [standby(1), standby(2, { priority: 2 })] },
+      "promote 2",
+    ],
+    ["but not against more WAL", { priority: 9, lsn: 999n }, {}, "promote 2"],
+    ["a delayed standby loses a tie", { ...delayed, priority: 9 }, {}, "promote 2"],
+    ["it wins if it is the only one", {}, { standbys: [standby(1, delayed)] }, "promote 1"],
+    ["or has more asynchronous commits", { ...delayed, ...ahead }, {}, "promote 1"],
+    [
+      "or may have acknowledged more",
+      { ...delayed, ...ahead },
+      { primaryInfo: synchronous("s2, S1") },
+      "promote 1",
+    ],
+    [
+      "or matches a wildcard",
+      { ...delayed, ...ahead },
+      { primaryInfo: synchronous("*") },
+      "promote 1",
+    ],
+    [
+      "it loses if its extra WAL is unacknowledged",
+      { ...delayed, ...ahead },
+      { primaryInfo: synchronous("s2") },
+      "promote 2",
+    ],
+    [
+      "unless that WAL predates the setting",
+      { ...delayed, ...ahead },
+      { primaryInfo: { ...synchronous("s2"), synchronousSince: 1001n } },
+      "promote 1",
+    ],
+    ["priority 0 is skipped", never, {}, "promote 2"],
+    ["even if it is alone", {}, { standbys: [standby(1, never)] }, "node 1 may not be promoted"],
+    ["its asynchronous commits block", { ...never, ...ahead }, {}, mayHold],
+    [
+      "so do its synchronous commits",
+      { ...never, ...ahead },
+      { primaryInfo: synchronous("ANY 1 (s1, s2)") },
+      mayHold,
+    ],
+    [
+      "and its newer timeline",
+      { ...never, timeline: 4 },
+      { primaryInfo: synchronous("s2") },
+      mayHold,
+    ],
+    [
+      "but not unacknowledged WAL",
+      { ...never, ...ahead },
+      { primaryInfo: synchronous("s2") },
+      "promote 2",
+    ],
+    [
+      "it also blocks while detached",
+      {},
+      { standbys: two, detached: [{ ...standby(1, { ...never, ...ahead }), mayAttach: true }] },
+      mayHold,
+    ],
+  ])("%s", (_, first, changes, expected) =>
+    expect(decided({ standbys: [standby(1, first), standby(2)], ...changes })).toContain(expected),
+  );
+
+  test("no preference loses an acknowledged commit", () => {
+    const nodes = [1, 2, 3];
+    const report = fc.record({
+      lsn: fc.bigInt({ min: 900n, max: 903n }),
+      priority: fc.nat(2),
+      isDelayed: fc.boolean(),
+    });
+    const reports = fc.array(report, { minLength: 3, maxLength: 3 });
+    fc.assert(
+      fc.property(reports, fc.subarray(nodes), (changes, listed) => {
+        const standbys = nodes.map((node) => standby(node, changes[node - 1]));
+        const decision = decidePromotion({
+          ...info,
+          primaryInfo:
+            listed.length === 0
+              ? memoryWith("")
+              : synchronous(`ANY 1 (${listed.map((node) => `s${node}`)})`),
+          standbys,
+          others: nodes.map((node) => ({ node: nodeId(node), applicationName: `s${node}` })),
+        });
+        if (decision.kind !== "promote") return;
+        const chosen = standbys[decision.node - 1];
+        expect(chosen?.priority).toBeGreaterThan(0);
+        for (const node of listed.length === 0 ? nodes : listed)
+          expect(chosen?.lsn).toBeGreaterThanOrEqual(standbys[node - 1]?.lsn ?? 0n);
+      }),
+      { numRuns: 1000 },
+    );
+  });
+});
+
+describe("a suspended failover", () => {
+  const standbys = [1, 2].map((node) =>
+    standby(node, { applicationName: `s${node}`, mayDisconnect: true }),
+  );
+  test.each<Row>([
+    ["promotes no standby", {}, "suspended"],
+    ["runs no fence_command", { fence: "possible" }, "suspended"],
+    [
+      "disconnects no standby",
+      { synchronousFencing: true, primaryInfo: quorum, standbys },
+      "suspended",
+    ],
+    ["reattaches the primary", { oldPrimary: { kind: "primary" } }, "return"],
+  ])("%s", (_, changes, expected) =>
+    expect(decided({ isSuspended: true, ...changes })).toContain(expected),
+  );
+});
+
+describe("a primary that is stuck in shutdown", () => {
+  const base = { oldPrimary: { ...silent, isShuttingDown: true }, primaryLsn: 800n };
+  const at = (shutdownCheckpoint: bigint, lsn: bigint) => ({
+    standbys: [standby(1, { shutdownCheckpoint, lsn })],
+  });
+  const unproven = "could not confirm";
+  test.each<Row>([
+    ["is replaced after its shutdown checkpoint", at(880n, 1000n), "promote 1"],
+    ["which may span two pages", at(8184n, 8328n), "promote 1"],
+    ["not before, as in a smart shutdown", {}, unproven],
+    ["not if WAL follows the checkpoint", at(880n, 1024n), unproven],
+    [
+      "even on another standby",
+      { standbys: [...at(880n, 1000n).standbys, standby(2, { lsn: 1024n })] },
+      unproven,
+    ],
+    ["not after an earlier shutdown", { ...at(880n, 1000n), primaryLsn: 1000n }, unproven],
+    ["not if it is silent or starting", { ...at(880n, 1000n), oldPrimary: silent }, unproven],
+    ["not if pgpool never saw it run", { ...at(880n, 1000n), isStartup: true }, unproven],
+    ["not during a restart", { ...at(880n, 1000n), mayBeRestarting: true }, "may be restarting"],
+  ])("%s", (_, changes, expected) => expect(decided({ ...base, ...changes })).toContain(expected));
+
+  test("restartpoints are requested only when they can prove the shutdown", () => {
+    const standbys = [standby(1, { streaming: true }), standby(2)];
+    const nodes = (changes: Partial<PromotionInput>) =>
+      nodesNeedingRestartpoint({ ...info, ...base, standbys, ...changes });
+    expect(nodes({})).toEqual([nodeId(2)]);
+    for (const changes of [{ oldPrimary: silent }, { isSuspended: true }, at(880n, 1000n)])
+      expect(nodes(changes)).toEqual([]);
+  });
+});
+
+describe("a primary that failed before pgpool started", () => {
+  const base = { isStartup: true, maxLag: 100, primaryInfo: synchronous("ANY 1 (s0, s1, s2)") };
+  const asynchronous = { primaryInfo: memoryWith("") };
+  const unknownLag = "failover_max_lag cannot be checked";
+  const fencing = (streaming: boolean) => ({
+    oldPrimary: silent,
+    synchronousFencing: true,
+    standbys: [1, 2].map((node) =>
+      standby(node, { applicationName: `s${node}`, mayDisconnect: true, streaming }),
+    ),
+  });
+  test.each<Row>([
+    ["is replaced with synchronous standbys", {}, "promote 1"],
+    ["not without recorded settings", { primaryInfo: undefined }, "does not contain"],
+    ["not with asynchronous ones", asynchronous, unknownLag],
+    ["or a wildcard", { primaryInfo: synchronous("*") }, unknownLag],
+    ["or local commits", { primaryInfo: { ...quorum, asyncCommit: "is local" } }, unknownLag],
+    ["unless any loss is accepted", { ...asynchronous, maxLag: -1 }, "promote 1"],
+    ["or pgpool saw it stop", { ...asynchronous, wasSeenStopped: true }, "promote 1"],
+    [
+      "and the lag is small",
+      { ...asynchronous, wasSeenStopped: true, primaryLsn: 5000n },
+      "4000 bytes",
+    ],
+    [
+      "not while any standby is missing",
+      { primaryInfo: synchronous("s1"), standbys: one },
+      "node 2 does not respond",
+    ],
+    ["or an unknown receiver is listed", { primaryInfo: synchronous("s1, barman") }, '"barman"'],
+    [
+      "not after another promotion",
+      { standbys: [standby(1), standby(2, { timeline: 4 })] },
+      "never had",
+    ],
+    ["is fenced if it is silent", fencing(false), "disconnect 1,2"],
+    ["but not while it serves standbys", fencing(true), "settings may have changed"],
+    ["is used if it returns", { oldPrimary: { kind: "primary" } }, "return"],
+    [
+      "unless it was replaced",
+      { oldPrimary: { kind: "primary" }, standbys: [standby(2, { timeline: 4 })] },
+      "node 2 is on a newer timeline",
+    ],
+  ])("%s", (_, changes, expected) => expect(decided({ ...base, ...changes })).toContain(expected));
 });

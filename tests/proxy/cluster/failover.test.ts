@@ -481,3 +481,18 @@ describe("the queue of transitions", () => {
     expect(fixture.failover.following).toBe(false);
   });
 });
+
+test.each([
+  ["on", undefined],
+  ["off", 0],
+])("auto_promote = %s: after the search timeout, the lost primary is %p", async (value, lost) => {
+  const fixture = new FailoverQueueFixture({ failover_method: "promote", auto_promote: value });
+  fixture.primary = undefined;
+  void fixture.detach(0);
+  await settled();
+  fixture.now += 3_600_000;
+  fixture.pauses.shift()?.();
+  await settled();
+  expect<number | undefined>(fixture.controller.state.lostPrimary).toBe(lost);
+  fixture.failover.stop();
+});

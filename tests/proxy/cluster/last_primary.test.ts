@@ -16,7 +16,7 @@ const { config } = loadConfig({
   osHostname: "localhost",
 });
 
-function load(file?: string) {
+function load(file?: string, failover_method = config.failover_method) {
   const env = { file, now: 0, isFull: false };
   const messages: string[] = [];
   const log: Log = {
@@ -38,7 +38,7 @@ function load(file?: string) {
   };
   const last = new LastPrimary({
     store,
-    config: () => config,
+    config: () => ({ ...config, failover_method }),
     onChange() {},
     log,
     clock: () => env.now,
@@ -65,10 +65,45 @@ test("a new timeline is saved immediately, and a position once a minute or on fl
 
 test("the stored position applies only to its server", () => {
   const { last } = load(FILE);
-  expect(["a", "b"].map((hostname) => last.lsnOf({ hostname, port: 5432 }))).toEqual([
+  expect(["a", "b"].map((hostname) => last.recordOf({ hostname, port: 5432 })?.lsn)).toEqual([
     16n,
     undefined,
   ]);
+});
+
+const replication = {
+  syncNames: "ANY 1 (a, b)",
+  synchronousSince: 8n,
+  asyncCommit: undefined,
+  duplicateNames: ["b"],
+};
+const sample = { ...record(2, 16n), replication };
+
+test("replication settings are saved immediately, as extra fields of format 1", () => {
+  const { last, env } = load(FILE, "promote");
+  last.updateSample({ ...sample, wasSeenStopped: true });
+  expect(env.file).toStartWith(FILE.slice(0, -2));
+  expect(load(env.file).last.record).toEqual({ ...sample, wasSeenStopped: true });
+  last.update(record(2, 16n));
+  expect(load(env.file).last.record).toEqual(sample);
+});
+
+test("replication settings are dropped when they may be stale", () => {
+  for (const [method, timeline] of [
+    ["promote", 3],
+    ["external", 2],
+  ] as const) {
+    const { last, env } = load(FILE, method);
+    last.updateSample(sample);
+    last.update(record(timeline, 16n));
+    expect(load(env.file).last.record).toEqual(record(timeline, 16n));
+  }
+});
+
+test("a sample of a former primary is ignored", () => {
+  const { last, env } = load(FILE, "promote");
+  last.updateSample({ ...sample, lineage: lineage(1) });
+  expect(env.file).toBe(FILE);
 });
 
 test("an older timeline is rejected until the file is discarded", () => {
@@ -93,6 +128,7 @@ test.each([
   [FILE.replace(":1,", ":2,"), '"version": 2'],
   [FILE.replace(":2,", ":0,"), '"timeline": 0'],
   [FILE.replace("0/10", "x"), '"lsn": "x"'],
+  [FILE.replace("}", ',"synchronous_standby_names":"a"}'), '"async_commit": missing'],
   [FILE.replace("a:", "b:"), "b:5432 is not configured"],
 ])("the unusable file %j is logged", (file, message) => {
   const { last, messages } = load(file);
