@@ -344,7 +344,6 @@ export class ControlPlane implements ClusterControl, EngineControl {
       const toCheck = [...joined, ...[...streaming, ...unchecked].map(({ id }) => id)];
       if (toCheck.length > 0) this.#health.check(toCheck);
       this.#streaming.clusterChanged();
-      this.#promotion.joined(joined);
       if (primary !== undefined) this.#promotion.primaryChanged();
     });
     // The watchdog leader may have reported the primary, or a failover that a local search would

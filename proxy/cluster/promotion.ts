@@ -17,7 +17,6 @@ import type { Fence, OldPrimary, PromotionInput } from "../../core/cluster/promo
 import { restartGraceMs } from "../../core/cluster/promotion_limits.ts";
 import { failedPrimary, recordedPrimaryInfo } from "../../core/cluster/promotion_startup.ts";
 import { isUnfenced } from "../../core/cluster/synchronous_fencing.ts";
-import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import {
@@ -39,7 +38,8 @@ import {
   type ServerAccess,
   type ServerReport,
 } from "./promotion_queries.ts";
-import { Repointer } from "./repointer.ts";
+import { Reconciler } from "./reconciler.ts";
+import { createSlot, disconnect } from "./standby_config.ts";
 
 export type PromotionPorts = {
   readonly deps: ProbeDeps;
@@ -77,7 +77,7 @@ export class Promotion {
   readonly #ports: PromotionPorts;
   readonly #stop = new AbortController();
   readonly #monitor: PrimaryMonitor;
-  readonly #repointer: Repointer;
+  readonly #reconciler: Reconciler;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #refreshing = false;
   #refreshAgain = false;
@@ -88,8 +88,6 @@ export class Promotion {
   #hasSeenPrimary = false;
   /** Whether this process has worked on the current failover. */
   #hasElected = false;
-  /** Whether the standbys were checked since this process became the leader or the primary changed. */
-  #hasCheckedStandbys = false;
   #lastWaitReason = "";
   #repointing = Promise.resolve();
 
@@ -103,7 +101,7 @@ export class Promotion {
       withNode: (node, run) => this.#withNode(node, run),
     };
     this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary);
-    this.#repointer = new Repointer(servers);
+    this.#reconciler = new Reconciler(servers);
   }
 
   start(): void {
@@ -223,7 +221,8 @@ export class Promotion {
   async #disconnect(nodes: readonly NodeId[], lost: NodeId): Promise<boolean> {
     for (const node of nodes) {
       try {
-        await this.#repointer.disconnect(node, lost);
+        const port = this.#ports.deps.config().backends[lost]?.port ?? 0;
+        await this.#withNode(node, (backend) => disconnect(backend, lost, port));
         this.#ports.log.write("LOG", `disconnecting node ${node} to fence node ${lost}`);
       } catch (error) {
         this.#logWaitReason(`could not disconnect node ${node}: ${reasonOf(error)}`);
@@ -252,7 +251,7 @@ export class Promotion {
   /** Called when the primary is lost or replaced. A new one is queried immediately. */
   primaryChanged(): void {
     this.#fenced = undefined;
-    this.#hasCheckedStandbys = false;
+    this.#reconciler.primaryChanged();
     if (this.#ports.state().primary !== undefined) {
       this.#promoting = undefined;
       this.#hasElected = false;
@@ -261,11 +260,6 @@ export class Promotion {
     }
     if (this.#refreshing) this.#refreshAgain = true;
     else if (this.#timer !== undefined) void this.#refresh();
-  }
-
-  /** Nodes were attached. A standby among them may still follow an old primary. */
-  joined(nodes: readonly NodeId[]): void {
-    this.#repointer.check(nodes);
   }
 
   async #refresh(): Promise<void> {
@@ -277,7 +271,7 @@ export class Promotion {
     const { primary } = this.#ports.state();
     if (this.#isEnabled && primary !== undefined) {
       await this.#monitor.sample(primary);
-      this.#repointStandbys(primary);
+      this.#reconcile(primary);
     } else if (this.#isEnabled) await this.#resumeFencing();
     this.#refreshing = false;
     if (this.#stop.signal.aborted) return;
@@ -290,15 +284,14 @@ export class Promotion {
     return method === "promote" && this.#ports.state().mode === "streaming_replication";
   }
 
-  /** Also repairs the standbys after a failover that was abandoned, or whose pgpool was killed. */
-  #repointStandbys(primary: NodeId): void {
+  #reconcile(primary: NodeId): void {
     const { state, isLeader } = this.#ports;
-    if (isLeader() && !this.#hasCheckedStandbys)
-      this.#repointer.check(state().nodes.map(({ id }) => id));
-    this.#hasCheckedStandbys = isLeader();
     const isCurrent = () =>
-      isLeader() && state().primary === primary && state().ongoing === undefined;
-    if (isCurrent()) void this.#repointer.run(primary, isCurrent);
+      isLeader() &&
+      state().primary === primary &&
+      state().ongoing === undefined &&
+      !this.#stop.signal.aborted;
+    this.#reconciler.tick(primary, isCurrent);
   }
 
   /** Disconnected standbys without a primary show that a pgpool was stopped during a failover. */
@@ -430,7 +423,11 @@ export class Promotion {
     log.write("LOG", `promoting node ${node}`, { detail: why });
     try {
       // The slots for the other standbys must exist before the new primary writes WAL.
-      const slots = await this.#slotsOf(this.#attachedExcept(node));
+      const absent = this.#ports.state().nodes.flatMap((each) => (isLive(each) ? [] : each.id));
+      const slots = [
+        ...(await this.#slotsOf(this.#attachedExcept(node))),
+        ...this.#reconciler.lastSlotsOf(absent),
+      ];
       const limitMs = (PROMOTE_SECONDS + 10) * 1000;
       const done = await this.#withNode(
         node,
@@ -458,7 +455,7 @@ export class Promotion {
 
   /** Repoints the attached standbys in the background. */
   follow(primary: NodeId): void {
-    this.#repointing = this.#repointer.follow(primary, this.#attachedExcept(primary));
+    this.#repointing = this.#reconciler.follow(primary);
   }
 
   /** Resolves when `follow` has tried each standby once. */
@@ -477,11 +474,7 @@ export class Promotion {
    */
   async createSlot(backend: Backend, name: string): Promise<void> {
     try {
-      await queryRows(
-        backend,
-        `SELECT pg_catalog.pg_create_physical_replication_slot(${literal(name)}, true)
-         WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = ${literal(name)})`,
-      );
+      await createSlot(backend, name);
     } catch (error) {
       if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
       const message = `could not create replication slot "${name}" on node ${backend.node}`;

@@ -1,0 +1,76 @@
+/** What the reconciliation loop knows about the servers in one round. */
+import type { Lineage, NodeId } from "../base/state.ts";
+
+export type ObservedSlot = {
+  readonly name: string;
+  readonly isPhysical: boolean;
+  readonly isActive: boolean;
+  /** The WAL that it keeps from being removed. */
+  readonly retainedBytes: number;
+  /** A logical slot that PostgreSQL 17 or later synchronizes to standbys. */
+  readonly isFailover: boolean;
+  /** A standby's copy of such a slot. */
+  readonly isSynced: boolean;
+};
+
+/**
+ * Why a standby replicates from its upstream. A standby behind a demoted primary looks just like a
+ * deliberate cascade, so this is recorded on the standby while it is still evident.
+ */
+export type UpstreamRole = "primary" | "cascade";
+
+export type ObservedStandby = {
+  /** The servers in its primary_conninfo; undefined for one that is no node. */
+  readonly upstreams: readonly (NodeId | undefined)[];
+  /** Undefined unless it was recorded for the present upstream. */
+  readonly role: UpstreamRole | undefined;
+  readonly mayRecordRole: boolean;
+  /** For a fenced standby: the upstream of its deliberate cascade. */
+  readonly cascadeUpstream: NodeId | undefined;
+  /** The primary from which `synchronous_fencing` has disconnected it. */
+  readonly fencedPrimary: NodeId | undefined;
+  readonly isStreaming: boolean;
+  /** sync_replication_slots. */
+  readonly syncsSlots: boolean;
+};
+
+export type ObservedServer = Lineage & {
+  readonly node: NodeId;
+  /** Undefined if it is not in recovery. */
+  readonly standby: ObservedStandby | undefined;
+  /** primary_slot_name. */
+  readonly slotName: string;
+  readonly slots: readonly ObservedSlot[];
+  readonly maxWalBytes: number;
+  /** synchronous_standby_names; empty if commits do not wait by default. */
+  readonly syncNames: string;
+  /** The number of standbys that can acknowledge commits; undefined if the user cannot see them. */
+  readonly syncCount: number | undefined;
+};
+
+export type Member = {
+  readonly node: NodeId;
+  readonly applicationName: string;
+  readonly isAttached: boolean;
+  /** False if an operator detached it, or follow_primary_command is responsible for it. */
+  readonly isManaged: boolean;
+  /** Undefined if it did not respond. */
+  readonly server: ObservedServer | undefined;
+  /** The error, if it responded with one. */
+  readonly refusal?: string | undefined;
+};
+
+export type ObservedCluster = {
+  readonly primary: NodeId;
+  readonly members: readonly Member[];
+  /** Whether another pgpool, which this one cannot ask, may be fencing the primary. */
+  readonly mayBeContested: boolean;
+};
+
+export const serverOf = (
+  { members }: ObservedCluster,
+  id: NodeId | undefined,
+): ObservedServer | undefined => members.find(({ node }) => node === id)?.server;
+
+export const serversOf = ({ members }: ObservedCluster): readonly ObservedServer[] =>
+  members.flatMap(({ server }) => server ?? []);

@@ -1,0 +1,64 @@
+/** Builds observed clusters in which node 0 is the primary on timeline 2. */
+import { nodeId } from "../../../core/base/state.ts";
+import type {
+  Member,
+  ObservedCluster,
+  ObservedServer,
+  ObservedSlot,
+} from "../../../core/cluster/observed_cluster.ts";
+
+type Given = Record<string, unknown>;
+
+export const slot = (name: string, given: Partial<ObservedSlot> = {}): ObservedSlot => ({
+  ...{
+    name,
+    isPhysical: true,
+    isActive: false,
+    retainedBytes: 0,
+    isFailover: false,
+    isSynced: false,
+  },
+  ...given,
+});
+
+export const writable = (given: Given = {}): Given => ({
+  ...{ systemIdentifier: "1", timeline: 2, slotName: "", slots: [], maxWalBytes: 2 ** 30 },
+  ...{ syncNames: "", syncCount: 0, standby: undefined },
+  ...given,
+});
+
+/** `given` can have the fields of the member, the server and the standby. */
+export const behind = (upstream: number | undefined, given: Given = {}): Given =>
+  writable({
+    ...given,
+    standby: {
+      ...{
+        upstreams: [upstream],
+        role: upstream === 0 ? "primary" : undefined,
+        mayRecordRole: true,
+      },
+      ...{ isStreaming: true, syncsSlots: false, ...given },
+    },
+  });
+
+export const absent = (given: Given = {}): Given => ({
+  isAbsent: true,
+  isAttached: false,
+  ...given,
+});
+
+export function clusterOf(...servers: Given[]): ObservedCluster {
+  const members = servers.map((given, id): Member => {
+    const node = nodeId(id);
+    const server = given["isAbsent"] ? undefined : ({ ...given, node } as ObservedServer);
+    return {
+      applicationName: `server${id}`,
+      isAttached: true,
+      isManaged: true,
+      ...given,
+      node,
+      server,
+    };
+  });
+  return { primary: nodeId(0), members, mayBeContested: false };
+}
