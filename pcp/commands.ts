@@ -64,6 +64,14 @@ export async function executePcpCommand(
       const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };
     }
+    case "promote_node":
+    case "switchover_dry_run": {
+      const node = promotable(services.view(), requireInteger(command.argument));
+      const options = command.kind === "promote_node" ? command : DRY_RUN;
+      // Older clients ignore strings after the acknowledgement. Notices would be truncated.
+      const warnings = await services.promoteNode(node, options);
+      return { frames: [encodeTexts(replyTypeCode(command), warnings)] };
+    }
     case "stop_recovery":
       return { frames: [] }; // a no-op without a response, as in Pgpool-II
     case "stop":
@@ -74,6 +82,8 @@ export async function executePcpCommand(
   }
 }
 
+const DRY_RUN = { switchover: true, gracefully: false, dryRun: true };
+
 /** Requests whose response is only an acknowledgement. */
 type Action = Extract<
   PcpCommand,
@@ -81,7 +91,6 @@ type Action = Extract<
     readonly kind:
       | "attach_node"
       | "detach_node"
-      | "promote_node"
       | "recovery_node"
       | "reload"
       | "rotate_log"
@@ -102,11 +111,6 @@ async function executeAction(
       );
     case "detach_node":
       return await services.detachNode(nodeId(requireInteger(action.argument)), action);
-    case "promote_node":
-      return await services.promoteNode(
-        promotable(services.view(), requireInteger(action.argument)),
-        action,
-      );
     case "recovery_node":
       rejectIfBusy(services);
       return await services.recoverNode(nodeId(requireInteger(action.argument)));

@@ -48,7 +48,8 @@ export interface PcpServices {
   busyReason(): string | undefined;
   attachNode(node: NodeId): Promise<void>;
   detachNode(node: NodeId, options: { readonly gracefully: boolean }): Promise<void>;
-  promoteNode(node: NodeId, options: PromoteOptions): Promise<void>;
+  /** Resolves to the warnings of a switchover. */
+  promoteNode(node: NodeId, options: PromoteOptions): Promise<readonly string[]>;
   recoverNode(node: NodeId): Promise<void>;
   /** Called after the response is sent. */
   stop(mode: StopMode, scope: PcpScope): void;

@@ -11,6 +11,7 @@ import {
   poolStatusJson,
   processCountJson,
   processInfoJson,
+  promotionJson,
   watchdogJson,
 } from "../../core/pcp/json.ts";
 import type { PcpReply } from "../../core/pcp/reply.ts";
@@ -52,7 +53,7 @@ type Args = ConnectionValues & {
   readonly [name in Operand | "mode" | "scope"]?: string;
 } & { readonly [name in Switch]?: true };
 
-type Switch = "all" | "force" | "gracefully" | "switchover" | keyof typeof reportFlags;
+type Switch = "all" | "dry-run" | "force" | "gracefully" | "switchover" | keyof typeof reportFlags;
 
 type Program = {
   /** Without the `pcp_` prefix. */
@@ -64,6 +65,8 @@ type Program = {
   readonly request: (args: Args) => PcpRequest;
   /** Formats the response. The default is "Command Successful". */
   readonly text?: (response: PcpReply, options: OutputOptions) => string;
+  /** Printed to stderr, unless the output is JSON. */
+  readonly warnings?: (response: PcpReply) => readonly string[];
   /** For commands that may take minutes. */
   readonly showsProgress?: true;
   readonly json?: (response: PcpReply, options: OutputOptions, args: Args) => Json;
@@ -120,6 +123,17 @@ function consoleProgram(
 }
 
 const oneDatabase = { option: "database", required: true } as const;
+
+function promotionRequest(args: Args): PcpRequest {
+  if (args["dry-run"]) return { kind: "switchover_dry_run", argument: nodeOf(args) };
+  return {
+    kind: "promote_node",
+    argument: nodeOf(args),
+    gracefully: args.gracefully === true,
+    switchover: args.switchover === true,
+    ...(args.force === true && { force: true }),
+  };
+}
 
 const programs: readonly Program[] = [
   consoleProgram("pause", "finish open transactions and queue new ones"),
@@ -229,15 +243,14 @@ const programs: readonly Program[] = [
       ...gracefullyFlag,
       force: { brief: "promote this standby when there is no primary, even if data is lost" },
       switchover: { short: "s", brief: "detach the current primary and fail over to this node" },
+      "dry-run": {
+        brief: "with -s: only list what would be lost or stranded; exit with 1 if refused",
+      },
     },
     subject: needsNode,
-    request: (args) => ({
-      kind: "promote_node",
-      argument: nodeOf(args),
-      gracefully: args.gracefully === true,
-      switchover: args.switchover === true,
-      ...(args.force === true && { force: true }),
-    }),
+    request: promotionRequest,
+    warnings: ({ texts }) => texts,
+    json: (response, _, args) => promotionJson(response, args["dry-run"] === true),
   },
   {
     name: "recovery_node",
@@ -308,7 +321,7 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
       }
       if (error !== undefined) {
         call.err(`${call.program}: ${error.message}\n`);
-        return error.exitCode;
+        return args["dry-run"] ? 1 : error.exitCode;
       }
       return await execute(program, args, call, deps);
     },
@@ -355,6 +368,10 @@ function validateArgs({ subject }: Program, args: Args): UsageError | undefined 
   if (scope !== undefined && !Object.hasOwn(scopes, scope)) {
     const message = `Invalid command scope "${scope}", must be either "cluster" or "local" `;
     return { message, exitCode: 1 };
+  }
+  if (args["dry-run"] && (!args.switchover || args.force)) {
+    const message = "--dry-run requires --switchover, and cannot be used with --force";
+    return { message, exitCode: 1, hint: true };
   }
   if (subject === undefined) return undefined;
   const text = args[subject.option];
@@ -412,6 +429,8 @@ async function execute(
         program.showsProgress && !args.json
           ? await withProgress(pending, args, deps, call)
           : await pending;
+      if (!args.json)
+        for (const text of program.warnings?.(response) ?? []) warn(`WARNING:  ${text}`);
       call.out(formatResponse(program, args, call, response));
     } finally {
       client.close();
@@ -419,7 +438,7 @@ async function execute(
     return 0;
   } catch (error) {
     if (!(error instanceof PcpFailure)) throw error;
-    return reportFailure(error, args, call, loggedIn ? 0 : 1);
+    return reportFailure(error, args, call, loggedIn && !args["dry-run"] ? 0 : 1);
   }
 }
 
@@ -456,7 +475,8 @@ function formatResponse(
     const document: Json = json?.(response, options, args) ?? { command: name, successful: true };
     return `${JSON.stringify(document)}\n`;
   }
-  return program.text?.(response, options) ?? `${call.program} -- Command Successful\n`;
+  const subject = args["dry-run"] ? "Dry Run" : "Command";
+  return program.text?.(response, options) ?? `${call.program} -- ${subject} Successful\n`;
 }
 
 /** With `--json` the exit code is always 1. Otherwise the caller passes Pgpool-II's. */

@@ -156,12 +156,15 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       const ongoing = control.stopping ? undefined : cluster.state.ongoing;
       return ongoing && `${ongoing} is in progress`;
     },
-    attachNode: (node) => awaitCommand(runNodeCommand(() => cluster.attachNode(node))),
-    detachNode: (node, options) =>
-      awaitCommand(
+    attachNode: async (node) => {
+      await awaitCommand(runNodeCommand(() => cluster.attachNode(node)));
+    },
+    detachNode: async (node, options) => {
+      await awaitCommand(
         runNodeCommand(() => cluster.detachNode(node, options)),
         options,
-      ),
+      );
+    },
     promoteNode: (node, options) =>
       awaitCommand(
         runNodeCommand(() => cluster.promoteNode(node, options)),
@@ -235,15 +238,17 @@ const isHostName = (host: string): boolean =>
 
 const isClusterScope = (scope: PcpScope): boolean => scope === "cluster";
 
+/** Resolves to the warnings of the command. */
 export async function awaitCommand(
   pending: Promise<AdminResult>,
   { gracefully, switchover, force }: Partial<PromoteOptions> = {},
-): Promise<void> {
+): Promise<readonly string[]> {
   const { promise: timeout, resolve } = Promise.withResolvers<undefined>();
   const timer = gracefully || switchover || force ? undefined : setTimeout(resolve, ADMIN_WAIT_MS);
   const result = await Promise.race([pending, timeout]);
   clearTimeout(timer);
   if (result?.kind === "refused") throw new PcpError(result.why, { detail: result.detail });
+  return result?.warnings ?? [];
 }
 
 /** On timeout the server is shown as down. */

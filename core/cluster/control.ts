@@ -8,9 +8,9 @@ import type { ClusterState, NodeId } from "../base/state.ts";
 import type { FailoverRequest } from "./failover_request.ts";
 import type { NodeHealth } from "./health.ts";
 
-/** The result of an admin command. `why` is shown to the operator. */
+/** The result of an admin command. `warnings` and `why` are shown to the operator. */
 export type AdminResult =
-  | { readonly kind: "done" }
+  | { readonly kind: "done"; readonly warnings?: readonly string[] }
   | { readonly kind: "refused"; readonly why: string; readonly detail?: string | undefined };
 
 export type PromoteOptions = {
@@ -22,6 +22,8 @@ export type PromoteOptions = {
    */
   readonly switchover: boolean;
   readonly gracefully: boolean;
+  /** Only checks a switchover to this node, whatever the other options are. */
+  readonly dryRun?: boolean;
 };
 
 export interface ClusterControl {

@@ -320,7 +320,13 @@ function switchoverCoverage(
         ? []
         : note(`switchover to node ${target.node}: not available (${why})`);
     });
-  return refusals.length > 0 ? refusals : [note("switchover: available, without data loss")];
+  if (refusals.length > 0) return refusals;
+  return [
+    note(
+      "switchover: available, but it empties unlogged tables and can strand slots and standbys",
+      'To list them, run "pgpool pcp promote_node -s --dry-run -n NODE".',
+    ),
+  ];
 }
 
 function rejoinCoverage(servers: readonly FailoverServer[]): Advice {

@@ -91,7 +91,9 @@ const CAPACITY_SETTINGS = [
 export const SWITCHOVER_SETTINGS: readonly string[] = [
   ...Object.keys(DEMOTION_SETTINGS),
   ...CAPACITY_SETTINGS,
+  "allow_alter_system",
   "is_superuser",
+  "max_replication_slots",
   "primary_conninfo",
   "primary_slot_name",
   "server_version_num",
@@ -121,13 +123,26 @@ export function unmetPrecondition(
   for (const [name, value] of Object.entries(DEMOTION_SETTINGS)) {
     if (settingOf(primary, name) !== value) return `${from} needs ${name} = '${value}'`;
   }
-  const lower = CAPACITY_SETTINGS.find(
-    (name) => Number(settingOf(primary, name)) < Number(settingOf(target, name)),
-  );
-  if (lower !== undefined) return `${from} could not follow ${to}, which has a higher ${lower}`;
+  const obstacle = followObstacle(primary, target);
+  if (obstacle !== undefined) return `${from} could not follow ${to}: ${obstacle}`;
   if (!canCommit(target, standbyNames))
     return `commits would block: too few attached nodes match synchronous_standby_names of ${to}`;
   return undefined;
+}
+
+/** The setting that keeps `server` from following `target` after its promotion, if any. */
+export function followObstacle(
+  server: SwitchoverServer,
+  target: SwitchoverServer,
+): string | undefined {
+  if (settingOf(server, "allow_alter_system") === "off")
+    return "allow_alter_system is off, so pgpool cannot set primary_conninfo";
+  if (settingOf(server, "recovery_target_timeline") !== "latest")
+    return "recovery_target_timeline is not 'latest'";
+  const lower = CAPACITY_SETTINGS.find(
+    (name) => Number(settingOf(server, name)) < Number(settingOf(target, name)),
+  );
+  return lower && `node ${target.node} has a higher ${lower}`;
 }
 
 /** Whether these standbys satisfy the server's synchronous_standby_names. */

@@ -20,6 +20,14 @@ export type Json =
 
 export const nodeCountJson = ({ texts }: PcpReply): Json => ({ node_count: Number(texts[0]) });
 
+/** The response to a promotion or its dry run has one string per warning. */
+export const promotionJson = ({ texts }: PcpReply, isDryRun: boolean): Json => ({
+  command: "promote_node",
+  successful: true,
+  dry_run: isDryRun,
+  warnings: texts,
+});
+
 /** `firstId` is the requested node id, or 0 if all nodes were requested. */
 export function nodeInfoJson(reply: PcpReply, { all }: OutputOptions, firstId: number): Json {
   return nodesOf(reply)

@@ -49,6 +49,8 @@ const argumentCodes = {
   /** Extension: statement statistics. The argument is a sort column and a limit: `calls 20`. */
   U: "statements",
   W: "watchdog_info",
+  /** Extension. As an option of promote_node, other servers would ignore it and switch over. */
+  Y: "switchover_dry_run",
 } as const;
 type ArgumentKind = (typeof argumentCodes)[keyof typeof argumentCodes];
 

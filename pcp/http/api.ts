@@ -15,6 +15,7 @@ import {
   poolStatusJson,
   processCountJson,
   processInfoJson,
+  promotionJson,
   watchdogJson,
 } from "../../core/pcp/json.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
@@ -122,6 +123,10 @@ async function handlePost(
   if (!Object.hasOwn(actions, name)) return notFound(name);
   const action = actions[name as keyof typeof actions] as Action;
   const command = action.request(action.input.parse(await bodyOf(request))) as PcpCommand;
+  if (name === "promote_node") {
+    const response = await responseTo(command, services);
+    return json(promotionJson(response, command.kind === "switchover_dry_run"));
+  }
   const { afterSend } = await executePcpCommand(command, services, request.signal);
   if (afterSend !== undefined) setTimeout(afterSend, STOP_DELAY_MS);
   return json({ command: name, successful: true });

@@ -98,18 +98,30 @@ export const actions = {
   ),
   promote_node: action(
     "mark a node as the primary, or switch over to it",
-    nodeInput.extend({
-      gracefully,
-      force: z
-        .boolean()
-        .default(false)
-        .describe("promote this standby when there is no primary, even if data is lost"),
-      switchover: z
-        .boolean()
-        .default(false)
-        .describe("replace the current primary, by the built-in switchover or failover_command"),
-    }),
-    ({ node_id, ...options }) => ({ kind: "promote_node", argument: String(node_id), ...options }),
+    nodeInput
+      .extend({
+        gracefully,
+        force: z
+          .boolean()
+          .default(false)
+          .describe("promote this standby when there is no primary, even if data is lost"),
+        switchover: z
+          .boolean()
+          .default(false)
+          .describe("replace the current primary, by the built-in switchover or failover_command"),
+        dry_run: z
+          .boolean()
+          .default(false)
+          .describe("only check the switchover, and list what it would lose or strand"),
+      })
+      .refine(
+        ({ dry_run, switchover, force }) => !dry_run || (switchover && !force),
+        "dry_run requires switchover, and cannot be used with force",
+      ),
+    ({ node_id, dry_run, ...options }) =>
+      dry_run
+        ? { kind: "switchover_dry_run", argument: String(node_id) }
+        : { kind: "promote_node", argument: String(node_id), ...options },
   ),
   recovery_node: action("rebuild a node by online recovery", nodeInput, ({ node_id }) => ({
     kind: "recovery_node",

@@ -30,6 +30,7 @@ import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
 import { staleReason } from "../../core/cluster/refusals.ts";
 import { hasBuiltinSwitchover, isBuiltinSwitchover } from "../../core/cluster/switchover.ts";
+import { NOT_BUILTIN_WARNING } from "../../core/cluster/switchover_warnings.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { BackendConfig, Config } from "../../core/config/schema.ts";
 import { movedServer } from "../../core/config/server_move.ts";
@@ -589,19 +590,26 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   async promoteNode(node: NodeId, options: PromoteOptions): Promise<AdminResult> {
+    if (options.dryRun) return await this.#checkSwitchover(node, { dryRun: true });
     if (options.force) return await this.#forcePromotion(node);
     if (!options.switchover)
       return await this.#runAdminCommand({ kind: "promote", node }, options.gracefully);
-    const request = { kind: "switchover", node } as const;
-    const { primary } = this.state;
-    const why =
-      this.#failover.refusalOf(request) ??
-      (await this.#probeSwitchoverTarget(node)) ??
-      (await this.#checkSwitchover(node)) ??
-      staleReason(request, primary, this.state.primary);
-    if (why !== undefined) return { kind: "refused", why };
+    const checked = await this.#checkSwitchover(node, { dryRun: false });
+    if (checked.kind === "refused") return checked;
+    const { warnings = [] } = checked;
+    for (const warning of warnings)
+      this.#options.log.write("WARNING", `switchover to node ${node}: ${warning}`);
+    const result = await this.#switchOver(node, options.gracefully);
+    if (result.kind === "done") return checked;
+    if (warnings.length === 0) return result;
+    // A switchover that fails after the restart has side effects too.
+    const hint = "The log of this pgpool has warnings about this switchover.";
+    return { ...result, detail: result.detail === undefined ? hint : `${result.detail} ${hint}` };
+  }
+
+  async #switchOver(node: NodeId, gracefully: boolean): Promise<AdminResult> {
     const isBuiltin = isBuiltinSwitchover(node, this.state, this.#config);
-    const executed = await this.#runAdminCommand(request, options.gracefully);
+    const executed = await this.#runAdminCommand({ kind: "switchover", node }, gracefully);
     const result = executed.kind === "done" ? await this.#confirmSwitchover(node) : executed;
     return result.kind === "done" && isBuiltin ? await this.#confirmCommits(node) : result;
   }
@@ -615,11 +623,17 @@ export class ControlPlane implements ClusterControl, EngineControl {
     return { kind: "refused", why, detail };
   }
 
-  async #checkSwitchover(to: NodeId): Promise<string | undefined> {
+  async #checkSwitchover(to: NodeId, options: { readonly dryRun: boolean }): Promise<AdminResult> {
+    const request = { kind: "switchover", node: to } as const;
     const { primary: from } = this.state;
-    if (from === undefined || !isBuiltinSwitchover(to, this.state, this.#config)) return undefined;
-    const why = await this.#switchover.check({ from, to });
-    return why && `cannot switch over to node ${to}: ${why}`;
+    const refusal = this.#failover.refusalOf(request) ?? (await this.#probeSwitchoverTarget(to));
+    if (refusal !== undefined) return { kind: "refused", why: refusal };
+    const result: AdminResult =
+      from !== undefined && isBuiltinSwitchover(to, this.state, this.#config)
+        ? await this.#switchover.check({ from, to }, options)
+        : { kind: "done", warnings: options.dryRun ? [NOT_BUILTIN_WARNING] : [] };
+    const why = staleReason(request, from, this.state.primary);
+    return why === undefined ? result : { kind: "refused", why };
   }
 
   /** Waits briefly, because a watchdog standby learns the new primary from the leader. */

@@ -13,6 +13,7 @@ import {
   parseConninfo,
   withServerAddress,
 } from "../../core/cluster/conninfo.ts";
+import type { AdminResult } from "../../core/cluster/control.ts";
 import {
   canCommit,
   type Journal,
@@ -22,6 +23,12 @@ import {
   settingOf,
   unmetPrecondition,
 } from "../../core/cluster/switchover.ts";
+import {
+  type FutureStandby,
+  type SwitchoverObservations,
+  standbyWarning,
+  switchoverWarnings,
+} from "../../core/cluster/switchover_warnings.ts";
 import { isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
@@ -41,8 +48,10 @@ import {
   dropSlots,
   hasArchived,
   hasReplayed,
+  isKeepingUp,
   proposePrimary,
   queryServer,
+  querySlots,
   querySynchronousStandbys,
   queryWalEnd,
   reload,
@@ -50,6 +59,7 @@ import {
   setPrimaryConninfo,
   terminateClients,
 } from "./switchover_queries.ts";
+import { findUnloggedTables } from "./unlogged_tables.ts";
 
 export type SwitchoverPorts = {
   readonly deps: ProbeDeps;
@@ -84,17 +94,21 @@ export class Switchover {
   }
 
   /**
-   * Returns the reason for a refusal, if any. Runs before the request is queued, because its
-   * checkpoint is slow. That shortens the one for which clients wait.
+   * Runs before the request is queued, because its checkpoint is slow. That shortens the one for
+   * which clients wait. A dry run has no checkpoint.
    */
-  async check(nodes: SwitchoverNodes): Promise<string | undefined> {
-    return await failureOf(async () => {
-      const { target } = await this.#verify(nodes);
-      await this.#verifyReplication(nodes, target);
+  async check(nodes: SwitchoverNodes, { dryRun = false }): Promise<AdminResult> {
+    try {
+      const warnings = switchoverWarnings(await this.#observe(nodes));
       const checkpoint = (on: Backend) => queryRows(on, "CHECKPOINT", CHECKPOINT_TIMEOUT_MS);
-      await this.#on(nodes.from, checkpoint, CHECKPOINT_TIMEOUT_MS);
-      await this.#onBoth(nodes, (primary, target) => this.#awaitWalShipped(primary, target));
-    });
+      if (!dryRun) await this.#on(nodes.from, checkpoint, CHECKPOINT_TIMEOUT_MS);
+      await this.#onBoth(nodes, (primary, target) =>
+        this.#awaitWalShipped(primary, target, dryRun ? isKeepingUp : hasReplayed),
+      );
+      return { kind: "done", warnings };
+    } catch (error) {
+      return { kind: "refused", why: `cannot switch over to node ${nodes.to}: ${explain(error)}` };
+    }
   }
 
   /** The steps that do not affect clients. Returns the reason for a refusal, if any. */
@@ -143,23 +157,50 @@ export class Switchover {
     return { primary, target };
   }
 
-  /** Throws unless enough synchronous standbys can connect to the target. */
-  async #verifyReplication({ from, to }: SwitchoverNodes, target: SwitchoverServer): Promise<void> {
+  /** Throws if the switchover must be refused. */
+  async #observe({ from, to }: SwitchoverNodes): Promise<SwitchoverObservations> {
+    const { deps, signal } = this.#ports;
+    const { target } = await this.#verify({ from, to });
+    const standbys = await this.#observeStandbys(from, target);
+    this.#verifyCommits(target, standbys);
+    const asFailure = (error: unknown) => ({ error: reasonOf(error) });
+    const slots = await this.#onBoth({ from, to }, async (primary, standby) => ({
+      onPrimary: await querySlots(primary),
+      onTarget: await querySlots(standby),
+    })).catch(asFailure);
+    const unlogged = await findUnloggedTables(deps, from, signal).catch(asFailure);
+    return { from, target, standbys, slots, unlogged };
+  }
+
+  async #observeStandbys(from: NodeId, target: SwitchoverServer) {
+    const nodes = this.#allNodes.filter((node) => node !== target.node);
+    const attached = this.#attachedExcept(target.node);
+    const servers = await this.#queryReachable(nodes);
     const probe = async (backend: Backend) => {
       // The old primary replicates with the target's credentials.
       const source = backend.node === from ? target : await queryServer(backend);
-      return await probeReplication(backend, this.#conninfoFor(backend.node, to, source));
+      return await probeReplication(backend, this.#conninfoFor(backend.node, target.node, source));
     };
-    const names: string[] = [];
-    const failures: string[] = [];
+    const standbys: FutureStandby[] = [];
     // One at a time, because each probe uses one of the target's max_wal_senders.
-    for (const node of this.#attachedExcept(to)) {
-      const error = await this.#on(node, probe).catch(reasonOf);
-      if (error === undefined) names.push(this.#nameOf(node));
-      else failures.push(`node ${node} cannot replicate from node ${to}: ${error}`);
+    for (const node of nodes) {
+      const isAttached = attached.includes(node);
+      const server = servers.find((each) => each.node === node);
+      const loginError = isAttached ? await this.#on(node, probe).catch(reasonOf) : undefined;
+      standbys.push({ node, isAttached, server, loginError });
     }
-    if (!canCommit(target, names)) throw new Error(`commits would block: ${failures.join("; ")}`);
-    for (const failure of failures) this.#ports.log.write("WARNING", failure);
+    return standbys;
+  }
+
+  /** Throws unless enough synchronous standbys can log in to the target. */
+  #verifyCommits(target: SwitchoverServer, standbys: readonly FutureStandby[]): void {
+    const failed = standbys.filter(({ loginError }) => loginError !== undefined);
+    const names = standbys
+      .filter((each) => each.isAttached && !failed.includes(each))
+      .map(({ node }) => this.#nameOf(node));
+    if (canCommit(target, names)) return;
+    const reasons = failed.map((standby) => standbyWarning(standby, target));
+    throw new Error(`commits would block: ${reasons.join("; ")}`);
   }
 
   async #handOver({ from, to }: SwitchoverNodes): Promise<void> {
@@ -197,18 +238,18 @@ export class Switchover {
     }
   }
 
-  async #awaitWalShipped(primary: Backend, target: Backend): Promise<void> {
+  async #awaitWalShipped(primary: Backend, target: Backend, isDone = hasReplayed): Promise<void> {
     const lsn = await queryWalEnd(primary);
-    await this.#awaitReplay(target, lsn);
+    await this.#awaitReplay(target, lsn, isDone);
     // Neither server would archive these segments later, which would leave a gap in the archive.
     await this.#poll(`node ${primary.node} did not archive its WAL`, () =>
       hasArchived(primary, lsn),
     );
   }
 
-  async #awaitReplay(target: Backend, lsn: string): Promise<void> {
+  async #awaitReplay(target: Backend, lsn: string, isDone = hasReplayed): Promise<void> {
     await this.#poll(`node ${target.node} did not replay WAL up to ${lsn}`, () =>
-      hasReplayed(target, lsn),
+      isDone(target, lsn),
     );
   }
 
@@ -342,7 +383,11 @@ async function failureOf(run: () => Promise<void>): Promise<string | undefined> 
     await run();
     return undefined;
   } catch (error) {
-    const isDenied = error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
-    return isDenied ? `recovery_user must be a superuser: ${reasonOf(error)}` : reasonOf(error);
+    return explain(error);
   }
+}
+
+function explain(error: unknown): string {
+  const isDenied = error instanceof BackendRefused && error.code === INSUFFICIENT_PRIVILEGE;
+  return isDenied ? `recovery_user must be a superuser: ${reasonOf(error)}` : reasonOf(error);
 }

@@ -10,12 +10,15 @@ import {
   SWITCHOVER_SETTINGS,
   type SwitchoverServer,
 } from "../../core/cluster/switchover.ts";
+import type { ReplicationSlot } from "../../core/cluster/switchover_warnings.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 
 /** Relative to the data directory. */
 const JOURNAL = "pgpool_switchover";
+/** Larger than nearly all WAL records. */
+const PARTIAL_RECORD_BYTES = 1024 * 1024;
 
 /** The control file lags after a promotion, so the timeline comes from the WAL file names. */
 const serverSql = `SELECT pg_catalog.pg_is_in_recovery(),
@@ -57,6 +60,22 @@ export async function hasReplayed(backend: Backend, lsn: string): Promise<boolea
   return row?.[0] === "t";
 }
 
+/**
+ * Like `hasReplayed`, when no checkpoint precedes `lsn`. WAL that ends on a page boundary may then
+ * end in a partial record, which cannot be replayed yet. Throws if replay is paused.
+ */
+export async function isKeepingUp(backend: Backend, lsn: string): Promise<boolean> {
+  const [[isPaused, isReplayed] = []] = await queryRows(
+    backend,
+    `SELECT pg_catalog.pg_is_wal_replay_paused(), lsn - pg_catalog.pg_last_wal_replay_lsn() <=
+       CASE (lsn - '0/0') % pg_catalog.current_setting('wal_block_size')::int
+         WHEN 0 THEN ${PARTIAL_RECORD_BYTES} ELSE 0 END
+     FROM CAST(${literal(lsn)} AS pg_catalog.pg_lsn) AS lsn`,
+  );
+  if (isPaused === "t") throw new Error(`WAL replay is paused on node ${backend.node}`);
+  return isReplayed === "t";
+}
+
 /** Whether the primary has archived its completed WAL segments up to `lsn`, or need not. */
 export async function hasArchived(backend: Backend, lsn: string): Promise<boolean> {
   const pending = await queryRows(
@@ -94,6 +113,23 @@ export async function terminateClients(backend: Backend): Promise<void> {
     `SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
      WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()`,
   );
+}
+
+export async function querySlots(backend: Backend): Promise<readonly ReplicationSlot[]> {
+  const failoverColumns = backend.major >= 17 ? ", failover, synced, invalidation_reason" : "";
+  const rows = await queryRows(
+    backend,
+    `SELECT slot_name, slot_type, temporary${failoverColumns}
+     FROM pg_catalog.pg_replication_slots ORDER BY 1`,
+  );
+  return rows.map(([name = "", type, temporary, failover, synced, invalidationReason]) => ({
+    name,
+    type: type === "logical" ? "logical" : "physical",
+    isTemporary: temporary === "t",
+    isFailover: failover === "t",
+    isSynced: synced === "t",
+    invalidationReason,
+  }));
 }
 
 /** Drops the inactive ones among these slots. True if none remains. */

@@ -267,6 +267,15 @@ describe("both servers return the same error messages", () => {
 });
 
 describe("features missing in Pgpool-II", () => {
+  pcpTest("Pgpool-II rejects a dry run and does not switch over", async () => {
+    const call: Call = ["pcp_promote_node", "-s", "--dry-run", "1"];
+    expect(await run("our programs", "the original's server", call)).toMatchObject({
+      code: 1,
+      stderr: expect.stringContaining("unknown PCP packet type"),
+    });
+    await untilBothUp("the original's server");
+  });
+
   pcpTest("our server refuses to attach or detach a node that does not exist", async () => {
     for (const by of tools) {
       const attached = await run(by, "our server", ["pcp_attach_node", "-n", "7"]);

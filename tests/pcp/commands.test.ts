@@ -49,6 +49,7 @@ const deeds: [PcpRequest, Given, ServiceCall, string][] = [
   [detach("1", true), {}, ["detach", id(1)], "d"],
   [promote("1"), {}, ["promote", id(1)], "d"],
   [promote("1", true, true), {}, ["promote", id(1)], "d"],
+  [{ kind: "switchover_dry_run", argument: "1" }, {}, ["promote", id(1)], "y"],
   [node("recovery_node", "1"), { status: "down" }, ["recover", id(1)], "c"],
   [
     node("recovery_node", "1"),

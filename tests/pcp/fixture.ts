@@ -127,7 +127,10 @@ export class Fixture {
       busyReason: () => undefined,
       attachNode: note("attach"),
       detachNode: note("detach"),
-      promoteNode: note("promote"),
+      promoteNode: async (...args) => {
+        this.calls.push(["promote", ...args]);
+        return [];
+      },
       recoverNode: note("recover"),
       onDatabase: note("database"),
       killClient: async (pid) => void this.calls.push(["kill client", pid]),

@@ -26,6 +26,17 @@ async function get(path: string): Promise<unknown> {
   );
 }
 
+/** Resolves to the warnings of the action. */
+async function post(action: ActionName, input: unknown): Promise<readonly string[]> {
+  const headers = { "content-type": "application/json" };
+  const init = { method: "POST", headers, body: JSON.stringify(input) };
+  const document = await read(await fetch(`${location.origin}/api/${action}`, init));
+  return (document as { readonly warnings?: readonly string[] }).warnings ?? [];
+}
+
+const messageOf = (error: unknown): string =>
+  error instanceof Error ? error.message : String(error);
+
 async function read(response: Response): Promise<unknown> {
   const isJson = response.headers.get("content-type")?.startsWith("application/json") === true;
   if (!isJson) throw new Error((await response.text()).trim());
@@ -44,6 +55,8 @@ export type Confirmation<N extends ActionName = ActionName> = {
   readonly verb: string;
   readonly action: N;
   readonly input: ActionInput<N>;
+  /** Sent when the dialog opens. The action can be confirmed only if this succeeds. */
+  readonly dryRunInput?: ActionInput<N>;
 };
 
 const dialog = byId("dialog") as HTMLDialogElement;
@@ -54,6 +67,7 @@ export function confirmAction<N extends ActionName>(
   onDone: () => void,
 ): void {
   const status = h("p", { role: "status" });
+  const warningList = h("ul", { class: "warnings", "aria-label": "warnings" });
   const bar = h("progress", { max: "1", "aria-label": "progress" });
   bar.hidden = true;
   const cancelButton = h("button", { type: "button", click: () => dialog.close() }, "Cancel");
@@ -62,11 +76,31 @@ export function confirmAction<N extends ActionName>(
   showDialog(
     confirmation.title,
     h("p", {}, confirmation.text),
+    warningList,
     status,
     bar,
     h("div", { class: "bar" }, cancelButton, confirmButton),
   );
   cancelButton.focus();
+  if (confirmation.dryRunInput !== undefined) void dryRun();
+
+  function showWarnings(warnings: readonly string[]): void {
+    warningList.replaceChildren(...warnings.map((warning) => h("li", {}, warning)));
+  }
+
+  async function dryRun(): Promise<void> {
+    confirmButton.disabled = true;
+    status.textContent = "Checking…";
+    try {
+      const warnings = await post(confirmation.action, confirmation.dryRunInput);
+      showWarnings(warnings);
+      status.textContent =
+        warnings.length === 0 ? "The dry run found no problems." : "Review the warnings first.";
+      confirmButton.disabled = false;
+    } catch (error) {
+      status.textContent = messageOf(error);
+    }
+  }
 
   async function execute(): Promise<void> {
     confirmButton.disabled = true;
@@ -83,20 +117,12 @@ export function confirmAction<N extends ActionName>(
     void updateProgress();
     const timer = setInterval(() => void updateProgress(), 1000);
     try {
-      const headers = { "content-type": "application/json" };
-      const body = JSON.stringify(confirmation.input);
-      await read(
-        await fetch(`${location.origin}/api/${confirmation.action}`, {
-          method: "POST",
-          headers,
-          body,
-        }),
-      );
+      showWarnings(await post(confirmation.action, confirmation.input));
       status.textContent = "Done.";
       cancelButton.textContent = "Close";
       cancelButton.focus();
     } catch (error) {
-      status.textContent = error instanceof Error ? error.message : String(error);
+      status.textContent = messageOf(error);
       confirmButton.disabled = false;
     } finally {
       isDone = true;

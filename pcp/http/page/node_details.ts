@@ -62,6 +62,7 @@ function nodeActions({ node_id, role, status, available }: OverviewNode): readon
     verb: "Promote",
     action: "promote_node",
     input: { node_id, switchover: true },
+    dryRunInput: { node_id, switchover: true, dry_run: true },
   };
   return [detach, promote];
 }

@@ -35,6 +35,8 @@ async function createPair(scope: Scope) {
 }
 
 const switchTo = (pgpool: Pgpool, node: number) => pcp(pgpool, "promote_node", String(node), "-s");
+const dryRun = (pgpool: Pgpool, node: number) =>
+  pcp(pgpool, "promote_node", String(node), "-s", "--dry-run");
 
 const untilStreaming = (primary: Postgres, count: number) =>
   eventually(
@@ -129,13 +131,17 @@ pgTest("a switchover succeeds only if synchronous standbys can connect to the ta
   await makeSynchronous(nodes);
   await second.setHba(hba.slice(0, 1));
   await withPgpool(scope, nodes, config, async ({ pgpool }) => {
-    expect((await switchTo(pgpool, 1)).stderr).toMatch(/commits would block: .*pg_hba.conf/);
+    const refusal = await switchTo(pgpool, 1);
+    expect(refusal.stderr).toMatch(/commits would block: .*pg_hba.conf/);
+    expect(await dryRun(pgpool, 1)).toMatchObject({ code: 1, stderr: refusal.stderr });
     expect(await writerPort(scope, pgpool)).toBe(first.port);
 
     // Node 2 passes the probe with its password, but is not a synchronous standby of node 1.
     await second.setHba(hba.with(1, "host replication all 127.0.0.1/32 scram-sha-256"));
     await addConninfo(third, "application_name", "unlisted");
-    expect((await switchTo(pgpool, 1)).stderr).toContain("node 1 is the primary, but commits may");
+    expect((await switchTo(pgpool, 1)).stderr).toMatch(
+      /node 1 is the primary, but commits may .* has warnings about this switchover/s,
+    );
   });
 });
 
@@ -225,7 +231,8 @@ pgTest("a switchover is refused until the primary has archived its WAL", async (
   const primary = await Postgres.create(scope, { hba, settings });
   await withPgpool(scope, [primary, await primary.createStandby()], config, async ({ pgpool }) => {
     await untilStreaming(primary, 1);
-    expect((await switchTo(pgpool, 1)).stderr).toContain("node 0 did not archive its WAL");
+    for (const { stderr } of await Promise.all([dryRun(pgpool, 1), switchTo(pgpool, 1)]))
+      expect(stderr).toContain("node 0 did not archive its WAL");
     expect(await primary.isInRecovery()).toBe(false);
     await primary.sql("ALTER SYSTEM SET archive_command = 'true'");
     await primary.reload();

@@ -197,6 +197,35 @@ describe("the dashboard", () => {
     await waiter.terminate();
   });
 
+  browserTest("shows the dry run of a switchover before it can be confirmed", async () => {
+    const browser = await openDashboard();
+    const isDisabled = `document.querySelector("dialog .main").disabled`;
+    const openDialog = async (expected: string) => {
+      await browser.until(`${node(1)}?.textContent.includes("standby")`);
+      await browser.value(`${node(1)}.focus()`);
+      await browser.press("Enter");
+      await browser.until(contains("dialog[open]", "Promote…"));
+      await browser.value(click("dialog button:nth-child(2)"));
+      await browser.until(contains("dialog", expected));
+    };
+    expect(browser.complaints).toEqual([]);
+    await openDialog("a switchover needs failover_command");
+    expect(await browser.value(isDisabled)).toBe(true);
+    await browser.press("Escape");
+
+    cluster.pgpool.reload({ failover_command: "true" });
+    const dryRun = () => cluster.pgpool.pcp(["promote_node", "-s", "--dry-run", "1"]);
+    await eventually(dryRun, ({ code }) => code === 0);
+    await openDialog("Review the warnings");
+    expect(await browser.text("dialog .warnings")).toContain("were not checked");
+    expect(await browser.value(isDisabled)).toBe(false);
+    await browser.press("Escape");
+    cluster.pgpool.reload({ failover_command: "" });
+    await eventually(dryRun, ({ code }) => code === 1);
+    // The browser logs the status of the refusal.
+    expect(browser.complaints.splice(0).filter((text) => !text.includes("409"))).toEqual([]);
+  });
+
   browserTest("shows a failed server and detaches another on request", async () => {
     const client = await login("test");
     await client.rows("SELECT '<img src=x onerror=alert(1)>'");

@@ -44,12 +44,21 @@ async function send(program: string, ...args: readonly string[]) {
 
 describe("invalid arguments", () => {
   const hint = (program: string) => `Try "pcp_${program} --help" for more information.\n\n`;
+  const dryRunMisuse = `pcp_promote_node: --dry-run requires --switchover, and cannot be used with --force\n${hint("promote_node")}`;
   const missing = (program: string, what: string) =>
     `pcp_${program}: missing ${what}\n${hint(program)}`;
   const cases: [string, readonly string[], string, number][] = [
     ["attach_node", [], missing("attach_node", "node-id"), 1],
     ["detach_node", ["-g"], missing("detach_node", "node-id"), 1],
     ["promote_node", ["-s"], missing("promote_node", "node-id"), 1],
+    ["promote_node", ["--dry-run", "1"], dryRunMisuse, 1],
+    ["promote_node", ["--dry-run", "-s", "--force", "1"], dryRunMisuse, 1],
+    [
+      "promote_node",
+      ["--dry-run", "-s", "200"],
+      'pcp_promote_node: Invalid node-id "200", must be between 0 and 128\n',
+      1,
+    ],
     ["recovery_node", [], missing("recovery_node", "node-id"), 1],
     ["health_check_stats", ["-v"], missing("health_check_stats", "node-id"), 1],
     ["node_info", ["-x"], `pcp_node_info: invalid option -- 'x'\n${hint("node_info")}`, 1],

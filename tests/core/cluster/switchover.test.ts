@@ -61,6 +61,7 @@ test.each<[string, Overrides, Overrides]>([
   ["PostgreSQL 13", set({ server_version_num: "120010" }), {}],
   ["restart_after_crash = 'on'", set({ restart_after_crash: "off" }), {}],
   ["recovery_target_name = ''", set({ recovery_target_name: "x" }), {}],
+  ["allow_alter_system is off", set({ allow_alter_system: "off" }), {}],
   ["standby.signal", { role: "demoting" }, {}],
   ["another cluster", {}, { systemIdentifier: "2" }],
   ["not streaming", {}, { isStreaming: false }],

@@ -17,7 +17,7 @@ export const pcpRequest: fc.Arbitrary<PcpRequest> = fc.oneof(
   fc.record({ kind: is("authenticate"), user: text, response: text }),
   fc.record({ kind: is("set"), name: text, value: text }),
   fc.record({ kind: is("attach_node", "node_info", "process_info", "watchdog_info"), argument }),
-  fc.record({ kind: is("recovery_node", "health_check_stats"), argument }),
+  fc.record({ kind: is("recovery_node", "health_check_stats", "switchover_dry_run"), argument }),
   fc.record({ kind: is("detach_node"), argument, gracefully: fc.boolean() }),
   fc.record({
     kind: is("promote_node"),

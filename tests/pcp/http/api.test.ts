@@ -9,6 +9,16 @@ import { Fixture } from "../fixture.ts";
 const at = "http://localhost/api/";
 const get = (fixture: Fixture, path: string) =>
   handleApi(path.split("?")[0] ?? "", new Request(at + path), fixture.services);
+const postTo = (fixture: Fixture) => (name: string, body: unknown) =>
+  handleApi(
+    name,
+    new Request(at + name, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify(body),
+    }),
+    fixture.services,
+  );
 
 test("the overview and sessions match the schema", async () => {
   const fixture = new Fixture();
@@ -54,16 +64,7 @@ test("waiting clients do not displace an open transaction from the session list"
 
 test("an action runs with its validated input", async () => {
   const fixture = new Fixture();
-  const post = (name: string, body: unknown) =>
-    handleApi(
-      name,
-      new Request(at + name, {
-        method: "POST",
-        headers: { "content-type": "application/json" },
-        body: JSON.stringify(body),
-      }),
-      fixture.services,
-    );
+  const post = postTo(fixture);
   expect((await post("detach_node", { node_id: 1 })).status).toBe(200);
   expect((await post("pause", { database: 'my "own" db' })).status).toBe(200);
   expect((await post("detach_node", { node_id: -1 })).status).toBe(400);
@@ -72,6 +73,28 @@ test("an action runs with its validated input", async () => {
     ["detach", 1, { gracefully: false }],
     ["database", "pause", 'my "own" db'],
   ]);
+});
+
+test("a switchover and its dry run return their warnings", async () => {
+  const warnings = ["first", "second ".repeat(100)];
+  const dryRuns: boolean[] = [];
+  const fixture = new Fixture({
+    services: {
+      promoteNode: async (_, { dryRun = false }) => {
+        dryRuns.push(dryRun);
+        return warnings;
+      },
+    },
+  });
+  const promote = (input: object) => postTo(fixture)("promote_node", { node_id: 1, ...input });
+  for (const dry_run of [true, false]) {
+    const response = await promote({ switchover: true, dry_run });
+    const expected = { command: "promote_node", successful: true, dry_run, warnings };
+    expect(await response.json()).toEqual(expected);
+  }
+  expect((await promote({ dry_run: true })).status).toBe(400);
+  expect((await promote({ dry_run: true, switchover: true, force: true })).status).toBe(400);
+  expect(dryRuns).toEqual([true, false]);
 });
 
 test("a pause is cancelled with its request", async () => {

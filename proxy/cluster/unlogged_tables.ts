@@ -1,0 +1,54 @@
+/** Finds the unlogged tables that hold data, in every database of a server. */
+
+import type { NodeId } from "../../core/base/state.ts";
+import type { UnloggedTables } from "../../core/cluster/switchover_warnings.ts";
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { type ProbeDeps, ProbeTimeout, reasonOf, withBackend } from "../backend/connection.ts";
+import { promotionLogin } from "./promotion_queries.ts";
+
+const DATABASE_TIMEOUT_MS = 10_000;
+const TOTAL_TIMEOUT_MS = 30_000;
+
+/** A connection limit of -2 marks a partly dropped database. */
+const DATABASES_SQL = `SELECT datname FROM pg_catalog.pg_database
+  WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1`;
+
+/**
+ * Uses the file size: a query on the table would wait for locks, and planning it can run its owner's
+ * functions as the superuser.
+ */
+const TABLES_SQL = `SELECT oid::regclass::text FROM pg_class
+  WHERE relkind = 'r' AND relpersistence = 'u'
+    AND (pg_stat_file(pg_relation_filepath(oid), true)).size > 0 ORDER BY 1`;
+
+export async function findUnloggedTables(
+  deps: ProbeDeps,
+  node: NodeId,
+  signal: AbortSignal,
+): Promise<readonly UnloggedTables[]> {
+  const login = promotionLogin(deps.config());
+  const limit = { timeoutMs: DATABASE_TIMEOUT_MS, signal };
+  const deadline = performance.now() + TOTAL_TIMEOUT_MS;
+  const query = async (database: string) => {
+    if (performance.now() >= deadline) throw new ProbeTimeout(TOTAL_TIMEOUT_MS);
+    return await withBackend(deps, node, { ...login, database }, limit, queryTables);
+  };
+  const rows = await withBackend(deps, node, login, limit, (on) => queryRows(on, DATABASES_SQL));
+  const found: UnloggedTables[] = [];
+  // One at a time, to use only one of the server's connections.
+  for (const [database = ""] of rows) {
+    try {
+      found.push({ database, tables: await query(database) });
+    } catch (error) {
+      found.push({ database, error: reasonOf(error) });
+    }
+  }
+  return found;
+}
+
+async function queryTables(backend: Backend): Promise<readonly string[]> {
+  // The owner of the database can set defaults for both.
+  await queryRows(backend, "SET search_path = pg_catalog, pg_temp; SET ROLE NONE");
+  return (await queryRows(backend, TABLES_SQL)).map(([name = ""]) => name);
+}
