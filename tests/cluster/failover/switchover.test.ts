@@ -161,8 +161,7 @@ pgTest("losing pgpool or the target after the demotion restores the old primary"
       longDeadline,
     );
     await untilCleanedUp(primary);
-    // The rollback repoints the standby in the background, which restarts its WAL receiver.
-    await untilReceiving(standby, `sender_host = '${primary.host}'`);
+    await untilReceiving(standby, "received_tli = 2");
 
     await primary.sql("ALTER SYSTEM RESET synchronous_standby_names");
     await primary.reload();
