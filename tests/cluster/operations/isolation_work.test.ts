@@ -49,17 +49,38 @@ test("isolation work is reported with its cause, over all workers", async () => 
 
   const app = await login("app");
   const clients = [app, await login("app"), await login("app"), await login("app")];
-  await Promise.all(
-    clients.map(async (client) => {
-      for (let n = 0; n < INSERTS_PER_CLIENT; n++)
-        await client.rows(`INSERT INTO notes VALUES (${n})`);
-    }),
+  const insert = (count: number) =>
+    Promise.all(
+      clients.map(async (client) => {
+        for (let n = 0; n < count; n++) await client.rows(`INSERT INTO notes VALUES (${n})`);
+        await client.rows("SELECT 1"); // waits for the last inspection
+      }),
+    );
+  const inspections = async () => {
+    const rows = await app.rows("SHOW pool_isolation_causes");
+    const row = rows.find(
+      ({ work, reason }) => work === "inspection" && reason === "dynamic_statement",
+    );
+    return Number(row?.["count"] ?? 0);
+  };
+
+  // Until its scan ends, a worker reports `code_not_scanned` instead.
+  await eventually(
+    async () => {
+      const before = await inspections();
+      await insert(1);
+      return (await inspections()) - before;
+    },
+    (added) => added === clients.length,
+    { what: "the scans of all workers" },
   );
+  const before = await inspections();
+  await insert(INSERTS_PER_CLIENT);
 
   // A worker that responds late is missing from that report.
   const [cause] = await eventually(
     () => app.rows("SHOW pool_isolation_causes"),
-    ([row]) => Number(row?.["count"]) > 3.5 * INSERTS_PER_CLIENT,
+    ([row]) => Number(row?.["count"]) >= before + clients.length * INSERTS_PER_CLIENT,
     { what: "the inspections of all workers" },
   );
   expect(cause).toMatchObject({

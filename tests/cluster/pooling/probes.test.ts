@@ -118,7 +118,8 @@ test.each([
     await find(client, condition);
     expect(await pinned()).toBe("1");
     await client.rows(undo);
-    expect(await pinned()).toBe("0");
+    // The background scan may have the connection.
+    await eventually(pinned, (count) => count === "0");
   }),
 );
 
