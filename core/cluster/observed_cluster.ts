@@ -1,17 +1,6 @@
 /** What the reconciliation loop knows about the servers in one round. */
 import type { Lineage, NodeId } from "../base/state.ts";
-
-export type ObservedSlot = {
-  readonly name: string;
-  readonly isPhysical: boolean;
-  readonly isActive: boolean;
-  /** The WAL that it keeps from being removed. */
-  readonly retainedBytes: number;
-  /** A logical slot that PostgreSQL 17 or later synchronizes to standbys. */
-  readonly isFailover: boolean;
-  /** A standby's copy of such a slot. */
-  readonly isSynced: boolean;
-};
+import type { SlotServer } from "./slots.ts";
 
 /**
  * Why a standby replicates from its upstream. A standby behind a demoted primary looks just like a
@@ -30,23 +19,17 @@ export type ObservedStandby = {
   /** The primary from which `synchronous_fencing` has disconnected it. */
   readonly fencedPrimary: NodeId | undefined;
   readonly isStreaming: boolean;
-  /** sync_replication_slots. */
-  readonly syncsSlots: boolean;
 };
 
-export type ObservedServer = Lineage & {
-  readonly node: NodeId;
-  /** Undefined if it is not in recovery. */
-  readonly standby: ObservedStandby | undefined;
-  /** primary_slot_name. */
-  readonly slotName: string;
-  readonly slots: readonly ObservedSlot[];
-  readonly maxWalBytes: number;
-  /** synchronous_standby_names; empty if commits do not wait by default. */
-  readonly syncNames: string;
-  /** The number of standbys that can acknowledge commits; undefined if the user cannot see them. */
-  readonly syncCount: number | undefined;
-};
+export type ObservedServer = Lineage &
+  SlotServer & {
+    /** Undefined if it is not in recovery. */
+    readonly standby: ObservedStandby | undefined;
+    /** synchronous_standby_names; empty if commits do not wait by default. */
+    readonly syncNames: string;
+    /** The number of standbys that can acknowledge commits; undefined if the user cannot see them. */
+    readonly syncCount: number | undefined;
+  };
 
 export type Member = {
   readonly node: NodeId;
@@ -65,6 +48,8 @@ export type ObservedCluster = {
   readonly members: readonly Member[];
   /** Whether another pgpool, which this one cannot ask, may be fencing the primary. */
   readonly mayBeContested: boolean;
+  /** `manage_failover_slots`. */
+  readonly managesFailoverSlots: boolean;
 };
 
 export const serverOf = (

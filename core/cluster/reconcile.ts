@@ -4,6 +4,7 @@
  * event or history, so a missed event or a restart needs no special case.
  */
 import type { NodeId } from "../base/state.ts";
+import { type FailoverSlotStep, failoverSlotSteps } from "./failover_slots.ts";
 import {
   type Member,
   type ObservedCluster,
@@ -19,6 +20,7 @@ export type Step = { readonly node: NodeId; readonly afterMs?: number } & (
   | { readonly kind: "create_slot" | "drop_slot"; readonly slot: string }
   | { readonly kind: "follow"; readonly upstream: NodeId }
   | { readonly kind: "record_role"; readonly role: UpstreamRole; readonly upstream: NodeId }
+  | FailoverSlotStep
 );
 
 export type Reconciliation =
@@ -55,6 +57,7 @@ export function reconcile(cluster: ObservedCluster): Reconciliation {
     if (server === undefined || !servers.includes(server)) return [];
     return [stepsOfStandby(cluster, member, server, primary), slotsToDrop(cluster, server)];
   });
+  steps.push(failoverSlotSteps(cluster, primary));
   return { kind: "steps", steps: steps.filter(({ length }) => length > 0) };
 }
 

@@ -93,14 +93,14 @@ function stoppedStandby(
 }
 
 function slotFaults(
-  { node, standby, slots, maxWalBytes }: ObservedServer,
+  { node, standby, slots, slotSync, maxWalBytes }: ObservedServer,
   primary: ObservedServer,
 ): ReplicationFault[] {
   return slots.flatMap(({ name, isActive, isPhysical, isSynced, retainedBytes }) => {
     if (isActive || isSynced) return [];
     const hint = `If it is no longer needed, run SELECT pg_drop_replication_slot('${name}') there.`;
     const hasMoved = primary.slots.some((each) => each.name === name && each.isFailover);
-    if (standby?.syncsSlots && !isPhysical && hasMoved) {
+    if (standby && slotSync?.isEnabled && !isPhysical && hasMoved) {
       const message = `replication slot "${name}" on node ${node} blocks slot synchronization`;
       const detail = `Node ${primary.node} has a failover slot of that name, which another failover would lose.`;
       return [{ message, detail, hint, afterMs: 0 }];

@@ -10,6 +10,7 @@ import { backendAt } from "./backend_lookup.ts";
 import { FaultLog } from "./fault_log.ts";
 import { observe } from "./observation.ts";
 import type { ServerAccess } from "./promotion_queries.ts";
+import { dropSupersededSlot, setStandbySlots } from "./slot_queries.ts";
 import { createSlot, queryConninfo, setConninfo, setRole } from "./standby_config.ts";
 import { dropSlots } from "./switchover_queries.ts";
 
@@ -118,7 +119,12 @@ export class Reconciler {
       };
     });
     const isNew = performance.now() - this.#primaryFoundAt < NEW_PRIMARY_MS;
-    return { primary, members: await Promise.all(members), mayBeContested: !hasWatchdog && !isNew };
+    return {
+      primary,
+      members: await Promise.all(members),
+      mayBeContested: !hasWatchdog && !isNew,
+      managesFailoverSlots: config().manage_failover_slots,
+    };
   }
 
   /** An absent member's slot is forgotten once an operator drops it. */
@@ -178,6 +184,17 @@ export class Reconciler {
         if (await dropSlots(backend, [step.slot]))
           log.write("LOG", `dropped unused replication slot "${step.slot}" on node ${step.node}`);
         return;
+      case "drop_superseded_slot":
+        if (await dropSupersededSlot(backend, step.slot))
+          log.write("LOG", `dropped superseded failover slot "${step.slot}" on node ${step.node}`);
+        return;
+      case "set_standby_slots":
+        await setStandbySlots(backend, step.slots);
+        log.write(
+          "LOG",
+          `set synchronized_standby_slots = '${step.slots.join(", ")}' on node ${step.node}`,
+        );
+        return;
       case "record_role": {
         const [upstream] = conninfo === undefined ? [] : serversOf(conninfo);
         // An operator may have changed the upstream since the observation.
@@ -209,7 +226,10 @@ function failureOf(step: Step): string {
       return `could not record the role of the upstream of node ${step.node}`;
     case "create_slot":
       return `could not create replication slot "${step.slot}" on node ${step.node}`;
+    case "set_standby_slots":
+      return `could not set synchronized_standby_slots on node ${step.node}`;
     case "drop_slot":
+    case "drop_superseded_slot":
       return `could not drop replication slot "${step.slot}" on node ${step.node}`;
   }
 }

@@ -31,18 +31,22 @@ export async function queryConninfo(backend: Backend): Promise<Conninfo | undefi
   return conninfo;
 }
 
-export async function setConninfo(backend: Backend, conninfo: Conninfo): Promise<void> {
-  const value = formatConninfo(conninfo);
-  await queryRows(backend, `ALTER SYSTEM SET primary_conninfo = ${literal(value)}`);
-  if (backend.major === 12) throw new Error("before PostgreSQL 13 it needs a restart to follow");
+export const setConninfo = (backend: Backend, conninfo: Conninfo): Promise<void> =>
+  alterSystem(backend, "primary_conninfo", formatConninfo(conninfo));
+
+/** Changes a setting, reloads the configuration and waits for the new value. */
+export async function alterSystem(backend: Backend, name: string, value: string): Promise<void> {
+  await queryRows(backend, `ALTER SYSTEM SET ${name} = ${literal(value)}`);
+  if (name === "primary_conninfo" && backend.major === 12)
+    throw new Error("before PostgreSQL 13 it needs a restart to follow");
   await queryRows(backend, "SELECT pg_catalog.pg_reload_conf()");
   const deadline = performance.now() + RELOAD_TIMEOUT_MS;
   for (;;) {
-    const [row] = await queryRows(backend, "SELECT pg_catalog.current_setting('primary_conninfo')");
+    const [row] = await queryRows(backend, `SELECT pg_catalog.current_setting('${name}')`);
     if (row?.[0] === value) return;
     if (performance.now() >= deadline)
       throw new Error(
-        "the new primary_conninfo has no effect: it is set on the command line, or a configuration file has an error",
+        `the new ${name} has no effect: it is set on the command line, or a configuration file has an error`,
       );
     await setTimeout(RELOAD_POLL_MS);
   }

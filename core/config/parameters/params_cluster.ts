@@ -182,6 +182,14 @@ export const failoverParams = {
     since: "0.4",
     brief: "Fence an unresponsive primary by disconnecting its synchronous standbys",
   },
+  manage_failover_slots: {
+    type: "bool",
+    initial: false,
+    context: "reload",
+    since: "0.5",
+    brief:
+      "Maintain synchronized_standby_slots, and drop superseded failover slots on a demoted primary",
+  },
   fence_command: {
     type: "string",
     initial: "",

@@ -4,20 +4,32 @@ import type {
   Member,
   ObservedCluster,
   ObservedServer,
-  ObservedSlot,
 } from "../../../core/cluster/observed_cluster.ts";
+import type { Slot, SlotSyncSettings } from "../../../core/cluster/slots.ts";
 
 type Given = Record<string, unknown>;
 
-export const slot = (name: string, given: Partial<ObservedSlot> = {}): ObservedSlot => ({
-  ...{
-    name,
-    isPhysical: true,
-    isActive: false,
-    retainedBytes: 0,
-    isFailover: false,
-    isSynced: false,
-  },
+export const slot = (name: string, given: Partial<Slot> = {}): Slot => ({
+  name,
+  isPhysical: true,
+  isActive: false,
+  isTemporary: false,
+  retainedBytes: 0,
+  isFailover: false,
+  isSynced: false,
+  invalidationReason: undefined,
+  ...given,
+});
+
+export const failoverSlot = (given: Partial<Slot> = {}): Slot =>
+  slot("cdc", { isPhysical: false, isFailover: true, ...given });
+
+export const slotSync = (given: Partial<SlotSyncSettings> = {}): SlotSyncSettings => ({
+  isEnabled: true,
+  hasFeedback: true,
+  hasLogicalWal: true,
+  lacksDbname: false,
+  standbySlots: [],
   ...given,
 });
 
@@ -37,7 +49,7 @@ export const behind = (upstream: number | undefined, given: Given = {}): Given =
         role: upstream === 0 ? "primary" : undefined,
         mayRecordRole: true,
       },
-      ...{ isStreaming: true, syncsSlots: false, ...given },
+      ...{ isStreaming: true, ...given },
     },
   });
 
@@ -60,5 +72,5 @@ export function clusterOf(...servers: Given[]): ObservedCluster {
       server,
     };
   });
-  return { primary: nodeId(0), members, mayBeContested: false };
+  return { primary: nodeId(0), members, mayBeContested: false, managesFailoverSlots: false };
 }

@@ -7,7 +7,8 @@ function stepsOf(cluster: ObservedCluster): readonly string[] | string {
   const result = reconcile(cluster);
   if (result.kind === "wait") return result.why;
   return result.steps.flat().map((step) => {
-    const object = "slot" in step ? step.slot : "role" in step ? step.role : step.upstream;
+    const object =
+      "slot" in step ? step.slot : "role" in step ? step.role : "upstream" in step && step.upstream;
     return `${step.node} ${step.kind} ${object}${step.afterMs ? " later" : ""}`;
   });
 }

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { replicationFaults } from "../../../core/cluster/replication_faults.ts";
-import { absent, behind, clusterOf, slot, writable } from "./observed.ts";
+import { absent, behind, clusterOf, slot, slotSync, writable } from "./observed.ts";
 
 const faultsOf = (...servers: Parameters<typeof clusterOf>) =>
   replicationFaults(clusterOf(...servers)).map(({ message, detail }) => `${message}: ${detail}`);
@@ -39,7 +39,7 @@ test("a demoted primary's logical slot is reported if it blocks synchronization"
   const cdc = { isPhysical: false, isFailover: true };
   const primary = writable({ slots: [slot("cdc", cdc)] });
   const standby = (isSynced: boolean) =>
-    behind(0, { syncsSlots: true, slots: [slot("cdc", { ...cdc, isSynced })] });
+    behind(0, { slotSync: slotSync(), slots: [slot("cdc", { ...cdc, isSynced })] });
   expect(faultsOf(primary, standby(false), standby(true))).toEqual([
     expect.stringContaining('replication slot "cdc" on node 1 blocks slot synchronization'),
   ]);
