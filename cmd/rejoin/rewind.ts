@@ -46,7 +46,8 @@ export async function rewind(
   let record: JournalRecord | undefined;
   let isDamaged = false;
   try {
-    if (!before.isShutDown) {
+    // pg_rewind ignores WAL that a standby has not replayed yet, which it would replay at startup.
+    if (!before.isShutDown || before.isStandby) {
       progress.show("running crash recovery", undefined);
       await server.finishCrashRecovery(primary.major);
     }
@@ -66,6 +67,10 @@ export async function rewind(
     if (isDamaged && record !== undefined) restoreOwnFiles(job, record);
     else journal.commit();
     return { reason, isDamaged };
+  }
+  if (!existsSync(join(directory, "backup_label"))) {
+    journal.commit();
+    return { reason: "pg_rewind did not detect its diverged WAL", isDamaged };
   }
   restoreOwnFiles(job, record);
   if (await canRecover(job, server, before)) return undefined;
