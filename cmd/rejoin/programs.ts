@@ -5,6 +5,7 @@ import { resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { type Conninfo, formatConninfo } from "../../core/cluster/conninfo.ts";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
+import { attempt } from "./files.ts";
 
 type RunOptions = {
   /** Passed as the value of `option`, except for the password, which `ps` would show. */
@@ -16,6 +17,8 @@ type RunOptions = {
   readonly onProgress?: (fraction: number) => void;
   readonly timeoutMs?: number;
   readonly cwd?: string;
+  /** Runs in its own process group, so that a timeout also terminates its children. */
+  readonly isShell?: boolean;
 };
 
 export class ProgramFailed extends RejoinFailed {}
@@ -44,7 +47,15 @@ export class Programs {
   /** Resolves to the lines of the standard output. */
   async run(name: string, args: readonly string[], options: RunOptions = {}): Promise<string[]> {
     this.#signal.throwIfAborted();
-    const { server, onLine, onMessage, onProgress, timeoutMs, cwd = "/" } = options;
+    const {
+      server,
+      onLine,
+      onMessage,
+      onProgress,
+      timeoutMs,
+      cwd = "/",
+      isShell = false,
+    } = options;
     const connection =
       server === undefined ? [] : [server.option, conninfoArgument(server.conninfo)];
     const child = spawn(resolve(this.#directory, name), [...args, ...connection], {
@@ -52,7 +63,7 @@ export class Programs {
       // The output is parsed, so it must not be translated.
       env: { ...process.env, LANGUAGE: "C", PGPASSWORD: server?.conninfo.get("password") },
       stdio: ["ignore", "pipe", "pipe"],
-      timeout: timeoutMs,
+      detached: isShell,
     });
     const output: string[] = [];
     const errors: string[] = [];
@@ -63,19 +74,25 @@ export class Programs {
       errors.push(line.trim());
       onMessage?.(line);
     });
+    let isStopped = false;
     const stop = () => {
-      child.kill();
+      isStopped = true;
+      const { pid } = child;
+      if (isShell && pid !== undefined) attempt(() => process.kill(-pid), "ESRCH", "EPERM");
+      else child.kill();
       // The WAL streamer of pg_basebackup would keep the pipes open.
       child.stdout.destroy();
       child.stderr.destroy();
     };
     this.#signal.addEventListener("abort", stop);
-    const [code] = await once(child, "close").finally(() =>
-      this.#signal.removeEventListener("abort", stop),
-    );
+    const timer = timeoutMs ? setTimeout(stop, timeoutMs) : undefined;
+    const [code] = await once(child, "close").finally(() => {
+      clearTimeout(timer);
+      this.#signal.removeEventListener("abort", stop);
+    });
     this.#signal.throwIfAborted();
     if (code === 0) return output;
-    const detail = child.killed ? "timeout expired" : errors.slice(-ERROR_LINES).join(" ");
+    const detail = isStopped ? "timeout expired" : errors.slice(-ERROR_LINES).join(" ");
     throw new ProgramFailed(`${name} failed`, { detail });
   }
 

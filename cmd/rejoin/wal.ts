@@ -10,6 +10,8 @@ import type { Server } from "./server.ts";
 
 /** A name that the server removes by itself, but does not use while it may be running. */
 const PROBE_FILE = "pg_wal/xlogtemp.0";
+/** A hung archive may be the reason why this server was replaced. */
+const COMMAND_TIMEOUT_MS = 120_000;
 
 /** Whether the primary or the archive has the WAL that this directory needs to catch up. */
 export async function isWalAvailable(
@@ -92,7 +94,11 @@ async function runCommand(
   const values: Record<string, string> = { f: name, p: path, r: "0".repeat(24), "%": "%" };
   const text = command.replace(/%(.)/g, (all, letter: string) => values[letter] ?? all);
   try {
-    await programs.run("/bin/sh", ["-c", text], { cwd: directory });
+    await programs.run("/bin/sh", ["-c", text], {
+      cwd: directory,
+      isShell: true,
+      timeoutMs: COMMAND_TIMEOUT_MS,
+    });
     return true;
   } catch (error) {
     warn(`could not transfer WAL segment ${name} to or from the archive: ${errorOutput(error)}`);

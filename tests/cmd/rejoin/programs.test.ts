@@ -19,3 +19,8 @@ test("sslpassword is rejected, from primary_conninfo or the URL", async () => {
   const fromUrl = conninfoOfUrl("postgres://h?sslpassword=secret", {});
   await expect(commandLine(fromUrl)).rejects.toThrow(message);
 });
+
+test("a timeout ends a shell command whose child holds the pipes open", async () => {
+  const run = programs.run("sh", ["-c", "sleep 600; true"], { isShell: true, timeoutMs: 200 });
+  await expect(run).rejects.toMatchObject({ detail: "timeout expired" });
+});
