@@ -1,10 +1,13 @@
 /** `pgpool rejoin --before-start`. core/cluster/rejoin_start.ts makes the decision. */
+import { statSync } from "node:fs";
+import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Conninfo, serversOf } from "../../core/cluster/conninfo.ts";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
-import { decideStart, describePeers } from "../../core/cluster/rejoin_start.ts";
-import { readDataDirectory } from "./data_directory.ts";
-import { isThisHost, type Primary, probeHosts } from "./find_primary.ts";
+import { decideStart, describePeers, type Peer } from "../../core/cluster/rejoin_start.ts";
+import { CONTROL_FILE, readDataDirectory } from "./data_directory.ts";
+import { isInside } from "./files.ts";
+import { type Address, isThisHost, type Primary, probeHosts } from "./find_primary.ts";
 import type { RejoinOptions } from "./job.ts";
 import { isEmpty } from "./layout.ts";
 import { compareWal } from "./plan.ts";
@@ -22,17 +25,29 @@ export async function checkBeforeStart(
   programs: Programs,
   url: Conninfo,
 ): Promise<Primary | string> {
-  const { directory, journal, progress, timeoutSeconds } = options;
+  const { directory, configFile, overrides, journal, progress, timeoutSeconds } = options;
+  const server = new Server(programs, directory, configFile);
+  // With a wrong -D, the service would start on a directory that was never checked.
+  if (configFile !== undefined && !isInside(configFile, directory)) await server.requireOwnConfig();
   if (isRunning(directory)) return "the server is already running";
   const hasData = journal.pending() === undefined && !isEmpty(directory);
   const data = hasData ? await readDataDirectory(programs, directory) : undefined;
   const isStandby = hasStandbySignal(directory);
-  const server = data && { ...data, hasStandbySignal: isStandby, wasStandby: data.isStandby };
-  const addresses = hasData ? await otherServers(options, programs, url) : serversOf(url);
+  const port = hasData ? (overrides.port ?? Number(await server.setting("port"))) : undefined;
+  const addresses = await otherServers(url, port);
   const deadline = performance.now() + timeoutSeconds * 1000;
   for (;;) {
+    // Taken first, because an unreachable host delays the results of the others.
+    const probedAt = Date.now();
     const peers = await probeHosts(programs, url, addresses);
-    const decision = decideStart(server, peers);
+    const stopped = data && {
+      ...data,
+      hasStandbySignal: isStandby,
+      wasStandby: data.isStandby,
+      downtimeMs: probedAt - statSync(join(directory, CONTROL_FILE)).mtimeMs,
+      followers: await followersOf(peers, port),
+    };
+    const decision = decideStart(stopped, peers);
     if (decision.action !== "wait") {
       const mayStart = `the server may start as ${isStandby ? "a standby" : "the primary"}`;
       if (decision.action === "start") return mayStart;
@@ -43,8 +58,8 @@ export async function checkBeforeStart(
     }
     if (performance.now() >= deadline) {
       throw new RejoinFailed(`the server must not start: ${decision.reason}`, {
-        detail: describePeers(peers),
-        hint: "Start the other servers. If they are lost and this is the newest primary, remove them from the URL.",
+        detail: `${data ? `this server is on timeline ${data.history.timeline}; ` : ""}${describePeers(peers)}`,
+        hint: "Start the other servers. If they cannot start and this one has the newest timeline, remove them from the URL.",
       });
     }
     progress.show(`waiting for the other servers: ${decision.reason}`, undefined);
@@ -52,18 +67,30 @@ export async function checkBeforeStart(
   }
 }
 
-/** An address of this server that is not recognized counts as an unreachable server, which is safe. */
-async function otherServers(
-  { directory, configFile, overrides }: RejoinOptions,
-  programs: Programs,
-  url: Conninfo,
-): Promise<ReturnType<typeof serversOf>> {
-  const server = new Server(programs, directory, configFile);
-  const ownPort = overrides.port ?? Number(await server.setting("port"));
-  const addresses = serversOf(url);
-  const isOwn = await Promise.all(
+const areOwn = (addresses: readonly Address[], ownPort: number | undefined): Promise<boolean[]> =>
+  Promise.all(
     addresses.map(async ({ host, port }) => port === ownPort && (await isThisHost(host))),
   );
+
+async function followersOf(
+  peers: readonly Peer<Primary>[],
+  ownPort: number | undefined,
+): Promise<string[]> {
+  const names: string[] = [];
+  for (const peer of peers) {
+    if (peer.role === "standby" && (await areOwn(peer.upstreams, ownPort)).includes(true))
+      names.push(peer.name);
+  }
+  return names;
+}
+
+/** An address of this server that is not recognized counts as an unreachable server, which is safe. */
+async function otherServers(
+  url: Conninfo,
+  ownPort: number | undefined,
+): Promise<readonly Address[]> {
+  const addresses = serversOf(url);
+  const isOwn = await areOwn(addresses, ownPort);
   // Servers on one host can share a port on different addresses, and then none is recognized.
   return isOwn.filter(Boolean).length === 1 ? addresses.filter((_, at) => !isOwn[at]) : addresses;
 }

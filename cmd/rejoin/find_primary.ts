@@ -1,7 +1,12 @@
 /** Finds the primary among the hosts of a URL, which may be PostgreSQL servers or pgpools. */
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
-import { type Conninfo, serversOf, withServerAddress } from "../../core/cluster/conninfo.ts";
+import {
+  type Conninfo,
+  parseConninfo,
+  serversOf,
+  withServerAddress,
+} from "../../core/cluster/conninfo.ts";
 import {
   newestPrimary,
   parseHistory,
@@ -9,11 +14,12 @@ import {
   type Source,
 } from "../../core/cluster/rejoin.ts";
 import { describePeers, type Peer, primariesOf } from "../../core/cluster/rejoin_start.ts";
+import { fencedPrimaryOf } from "../../core/cluster/synchronous_fencing.ts";
 import { primaryTimelineSql } from "../../core/cluster/timeline.ts";
 import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
-type Address = { readonly host: string; readonly port: number };
+export type Address = { readonly host: string; readonly port: number };
 type PoolNode = Address & { readonly id: string; readonly isPrimary: boolean };
 
 export type Primary = Source &
@@ -99,7 +105,10 @@ const identitySql = `SELECT pg_catalog.current_setting('is_superuser'),
   CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN ${primaryTimelineSql} END`;
 
 /** The control file of a standby shows a new timeline late, and its WAL receiver may not be running. */
-const receivedTimelineSql = `SELECT pg_catalog.max(pg_catalog.substr(name, 1, 8) COLLATE "C")
+const standbySql = `SELECT pg_catalog.max(pg_catalog.substr(name, 1, 8) COLLATE "C"),
+  (pg_catalog.pg_stat_file('promote', true)).size IS NOT NULL,
+  EXTRACT(epoch FROM pg_catalog.now() - pg_catalog.pg_postmaster_start_time()),
+  pg_catalog.current_setting('primary_conninfo')
   FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'`;
 
 async function probeServer(
@@ -115,8 +124,19 @@ async function probeServer(
   if (isSuperuser !== "on") return unknown(`the user is not a superuser on ${name}`);
   if (major < 12) return unknown(`${name} is older than PostgreSQL 12`);
   if (!hex) {
-    const timeline = Number.parseInt(await programs.value(conninfo, receivedTimelineSql), 16);
-    return { role: "standby", name, systemIdentifier, timeline };
+    const [[received = "", isPromoting, uptime, upstream = ""] = []] = await programs.query(
+      conninfo,
+      standbySql,
+    );
+    return {
+      role: "standby",
+      name,
+      systemIdentifier,
+      timeline: Number.parseInt(received, 16),
+      isPromoting: isPromoting === "t",
+      uptimeMs: Number(uptime) * 1000,
+      upstreams: upstreamsOf(parseConninfo(upstream)),
+    };
   }
   const timeline = Number.parseInt(hex, 16);
   const historySql = `SELECT pg_catalog.pg_read_file('pg_wal/${hex}.history')`;
@@ -125,6 +145,10 @@ async function probeServer(
   const source = { name, systemIdentifier, history, isConfirmed: false };
   return { role: "primary", ...source, host, port, conninfo, major };
 }
+
+/** The address of a fenced standby would be mistaken for a socket on this host. */
+const upstreamsOf = (conninfo: Conninfo | undefined): readonly Address[] =>
+  conninfo?.size && fencedPrimaryOf(conninfo) === undefined ? serversOf(conninfo) : [];
 
 export async function isThisHost(host: string): Promise<boolean> {
   if (isLoopback(host)) return true;

@@ -148,6 +148,11 @@ async function startStreaming(job: Job, server: Server, name: string): Promise<v
   const before = await walSenders(programs, primary, name);
   progress.show(`starting the server, with its output in ${logFile}`, undefined);
   await server.start(logFile, timeoutSeconds, job.overrides.port);
+  if (server.hasSystemdUnit) {
+    job.warn(
+      'the server runs outside its systemd unit, so "systemctl stop" will not stop it; stop it with pg_ctl and start the unit, or use --no-start',
+    );
+  }
   progress.show("waiting for the standby to catch up", undefined);
   while ((await walSenders(programs, primary, name)).every((pid) => before.includes(pid))) {
     if (!isRunning(directory)) throw serverFailure("the server has exited", logFile);

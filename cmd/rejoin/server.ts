@@ -3,10 +3,11 @@ import { existsSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
-import { entriesOf, readOptional, writeDurably } from "./files.ts";
+import { entriesOf, isInside, readOptional, writeDurably } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
 const DEBIAN_CONFIG_ROOT = "/etc/postgresql";
+const RED_HAT_DATA_ROOT = "/var/lib/pgsql";
 const LOG_LINES = 5;
 /** On the command line, these would override postgresql.auto.conf. */
 const STANDBY_OPTION =
@@ -111,6 +112,14 @@ export class Server {
     return this.#args.flatMap((arg) => STANDBY_OPTION.exec(arg)?.[1] ?? []);
   }
 
+  /** Whether systemd is running, and the server has the layout of a distribution's package. */
+  get hasSystemdUnit(): boolean {
+    const isPackaged = [DEBIAN_CONFIG_ROOT, RED_HAT_DATA_ROOT].some((root) =>
+      isInside(this.#configFile, root),
+    );
+    return isPackaged && existsSync("/run/systemd/system");
+  }
+
   /** Lets pg_rewind fetch WAL from the archive. It reads restore_command from the files only. */
   async rewindOptions(major: number): Promise<readonly string[]> {
     const isExternal = this.#configFile !== join(this.#directory, "postgresql.conf");
@@ -128,7 +137,7 @@ export class Server {
       ? "names another data_directory"
       : "does not exist";
     throw new RejoinFailed(`configuration file "${this.#configFile}" ${problem}`, {
-      hint: "Specify this server's postgresql.conf with --config-file.",
+      hint: "Check -D, or specify this server's postgresql.conf with --config-file.",
     });
   }
 

@@ -86,7 +86,7 @@ export function requireSameCluster(systemIdentifier: string, source: Source): vo
   if (systemIdentifier === source.systemIdentifier) return;
   throw new RejoinFailed("the data directory belongs to another cluster", {
     detail: `Its system identifier is ${systemIdentifier}, and that of ${source.name} is ${source.systemIdentifier}.`,
-    hint: "Check -D and the URL.",
+    hint: "Check -D and the URL. To create a standby in place of a new, unused cluster, empty its data directory first.",
   });
 }
 

@@ -7,16 +7,23 @@ import {
   type Source,
 } from "./rejoin.ts";
 
+type StandbyPeer = {
+  readonly role: "standby";
+  readonly name: string;
+  readonly systemIdentifier: string;
+  /** The newest timeline of which it has WAL. */
+  readonly timeline: number;
+  /** A promotion was requested, and waits for replay. */
+  readonly isPromoting: boolean;
+  readonly uptimeMs: number;
+  /** The servers in its primary_conninfo. */
+  readonly upstreams: readonly { readonly host: string; readonly port: number }[];
+};
+
 /** The result of probing another host. */
 export type Peer<T extends Source> =
   | ({ readonly role: "primary" } & T)
-  | {
-      readonly role: "standby";
-      readonly name: string;
-      readonly systemIdentifier: string;
-      /** The newest timeline of which it has WAL. */
-      readonly timeline: number;
-    }
+  | StandbyPeer
   | { readonly role: "unknown"; readonly reason: string };
 
 export const primariesOf = <T extends Source>(peers: readonly Peer<T>[]): T[] =>
@@ -33,6 +40,10 @@ export type StoppedServer = {
   /** It would start as a primary without standby.signal, whatever it was before. */
   readonly hasStandbySignal: boolean;
   readonly wasStandby: boolean;
+  /** An upper bound of the time since it stopped. */
+  readonly downtimeMs: number;
+  /** The names of the peers whose primary_conninfo points to it. */
+  readonly followers: readonly string[];
 };
 
 export type StartDecision<T> =
@@ -82,7 +93,7 @@ function decideStandbyStart<T extends Source>(
 
 /** No primary responds, but an unreachable server may have been promoted. */
 function decidePrimaryStart<T extends Source>(
-  { systemIdentifier, history, wasStandby }: StoppedServer,
+  { systemIdentifier, history, wasStandby, downtimeMs, followers }: StoppedServer,
   peers: readonly Peer<T>[],
 ): StartDecision<T> {
   const standbys = peers.flatMap((peer) =>
@@ -95,10 +106,16 @@ function decidePrimaryStart<T extends Source>(
       reason: `${newer.name} is on timeline ${newer.timeline}, so another server was promoted`,
     };
   }
+  const promoting = standbys.find(({ isPromoting }) => isPromoting);
+  if (promoting !== undefined)
+    return { action: "wait", reason: `${promoting.name} is being promoted` };
   if (standbys.length === peers.length) return { action: "start" };
   if (wasStandby) return { action: "wait", reason: "it was a standby, and has no standby.signal" };
-  // Two primaries on different timelines cannot both have a majority.
-  const votes = 1 + standbys.filter(({ timeline }) => timeline === history.timeline).length;
-  if (2 * votes > peers.length + 1) return { action: "start" };
+  // A failover repoints the running standbys. One that was stopped may have missed it.
+  const witnesses = standbys.filter(
+    ({ name, timeline, uptimeMs }) =>
+      timeline === history.timeline && uptimeMs > downtimeMs && followers.includes(name),
+  );
+  if (2 * (witnesses.length + 1) > peers.length + 1) return { action: "start" };
   return { action: "wait", reason: "too few standbys confirm that no other server was promoted" };
 }

@@ -2,7 +2,14 @@
 import { expect } from "bun:test";
 import { existsSync, readdirSync, readFileSync, realpathSync, statSync } from "node:fs";
 import { join } from "node:path";
-import { eventually, mustRun, Postgres, Scope, testNeeding } from "../harness/harness.ts";
+import {
+  eventually,
+  mustRun,
+  Postgres,
+  Scope,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
 import { failure, hba, rejoin, untilStreaming } from "../harness/rejoin.ts";
 
 const rejoinTest = await testNeeding("postgres (system)", "dist/pgpool");
@@ -186,6 +193,60 @@ rejoinTest(
     await old.start();
     await untilStreaming(next, "zero");
     expect(await rowsOf(old)).toBeNull();
+  },
+  120_000,
+);
+
+rejoinTest(
+  "--before-start ignores a fenced witness, rejects a wrong -D, and rewinds unreplayed WAL",
+  async () => {
+    await using scope = new Scope();
+    const settings = { wal_log_hints: "on" };
+    const old = await Postgres.create(scope, { hba, smallWalSegments: true, settings });
+    await old.sql("CREATE TABLE t (v int)");
+    const next = await old.createStandby(settings);
+    const paused = await old.createStandby(settings);
+    const beforeStart = (directory: string, ...options: string[]) =>
+      rejoin(directory, [old, next, paused], "--before-start", "-t1", ...options);
+    await next.catchUpWith(old);
+    await paused.catchUpWith(old);
+    await paused.sql("SELECT pg_wal_replay_pause()");
+    await old.sql("INSERT INTO t VALUES (1)");
+    await next.catchUpWith(old);
+    await next.stop();
+    await old.sql("INSERT INTO t VALUES (666)");
+    await old.stop();
+    expect(await beforeStart(old.dataDir)).toMatchObject({ code: 0 });
+    await paused.sql(
+      `ALTER SYSTEM SET primary_conninfo = 'host=/pgpool_fenced/node0 port=${old.port} user=${superuser}'`,
+    );
+    await paused.sql("SELECT pg_reload_conf()");
+    await eventually(
+      () => paused.value("SHOW primary_conninfo"),
+      (value) => String(value).includes("fenced"),
+      { what: "the reload" },
+    );
+    expect(await beforeStart(old.dataDir)).toMatchObject(failure("too few standbys"));
+
+    await paused.stop();
+    await next.start();
+    await next.promote();
+    await next.sql("INSERT INTO t VALUES (2)");
+    await shell(scope, old, `mkdir ../typo; echo "data_directory = '$PWD'" > ../external.conf`);
+    expect(
+      await beforeStart(join(scope.dir, "typo"), `--config-file=${scope.dir}/external.conf`),
+    ).toMatchObject(failure("names another data_directory"));
+
+    expect(
+      await beforeStart(paused.dataDir, "--discard-diverged", "--application-name=two"),
+    ).toMatchObject({
+      code: 0,
+      stderr: expect.not.stringContaining("full copy"),
+    });
+    await paused.start();
+    await untilStreaming(next, "two");
+    await paused.catchUpWith(next);
+    expect(await rowsOf(paused)).toBe("1,2");
   },
   120_000,
 );

@@ -14,7 +14,11 @@ const standby = (timeline: number, systemIdentifier = "7") => ({
   name: "s:5432",
   systemIdentifier,
   timeline,
+  isPromoting: false,
+  uptimeMs: 60_000,
+  upstreams: [],
 });
+const restarted = { ...standby(2), uptimeMs: 1000 };
 const down = { role: "unknown" as const, reason: "connection refused" };
 
 const wasPrimary = {
@@ -22,6 +26,8 @@ const wasPrimary = {
   history: history(2),
   hasStandbySignal: false,
   wasStandby: false,
+  downtimeMs: 5000,
+  followers: ["s:5432"],
 };
 const wasStandby = { ...wasPrimary, hasStandbySignal: true, wasStandby: true };
 const lostSignal = { ...wasStandby, hasStandbySignal: false };
@@ -30,6 +36,10 @@ test.each([
   ["a primary without other servers", wasPrimary, [], "start"],
   ["a primary with all its standbys", wasPrimary, [standby(1), standby(1)], "start"],
   ["a primary with a majority", wasPrimary, [standby(2), down], "start"],
+  ["a site restart", wasPrimary, [restarted, restarted], "start"],
+  ["a site restart with a server missing", wasPrimary, [restarted, down], "wait"],
+  ["a repointed standby", { ...wasPrimary, followers: [] }, [standby(2), down], "wait"],
+  ["a pending promotion", wasPrimary, [{ ...standby(2), isPromoting: true }], "wait"],
   ["a primary with half of the servers", wasPrimary, [standby(2), down, down], "wait"],
   ["a primary whose only standby is down", wasPrimary, [down], "wait"],
   ["a primary with a standby of an older timeline", wasPrimary, [standby(1), down], "wait"],
