@@ -7,7 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../core/base/timer.ts";
 import { unconfirmedNodes } from "./election/detachment.ts";
 import { stepWatchdog } from "./election/election.ts";
-import { ElectionStep } from "./election/election_step.ts";
+import { ElectionStep, isReachable } from "./election/election_step.ts";
 import {
   checkIdentity,
   clockShiftMs,
@@ -38,6 +38,7 @@ import {
 } from "./host/host_side.ts";
 import { type NetworkView, viewNetwork, viewNetworkIfPossible } from "./host/interfaces.ts";
 import { Links, type LinksOptions, type WatchdogTls } from "./network/links.ts";
+import { MajorityStore, type ReplicaFile } from "./network/majority_store.ts";
 import { observeNodes } from "./network/observer.ts";
 import { Observers, type Report } from "./network/observers.ts";
 import type { IpcCommand } from "./protocol/ipc.ts";
@@ -49,6 +50,8 @@ export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
   readonly provesAbsence: LinksOptions["provesAbsence"];
   readonly addressesOf: LinksOptions["addressesOf"];
   readonly monitored: readonly string[];
+  /** This node's copy of the record of `synchronous_mode`. */
+  readonly replicaFile?: ReplicaFile | undefined;
   /** Milliseconds of a monotonic clock. */
   readonly now: () => number;
 };
@@ -56,9 +59,11 @@ export type WatchdogOptions = Omit<HostSideOptions, "authKey"> & {
 const TICK_MS = 1000;
 /** How long to wait for peers to reconnect after a handover. */
 const RECONNECT_TIMEOUT_MS = 3000;
+const RECORD_TIMEOUT_MS = 2000;
 const POLL_MS = 10;
 
 export class WatchdogService implements ClusterService {
+  readonly synchronousStore: MajorityStore;
   readonly #options: WatchdogOptions;
   readonly #links: Links;
   readonly #host: HostSide;
@@ -102,6 +107,18 @@ export class WatchdogService implements ClusterService {
       provesAbsence: options.provesAbsence,
       addressesOf: options.addressesOf,
       warn: (message, detail) => options.log.write("WARNING", message, { detail }),
+    });
+    this.synchronousStore = new MajorityStore({
+      self: rules.self.id,
+      remotes: rules.remotes.map(({ id }) => id),
+      file: options.replicaFile,
+      send: (to, record) => {
+        if (this.#node.remotes.some((remote) => remote.id === to && isReachable(remote)))
+          this.#links.applyEffect({ kind: "send", to, id: 0, message: { kind: "record", record } });
+      },
+      isActive: () => this.#handover === undefined && !this.#isStopped,
+      warn: (message, detail) => options.log.write("WARNING", message, { detail }),
+      timeoutMs: RECORD_TIMEOUT_MS,
     });
     this.#host = new HostSide(
       { ...options, authKey: () => options.rules().authKey },
@@ -318,6 +335,10 @@ export class WatchdogService implements ClusterService {
   }
 
   #handleEvent(event: WatchdogEvent): void {
+    if (event.kind === "packet" && event.message.kind === "record") {
+      this.synchronousStore.receive(event.from, event.message.record);
+      return;
+    }
     const { rules } = this.#options;
     const [node, effects] = stepWatchdog(rules(), this.#node, event, this.#now());
     this.#node = node;

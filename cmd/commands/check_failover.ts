@@ -2,10 +2,10 @@
 import type { Advice } from "../../core/cluster/diagnosis.ts";
 import {
   assessFailover,
-  type FailoverServer,
   SUPERUSER_HINT,
   suspensionAdvice,
 } from "../../core/cluster/failover_coverage.ts";
+import type { FailoverServer } from "../../core/cluster/failover_server.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
@@ -27,7 +27,11 @@ const QUERY_TIMEOUT_MS = 10_000;
 const SETTINGS_QUERY = `
   SELECT pg_catalog.current_setting('synchronous_standby_names'),
          pg_catalog.current_setting('full_page_writes') = 'on'
-           AND 'on' IN (pg_catalog.current_setting('wal_log_hints'), pg_catalog.current_setting('data_checksums'))`;
+           AND 'on' IN (pg_catalog.current_setting('wal_log_hints'), pg_catalog.current_setting('data_checksums')),
+         CASE WHEN NOT pg_catalog.current_setting('is_superuser')::bool THEN 'the user is not a superuser'
+           WHEN pg_catalog.current_setting('allow_alter_system', true) = 'off' THEN 'allow_alter_system is off'
+           WHEN source = 'command line' THEN 'it is set on the command line' END
+  FROM pg_catalog.pg_settings WHERE name = 'synchronous_standby_names'`;
 
 /** Ignores addresses, because those from which the other servers would connect are unknown. */
 const REPLICATION_RULES_QUERY = `
@@ -88,11 +92,12 @@ async function readServer(backend: Backend): Promise<FailoverServer | Advice> {
   const primaryInfo = await queryPrimaryInfo(backend);
   const report = await reportOf(backend);
   if (report === undefined) throw new Error("it reports no WAL position");
-  const [[syncNames = "", canRewind] = []] = await queryRows(backend, SETTINGS_QUERY);
+  const [[syncNames = "", canRewind, syncBlocker] = []] = await queryRows(backend, SETTINGS_QUERY);
   return {
     ...report,
     primaryInfo,
     syncNames,
+    syncBlocker,
     switchover: report.mayDisconnect ? await queryServer(backend) : undefined,
     canRewind: canRewind === "t",
     rejectsReplication:

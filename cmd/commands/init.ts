@@ -17,6 +17,10 @@ const flags = {
   directory: { short: "d", arg: "DIRECTORY", brief: "output directory (default: the current one)" },
   set: setFlag,
   failover: { brief: "set up built-in promotion, and print which failures it covers" },
+  synchronous: {
+    arg: "MODE",
+    brief: "with --failover, manage synchronous replication: on or strict",
+  },
   endpoints: { brief: "the URLs are a writer endpoint, then reader endpoints" },
   "no-connect": { brief: "do not test the login to the servers" },
   help: { short: "h", brief: "print this help" },
@@ -42,6 +46,10 @@ and also writes pcp.conf and pcppass. It writes nothing if a promotion would not
       if (promotes && values[flag])
         return usageError(initCommand, call, `--failover cannot be combined with --${flag}`);
     }
+    if (values.synchronous !== undefined && !promotes)
+      return usageError(initCommand, call, "--synchronous requires --failover");
+    if (!["off", "on", "strict"].includes(values.synchronous ?? "off"))
+      return usageError(initCommand, call, "--synchronous must be off, on or strict");
     const derive = (hasEndpoints: boolean) => {
       const setup = readUrlSetup(urls, values.set ?? [], call, { promotes, hasEndpoints });
       const input = filelessInput(parseOverrides(process.env, values.set ?? []), setup);
@@ -64,7 +72,7 @@ and also writes pcp.conf and pcppass. It writes nothing if a promotion would not
       return loadStartupConfig(configFile, filelessInput(input.overrides, extended));
     };
     const failover = promotes
-      ? await planFailover(createProbeDeps(config, files), configWith)
+      ? await planFailover(createProbeDeps(config, files), configWith, values.synchronous)
       : undefined;
     const sections = failover ? [...failover.sections, PATHS, LOCAL_PCP] : [PATHS, NO_SOCKETS];
     const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;

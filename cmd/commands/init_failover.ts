@@ -15,6 +15,12 @@ import { readFailoverServers, usesBuiltInPromotion } from "./check_failover.ts";
 
 type FailoverSetup = { readonly sections: readonly Section[]; readonly advice: readonly Advice[] };
 
+const SYNCHRONOUS_OFFER: Advice = {
+  harm: "note",
+  message: "synchronous replication: not managed by pgpool",
+  cure: "With --synchronous=on, a failover loses no commits and a failed standby does not block them.",
+};
+
 const STARTUP: Section = {
   comment: "Replaces a primary that failed while pgpool was stopped, if that is safe.",
   values: { promote_at_startup: "on" },
@@ -28,6 +34,7 @@ const STARTUP: Section = {
 export async function planFailover(
   deps: ProbeDeps,
   configWith: (sections: readonly Section[]) => Config,
+  synchronousMode: string | undefined,
 ): Promise<FailoverSetup> {
   if (!usesBuiltInPromotion(deps.config())) {
     throw new ConfigError("--failover requires a primary, a standby and built-in promotion", {
@@ -40,14 +47,21 @@ export async function planFailover(
     comment: "The application_name of each server when it is a standby.",
     values: applicationNames(servers),
   };
+  const synchronous: Section = {
+    comment: "With on or strict, pgpool manages synchronous_standby_names.",
+    values: { synchronous_mode: synchronousMode ?? "off" },
+  };
   const fencing: Section = {
     comment: "Replaces an unresponsive primary. Requires named synchronous standbys.",
-    values: { synchronous_fencing: isFencingSafe(configWith([names]), servers) ? "on" : "off" },
+    values: {
+      synchronous_fencing: isFencingSafe(configWith([names, synchronous]), servers) ? "on" : "off",
+    },
   };
-  const sections = [names, fencing, STARTUP];
+  const sections = [names, synchronous, fencing, STARTUP];
   const advice = assessFailover(configWith(sections), servers);
   rejectBlockers(advice);
-  return { sections, advice };
+  const isManaged = configWith(sections).synchronous_mode !== "off";
+  return { sections, advice: isManaged ? advice : [...advice, SYNCHRONOUS_OFFER] };
 }
 
 function rejectBlockers(advice: readonly Advice[]): void {

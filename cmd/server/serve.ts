@@ -27,6 +27,7 @@ import type { BackendDeps } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { backendLoginOf, type ProbeDeps, withServer } from "../../proxy/backend/connection.ts";
 import { ControlPlane } from "../../proxy/cluster/control_plane.ts";
+import { fileRecordStore } from "../../proxy/cluster/file_record_store.ts";
 import type { Members } from "../../proxy/cluster/members.ts";
 import { srCheckLogin } from "../../proxy/cluster/probes.ts";
 import { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
@@ -361,6 +362,9 @@ class Server {
       peers: decisions,
       store: decisions.guardStore(this.#statusStore("pgpool_status") ?? noStatusStore),
       primaryStore: primaryStore && decisions.guardStore(primaryStore),
+      synchronousStore:
+        watchdog?.synchronousStore ??
+        fileRecordStore(this.#statusStore("pgpool_synchronous"), () => decisions.hasControl),
       rejoinStore: rejoinStore && decisions.guardStore(rejoinStore),
       log,
       clock: Date.now,
@@ -595,6 +599,7 @@ class Server {
 
   #watchdog(deps: ProbeDeps, log: Log): Watchdog {
     return new Watchdog({
+      replicaFile: this.#statusStore("pgpool_synchronous_replica"),
       discardsStatus: this.#options.discardStatus,
       config: () => this.#config,
       pathOf: (name) => this.#path(name),

@@ -1,7 +1,7 @@
 /** Chooses `backend_application_nameN` for `pgpool init --failover`. */
 
 import { ConfigError } from "../base/errors.ts";
-import type { FailoverServer } from "./failover_coverage.ts";
+import type { FailoverServer } from "./failover_server.ts";
 
 /** PostgreSQL's name for a standby without application_name and cluster_name. */
 const UNNAMED = "walreceiver";

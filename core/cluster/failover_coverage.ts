@@ -3,28 +3,20 @@
 import type { NodeId } from "../base/state.ts";
 import { type Config, isUsed } from "../config/schema.ts";
 import type { Advice } from "./diagnosis.ts";
+import type { FailoverServer } from "./failover_server.ts";
 import { decidePromotion, SUSPENDED } from "./promotion.ts";
 import { isPromotable } from "./promotion_candidate.ts";
 import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_input.ts";
 import { restartGraceMs } from "./promotion_limits.ts";
 import { waitsForNamedStandbys } from "./promotion_startup.ts";
-import { type SwitchoverServer, unmetPrecondition } from "./switchover.ts";
+import { unmetPrecondition } from "./switchover.ts";
 import { parseSyncNames } from "./synchronous.ts";
+import {
+  synchronousModeAdvice,
+  synchronousModeBlocker,
+  withManagedSettings,
+} from "./synchronous_coverage.ts";
 import { failoverFencingRisk } from "./synchronous_fencing.ts";
-
-/** One server, queried as the user that promotes. */
-export type FailoverServer = Omit<StandbyReport, "streaming"> & {
-  /** Undefined for a standby. */
-  readonly primaryInfo: (PrimaryInfo & { readonly lsn: bigint }) | undefined;
-  /** `synchronous_standby_names`, which takes effect on a standby when it is promoted. */
-  readonly syncNames: string;
-  /** Undefined if the user or the version does not allow a switchover. */
-  readonly switchover: SwitchoverServer | undefined;
-  /** Whether it has the settings that pg_rewind requires. */
-  readonly canRewind: boolean;
-  /** pg_hba.conf is known to have no replication entry for the connection type that pgpool uses. */
-  readonly rejectsReplication?: boolean;
-};
 
 /**
  * Findings under "failover" mean that no standby would be promoted. Notes say which failures are
@@ -32,13 +24,17 @@ export type FailoverServer = Omit<StandbyReport, "streaming"> & {
  */
 export function assessFailover(
   config: Config,
-  servers: readonly FailoverServer[],
+  observed: readonly FailoverServer[],
 ): readonly Advice[] {
   if (!config.auto_promote) return suspensionAdvice(config);
+  const servers = withManagedSettings(config, observed);
   const crash = simulateCrash(config, servers);
   if (crash === undefined)
     return [blocked("exactly one reachable server must be a primary", "Repair the cluster first.")];
-  const blocker = promotionBlocker(config, crash);
+  const unmanaged = synchronousModeBlocker(config, servers);
+  const blocker = unmanaged
+    ? blocked(unmanaged.why, unmanaged.cure)
+    : promotionBlocker(config, crash);
   if (blocker !== undefined) return [blocker, ...nameAdvice(config, crash)];
   const standbys = servers.filter(
     ({ node }) => node !== crash.lost && config.backends[node]?.failover_priority !== 0,
@@ -54,6 +50,7 @@ export function assessFailover(
     silenceCoverage(config, crash),
     startupCoverage(config, crash),
     dataLoss(config, crash),
+    ...synchronousModeAdvice(config, observed),
     ...switchoverCoverage(config, crash, servers),
     rejoinCoverage(servers),
   ];
@@ -63,7 +60,7 @@ export const suspensionAdvice = ({ auto_promote }: Config): readonly Advice[] =>
   auto_promote ? [] : [blocked(SUSPENDED, "Set auto_promote = on after the maintenance.")];
 
 export function isFencingSafe(config: Config, servers: readonly FailoverServer[]): boolean {
-  const crash = simulateCrash(config, servers);
+  const crash = simulateCrash(config, withManagedSettings(config, servers));
   return crash !== undefined && failoverFencingRisk(crash) === undefined;
 }
 
@@ -212,7 +209,7 @@ function successorAdvice(config: Config, crash: Crash, standby: FailoverServer):
     ];
   const rule = parseSyncNames(syncNames);
   if (typeof rule !== "object") {
-    if (asyncReason(crash) !== undefined) return [];
+    if (asyncReason(crash) !== undefined || config.synchronous_mode === "on") return [];
     return [warning(`${after}, replication would be asynchronous`, sameList)];
   }
   const canFollow = ({ repointBlocker }: StandbyReport) =>
@@ -264,7 +261,7 @@ function silenceCoverage(config: Config, crash: Crash): Advice {
   if (risk !== undefined)
     return uncovered(
       risk,
-      "Set fence_command, or use synchronous_fencing with named synchronous standbys.",
+      "Set fence_command, or use synchronous_fencing with synchronous_mode or named synchronous standbys.",
     );
   if (!config.synchronous_fencing)
     return uncovered("synchronous_fencing is off", "These servers allow synchronous_fencing = on.");

@@ -1,6 +1,8 @@
 /** What the reconciliation loop knows about the servers in one round. */
+
 import type { Lineage, NodeId } from "../base/state.ts";
 import type { SlotServer } from "./slots.ts";
+import type { SynchronousSetting } from "./synchronous_mode.ts";
 
 /**
  * Why a standby replicates from its upstream. A standby behind a demoted primary looks just like a
@@ -19,6 +21,9 @@ export type ObservedStandby = {
   /** The primary from which `synchronous_fencing` has disconnected it. */
   readonly fencedPrimary: NodeId | undefined;
   readonly isStreaming: boolean;
+  /** False if its replay is paused or delayed, or has a recovery target. */
+  readonly isReplaying: boolean;
+  readonly applicationName: string | undefined;
 };
 
 export type ObservedServer = Lineage &
@@ -29,6 +34,8 @@ export type ObservedServer = Lineage &
     readonly syncNames: string;
     /** The number of standbys that can acknowledge commits; undefined if the user cannot see them. */
     readonly syncCount: number | undefined;
+    /** Undefined if pgpool may not run ALTER SYSTEM. */
+    readonly syncSetting: SynchronousSetting | undefined;
   };
 
 export type Member = {

@@ -26,6 +26,7 @@ import { excessiveLag } from "./promotion_limits.ts";
 import { serverOnNewerTimeline, startupRisk } from "./promotion_startup.ts";
 import { dataLossRisk } from "./synchronous.ts";
 import { failoverFencingRisk } from "./synchronous_fencing.ts";
+import { recordedLossRisk, withRecordedStandbys } from "./synchronous_promotion.ts";
 
 type PromotionDecision =
   /** `isContested`: another pgpool may prefer a standby that must stay detached here. */
@@ -50,7 +51,8 @@ type PromotionDecision =
 
 export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
-export function decidePromotion(input: PromotionInput): PromotionDecision {
+export function decidePromotion(observed: PromotionInput): PromotionDecision {
+  const input = withRecordedStandbys(observed);
   const decision = decideFailover(
     hasFinishedWriting(input) ? { ...input, oldPrimary: { kind: "refused" } } : input,
   );
@@ -233,9 +235,11 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
       `node ${best.node} is the best candidate, but the user may not run pg_promote() there`,
     );
   }
-  if (requested !== undefined) return decideOnCandidate(best, [], lost);
-  const decision = decideOnCandidate(best, detached, lost);
+  const decision = decideOnCandidate(best, requested ? [] : detached, lost);
   if (decision.kind !== "promote") return decision;
+  const veto = input.synchronous && recordedLossRisk(input, best);
+  if (veto !== undefined) return wait(veto);
+  if (requested !== undefined) return decision;
   const loss = excludedCommitRisk(input, best) ?? excessiveLag(input, best);
   return loss === undefined ? decision : wait(loss);
 }

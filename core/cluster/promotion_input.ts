@@ -1,5 +1,7 @@
 /** The server state that a promotion decision is based on. */
+
 import type { NodeId } from "../base/state.ts";
+import type { SynchronousRecord } from "./synchronous_record.ts";
 
 /** The state of the server at the address of the lost primary. */
 export type OldPrimary =
@@ -105,6 +107,10 @@ export type PromotionInput = {
   readonly fence: Fence;
   /** `synchronous_fencing`. */
   readonly synchronousFencing: boolean;
+  /** The record of `synchronous_mode`, or why it could not be read. Undefined if the mode is off. */
+  readonly synchronous?:
+    | { readonly record?: SynchronousRecord | undefined; readonly error?: string }
+    | undefined;
   /** `failover_max_lag`. */
   readonly maxLag: number;
   /** It has been down for less than `restartGraceMs`. */

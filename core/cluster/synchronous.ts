@@ -1,6 +1,7 @@
 /** Decides whether a standby has all commits that a lost primary has acknowledged under `synchronous_standby_names`. */
 
 import type { NodeId } from "../base/state.ts";
+import { quoteName } from "../sql/syntax/quoting.ts";
 import type { PrimaryInfo, PromotionInput, StandbyReport } from "./promotion_input.ts";
 
 const FORMER_MAX = 100;
@@ -80,7 +81,9 @@ export function dataLossRisk(
   const reachable = new Set(standbys.map(({ node }) => node));
   const unreachable = others.filter(({ node }) => !reachable.has(node));
   const isBeyond = (each: StandbyReport) => each.hasTarget && each.lsn > (best?.lsn ?? each.lsn);
-  if (primaryInfo === undefined || input.isStartup) {
+  // With synchronous_mode, `recordedLossRisk` replaces the inference from samples.
+  const isManaged = input.synchronous !== undefined;
+  if ((primaryInfo === undefined && !isManaged) || input.isStartup) {
     const ineligible = standbys.find(
       (each) => each !== best && (isBeyond(each) || each.isEndUnknown),
     );
@@ -90,7 +93,7 @@ export function dataLossRisk(
       : "the primary's synchronous_standby_names is unknown";
     if (node !== undefined) return `node ${node} ${faultOf(ineligible)}, and ${unknown}`;
   }
-  if (primaryInfo === undefined) return undefined;
+  if (primaryInfo === undefined || isManaged) return undefined;
   const rule = parseSyncNames(primaryInfo.syncNames);
   if (rule === undefined) return undefined; // asynchronous: no durability guarantee
   if (rule === "unreadable") {
@@ -157,3 +160,14 @@ export function parseSyncNames(text: string): SyncRule | "unreadable" | undefine
   }
   return names.length === 0 || count === 0 ? "unreadable" : { count, names };
 }
+
+/** The standbys that every commit waits for under this `synchronous_standby_names`. */
+export function requiredNames(text: string): readonly string[] {
+  const rule = parseSyncNames(text);
+  if (typeof rule !== "object" || rule.names.includes("*")) return [];
+  return rule.count >= rule.names.length ? rule.names : [];
+}
+
+/** The inverse of `requiredNames`. */
+export const requireAll = (names: readonly string[]): string =>
+  names.length === 0 ? "" : `FIRST ${names.length} (${names.map(quoteName).join(", ")})`;

@@ -44,6 +44,7 @@ export function findViolations(config: Config): readonly Violation[] {
     sourceRule,
     promoterRule,
     externalFailoverRule,
+    synchronousModeRule,
   ];
   return rules.flatMap((rule) => rule(config) ?? []);
 }
@@ -240,6 +241,22 @@ function externalFailoverRule(config: Config): Violation | undefined {
   }
   if (config.failover_command === "") return undefined;
   return violation("failover_command", `${prefix} cannot be combined with failover_command`);
+}
+
+function synchronousModeRule(config: Config): Violation | undefined {
+  if (config.synchronous_mode === "off") return undefined;
+  const requires = (what: string) =>
+    violation("synchronous_mode", `invalid configuration, synchronous_mode requires ${what}`);
+  if (config.backend_clustering_mode !== "streaming_replication")
+    return requires("backend_clustering_mode = streaming_replication");
+  if (config.failover_method !== "promote" || config.failover_command !== "")
+    return requires("failover_method = promote and an empty failover_command");
+  const taken = new Set(["", "*"]);
+  for (const { id, application_name: name } of config.backends.filter(isUsed)) {
+    if (taken.has(name.toLowerCase())) return requires(`a unique backend_application_name${id}`);
+    taken.add(name.toLowerCase());
+  }
+  return undefined;
 }
 
 /** Only one system may promote, to prevent split brain. */

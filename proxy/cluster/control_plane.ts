@@ -28,6 +28,7 @@ import type {
 import { type FailoverRequest, OPERATOR_COMMAND } from "../../core/cluster/failover_request.ts";
 import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
 import { REFUSALS } from "../../core/cluster/outcome.ts";
+import type { RecordStore } from "../../core/cluster/record_store.ts";
 import { staleReason } from "../../core/cluster/refusals.ts";
 import { hasBuiltinSwitchover, isBuiltinSwitchover } from "../../core/cluster/switchover.ts";
 import { NOT_BUILTIN_WARNING } from "../../core/cluster/switchover_warnings.ts";
@@ -63,6 +64,8 @@ export type ControlPlaneOptions = {
   readonly store: StatusStore;
   /** The file pgpool_primary; undefined if nothing is saved. */
   readonly primaryStore: StatusStore | undefined;
+  /** Holds the record of `synchronous_mode`. */
+  readonly synchronousStore: RecordStore;
   /** The file pgpool_rejoinable. */
   readonly rejoinStore?: StatusStore | undefined;
   readonly log: Log;
@@ -180,6 +183,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       state: () => controller.state,
       log,
       lastPrimary: this.#lastPrimary,
+      synchronousStore: options.synchronousStore,
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
       resume: (node) =>

@@ -1,4 +1,5 @@
 /** Queries one server for the reconciliation loop. */
+
 import type { BackendNode } from "../../core/base/state.ts";
 import { serversOf } from "../../core/cluster/conninfo.ts";
 import type { ObservedServer } from "../../core/cluster/observed_cluster.ts";
@@ -8,6 +9,7 @@ import { backendAt } from "./backend_lookup.ts";
 import { reportOf } from "./promotion_queries.ts";
 import { querySlotServer } from "./slot_queries.ts";
 import { queryConninfo, queryRole } from "./standby_config.ts";
+import { querySynchronousSetting } from "./synchronous_queries.ts";
 
 const settingsSql = `SELECT
   CASE WHEN pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local')
@@ -30,6 +32,7 @@ export async function observe(
     ...(await querySlotServer(backend)),
     ...{ systemIdentifier, timeline, syncNames },
     syncCount: syncCount === undefined ? undefined : Number(syncCount),
+    syncSetting: mayAlterSystem === "t" ? await querySynchronousSetting(backend) : undefined,
   };
   if (!inRecovery) return { ...server, standby: undefined };
   const conninfo = await queryConninfo(backend);
@@ -47,6 +50,8 @@ export async function observe(
     cascadeUpstream: wasCascade ? await backendAt(recorded.upstream, node, nodes) : undefined,
     ...{ mayRecordRole, fencedPrimary },
     isStreaming: source !== undefined,
+    isReplaying: !report.isDelayed && !report.hasTarget,
+    applicationName: report.applicationName,
   };
   return { ...server, standby };
 }

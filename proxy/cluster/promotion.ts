@@ -16,6 +16,7 @@ import { decidePromotion, forcedPromotionRefusal } from "../../core/cluster/prom
 import type { Fence, OldPrimary, PromotionInput } from "../../core/cluster/promotion_input.ts";
 import { restartGraceMs } from "../../core/cluster/promotion_limits.ts";
 import { failedPrimary, recordedPrimaryInfo } from "../../core/cluster/promotion_startup.ts";
+import type { RecordStore } from "../../core/cluster/record_store.ts";
 import { isUnfenced } from "../../core/cluster/synchronous_fencing.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
@@ -40,12 +41,14 @@ import {
 } from "./promotion_queries.ts";
 import { Reconciler } from "./reconciler.ts";
 import { createSlot, disconnect } from "./standby_config.ts";
+import { SynchronousStandbys } from "./synchronous_standbys.ts";
 
 export type PromotionPorts = {
   readonly deps: ProbeDeps;
   readonly state: () => ClusterState;
   readonly log: Log;
   readonly lastPrimary: LastPrimary;
+  readonly synchronousStore: RecordStore;
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
   readonly hasWatchdog: boolean;
   readonly isLeader: () => boolean;
@@ -78,6 +81,7 @@ export class Promotion {
   readonly #stop = new AbortController();
   readonly #monitor: PrimaryMonitor;
   readonly #reconciler: Reconciler;
+  readonly #synchronous: SynchronousStandbys;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #refreshing = false;
   #refreshAgain = false;
@@ -101,7 +105,8 @@ export class Promotion {
       withNode: (node, run) => this.#withNode(node, run),
     };
     this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary);
-    this.#reconciler = new Reconciler(servers);
+    this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
+    this.#reconciler = new Reconciler(servers, this.#synchronous);
   }
 
   start(): void {
@@ -123,7 +128,8 @@ export class Promotion {
     let fencedState: OldPrimary | undefined;
     this.#hasElected = true;
     for (let tries = 1; ; tries++) {
-      const input = await this.#collectInput(lost, fencedState);
+      const { input: synchronous, setSuccessor } = await this.#synchronous.readForPromotion();
+      const input = { ...(await this.#collectInput(lost, fencedState)), synchronous };
       const decision = decidePromotion(input);
       if (this.#stop.signal.aborted || !this.#ports.isLeader()) return undefined;
       // A primary that an operator detached kept running without being sampled.
@@ -164,7 +170,7 @@ export class Promotion {
             continue;
           }
           this.#lastWaitReason = "";
-          return await this.promote(decision.node, decision.why);
+          return await this.promote(decision.node, decision.why, setSuccessor);
         case "wait":
           if (decision.soon && tries < FAST_RETRIES) {
             await sleep(FAST_RETRY_MS, this.#stop.signal);
@@ -418,7 +424,11 @@ export class Promotion {
   }
 
   /** Promotes the node and repoints the other attached standbys. Undefined on failure. */
-  async promote(node: NodeId, why: string): Promise<NodeId | undefined> {
+  async promote(
+    node: NodeId,
+    why: string,
+    setSuccessor?: (node: NodeId) => Promise<void>,
+  ): Promise<NodeId | undefined> {
     const { log } = this.#ports;
     log.write("LOG", `promoting node ${node}`, { detail: why });
     try {
@@ -433,6 +443,8 @@ export class Promotion {
         node,
         async (backend) => {
           for (const slot of slots) await this.createSlot(backend, slot);
+          await this.#synchronous.preparePromotion(backend);
+          await setSuccessor?.(node);
           this.#promoting = node;
           return await promoteAndWait(backend);
         },

@@ -1,4 +1,5 @@
 /** The reconciliation loop: observes every server, and executes the steps of core/cluster/reconcile.ts. */
+
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { serversOf, withServerAddress } from "../../core/cluster/conninfo.ts";
 import type { Member, ObservedCluster } from "../../core/cluster/observed_cluster.ts";
@@ -13,6 +14,7 @@ import type { ServerAccess } from "./promotion_queries.ts";
 import { dropSupersededSlot, setStandbySlots } from "./slot_queries.ts";
 import { createSlot, queryConninfo, setConninfo, setRole } from "./standby_config.ts";
 import { dropSlots } from "./switchover_queries.ts";
+import type { SynchronousStandbys } from "./synchronous_standbys.ts";
 
 const ROUND_INTERVAL_MS = 2000;
 /** A failed step is repeated at this interval after its first few attempts. */
@@ -27,6 +29,7 @@ type DueStep = { readonly since: number; attempts: number; retryAt: number; erro
 
 export class Reconciler {
   readonly #servers: ServerAccess;
+  readonly #synchronous: SynchronousStandbys;
   readonly #faults: FaultLog;
   #due = new Map<string, DueStep>();
   #isRunning = false;
@@ -35,7 +38,8 @@ export class Reconciler {
   /** The slot that each member last used on the primary. */
   readonly #slotNames = new Map<NodeId, string>();
 
-  constructor(servers: ServerAccess) {
+  constructor(servers: ServerAccess, synchronous: SynchronousStandbys) {
+    this.#synchronous = synchronous;
     this.#servers = servers;
     this.#faults = new FaultLog(servers.log);
   }
@@ -49,7 +53,8 @@ export class Reconciler {
   tick(primary: NodeId, isCurrent: () => boolean): void {
     if (this.#isRunning || performance.now() < this.#nextRoundAt || !isCurrent()) return;
     this.#isRunning = true;
-    this.#nextRoundAt = performance.now() + ROUND_INTERVAL_MS;
+    // Commits wait until a round removes a failed synchronous standby, so each tick runs one.
+    this.#nextRoundAt = this.#synchronous.isEnabled ? 0 : performance.now() + ROUND_INTERVAL_MS;
     void this.#round(primary, isCurrent).finally(() => {
       this.#isRunning = false;
     });
@@ -75,21 +80,21 @@ export class Reconciler {
     const cluster = await this.#observe(primary, () => true);
     if (!isCurrent()) return;
     this.#recordSlots(cluster);
-    const result = reconcile(cluster);
-    if (result.kind === "steps") await this.#executeAll(result.steps, isCurrent);
-    else this.#due.clear();
-    const waiting: readonly ReplicationFault[] =
-      result.kind === "wait"
-        ? [
-            {
-              message: "standbys are not being repaired",
-              detail: result.why,
-              afterMs: WAIT_WARNING_MS,
-            },
-          ]
-        : [];
+    const faults = await this.#repair(cluster, isCurrent);
     if (isCurrent())
-      this.#faults.update([...waiting, ...replicationFaults(cluster)], performance.now());
+      this.#faults.update([...faults, ...replicationFaults(cluster)], performance.now());
+  }
+
+  /** Returns what prevents a repair. */
+  async #repair(cluster: ObservedCluster, isCurrent: () => boolean): Promise<ReplicationFault[]> {
+    const result = reconcile(cluster);
+    if (result.kind === "wait") {
+      this.#due.clear();
+      const message = "standbys are not being repaired";
+      return [{ message, detail: result.why, afterMs: WAIT_WARNING_MS }];
+    }
+    await this.#executeAll(result.steps, isCurrent);
+    return await this.#synchronous.reconcile(cluster, isCurrent);
   }
 
   async #observe(

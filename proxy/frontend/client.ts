@@ -334,7 +334,8 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   }
 
   get requiresReplicatedCommits(): boolean {
-    return this.#engine.config.synchronous_fencing;
+    const { config } = this.#engine;
+    return config.synchronous_fencing || config.synchronous_mode !== "off";
   }
 
   // ---------------------------------------------------------------- session tasks

@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../../core/base/timer.ts";
+import type { RecordStore } from "../../core/cluster/record_store.ts";
 import { checkIdentity, clockShiftMs } from "../election/handover.ts";
 import type { BackendView, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";
@@ -28,7 +29,9 @@ import {
   type MemberRules,
 } from "./member.ts";
 import { EtcdObserver } from "./observer.ts";
+import { etcdRecordStore } from "./record_store.ts";
 import { stepMember } from "./steps.ts";
+import { KEYS } from "./store.ts";
 
 export type EtcdOptions = Omit<HostSideOptions, "authKey"> & {
   readonly rules: () => MemberRules & { readonly authKey: string };
@@ -48,6 +51,7 @@ const LISTEN_WAIT_MS = 3000;
 const POLL_MS = 10;
 
 export class EtcdService implements ClusterService {
+  readonly synchronousStore: RecordStore;
   readonly #options: EtcdOptions;
   readonly #client: EtcdClient;
   readonly #leaderMonitor: LeaderMonitor;
@@ -68,6 +72,9 @@ export class EtcdService implements ClusterService {
   constructor(options: EtcdOptions) {
     this.#options = options;
     this.#client = new EtcdClient(options.etcd);
+    this.synchronousStore = etcdRecordStore(this.#client, KEYS.synchronous, () =>
+      this.isConfirmedLeader ? this.#member.store?.leader?.modified : undefined,
+    );
     this.#leaderMonitor = new LeaderMonitor({
       provesAbsence: options.provesAbsence,
       onDead: (leader) => void this.#client.revoke(leader.lease).catch(() => {}), // the lease expires anyway

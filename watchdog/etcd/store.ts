@@ -60,6 +60,7 @@ export const KEYS = {
   backends: "backends",
   recovery: "recovery",
   following: "following",
+  synchronous: "synchronous",
   node: (id: number) => `nodes/${id}`,
   held: (id: number) => `held/${id}`,
   informed: (id: number) => `informed/${id}`,

@@ -4,6 +4,7 @@
  */
 
 import type { Log } from "../../core/base/ports.ts";
+import type { RecordStore } from "../../core/cluster/record_store.ts";
 import type { HandoverState } from "../election/handover.ts";
 import type { BackendView, HostEffect, Notice, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";
@@ -57,6 +58,8 @@ export interface ClusterService {
   /** When this node became the leader; undefined when it is not. */
   readonly leaderSince: number | undefined;
   readonly view: ClusterView;
+  /** Holds the record of `synchronous_mode`. */
+  readonly synchronousStore: RecordStore;
   /** Sends a request as an IPC client would. */
   request(command: IpcCommand): Promise<WatchdogResponse>;
   /** Acquires or releases the follow_primary_command lock. Resolves to whether it was granted. */

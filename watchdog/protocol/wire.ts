@@ -28,6 +28,7 @@ import {
   type NodeInfo,
 } from "./bodies.ts";
 import { decodePoolConfig, encodePoolConfig, type PoolConfig } from "./pool_config.ts";
+import { decodeRecordMessage, encodeRecordMessage, type RecordMessage } from "./record.ts";
 
 const HEADER_SIZE = 9;
 /** Twice the size needed for 128 backends with maximum-length names. Pgpool-II has no limit. */
@@ -74,6 +75,7 @@ export type WatchdogMessage =
   | { readonly kind: "add_node" | "node_info"; readonly info: NodeInfo }
   /** An observer sends this instead of ADD NODE. Pgpool-II and earlier releases disconnect. */
   | { readonly kind: "observe"; readonly info: NodeInfo }
+  | { readonly kind: "record"; readonly record: RecordMessage }
   | { readonly kind: "beacon"; readonly beacon: Beacon }
   | { readonly kind: "backend_status"; readonly status: BackendStatus }
   | { readonly kind: "config"; readonly config: PoolConfig }
@@ -133,6 +135,8 @@ function decodeBody(type: string, body: Uint8Array): WatchdogMessage | undefined
       return mapDefined(decodeNodeInfo(body), (info) => ({ kind: "node_info", info }));
     case "o":
       return mapDefined(decodeNodeInfo(body), (info) => ({ kind: "observe", info }));
+    case "y":
+      return mapDefined(decodeRecordMessage(body), (record) => ({ kind: "record", record }));
     case "M":
       return mapDefined(decodeBeacon(body), (beacon) => ({ kind: "beacon", beacon }));
     case "D":
@@ -194,6 +198,8 @@ function encodeBody(message: WatchdogMessage): readonly [letter: string, body: U
       return ["I", encodeNodeInfo(message.info)];
     case "observe":
       return ["o", encodeNodeInfo(message.info)];
+    case "record":
+      return ["y", encodeRecordMessage(message.record)];
     case "beacon":
       return ["M", encodeBeacon(message.beacon)];
     case "backend_status":

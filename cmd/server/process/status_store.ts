@@ -11,15 +11,33 @@ import {
   rmSync,
   writeFileSync,
 } from "node:fs";
+import { dirname } from "node:path";
 import type { StatusStore } from "../../../proxy/cluster/controller.ts";
 
 export function statusStore(path: string): StatusStore {
   return {
     path,
     read: () => (existsSync(path) ? readFileSync(path) : undefined),
-    write: (text) => replaceFile(path, text),
+    write(text) {
+      replaceFile(path, text);
+      syncDirectory(dirname(path));
+    },
     remove: () => rmSync(path, { force: true }),
   };
+}
+
+/** Makes a rename durable. Like PostgreSQL, it tolerates directories that cannot be synced. */
+function syncDirectory(path: string): void {
+  let directory: number | undefined;
+  try {
+    directory = openSync(path, "r");
+    fsyncSync(directory);
+  } catch (error) {
+    const { code = "" } = error as NodeJS.ErrnoException;
+    if (!["EACCES", "EBADF", "EINVAL"].includes(code)) throw error;
+  } finally {
+    if (directory !== undefined) closeSync(directory);
+  }
 }
 
 export const noStatusStore: StatusStore = {

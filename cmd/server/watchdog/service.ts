@@ -21,6 +21,7 @@ import type {
   WatchdogPeers,
 } from "../../../core/cluster/control.ts";
 import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
+import type { RecordStore } from "../../../core/cluster/record_store.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
@@ -48,6 +49,7 @@ import type {
   WatchdogHandover,
 } from "../../../watchdog/host/host_side.ts";
 import { checkMonitored } from "../../../watchdog/host/interfaces.ts";
+import type { ReplicaFile } from "../../../watchdog/network/majority_store.ts";
 import {
   type DetachedPrimary,
   type FailoverFunction,
@@ -71,6 +73,7 @@ import { ClusterRecovery } from "./recovery.ts";
 export type WatchdogOptions = LifeCheckOptions & {
   /** pgpool was started with -D. */
   readonly discardsStatus: boolean;
+  readonly replicaFile?: ReplicaFile | undefined;
   /** Resolves a path from pgpool.conf. */
   readonly pathOf: (name: string) => string;
 };
@@ -190,6 +193,7 @@ export class Watchdog implements WatchdogPeers {
       addressesOf: (name) => lookupHost({ kind: "forward_lookup", name }),
       listen,
       tls: tlsOf(config, this.#tlsWatcher.watch),
+      replicaFile: options.replicaFile,
       monitored: config.wd_monitoring_interfaces_list,
     });
     this.#service = this.#watchdog;
@@ -346,6 +350,10 @@ export class Watchdog implements WatchdogPeers {
   }
 
   // --- Control plane ---
+
+  get synchronousStore(): RecordStore {
+    return this.#service.synchronousStore;
+  }
 
   get isLeader(): boolean {
     if (!this.#service.isConfirmedLeader) return false;

@@ -175,6 +175,15 @@ export const failoverParams = {
     since: "0.4",
     brief: "Maximum WAL that built-in promotion may lose; -1 means no limit",
   },
+  synchronous_mode: {
+    type: "enum",
+    initial: "off",
+    values: ["off", "on", "strict"],
+    context: "reload",
+    since: "0.5",
+    brief:
+      "Keep synchronous_standby_names set to healthy standbys; strict never commits without one",
+  },
   synchronous_fencing: {
     type: "bool",
     initial: false,

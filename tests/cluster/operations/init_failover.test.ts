@@ -53,6 +53,14 @@ test("init --failover writes a configuration that switches over, or nothing", as
   expect(written.stdout).toContain("switchover: available");
   expect(written.stdout).toContain("a standby is promoted at startup");
   expect(written.stdout).not.toMatch(/pg_hba.conf|could not be repointed/);
+  expect(written.stdout).toContain("--synchronous=on");
+  const managed = await run([
+    ...init.with(3, `${directory}2`),
+    "-crecovery_user=dba",
+    "--synchronous=strict",
+  ]);
+  expect(managed.stdout).toContain("synchronous_mode = strict");
+  expect(managed).toMatchObject({ code: 0, stdout: covered });
   const printed = (label: string) =>
     new RegExp(`${label}(.*)`).exec(written.stdout)?.[1]?.trim().split(" ") ?? [];
   const file = ["-f", join(directory, "pgpool.conf")];

@@ -1,7 +1,8 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { applicationNames } from "../../../core/cluster/application_names.ts";
-import { assessFailover, type FailoverServer } from "../../../core/cluster/failover_coverage.ts";
+import { assessFailover } from "../../../core/cluster/failover_coverage.ts";
+import type { FailoverServer } from "../../../core/cluster/failover_server.ts";
 import { load } from "../config/files.ts";
 
 type Scenario = {
@@ -127,4 +128,27 @@ test("application names are unique", () => {
   expect(namesOf({})).toEqual(["s0", "s1", "s2"]);
   expect(namesOf({ standby, reachable: [0, 1] })).toEqual(["server0", "S0"]);
   expect(() => namesOf({ standby })).toThrow('nodes 1 and 2 both replicate as "S0"');
+});
+
+test.each<[string, string, Scenario]>([
+  ["on", "note: data loss in a failover: none", { reachable: [0, 1] }],
+  ["on", "promoted after synchronous fencing", { reachable: [0, 1] }],
+  ["on", "synchronous_mode is not in effect yet", {}],
+  ["strict", "commits would wait", { reachable: [0, 1] }],
+  ["on", "promoted: no standby can be synchronous", { standby: { isDelayed: true } }],
+  ["on", "promoted: no standby can be synchronous", { standby: { applicationName: "other" } }],
+  ["on", "cannot be changed on node 1: why", { standby: { syncBlocker: "why" } }],
+])("synchronous_mode = %s: %s", (mode, expected, scenario) => {
+  const advice = assess({ ...scenario, syncNames: "", conf: `synchronous_mode = ${mode}` }).join(
+    "\n",
+  );
+  expect(advice).toContain(expected);
+  expect(advice).not.toContain("asynchronous");
+});
+
+test.each([
+  ["failover_method = command", "requires failover_method = promote"],
+  ["backend_application_name2 = 'S1'", "requires a unique backend_application_name2"],
+])("synchronous_mode is rejected with %s", (line, message) => {
+  expect(() => assess({ conf: `synchronous_mode = on ${line}` })).toThrow(message);
 });
