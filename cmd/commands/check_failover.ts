@@ -6,6 +6,8 @@ import {
   suspensionAdvice,
 } from "../../core/cluster/failover_coverage.ts";
 import type { FailoverServer } from "../../core/cluster/failover_server.ts";
+import { slotAdvice } from "../../core/cluster/slot_faults.ts";
+import type { SlotServer } from "../../core/cluster/slots.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
@@ -20,7 +22,10 @@ import {
   queryPrimaryInfo,
   reportOf,
 } from "../../proxy/cluster/promotion_queries.ts";
+import { querySlotServer } from "../../proxy/cluster/slot_queries.ts";
 import { queryServer } from "../../proxy/cluster/switchover_queries.ts";
+
+type CheckedServer = FailoverServer & SlotServer;
 
 const QUERY_TIMEOUT_MS = 10_000;
 
@@ -50,12 +55,23 @@ export async function checkFailover(deps: ProbeDeps): Promise<readonly Advice[]>
   const { servers, failures } = await readFailoverServers(deps);
   const hasPrimary = servers.some(({ primaryInfo }) => primaryInfo !== undefined);
   if (failures.length > 0 && !hasPrimary) return [...suspensionAdvice(deps.config()), ...failures];
-  return [...failures, ...assessFailover(deps.config(), servers)];
+  return [
+    ...failures,
+    ...assessFailover(deps.config(), servers),
+    ...checkSlots(deps.config(), servers),
+  ];
+}
+
+function checkSlots(config: Config, servers: readonly CheckedServer[]): readonly Advice[] {
+  const [primary, rival] = servers.filter(({ primaryInfo }) => primaryInfo !== undefined);
+  if (primary === undefined || rival !== undefined) return [];
+  const standbys = servers.filter((server) => server !== primary);
+  return slotAdvice(primary, standbys, config.manage_failover_slots);
 }
 
 export async function readFailoverServers(
   deps: ProbeDeps,
-): Promise<{ readonly servers: readonly FailoverServer[]; readonly failures: readonly Advice[] }> {
+): Promise<{ readonly servers: readonly CheckedServer[]; readonly failures: readonly Advice[] }> {
   const login = promotionLogin(deps.config());
   const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
   const queries = deps
@@ -80,7 +96,7 @@ export async function readFailoverServers(
   };
 }
 
-async function readServer(backend: Backend): Promise<FailoverServer | Advice> {
+async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
   if (backend.major < 12) {
     const message = `built-in promotion cannot use node ${backend.node}, which runs PostgreSQL ${backend.major}`;
     return {
@@ -95,6 +111,7 @@ async function readServer(backend: Backend): Promise<FailoverServer | Advice> {
   const [[syncNames = "", canRewind, syncBlocker] = []] = await queryRows(backend, SETTINGS_QUERY);
   return {
     ...report,
+    ...(await querySlotServer(backend)),
     primaryInfo,
     syncNames,
     syncBlocker,

@@ -4,6 +4,7 @@ import {
   type Conninfo,
   formatConninfo,
   parseConninfo,
+  withDefaultDbname,
   withServerAddress,
 } from "../../core/cluster/conninfo.ts";
 import { RejoinFailed } from "../../core/cluster/rejoin.ts";
@@ -31,7 +32,7 @@ export type Replication = {
 /** PostgreSQL's application_name for a standby without one. */
 export const DEFAULT_NAME = "walreceiver";
 
-/** As after a promotion, only the address changes in an existing primary_conninfo. */
+/** As after a promotion, an existing primary_conninfo keeps its credentials and options. */
 export async function chooseReplication(
   programs: Programs,
   primary: Primary,
@@ -51,7 +52,9 @@ export async function chooseReplication(
     DEFAULT_NAME;
   const login =
     own.size > 0 ? withServerAddress(own, primary.host, primary.port) : primary.conninfo;
-  const conninfo = new Map(login).set("application_name", name);
+  const syncsSlots = primary.major >= 17 && (await setting("sync_replication_slots")) === "on";
+  const dbname = syncsSlots ? primary.conninfo.get("dbname") : undefined;
+  const conninfo = new Map(withDefaultDbname(login, dbname)).set("application_name", name);
   const isCurrent =
     formatConninfo(conninfo) === formatConninfo(own) && slot === ownSlot && port === ownPort;
   return { conninfo, name, slot, isCurrent };

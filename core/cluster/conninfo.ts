@@ -63,3 +63,7 @@ export function withServerAddress(conninfo: Conninfo, host: string, port: number
   changed.set("port", String(port));
   return changed;
 }
+
+/** Slot synchronization requires a dbname in primary_conninfo. The WAL receiver ignores it. */
+export const withDefaultDbname = (conninfo: Conninfo, dbname: string | undefined): Conninfo =>
+  conninfo.get("dbname") || !dbname ? conninfo : new Map(conninfo).set("dbname", dbname);

@@ -1,4 +1,6 @@
 /** Finds the faults of replication that only an operator can repair. */
+
+import type { ReplicationFault } from "./fault.ts";
 import {
   type Member,
   type ObservedCluster,
@@ -6,20 +8,13 @@ import {
   serverOf,
   serversOf,
 } from "./observed_cluster.ts";
+import { retainedWal, slotFaults } from "./slot_faults.ts";
 import { parseSyncNames } from "./synchronous.ts";
 
-export type ReplicationFault = {
-  /** Identifies the fault, so it must not contain changing figures. */
-  readonly message: string;
-  readonly detail: string;
-  readonly hint?: string;
-  /** A shorter fault is expected during a restart or failover. */
-  readonly afterMs: number;
-};
+export type { ReplicationFault };
 
 const BLOCKED_COMMITS_MS = 3000;
 const SETTLE_MS = 15_000;
-const MEGABYTE = 2 ** 20;
 
 export function replicationFaults(cluster: ObservedCluster): readonly ReplicationFault[] {
   const primary = serverOf(cluster, cluster.primary);
@@ -28,7 +23,11 @@ export function replicationFaults(cluster: ObservedCluster): readonly Replicatio
     ...blockedCommits(cluster, primary),
     ...cluster.members.flatMap((member) => stoppedStandby(cluster, member)),
     ...cluster.members.flatMap(unreadableServer),
-    ...serversOf(cluster).flatMap((server) => slotFaults(server, primary)),
+    ...serversOf(cluster).flatMap((server) => retainedWal(server, server.standby !== undefined)),
+    ...slotFaults(
+      primary,
+      serversOf(cluster).filter(({ standby }) => standby !== undefined),
+    ),
   ];
 }
 
@@ -90,24 +89,4 @@ function stoppedStandby(
       afterMs: SETTLE_MS,
     },
   ];
-}
-
-function slotFaults(
-  { node, standby, slots, slotSync, maxWalBytes }: ObservedServer,
-  primary: ObservedServer,
-): ReplicationFault[] {
-  return slots.flatMap(({ name, isActive, isPhysical, isSynced, retainedBytes }) => {
-    if (isActive || isSynced) return [];
-    const hint = `If it is no longer needed, run SELECT pg_drop_replication_slot('${name}') there.`;
-    const hasMoved = primary.slots.some((each) => each.name === name && each.isFailover);
-    if (standby && slotSync?.isEnabled && !isPhysical && hasMoved) {
-      const message = `replication slot "${name}" on node ${node} blocks slot synchronization`;
-      const detail = `Node ${primary.node} has a failover slot of that name, which another failover would lose.`;
-      return [{ message, detail, hint, afterMs: 0 }];
-    }
-    if (retainedBytes <= maxWalBytes) return [];
-    const message = `inactive replication slot "${name}" on node ${node} retains WAL`;
-    const detail = `It retains ${Math.round(retainedBytes / MEGABYTE)} MB, more than max_wal_size.`;
-    return [{ message, detail, hint, afterMs: 0 }];
-  });
 }

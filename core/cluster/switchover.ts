@@ -92,6 +92,7 @@ export const SWITCHOVER_SETTINGS: readonly string[] = [
   ...Object.keys(DEMOTION_SETTINGS),
   ...CAPACITY_SETTINGS,
   "allow_alter_system",
+  "archive_mode",
   "is_superuser",
   "max_replication_slots",
   "primary_conninfo",

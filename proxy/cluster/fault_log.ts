@@ -1,6 +1,6 @@
 /** Logs each lasting fault once when it appears, and once when it has ended. */
 import type { Log } from "../../core/base/ports.ts";
-import type { ReplicationFault } from "../../core/cluster/replication_faults.ts";
+import type { ReplicationFault } from "../../core/cluster/fault.ts";
 
 export class FaultLog {
   readonly #log: Log;

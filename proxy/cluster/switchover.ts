@@ -11,6 +11,7 @@ import {
   type Conninfo,
   formatConninfo,
   parseConninfo,
+  withDefaultDbname,
   withServerAddress,
 } from "../../core/cluster/conninfo.ts";
 import type { AdminResult } from "../../core/cluster/control.ts";
@@ -23,6 +24,7 @@ import {
   settingOf,
   unmetPrecondition,
 } from "../../core/cluster/switchover.ts";
+import type { SwitchoverSlots } from "../../core/cluster/switchover_slots.ts";
 import {
   type FutureStandby,
   type SwitchoverObservations,
@@ -40,8 +42,9 @@ import {
   withBackend,
 } from "../backend/connection.ts";
 import type { Promotion } from "./promotion.ts";
-import { promotionLogin } from "./promotion_queries.ts";
+import { promotionLogin, reportOf } from "./promotion_queries.ts";
 import { probeReplication } from "./replication_probe.ts";
+import { querySlotServer } from "./slot_queries.ts";
 import {
   createJournal,
   demote,
@@ -51,7 +54,6 @@ import {
   isKeepingUp,
   proposePrimary,
   queryServer,
-  querySlots,
   querySynchronousStandbys,
   queryWalEnd,
   reload,
@@ -118,7 +120,11 @@ export class Switchover {
       const { primary, target } = await this.#verify({ from, to });
       const journal = { id: randomInt(2 ** 47), from, to, timeline: primary.timeline };
       await this.#on(from, async (backend) => {
-        await setPrimaryConninfo(backend, formatConninfo(this.#conninfoFor(from, to, target)));
+        const [[database] = []] = await queryRows(backend, "SELECT pg_catalog.current_database()");
+        const dbname =
+          parseConninfo(settingOf(primary, "primary_conninfo"))?.get("dbname") || database;
+        const conninfo = withDefaultDbname(this.#conninfoFor(from, to, target), dbname);
+        await setPrimaryConninfo(backend, formatConninfo(conninfo));
         await createJournal(backend, journal);
       });
       const slot = settingOf(primary, "primary_slot_name");
@@ -160,16 +166,27 @@ export class Switchover {
   /** Throws if the switchover must be refused. */
   async #observe({ from, to }: SwitchoverNodes): Promise<SwitchoverObservations> {
     const { deps, signal } = this.#ports;
-    const { target } = await this.#verify({ from, to });
+    const { primary, target } = await this.#verify({ from, to });
     const standbys = await this.#observeStandbys(from, target);
     this.#verifyCommits(target, standbys);
     const asFailure = (error: unknown) => ({ error: reasonOf(error) });
-    const slots = await this.#onBoth({ from, to }, async (primary, standby) => ({
-      onPrimary: await querySlots(primary),
-      onTarget: await querySlots(standby),
-    })).catch(asFailure);
+    const slots = await this.#observeSlots({ from, to }).catch(asFailure);
     const unlogged = await findUnloggedTables(deps, from, signal).catch(asFailure);
-    return { from, target, standbys, slots, unlogged };
+    return { primary, target, standbys, slots, unlogged };
+  }
+
+  async #observeSlots({ from, to }: SwitchoverNodes): Promise<SwitchoverSlots> {
+    const query = (node: NodeId) => this.#on(node, querySlotServer);
+    // An unreachable standby has its own warning.
+    const others = this.#attachedExcept(to)
+      .filter((node) => node !== from)
+      .map((node) => query(node).catch(() => []));
+    return {
+      primary: await query(from),
+      target: await query(to),
+      others: (await Promise.all(others)).flat(),
+      isManaged: this.#ports.deps.config().manage_failover_slots,
+    };
   }
 
   async #observeStandbys(from: NodeId, target: SwitchoverServer) {
@@ -177,6 +194,10 @@ export class Switchover {
     const attached = this.#attachedExcept(target.node);
     const servers = await this.#queryReachable(nodes);
     const probe = async (backend: Backend) => {
+      const isRepointed =
+        backend.node === from || this.#ports.deps.config().follow_primary_command === "";
+      const blocker = isRepointed ? (await reportOf(backend))?.repointBlocker : undefined;
+      if (blocker !== undefined) return blocker;
       // The old primary replicates with the target's credentials.
       const source = backend.node === from ? target : await queryServer(backend);
       return await probeReplication(backend, this.#conninfoFor(backend.node, target.node, source));
@@ -186,15 +207,15 @@ export class Switchover {
     for (const node of nodes) {
       const isAttached = attached.includes(node);
       const server = servers.find((each) => each.node === node);
-      const loginError = isAttached ? await this.#on(node, probe).catch(reasonOf) : undefined;
-      standbys.push({ node, isAttached, server, loginError });
+      const followError = isAttached ? await this.#on(node, probe).catch(reasonOf) : undefined;
+      standbys.push({ node, isAttached, server, followError });
     }
     return standbys;
   }
 
-  /** Throws unless enough synchronous standbys can log in to the target. */
+  /** Throws unless enough synchronous standbys can follow the target. */
   #verifyCommits(target: SwitchoverServer, standbys: readonly FutureStandby[]): void {
-    const failed = standbys.filter(({ loginError }) => loginError !== undefined);
+    const failed = standbys.filter(({ followError }) => followError !== undefined);
     const names = standbys
       .filter((each) => each.isAttached && !failed.includes(each))
       .map(({ node }) => this.#nameOf(node));
@@ -304,9 +325,11 @@ export class Switchover {
 
   async #cleanUp(journal: Journal, standby: NodeId): Promise<void> {
     const { log, signal } = this.#ports;
+    // A detached standby is not repointed, so it still needs its slot.
+    const members = new Set([journal.from, journal.to, ...this.#attachedExcept(standby)]);
     const slotFailure = await failureOf(async () => {
       await this.#on(standby, reload);
-      const servers = await this.#queryReachable(this.#allNodes);
+      const servers = await this.#queryReachable([...members]);
       // Unused slots would retain WAL forever. After a rollback, only the one from `prepare` is unused.
       const slots = servers
         .filter(({ node }) => standby === journal.from || node === journal.from)

@@ -10,7 +10,6 @@ import {
   SWITCHOVER_SETTINGS,
   type SwitchoverServer,
 } from "../../core/cluster/switchover.ts";
-import type { ReplicationSlot } from "../../core/cluster/switchover_warnings.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
@@ -113,23 +112,6 @@ export async function terminateClients(backend: Backend): Promise<void> {
     `SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
      WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()`,
   );
-}
-
-export async function querySlots(backend: Backend): Promise<readonly ReplicationSlot[]> {
-  const failoverColumns = backend.major >= 17 ? ", failover, synced, invalidation_reason" : "";
-  const rows = await queryRows(
-    backend,
-    `SELECT slot_name, slot_type, temporary${failoverColumns}
-     FROM pg_catalog.pg_replication_slots ORDER BY 1`,
-  );
-  return rows.map(([name = "", type, temporary, failover, synced, invalidationReason]) => ({
-    name,
-    type: type === "logical" ? "logical" : "physical",
-    isTemporary: temporary === "t",
-    isFailover: failover === "t",
-    isSynced: synced === "t",
-    invalidationReason,
-  }));
 }
 
 /** Drops the inactive ones among these slots. True if none remains. */

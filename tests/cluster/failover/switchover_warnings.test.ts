@@ -1,9 +1,9 @@
 /** What a switchover and its dry run report. */
 
 import { expect } from "bun:test";
-import { readdirSync, readFileSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { pcp, withPgpool } from "../harness/failover_fixture.ts";
+import { pcp, untilStatuses, withPgpool } from "../harness/failover_fixture.ts";
 import {
   eventually,
   everyPostgres,
@@ -87,6 +87,24 @@ pgTest("a dry run and the switchover list what is lost or stranded", async () =>
   });
 });
 
+pgTest("a detached standby keeps its slot on the old primary", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope, { hba });
+  const target = await primary.createStandby();
+  await primary.sql("SELECT pg_create_physical_replication_slot('detached', true)");
+  const detached = await primary.createStandby({ primary_slot_name: "detached" });
+  await untilStreaming(target);
+  await withPgpool(scope, [primary, target, detached], config, async ({ pgpool }) => {
+    await pcp(pgpool, "detach_node", "2");
+    await untilStatuses(pgpool, "up up down");
+    const { stderr } = await pcp(pgpool, "promote_node", "1", "-s");
+    const isCleanedUp = () => !existsSync(join(primary.dataDir, "pgpool_switchover"));
+    await eventually(isCleanedUp, Boolean, longDeadline);
+    expect(await primary.value("SELECT slot_name FROM pg_replication_slots")).toBe("detached");
+    expect(stderr).toContain('slot "detached" is not moved to node 1');
+  });
+});
+
 newestTest("a failover slot is reported as ready only if it survives", async () => {
   await using scope = new Scope();
   const install = (await everyPostgres()).find(({ major }) => major >= 17);
@@ -120,6 +138,7 @@ newestTest("a failover slot is reported as ready only if it survives", async () 
       warnings: [
         expect.stringContaining('failover slot "ready" continues on node 1'),
         expect.stringContaining('failover slot "unsynced" is not ready on node 1'),
+        expect.stringContaining("node 0 cannot synchronize failover slots as a standby"),
       ],
     });
     const logicalSlots = `SELECT string_agg(slot_name, ' ' ORDER BY slot_name)

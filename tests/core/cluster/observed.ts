@@ -5,7 +5,7 @@ import type {
   ObservedCluster,
   ObservedServer,
 } from "../../../core/cluster/observed_cluster.ts";
-import type { Slot, SlotSyncSettings } from "../../../core/cluster/slots.ts";
+import type { Slot, SlotServer, SlotSyncSettings } from "../../../core/cluster/slots.ts";
 
 type Given = Record<string, unknown>;
 
@@ -30,6 +30,15 @@ export const slotSync = (given: Partial<SlotSyncSettings> = {}): SlotSyncSetting
   hasLogicalWal: true,
   lacksDbname: false,
   standbySlots: [],
+  ...given,
+});
+
+export const slotServer = (node: number, given: Partial<SlotServer> = {}): SlotServer => ({
+  node: nodeId(node),
+  slotName: `s${node}`,
+  slots: [],
+  maxWalBytes: 2 ** 30,
+  slotSync: slotSync(),
   ...given,
 });
 

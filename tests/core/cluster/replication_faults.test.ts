@@ -28,7 +28,7 @@ test("only an inactive slot that retains more than max_wal_size is reported", ()
   const slots = [
     slot("small"),
     slot("used", { retainedBytes, isActive: true }),
-    slot("old", { retainedBytes }),
+    slot("old", { retainedBytes, isSynced: true }),
   ];
   expect(faultsOf(writable({ slots }))).toEqual([
     'inactive replication slot "old" on node 0 retains WAL: It retains 2048 MB, more than max_wal_size.',
@@ -39,7 +39,11 @@ test("a demoted primary's logical slot is reported if it blocks synchronization"
   const cdc = { isPhysical: false, isFailover: true };
   const primary = writable({ slots: [slot("cdc", cdc)] });
   const standby = (isSynced: boolean) =>
-    behind(0, { slotSync: slotSync(), slots: [slot("cdc", { ...cdc, isSynced })] });
+    behind(0, {
+      slotName: "standby",
+      slotSync: slotSync(),
+      slots: [slot("cdc", { ...cdc, isSynced })],
+    });
   expect(faultsOf(primary, standby(false), standby(true))).toEqual([
     expect.stringContaining('replication slot "cdc" on node 1 blocks slot synchronization'),
   ]);

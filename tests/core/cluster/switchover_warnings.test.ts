@@ -3,10 +3,10 @@ import { nodeId } from "../../../core/base/state.ts";
 import type { SwitchoverServer } from "../../../core/cluster/switchover.ts";
 import {
   type FutureStandby,
-  type ReplicationSlot,
   type SwitchoverObservations,
   switchoverWarnings,
 } from "../../../core/cluster/switchover_warnings.ts";
+import { slotServer } from "./observed.ts";
 
 const defaults = {
   recovery_target_timeline: "latest",
@@ -27,64 +27,22 @@ const standby = (node: number, overrides: Partial<FutureStandby> = {}): FutureSt
   node: nodeId(node),
   isAttached: true,
   server: server(node),
-  loginError: undefined,
-  ...overrides,
-});
-
-const slot = (name: string, overrides: Partial<ReplicationSlot> = {}): ReplicationSlot => ({
-  name,
-  type: "physical",
-  isTemporary: false,
-  isFailover: false,
-  isSynced: false,
-  invalidationReason: undefined,
+  followError: undefined,
   ...overrides,
 });
 
 const warningsOf = (overrides: Partial<SwitchoverObservations>) =>
   switchoverWarnings({
-    from: nodeId(0),
+    primary: server(0),
     target: server(1),
     standbys: [standby(0)],
-    slots: { onPrimary: [], onTarget: [] },
+    slots: { primary: slotServer(0), target: slotServer(1), others: [], isManaged: false },
     unlogged: [{ database: "shop", tables: [] }],
     ...overrides,
   });
 
-test("members' slots and temporary slots are not reported", () => {
-  const onPrimary = [slot("s1"), slot("s2"), slot("backup", { isTemporary: true })];
-  const warnings = warningsOf({
-    target: server(1, { primary_slot_name: "s1" }),
-    standbys: [standby(0), standby(2, { server: server(2, { primary_slot_name: "s2" }) })],
-    slots: { onPrimary, onTarget: [] },
-  });
-  expect(warnings).toEqual([]);
-});
-
-test("other slots stay on the old primary", () => {
-  const onPrimary = [slot("archiver"), slot("cdc", { type: "logical" })];
-  expect(warningsOf({ slots: { onPrimary, onTarget: [slot("archiver")] } })).toEqual([
-    'physical replication slot "archiver" is not moved to node 1, which has its own slot of that name, and retains WAL on node 0 until it is dropped',
-    'logical replication slot "cdc" is not moved to node 1, and retains WAL on node 0 until it is dropped',
-  ]);
-});
-
-test.each<[string, Partial<ReplicationSlot> | undefined]>([
-  ["continues on node 1", { isSynced: true }],
-  ["not ready on node 1 (it is not synchronized)", undefined],
-  ["not ready on node 1 (it is not synchronized)", { isSynced: false }],
-  ["not ready on node 1 (its initial", { isSynced: true, isTemporary: true }],
-  ["(it is invalid: wal_removed)", { isSynced: true, invalidationReason: "wal_removed" }],
-])("a failover slot: %s", (text, copy) => {
-  const original = slot("cdc", { type: "logical", isFailover: true });
-  const onTarget = copy === undefined ? [] : [{ ...original, ...copy }];
-  expect(warningsOf({ slots: { onPrimary: [original], onTarget } })).toEqual([
-    expect.stringContaining(text),
-  ]);
-});
-
 test.each<[string, Partial<FutureStandby>]>([
-  ["node 2 cannot replicate from node 1: no password", { loginError: "no password" }],
+  ["node 2 cannot replicate from node 1: no password", { followError: "no password" }],
   ["node 1 has a higher max_connections", { server: server(2, { max_connections: "50" }) }],
   ["allow_alter_system is off", { server: server(2, { allow_alter_system: "off" }) }],
   ["recovery_target_timeline", { server: server(2, { recovery_target_timeline: "current" }) }],
@@ -95,17 +53,11 @@ test.each<[string, Partial<FutureStandby>]>([
   ]);
 });
 
-test("the target needs room for the slots of its standbys", () => {
-  const warningsWith = (max_replication_slots: string) =>
-    warningsOf({
-      target: server(1, { max_replication_slots }),
-      standbys: [0, 2].map((id) =>
-        standby(id, { server: server(id, { primary_slot_name: `s${id}` }) }),
-      ),
-      slots: { onPrimary: [], onTarget: [slot("s0"), slot("other")] },
-    });
-  expect(warningsWith("3")).toEqual([]);
-  expect(warningsWith("2")).toEqual([expect.stringContaining("needs max_replication_slots = 3")]);
+test("a target that does not archive WAL is reported", () => {
+  const warningsWith = (archive_mode: string) =>
+    warningsOf({ primary: server(0, { archive_mode: "on" }), target: server(1, { archive_mode }) });
+  expect(warningsWith("on")).toEqual([]);
+  expect(warningsWith("off")).toEqual([expect.stringContaining("WAL archiving stops")]);
 });
 
 test("unlogged tables are listed by database, up to a limit", () => {
