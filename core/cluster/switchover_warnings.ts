@@ -17,7 +17,7 @@ export type FutureStandby = {
 export type QueryFailure = { readonly error: string };
 
 export type UnloggedTables = { readonly database: string } & (
-  | { readonly tables: readonly string[] }
+  | { readonly tables: readonly string[]; readonly sequences?: readonly string[] }
   | QueryFailure
 );
 
@@ -62,12 +62,17 @@ function unloggedWarnings(unlogged: SwitchoverObservations["unlogged"]): readonl
       ? `unlogged tables in database "${each.database}" lose their rows: ${listOf(each.tables)}`
       : [],
   );
+  const resets = unlogged.flatMap((each) =>
+    "tables" in each && each.sequences?.length
+      ? `unlogged sequences in database "${each.database}" are reset: ${listOf(each.sequences)}`
+      : [],
+  );
   const failed = unlogged.filter((each) => "error" in each);
   const failures = [...Map.groupBy(failed, ({ error }) => error)].map(([error, group]) => {
     const names = listOf(group.map(({ database }) => `database "${database}"`));
     return `could not check for unlogged tables in ${names}: ${error}`;
   });
-  return [...losses, ...failures];
+  return [...losses, ...resets, ...failures];
 }
 
 /** With archive_mode = always, the old primary continues to archive as a standby. */

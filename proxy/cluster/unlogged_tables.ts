@@ -1,4 +1,4 @@
-/** Finds the unlogged tables that hold data, in every database of a server. */
+/** Finds the unlogged tables that hold data, and the unlogged sequences, in every database of a server. */
 
 import type { NodeId } from "../../core/base/state.ts";
 import type { UnloggedTables } from "../../core/cluster/switchover_warnings.ts";
@@ -22,6 +22,13 @@ const TABLES_SQL = `SELECT oid::regclass::text FROM pg_class
   WHERE relkind = 'r' AND relpersistence = 'u'
     AND (pg_stat_file(pg_relation_filepath(oid), true)).size > 0 ORDER BY 1`;
 
+/** The reset of an unlogged table's own sequence is harmless, because the table is emptied too. */
+const SEQUENCES_SQL = `SELECT oid::regclass::text FROM pg_class AS seq
+  WHERE relkind = 'S' AND relpersistence = 'u' AND NOT EXISTS (
+    SELECT FROM pg_depend JOIN pg_class AS owner ON owner.oid = refobjid
+    WHERE classid = 'pg_class'::regclass AND refclassid = classid AND objid = seq.oid
+      AND owner.relpersistence = 'u') ORDER BY 1`;
+
 export async function findUnloggedTables(
   deps: ProbeDeps,
   node: NodeId,
@@ -32,14 +39,14 @@ export async function findUnloggedTables(
   const deadline = performance.now() + TOTAL_TIMEOUT_MS;
   const query = async (database: string) => {
     if (performance.now() >= deadline) throw new ProbeTimeout(TOTAL_TIMEOUT_MS);
-    return await withBackend(deps, node, { ...login, database }, limit, queryTables);
+    return await withBackend(deps, node, { ...login, database }, limit, queryRelations);
   };
   const rows = await withBackend(deps, node, login, limit, (on) => queryRows(on, DATABASES_SQL));
   const found: UnloggedTables[] = [];
   // One at a time, to use only one of the server's connections.
   for (const [database = ""] of rows) {
     try {
-      found.push({ database, tables: await query(database) });
+      found.push({ database, ...(await query(database)) });
     } catch (error) {
       found.push({ database, error: reasonOf(error) });
     }
@@ -47,8 +54,9 @@ export async function findUnloggedTables(
   return found;
 }
 
-async function queryTables(backend: Backend): Promise<readonly string[]> {
+async function queryRelations(backend: Backend) {
   // The owner of the database can set defaults for both.
   await queryRows(backend, "SET search_path = pg_catalog, pg_temp; SET ROLE NONE");
-  return (await queryRows(backend, TABLES_SQL)).map(([name = ""]) => name);
+  const names = async (sql: string) => (await queryRows(backend, sql)).map(([name = ""]) => name);
+  return { tables: await names(TABLES_SQL), sequences: await names(SEQUENCES_SQL) };
 }

@@ -44,7 +44,10 @@ pgTest("a dry run and the switchover list what is lost or stranded", async () =>
   const standby = await primary.createStandby({ primary_slot_name: "member" });
   await primary.sql("SELECT pg_create_physical_replication_slot('archiver', true)");
   await primary.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
-  await primary.sql(`CREATE UNLOGGED TABLE "Cart" AS SELECT 1; CREATE UNLOGGED TABLE empty ()`);
+  await primary.sql(
+    `CREATE UNLOGGED TABLE "Cart" AS SELECT 1; CREATE UNLOGGED TABLE empty (id serial)`,
+  );
+  await primary.sql("CREATE UNLOGGED SEQUENCE ticket");
   await primary.sql("ALTER DATABASE template1 ALLOW_CONNECTIONS false");
   await standby.setHba(hba.slice(0, 1));
   await untilStreaming(standby);
@@ -59,6 +62,7 @@ pgTest("a dry run and the switchover list what is lost or stranded", async () =>
     const dryRun = await pcp(pgpool, "promote_node", "1", "-s", "--dry-run");
     expect(dryRun.stderr.trimEnd().split("\n")).toEqual([
       'WARNING:  unlogged tables in database "test" lose their rows: public."Cart"',
+      'WARNING:  unlogged sequences in database "test" are reset: public.ticket',
       expect.stringContaining('could not check for unlogged tables in database "template1"'),
       expect.stringContaining('physical replication slot "archiver" is not moved to node 1'),
       expect.stringContaining('logical replication slot "cdc" is not moved to node 1'),
