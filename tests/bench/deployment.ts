@@ -17,11 +17,19 @@ export type Deployment = {
 
 export const NO_STANDBY = "pgpool, no standby";
 
-const host = "127.0.0.1";
+export const host = "127.0.0.1";
 const user = "app";
 const password = "secret";
+export const appLogin = { user, password, database: "test" };
+
+type Pooler = Required<Omit<Contender, "name">>;
 
 export async function startDeployment(scope: Scope): Promise<Deployment> {
+  const { primary, settings, certificate } = await startPrimary(scope);
+  return { primary, standby: await primary.createStandby(settings), certificate };
+}
+
+export async function startPrimary(scope: Scope, overrides: Readonly<Record<string, number>> = {}) {
   const certificate = await serverCertificate(scope);
   const settings = {
     ssl: "on",
@@ -31,13 +39,14 @@ export async function startDeployment(scope: Scope): Promise<Deployment> {
     wal_keep_size: "512MB",
     hot_standby_feedback: "on",
     shared_preload_libraries: "pg_stat_statements",
+    ...overrides,
   };
   const hba = [`hostssl all all ${host}/32 scram-sha-256`];
   const primary = await Postgres.create(scope, { settings, hba });
   await primary.createRole(user, password);
   await primary.sql("CREATE EXTENSION pg_stat_statements", "postgres");
   await mustRun([primary.program("pgbench"), "-i", `-s${SCALE}`, urlOf(primary.port)]);
-  return { primary, standby: await primary.createStandby(settings), certificate };
+  return { primary, settings, certificate };
 }
 
 export const urlOf = (port: number) =>
@@ -54,17 +63,10 @@ export async function startPoolers(
     roundTripMs === undefined ? port : await startDelayProxy(scope, port, roundTripMs);
   const primaryPort = await portOf(primary);
   const ports = hasStandby ? [primaryPort, await portOf(standby)] : [primaryPort];
-  const settings = [
-    "ssl=on",
-    `ssl_cert=${certificate.cert}`,
-    `ssl_key=${certificate.key}`,
-    ...options.conf.map((line) => line.replace(/\s*=\s*('?)(.*)\1$/, "=$2")),
-  ];
   const contenders: Contender[] = [];
   const addPgpool = async (name: string, program: string, nodes: number[], ...extra: string[]) => {
-    const start = { program, urls: nodes.map(urlOf), settings: [...settings, ...extra] };
-    const { port, server } = await serveUrls(scope, start);
-    contenders.push({ name, program, port, pid: server.pid });
+    const conf = [...options.conf, ...extra];
+    contenders.push({ name, ...(await startPgpool(scope, program, nodes, certificate, conf)) });
   };
   const binary = requireBinary();
   await addPgpool("pgpool", binary, ports);
@@ -73,18 +75,44 @@ export async function startPoolers(
     await addPgpool(NO_STANDBY, binary, [primaryPort]);
   }
   if (options.baseline) await addPgpool("baseline", resolve(options.baseline), ports);
-  return [...contenders, await startPgbouncer(scope, primaryPort, certificate, options)];
+  const peer = await startPgbouncer(scope, requirePgbouncer(), primaryPort, certificate, options);
+  return [...contenders, { name: "PgBouncer", ...peer }];
 }
 
-async function startPgbouncer(
+export async function startPgpool(
   scope: Scope,
+  program: string,
+  backendPorts: readonly number[],
+  certificate: ServerCertificate,
+  conf: readonly string[],
+): Promise<Pooler> {
+  const settings = [
+    "ssl=on",
+    `ssl_cert=${certificate.cert}`,
+    `ssl_key=${certificate.key}`,
+    ...conf.map((line) => line.replace(/\s*=\s*('?)(.*)\1$/, "=$2")),
+  ];
+  const { port, server } = await serveUrls(scope, {
+    program,
+    urls: backendPorts.map(urlOf),
+    settings,
+  });
+  return { program, port, pid: server.pid };
+}
+
+export function requirePgbouncer(): string {
+  const program = findPgbouncer();
+  if (program === undefined) throw new Error("PgBouncer is missing: install it or set PGBOUNCER");
+  return program;
+}
+
+export async function startPgbouncer(
+  scope: Scope,
+  program: string,
   backendPort: number,
   certificate: ServerCertificate,
-  { poolMode, poolSize }: PoolerOptions,
-): Promise<Contender> {
-  const program = findPgbouncer();
-  if (program === undefined)
-    throw new Error("--deployed needs PgBouncer: install it or set PGBOUNCER");
+  { poolMode, poolSize, maxClients }: PoolerOptions,
+): Promise<Pooler> {
   const { port, pid } = await Pgbouncer.create(scope, {
     program,
     backend: { host, port: backendPort },
@@ -93,11 +121,13 @@ async function startPgbouncer(
     users: { [user]: password },
     settings: {
       default_pool_size: poolSize,
+      max_client_conn: maxClients,
+      listen_backlog: maxClients,
       server_tls_sslmode: "require",
       client_tls_sslmode: "require",
       client_tls_cert_file: certificate.cert,
       client_tls_key_file: certificate.key,
     },
   });
-  return { name: "PgBouncer", program, port, pid };
+  return { program, port, pid };
 }

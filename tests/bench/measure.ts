@@ -18,6 +18,26 @@ export const memoryMb = (pid: number): number => smapsMb(pid, /^Pss:\s+(\d+)/m);
 /** PSS without shared memory and file-backed pages, such as the executable. */
 export const anonymousMemoryMb = (pid: number): number => smapsMb(pid, /^Pss_Anon:\s+(\d+)/m);
 
+export const rssMb = (pid: number): number => statusMb(pid, /^VmRSS:\s+(\d+)/m);
+
+/** The kernel's high-water mark, which misses no short peak. */
+export const peakRssMb = (pid: number): number => statusMb(pid, /^VmHWM:\s+(\d+)/m);
+
+/** Waits until memory stops shrinking. An idle pgpool collects garbage within twelve seconds. */
+export async function settledMemoryMb(pid: number): Promise<number> {
+  let lowest = anonymousMemoryMb(pid);
+  for (let stableSeconds = 0; stableSeconds < 15; stableSeconds++) {
+    await Bun.sleep(1000);
+    const current = anonymousMemoryMb(pid);
+    if (current < lowest - 1) stableSeconds = 0;
+    lowest = Math.min(lowest, current);
+  }
+  return lowest;
+}
+
+const statusMb = (pid: number, field: RegExp): number =>
+  sumOverTree(pid, "status", (text) => Number(field.exec(text)?.[1] ?? 0) / 1024);
+
 const smapsMb = (pid: number, field: RegExp): number =>
   sumOverTree(pid, "smaps_rollup", (text) => Number(field.exec(text)?.[1] ?? 0) / 1024);
 

@@ -2,7 +2,7 @@
 import { parseArgs } from "node:util";
 import { RawClient, Scope } from "../cluster/harness/harness.ts";
 import { describeTestbed, startTestbed } from "./contenders.ts";
-import { anonymousMemoryMb, memoryMb } from "./measure.ts";
+import { memoryMb, settledMemoryMb } from "./measure.ts";
 import { poolerFlags, poolerOptions, poolerUsage, positiveInteger } from "./options.ts";
 import { markdown } from "./table.ts";
 
@@ -55,16 +55,4 @@ async function measure(port: number, pid: number): Promise<number[]> {
   } finally {
     for (const client of clients) client.destroy();
   }
-}
-
-/** Waits until memory stops shrinking. An idle pgpool collects garbage within twelve seconds. */
-async function settledMemoryMb(pid: number): Promise<number> {
-  let lowest = anonymousMemoryMb(pid);
-  for (let stableSeconds = 0; stableSeconds < 15; stableSeconds++) {
-    await Bun.sleep(1000);
-    const current = anonymousMemoryMb(pid);
-    if (current < lowest - 1) stableSeconds = 0;
-    lowest = Math.min(lowest, current);
-  }
-  return lowest;
 }

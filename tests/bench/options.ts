@@ -22,6 +22,11 @@ export function usageError(message: string): never {
 export const positiveInteger = (flag: string, text: string): number =>
   /^[1-9]\d*$/.test(text) ? Number(text) : usageError(`--${flag} must be a positive integer`);
 
+export const positiveNumber = (flag: string, text: string): number =>
+  Number.isFinite(Number(text)) && Number(text) > 0
+    ? Number(text)
+    : usageError(`--${flag} must be a positive number`);
+
 export function poolerOptions(
   args: { readonly "pool-mode": string; readonly conf?: string[]; readonly baseline?: string },
   clients: number,

@@ -32,7 +32,9 @@ export async function sampleSteadyState<T>(
   await using scope = new Scope();
   const logDir = scope.makeDir("transactions");
   const args = [
-    ...[`-c${workload.clients}`, "-j2", `-T${seconds + 120}`, "--progress=1", "--log"],
+    ...[`-c${workload.clients}`, `-T${seconds + 120}`, "--progress=1", "--log"],
+    // A login blocks its pgbench thread.
+    ...(workload.reconnects ? ["--connect", `-j${workload.clients}`] : ["-j2"]),
     ...(workload.rate === undefined ? [] : [`--rate=${workload.rate}`]),
     ...scriptArguments(scope.dir, workload),
   ];

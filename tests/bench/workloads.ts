@@ -103,6 +103,8 @@ export type DeployedWorkload = Workload & {
   readonly clients: number;
   /** Transactions per second; unlimited if absent. */
   readonly rate?: number;
+  /** Each transaction opens a new connection. */
+  readonly reconnects?: true;
   readonly hasStandby?: true;
   /** Network delay between the poolers and each server. */
   readonly roundTripMs?: number;
@@ -126,6 +128,7 @@ const deployed = (
 export const deployedWorkloads: Readonly<Record<string, DeployedWorkload>> = {
   point: deployed([read]),
   orm: deployed(orm),
+  connect: deployed([read], { clients: 8, reconnects: true }),
   "split-orm": deployed(orm, { hasStandby: true }),
   "split-report": deployed(report, { hasStandby: true, rate: 400 }),
   "far-split-orm": deployed(orm, { hasStandby: true, clients: 8, roundTripMs: 4 }),

@@ -239,6 +239,16 @@ export function md5Response(user: string, password: string, salt: Uint8Array): s
   return `md5${md5(md5(password, user), salt)}`;
 }
 
+const saltedPasswords = new Map<string, Buffer>();
+
+/** Cached, because PBKDF2 would limit the rate of logins. */
+function saltedPassword(password: string, salt: Buffer, iterations: number): Buffer {
+  const key = [iterations, salt.toString("hex"), password].join();
+  const salted = saltedPasswords.get(key) ?? pbkdf2Sync(password, salt, iterations, 32, "sha256");
+  saltedPasswords.set(key, salted);
+  return salted;
+}
+
 /** The client's part of SCRAM-SHA-256 (RFC 5802), without channel binding. */
 class ScramClient {
   readonly #password: string;
@@ -255,7 +265,7 @@ class ScramClient {
   final(serverFirst: string): string {
     const attributes = new Map(serverFirst.split(",").map((a) => [a.slice(0, 1), a.slice(2)]));
     const salt = Buffer.from(attributes.get("s") ?? "", "base64");
-    const salted = pbkdf2Sync(this.#password, salt, Number(attributes.get("i")), 32, "sha256");
+    const salted = saltedPassword(this.#password, salt, Number(attributes.get("i")));
     const hmac = (key: Uint8Array, text: string) => createHmac("sha256", key).update(text).digest();
     const clientKey = hmac(salted, "Client Key");
     const storedKey = createHash("sha256").update(clientKey).digest();
