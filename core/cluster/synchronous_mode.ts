@@ -121,13 +121,19 @@ function extendRecord(
 }
 
 /** A replaced primary must not be allowed to commit alone. */
-function supersededReason({ record, primary, primaryName }: SynchronousInput): string | undefined {
+function supersededReason(input: SynchronousInput): string | undefined {
+  const { record, primary, primaryName, candidates } = input;
   if (record?.systemIdentifier !== primary.systemIdentifier || record.timeline < primary.timeline)
     return undefined;
   if (!isRecordOf(record, primaryName, primary))
     return `the recorded primary is "${record.primary}" on timeline ${record.timeline}`;
-  if (record.successor === undefined || senderOf(primary, record.successor)) return undefined;
-  return `standby "${record.successor}" may have been promoted`;
+  const { successor } = record;
+  // A WAL sender alone proves nothing, because it outlives its connection in a network partition.
+  const isStandby = candidates.some(
+    ({ name, health }) => name === successor && health === "healthy",
+  );
+  if (successor === undefined || (isStandby && senderOf(primary, successor))) return undefined;
+  return `standby "${successor}" may have been promoted`;
 }
 
 /** Sorted, so that the same standbys give the same setting. */

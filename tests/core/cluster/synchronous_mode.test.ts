@@ -1,0 +1,82 @@
+import { expect, test } from "bun:test";
+import {
+  type Candidate,
+  nextSynchronousStep,
+  type SynchronousInput,
+  type WalSender,
+} from "../../../core/cluster/synchronous_mode.ts";
+import { parseSynchronousRecord } from "../../../core/cluster/synchronous_record.ts";
+import { StallDetector } from "../../../core/cluster/synchronous_stalls.ts";
+
+const lsn = 2n ** 30n;
+const lineage = { systemIdentifier: "1", timeline: 2 };
+const record = { ...lineage, primary: "p", standbys: ["a"], lsn };
+const sender = (name: string, flushLsn = lsn): WalSender => ({
+  name,
+  flushLsn,
+  isStreaming: true,
+  isSync: true,
+});
+const listed = 'FIRST 1 ("a")';
+
+type Scenario = Partial<SynchronousInput> & {
+  readonly senders?: readonly WalSender[];
+  readonly health?: Candidate["health"];
+};
+
+function stepOf({ senders = [sender("a")], health = "healthy", ...changes }: Scenario): string {
+  const setting = { active: listed, pending: listed, managed: listed };
+  const step = nextSynchronousStep({
+    mode: "on",
+    primaryName: "p",
+    candidates: ["c", "b", "a"].map((name) => ({ name, health })),
+    primary: { ...lineage, setting, senders, lsn, isReloaded: true },
+    record,
+    ...changes,
+  });
+  if (step.kind === "record") return `[${step.record.standbys}]`;
+  return step.kind === "set" ? `[${step.record?.standbys}] '${step.setting}'` : step.kind;
+}
+
+const promoting = { ...record, successor: "a" };
+const duplicates = [sender("a"), sender("a")];
+
+test.each<[string, Scenario, string]>([
+  [
+    "the preferred standby joins the listed one",
+    { senders: [..."abc"].map((name) => sender(name)) },
+    `[a] 'FIRST 2 ("a", "c")'`,
+  ],
+  ["a lagging standby does not join", { senders: [sender("a"), sender("b", 0n)] }, "done"],
+  ["a standby that only pgpool cannot reach stays", { health: "unknown" }, "done"],
+  ["a stalled standby is removed", { health: "stalled" }, "[] ''"],
+  ["strict mode keeps the last standby", { mode: "strict", senders: [] }, "done"],
+  ["a duplicate name voids the record", { mode: "strict", senders: duplicates }, "[]"],
+  ["an older timeline's record is void", { record: { ...record, timeline: 1 } }, "[]"],
+  [
+    "a replaced primary is not changed",
+    { record: { ...record, timeline: 3 }, senders: [] },
+    "wait",
+  ],
+  ["nor one whose successor does not respond", { record: promoting, health: "unknown" }, "wait"],
+  ["an abandoned promotion is cleared", { record: promoting }, "[a]"],
+])("%s", (_, scenario, expected) => {
+  expect(stepOf(scenario)).toBe(expected);
+});
+
+test("a standby is stalled only if it is behind and makes no progress", () => {
+  const detector = new StallDetector();
+  const stalledAt = (now: number) =>
+    detector.update(
+      { lsn, senders: [sender("idle"), sender("slow", BigInt(now)), sender("stuck", 1n)] },
+      now,
+    );
+  expect([0, 4999, 5000].map(stalledAt)).toEqual([[], [], ["stuck"]]);
+});
+
+test("the stored format is stable, and a truncated record counts as missing", () => {
+  const text =
+    '{"version":1,"primary":"p","system_identifier":"1","timeline":2,"standbys":["a"],"lsn":"0/40000000"}';
+  expect(parseSynchronousRecord(text)).toEqual(record);
+  expect(parseSynchronousRecord(text.slice(0, -1))).toBeUndefined();
+});
