@@ -83,7 +83,7 @@ function decideSynchronousFencing(
   input: PromotionInput,
   unfenced: PromotionDecision,
 ): PromotionDecision {
-  const { lost, oldPrimary, standbys } = input;
+  const { lost, oldPrimary } = input;
   const risk = failoverFencingRisk(input);
   const fenced = decideUnfenced({ ...input, oldPrimary: { kind: "refused" }, fence: "done" });
   switch (oldPrimary.kind) {
@@ -96,8 +96,8 @@ function decideSynchronousFencing(
       return wait(`node ${lost} does not respond and cannot be fenced: ${risk}`);
     case "primary": {
       // After a complete fence, a promotion may be in progress, and it cannot be canceled.
-      const isComplete = risk === undefined && standbys.every((each) => isDisconnected(each, lost));
-      if (isComplete && fenced.kind === "promote") return afterDisconnection(input, fenced);
+      const continued = afterDisconnection(input, fenced);
+      if (risk === undefined && continued.kind === "promote") return continued;
       const successor = possibleSuccessor(input);
       if (successor === undefined) return unfenced;
       return wait(`node ${lost} responds again, but node ${successor} may have been promoted`);
@@ -110,15 +110,18 @@ function decideSynchronousFencing(
 const isDisconnected = (standby: StandbyReport, lost: NodeId): boolean =>
   standby.fencedPrimary === lost && standby.hasReceiver === false;
 
-/** Defers a promotion until no attached standby can receive WAL. */
-function afterDisconnection(
-  { lost, oldPrimary, standbys }: PromotionInput,
-  decision: PromotionDecision,
-): PromotionDecision {
+/** Defers a promotion until the candidate, and enough standbys to block commits, receive no WAL. */
+function afterDisconnection(input: PromotionInput, decision: PromotionDecision): PromotionDecision {
   if (decision.kind !== "promote") return decision;
+  const { lost, oldPrimary, standbys } = input;
   const nodes = standbys.filter((each) => each.fencedPrimary !== lost).map(({ node }) => node);
   if (nodes.length > 0) return { kind: "disconnect", nodes };
-  const receiving = standbys.find((each) => !isDisconnected(each, lost));
+  const disconnected = standbys.filter((each) => isDisconnected(each, lost));
+  // The WAL receiver of a delayed standby can keep running for hours.
+  const isFenced = failoverFencingRisk({ ...input, standbys: disconnected }) === undefined;
+  const mayReceive = ({ node, isDelayed }: StandbyReport) =>
+    isFenced && isDelayed && node !== decision.node;
+  const receiving = standbys.find((each) => !disconnected.includes(each) && !mayReceive(each));
   if (receiving === undefined) return { ...decision, mayServeReads: oldPrimary.kind !== "refused" };
   return wait(
     `the WAL receiver of node ${receiving.node} has not stopped: its replay may be paused or delayed`,

@@ -40,6 +40,8 @@ export function reconcile(cluster: ObservedCluster): Reconciliation {
   const servers = serversOf(cluster).filter(
     (each) => each.systemIdentifier === primary.systemIdentifier,
   );
+  const promoting = servers.find(({ standby }) => standby?.isPromoting);
+  if (promoting !== undefined) return wait(`node ${promoting.node} is being promoted`);
   // This pgpool may have missed a promotion, and must not move standbys back to the old primary.
   const rival = servers.find(
     ({ node, standby, timeline }) =>
@@ -107,8 +109,13 @@ function mustFollow(
 }
 
 function missingSlot({ slotName }: ObservedServer, upstream: ObservedServer): readonly Step[] {
-  const exists = slotName === "" || upstream.slots.some(({ name }) => name === slotName);
-  return exists ? [] : [{ kind: "create_slot", node: upstream.node, slot: slotName }];
+  if (slotName === "") return [];
+  const create = { kind: "create_slot", node: upstream.node, slot: slotName } as const;
+  const slot = upstream.slots.find(({ name }) => name === slotName);
+  if (slot === undefined) return [create];
+  // An invalidated slot retains no WAL, and cannot be made valid again.
+  const isInvalid = slot.isPhysical && !slot.isActive && slot.invalidationReason !== undefined;
+  return isInvalid ? [{ ...create, kind: "drop_slot" }, create] : [];
 }
 
 /** The slots of members that now replicate from another server, or are the primary. */

@@ -19,6 +19,10 @@ const settingsSql = `SELECT
   pg_catalog.current_setting('is_superuser')::bool
     AND COALESCE(pg_catalog.current_setting('allow_alter_system', true)::bool, true)`;
 
+/** Requires a superuser. */
+const promotingSql =
+  "SELECT 1 FROM pg_catalog.pg_stat_file('promote', true) WHERE size IS NOT NULL";
+
 export async function observe(
   backend: Backend,
   nodes: readonly BackendNode[],
@@ -50,6 +54,7 @@ export async function observe(
     cascadeUpstream: wasCascade ? await backendAt(recorded.upstream, node, nodes) : undefined,
     ...{ mayRecordRole, fencedPrimary },
     isStreaming: source !== undefined,
+    isPromoting: mayRecordRole && (await queryRows(backend, promotingSql)).length > 0,
     isReplaying: !report.isDelayed && !report.hasTarget,
     applicationName: report.applicationName,
   };

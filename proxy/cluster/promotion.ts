@@ -257,7 +257,7 @@ export class Promotion {
   /** Called when the primary is lost or replaced. A new one is queried immediately. */
   primaryChanged(): void {
     this.#fenced = undefined;
-    this.#reconciler.primaryChanged();
+    this.#reconciler.primaryChanged(this.#hasElected);
     if (this.#ports.state().primary !== undefined) {
       this.#promoting = undefined;
       this.#hasElected = false;

@@ -20,8 +20,8 @@ const ROUND_INTERVAL_MS = 2000;
 /** A failed step is repeated at this interval after its first few attempts. */
 const RETRY_INTERVAL_MS = 10_000;
 const FAST_ATTEMPTS = 3;
-/** For this long after a primary is found, a fence of it is left over from an earlier failover. */
-const NEW_PRIMARY_MS = 10_000;
+/** For this long after its own failover, this process takes a fence of the primary as left over from it. */
+const OWN_FENCE_MS = 10_000;
 const WAIT_WARNING_MS = 10_000;
 
 /** A step that consecutive rounds have found necessary. */
@@ -34,7 +34,7 @@ export class Reconciler {
   #due = new Map<string, DueStep>();
   #isRunning = false;
   #nextRoundAt = 0;
-  #primaryFoundAt = performance.now();
+  #failoverEndedAt = Number.NEGATIVE_INFINITY;
   /** The slot that each member last used on the primary. */
   readonly #slotNames = new Map<NodeId, string>();
 
@@ -44,8 +44,9 @@ export class Reconciler {
     this.#faults = new FaultLog(servers.log);
   }
 
-  primaryChanged(): void {
-    this.#primaryFoundAt = performance.now();
+  /** `endsOwnFailover`: this process has tried to replace the previous primary. */
+  primaryChanged(endsOwnFailover: boolean): void {
+    if (endsOwnFailover) this.#failoverEndedAt = performance.now();
     this.#nextRoundAt = 0;
   }
 
@@ -123,11 +124,12 @@ export class Reconciler {
         refusal,
       };
     });
-    const isNew = performance.now() - this.#primaryFoundAt < NEW_PRIMARY_MS;
+    const isOwnFence = performance.now() - this.#failoverEndedAt < OWN_FENCE_MS;
     return {
       primary,
       members: await Promise.all(members),
-      mayBeContested: !hasWatchdog && !isNew,
+      // synchronous_mode excludes independent pgpools.
+      mayBeContested: !hasWatchdog && !isOwnFence && !this.#synchronous.isEnabled,
       managesFailoverSlots: config().manage_failover_slots,
     };
   }

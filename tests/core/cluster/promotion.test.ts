@@ -611,6 +611,7 @@ describe("synchronous fencing", () => {
     standbys: [connected(1), connected(2)],
   };
   const returned = { kind: "primary" } as const;
+  const delayed = [fenced(1), fenced(2, { hasReceiver: true, isDelayed: true })];
   const partial = [fenced(1), connected(2)];
   test.each<Row>([
     ["disconnects first", {}, "disconnect 1,2"],
@@ -619,6 +620,12 @@ describe("synchronous fencing", () => {
       "waits for the walreceivers",
       { standbys: [fenced(1), fenced(2, { hasReceiver: true })] },
       "has not stopped",
+    ],
+    ["waits for a delayed synchronous standby", { standbys: delayed }, "has not stopped"],
+    [
+      "ignores a delayed asynchronous standby",
+      { standbys: delayed, primaryInfo: memoryWith("s1") },
+      "promote 1",
     ],
     ["uses the final positions", { standbys: [fenced(1), fenced(2, { lsn: 1001n })] }, "promote 2"],
     ["prefers fence_command", { fence: "possible" }, "fence, then 1"],
@@ -872,4 +879,46 @@ describe("a primary that failed before pgpool started", () => {
       "node 2 is on a newer timeline",
     ],
   ])("%s", (_, changes, expected) => expect(decided({ ...base, ...changes })).toContain(expected));
+});
+
+describe("synchronous_mode", () => {
+  const record = { primary: "s0", systemIdentifier: "7", timeline: 3, lsn: 900n };
+  const recorded = (standbys: readonly string[], changes = {}) => ({
+    synchronous: { record: { ...record, standbys, ...changes } },
+  });
+  const fencing = {
+    synchronousFencing: true,
+    oldPrimary: silent,
+    standbys: [standby(2, { applicationName: "s2", mayDisconnect: true })],
+  };
+  test.each<[string, Partial<PromotionInput>, string]>([
+    ["one recorded standby suffices", { standbys: two }, "promote 2"],
+    ["also without a sample", { standbys: two, primaryInfo: undefined }, "promote 2"],
+    ["also for fencing", fencing, "disconnect 2"],
+    ["a standby with as much WAL as a recorded one", recorded(["s2"]), "promote 1"],
+    ["the recorded standby is absent", { ...recorded(["s2"]), standbys: one }, "may lack"],
+    [
+      "the end of its WAL is unknown",
+      { ...recorded(["s2"]), standbys: [standby(1), standby(2, { isEndUnknown: true })] },
+      "may lack",
+    ],
+    ["it was restored from a backup", { standbys: [standby(1, { lsn: 899n })] }, "may lack"],
+    ["no record", { synchronous: {} }, "no synchronous standby is recorded"],
+    ["an unreadable record", { synchronous: { error: "timeout" } }, "timeout"],
+    ["another primary's record", recorded(["s1"], { primary: "s2" }), "is recorded"],
+    ["another timeline's record", recorded(["s1"], { timeline: 2 }), "is recorded"],
+    ["an operator relaxed the setting later", { primaryLsn: 901n }, "had no synchronous standby"],
+    [
+      "an interrupted promotion",
+      { ...recorded(["s1", "s2"], { successor: "s2" }), standbys: one },
+      "may have been promoted",
+    ],
+    [
+      "the record overrides pgpool_primary at startup",
+      { ...recorded([]), isStartup: true, primaryInfo: quorum },
+      "had no synchronous standby",
+    ],
+  ])("%s", (_, changes, expected) => {
+    expect(decided({ ...recorded(["s1", "s2"]), ...changes })).toContain(expected);
+  });
 });

@@ -60,6 +60,7 @@ test.each([
   [absent(), behind(0), /does not respond/],
   [behind(1), behind(0), /no longer a primary/],
   [writable(), writable({ timeline: 3 }), /node 1 is another primary on timeline 3/],
+  [writable(), behind(undefined, { isPromoting: true }), /node 1 is being promoted/],
   [writable(), writable(), /node 1 is another primary on timeline 2/],
   [writable(), behind(undefined, { timeline: 3 }), /node 1 is a standby on timeline 3/],
 ])("nothing changes while the primary is in doubt (%#)", (primary, other, why) => {
@@ -79,4 +80,10 @@ test("only the unused physical slots of members are dropped", () => {
   expect(drops(behind(0, { slotName: "own", isManaged: false }))).toEqual([former]);
   expect(drops(behind(0, { slotName: "own" }), behind(1, { slotName: "own" }))).toEqual([former]);
   expect(drops(behind(0, { slotName: "own" }), absent())).toEqual([]);
+});
+
+test("a standby's invalidated slot is recreated", () => {
+  const primary = writable({ slots: [slot("s", { invalidationReason: "wal_removed" })] });
+  const steps = stepsOf(clusterOf(primary, behind(0, { slotName: "s", isStreaming: false })));
+  expect(steps).toEqual(["0 drop_slot s", "0 create_slot s"]);
 });
