@@ -120,6 +120,15 @@ async function awaitReload(backend: Backend): Promise<void> {
   }
 }
 
+/**
+ * Waiting commits are checked against a new setting only when a standby replies, which an idle one does
+ * every wal_receiver_status_interval. A commit record makes it reply now.
+ */
+export async function releaseWaitingCommits(backend: Backend): Promise<void> {
+  await queryRows(backend, "SET synchronous_commit = local");
+  await queryRows(backend, "SELECT pg_catalog.txid_current()");
+}
+
 /** Does nothing if the standby has been promoted, because the record may depend on its setting. */
 export async function setStandbySetting(backend: Backend, value: string | undefined) {
   if (isSetTo(await querySynchronousSetting(backend), value)) return;

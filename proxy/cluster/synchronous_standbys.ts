@@ -29,6 +29,7 @@ import type { ServerAccess } from "./promotion_queries.ts";
 import {
   lockSynchronousSetting,
   querySynchronousPrimary,
+  releaseWaitingCommits,
   setStandbySetting,
   setSynchronousSetting,
 } from "./synchronous_queries.ts";
@@ -134,6 +135,7 @@ export class SynchronousStandbys {
         await setSynchronousSetting(backend, value);
         const change = value === undefined ? "no longer managed" : `set to '${value}'`;
         log.write("LOG", `synchronous_standby_names on node ${backend.node} is ${change}`);
+        await releaseWaitingCommits(backend);
       },
       pause: () => sleep(PAUSE_MS, signal),
       isCurrent,
