@@ -174,7 +174,7 @@ export async function checkAsClient(
     advice.push({
       harm: "outage",
       message: `login of user "${login.user}" through pgpool (${hostname}:${port}) failed: ${reason}`,
-      cure: "See the pgpool log for the cause. After a timeout, check whether all client slots are in use or the database is paused.",
+      cure: "See the pgpool log for the cause. After a timeout, check whether the pool is full, all client slots are in use, or the database is paused.",
     });
   }
   if (workload !== undefined) advice.push(...(await analyzeWorkload(workload, deps, login)));

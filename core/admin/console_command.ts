@@ -5,7 +5,14 @@ import { PgpoolError } from "../base/errors.ts";
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],
   ...["databases", "users", "lists", "config", "version", "state", "mem", "dns_hosts"],
-  ...["peers", "pool_statements", "pool_isolation", "pool_isolation_causes", "help"],
+  ...[
+    "peers",
+    "pool_statements",
+    "pool_isolation",
+    "pool_isolation_causes",
+    "pool_holders",
+    "help",
+  ],
 ] as const;
 export type ConsoleShow = (typeof consoleShows)[number];
 

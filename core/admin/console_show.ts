@@ -23,6 +23,7 @@ import {
 } from "./console_connections.ts";
 import { stats, statsAverages, statsTotals, totals } from "./console_stats.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
+import { showPoolHolders } from "./show_holders.ts";
 import { showPoolIsolation, showPoolIsolationCauses } from "./show_isolation.ts";
 import { showPoolStatements } from "./show_statements.ts";
 import type { Table } from "./table.ts";
@@ -49,6 +50,7 @@ export function consoleTable(
   if (what === "pool_statements") return showPoolStatements(view.statements());
   if (what === "pool_isolation") return showPoolIsolation(view);
   if (what === "pool_isolation_causes") return showPoolIsolationCauses(view);
+  if (what === "pool_holders") return showPoolHolders(view);
   return reportTable(what, view.config, reports[what](view, info));
 }
 

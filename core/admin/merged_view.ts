@@ -1,6 +1,8 @@
 /** Merges the admin views of the worker processes. */
+
 import type { NodeId } from "../base/state.ts";
 import { mergeIsolation, type PoolIsolation, totalsOnly } from "./isolation_counts.ts";
+import { mergeHolders } from "./pool_holders.ts";
 import { poolKey } from "./pool_usage.ts";
 import type {
   AdminView,
@@ -13,6 +15,7 @@ import type {
   NodeCountersView,
   NodeView,
   PooledClientView,
+  PoolHolder,
   ProcessUsage,
   ProcessView,
   ServerPoolView,
@@ -37,6 +40,8 @@ export type WorkerReport = {
   readonly times: TimesView;
   /** Version 0.4.0 does not report it. */
   readonly isolation?: readonly PoolIsolation[];
+  /** Version 0.4.0 and exited workers do not report it. */
+  readonly holders?: readonly PoolHolder[];
   readonly loginFailures: ReadonlyMap<string, number>;
   readonly loginDelays: LoginDelaysView;
   /** By node id. */
@@ -66,6 +71,7 @@ export function mergedView(local: AdminView, reports: readonly WorkerReport[]): 
     waiting: () => all(({ waiting }) => waiting),
     times: () => mergeTimes(reports.map(({ times }) => times)),
     isolation: () => isolationOf(reports),
+    holders: () => mergeHolders(all(({ holders = [] }) => holders)),
     loginFailures: () => mergeLoginFailures(reports),
     loginDelays: () => mergeDelays(reports.map(({ loginDelays }) => loginDelays)),
   };

@@ -2,12 +2,16 @@
  * Redacts other users' sessions. As in pg_stat_activity, statements and addresses are visible only
  * to superusers, members of pg_read_all_stats, and the session's user.
  */
+
 import { type PoolSettings, resolvePool } from "../config/pools/resolve.ts";
 import type { Config } from "../config/schema.ts";
+import { NO_SOURCE } from "./holder.ts";
 import { type PoolIsolation, withoutSources } from "./isolation_counts.ts";
+import { mergeHolders } from "./pool_holders.ts";
 import type {
   LoginDelaysView,
   PooledClientView,
+  PoolHolder,
   PoolView,
   ProcessView,
   StatementView,
@@ -72,6 +76,19 @@ export const redactIsolation = (
   config: Config,
 ): PoolIsolation =>
   mayReadStatements(pool, viewer, config) ? pool : { ...withoutSources(pool), isRedacted: true };
+
+export const redactHolders = (
+  holders: readonly PoolHolder[],
+  viewer: PoolSettings,
+  config: Config,
+): readonly PoolHolder[] =>
+  mergeHolders(
+    holders.map((holder) => {
+      const owner = { database: holder.database, user: holder.clientUser };
+      if (holder.pid === NO_SOURCE.pid || mayReadStatements(owner, viewer, config)) return holder;
+      return { ...holder, ...NO_SOURCE, isRedacted: true };
+    }),
+  );
 
 /** Copies only the public fields. */
 const redactPool = (pool: PoolView): PoolView => ({

@@ -7,6 +7,7 @@ import { isSentToClient } from "../log/log.ts";
 import type { PgpoolCommand } from "../sql/syntax/pgpool_command.ts";
 import { commandComplete, noticeResponse, toErrorResponse } from "../wire/backend.ts";
 import { pgpoolShow, pgpoolShowAll } from "./pgpool_show.ts";
+import { showPoolHolders } from "./show_holders.ts";
 import { showPoolIsolation, showPoolIsolationCauses } from "./show_isolation.ts";
 import { showPoolLoginDelays } from "./show_login_delays.ts";
 import {
@@ -39,6 +40,7 @@ const SHOWS = {
   pool_server_pools: showPoolServerPools,
   pool_isolation: showPoolIsolation,
   pool_isolation_causes: showPoolIsolationCauses,
+  pool_holders: showPoolHolders,
   pool_login_delays: showPoolLoginDelays,
   pool_statements: (view) => showPoolStatements(view.statements()),
   pool_workload: showPoolWorkload,

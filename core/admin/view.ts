@@ -7,6 +7,7 @@ import type { ClusterState, NodeId } from "../base/state.ts";
 import type { HealthCheckView } from "../cluster/health.ts";
 import type { Config } from "../config/schema.ts";
 import type { RouteReason } from "../routing/reasons.ts";
+import type { HolderTime } from "./holder.ts";
 import type { PoolIsolation } from "./isolation_counts.ts";
 
 export type AdminView = {
@@ -36,6 +37,8 @@ export type AdminView = {
   readonly times: () => TimesView;
   /** Includes pools that have been removed. */
   readonly isolation: () => readonly PoolIsolation[];
+  /** The longest connection time first. */
+  readonly holders: () => readonly PoolHolder[];
   /** Collected while track_statements is on. Those of workers are fetched separately. */
   readonly statements: () => readonly StatementView[];
   /** Calls of the statements that the session's user may not see. */
@@ -156,6 +159,8 @@ export type PoolId = {
   readonly database: string;
   readonly user: string;
 };
+
+export type PoolHolder = PoolId & HolderTime;
 
 /** The waits that have ended, with or without a connection. */
 export type PoolWaits = PoolId & {

@@ -6,10 +6,11 @@
 import { z } from "zod";
 import { hasPrimary } from "../base/state.ts";
 import { resolvePool } from "../config/pools/resolve.ts";
+import { holderStates } from "./holder.ts";
 import { isolationWork } from "./isolation.ts";
 import { costliestPools, type IsolationCount } from "./isolation_counts.ts";
 import { isolationReasons } from "./isolation_reasons.ts";
-import { poolUsageOf } from "./pool_usage.ts";
+import { poolKey, poolUsageOf } from "./pool_usage.ts";
 import { primaryCallsOf } from "./statement_report.ts";
 import type { Table } from "./table.ts";
 import type { AdminView, StatementView } from "./view.ts";
@@ -22,6 +23,12 @@ const isolationCount = z.object({
   // Another version may report other reasons.
   reason: z.enum(Object.keys(isolationReasons) as IsolationCount["reason"][]).catch("unknown"),
   ...{ function: text, via: text, query: text, count, recent: count, activeMinutes: count },
+});
+
+const holder = z.object({
+  state: z.enum(holderStates).catch("internal"),
+  ...{ pinReason: text, application: text, query: text, clientUser: text, pid: count },
+  ...{ seconds: count, isRedacted: z.boolean().optional() },
 });
 
 export const workloadSchema = z.object({
@@ -49,6 +56,8 @@ export const workloadSchema = z.object({
       ...{ waits: count, waitSeconds: count, timeouts: count },
       /** Of all users of the database. */
       querySeconds: count,
+      /** Version 0.4.0 omits it. */
+      holders: z.array(holder).optional(),
     }),
   ),
   /** See `PoolIsolation`. Version 0.4.0 omits it. */
@@ -142,6 +151,7 @@ function unpreparedOf({ base }: AdminView, reads: readonly StatementView[]) {
 function poolsOf(view: AdminView, now: number): Workload["pools"] {
   const { databases } = view.times();
   const pinned = view.pooledClients().filter(({ pinReason }) => pinReason !== undefined);
+  const holders = Map.groupBy(view.holders(), poolKey);
   return poolUsageOf(view, now)
     .filter((pool) => pool.waits + pool.waiting + pool.pinned > 0)
     .slice(0, LIST_LENGTH_MAX)
@@ -150,6 +160,11 @@ function poolsOf(view: AdminView, now: number): Workload["pools"] {
         .filter(({ database, user }) => database === pool.database && user === pool.user)
         .flatMap(({ pinReason }) => pinReason ?? []);
       const querySeconds = (databases.get(pool.database)?.queryMs ?? 0) / 1000;
-      return { ...pool, pinReasons: [...new Set(reasons)], querySeconds };
+      return {
+        ...pool,
+        pinReasons: [...new Set(reasons)],
+        querySeconds,
+        holders: holders.get(poolKey(pool)),
+      };
     });
 }

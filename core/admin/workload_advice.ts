@@ -3,6 +3,7 @@
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
+import { describeHolders, dominantCause } from "./holder_advice.ts";
 import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";
 import { totalCalls, type Workload } from "./workload.ts";
 
@@ -52,7 +53,7 @@ export function workloadAdvice(
 ): readonly Advice[] {
   const advice = [
     ...workload.isolation.flatMap((pool) => isolationAdvice(pool, user)),
-    ...workload.pools.flatMap((pool) => poolAdvice(pool, workload)),
+    ...workload.pools.flatMap((pool) => poolAdvice(pool, workload, user)),
   ];
   if (isActive(workload)) {
     const volatile = functions.filter(({ signatures }) => signatures.length > 0);
@@ -168,12 +169,14 @@ function prepareAdvice({ unprepared, calls: allCalls }: Workload): readonly Advi
 
 type Pool = Workload["pools"][number];
 
-function poolAdvice(pool: Pool, { isolation }: Workload): readonly Advice[] {
-  const { size, pinned, pinReasons } = pool;
+function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly Advice[] {
+  const { size, pinned, pinReasons, holders = [] } = pool;
   const congestion = congestionOf(pool);
   const clients = `user "${pool.user}" and database "${pool.database}"`;
   const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node}`}`;
-  const advise = (message: string, cure: string): Advice[] => [{ harm: "load", message, cure }];
+  const advise = (message: string, fix: string): Advice[] => [
+    { harm: "load", message, cure: [...describeHolders(holders, user), fix].join("\n") },
+  ];
   if (pinned > 0 && pinned >= size * (congestion ? CONGESTED_PINNED_SHARE_MIN : PINNED_SHARE_MIN)) {
     const reasons = pinReasons.slice(0, EXAMPLES_MAX).join(", ");
     return advise(
@@ -188,6 +191,9 @@ function poolAdvice(pool: Pool, { isolation }: Workload): readonly Advice[] {
       "Raise num_init_children, or set pool_mode = transaction.",
     );
   }
+  const cause = dominantCause(holders);
+  if (cause !== undefined)
+    return advise(`${name} is filled by ${cause.subject}: ${congestion}`, cause.fix);
   const work = isolation.find((each) => each.database === pool.database && each.user === pool.user);
   if (work !== undefined && isBusyWithIsolation(work)) {
     return advise(
@@ -197,7 +203,7 @@ function poolAdvice(pool: Pool, { isolation }: Workload): readonly Advice[] {
   }
   return advise(
     `${name} is too small (size ${size}): ${congestion}`,
-    "Check SHOW pool_clients for idle transactions. If the server has spare CPU and connections, raise default_pool_size, or pool_size in pools_file.",
+    "Shorten the longest statements and transactions. If the server has spare CPU and connections, raise default_pool_size, or pool_size in pools_file.",
   );
 }
 

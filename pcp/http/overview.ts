@@ -14,9 +14,16 @@ import {
   totalsOf,
 } from "../../core/admin/isolation_counts.ts";
 import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
+import { withShares } from "../../core/admin/pool_holders.ts";
 import { type PoolUsage, pinsOf, poolUsageOf } from "../../core/admin/pool_usage.ts";
 import { readRoutesOf } from "../../core/admin/read_routes.ts";
-import type { AdminView, DatabaseTraffic, Histogram } from "../../core/admin/view.ts";
+import type {
+  AdminView,
+  DatabaseTraffic,
+  Histogram,
+  PoolHolder,
+  PoolId,
+} from "../../core/admin/view.ts";
 import { roleOf } from "../../core/base/state.ts";
 import { truncateBytes } from "../../core/base/truncate.ts";
 import { productVersion } from "../../core/base/version.ts";
@@ -58,6 +65,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     pins: pinsOf(view),
     reads: readRoutesOf(view),
     isolation: isolationJson(view.isolation()),
+    holders: holdersJson(view.holders()),
     cache:
       cache === undefined
         ? null
@@ -84,11 +92,15 @@ const histogramJson = ({ bounds, counts, sum }: Histogram): Overview["requests"]
   sum,
 });
 
-const poolJson = (pool: PoolUsage): OverviewPool => ({
+const poolIdJson = (pool: PoolId) => ({
   database: pool.database,
   user: pool.user,
   node_id: pool.server === undefined ? (pool.node ?? null) : null,
   server: pool.server ?? null,
+});
+
+const poolJson = (pool: PoolUsage): OverviewPool => ({
+  ...poolIdJson(pool),
   size: pool.size,
   in_use: pool.inUse,
   idle: pool.idle,
@@ -99,6 +111,22 @@ const poolJson = (pool: PoolUsage): OverviewPool => ({
   wait_seconds: pool.waitSeconds,
   timeouts: pool.timeouts,
 });
+
+const HOLDERS_MAX = 50;
+
+const holdersJson = (holders: readonly PoolHolder[]): Overview["holders"] =>
+  withShares(holders)
+    .slice(0, HOLDERS_MAX)
+    .map((holder) => ({
+      ...poolIdJson(holder),
+      state: holder.state,
+      seconds: Math.round(holder.seconds),
+      share: holder.share,
+      pin_reason: holder.pinReason || null,
+      application: holder.application || null,
+      pid: holder.pid || null,
+      query: holder.query || null,
+    }));
 
 const CAUSES_MAX = 50;
 

@@ -1,5 +1,7 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
+
 import { z } from "zod";
+import { holderStates } from "../../core/admin/holder.ts";
 import { isolationWork } from "../../core/admin/isolation.ts";
 import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
@@ -221,6 +223,18 @@ const poolSchema = z.object({
 });
 export type OverviewPool = z.infer<typeof poolSchema>;
 
+const holderSchema = poolSchema
+  .pick({ database: true, user: true, node_id: true, server: true })
+  .extend({
+    state: z.enum(holderStates),
+    seconds: count.describe("connection time in about the last ten minutes"),
+    share: count.describe("of the pool's connection time, from 0 to 1"),
+    pin_reason: z.string().nullable(),
+    application: z.string().nullable(),
+    pid: count.nullable().describe("one of the sampled clients"),
+    query: z.string().nullable(),
+  });
+
 const isolationSchema = z.object({
   pools: z
     .array(
@@ -292,6 +306,10 @@ export const overviewSchema = z.object({
     .describe("pinned clients, most frequent reason first"),
   reads: readsSchema.describe("totals since startup; load_balanced counts by current node role"),
   isolation: isolationSchema.describe("work to isolate clients, highest recent cost first"),
+  holders: z
+    .array(holderSchema)
+    .readonly()
+    .describe("who held the connections of full pools, longest time first"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({

@@ -5,6 +5,7 @@
 
 import {
   redactClient,
+  redactHolders,
   redactIsolation,
   redactLoginDelays,
   redactProcess,
@@ -74,6 +75,7 @@ export function adminResponse(
     statements,
     hiddenCalls,
     isolation,
+    holders: () => redactHolders(view.holders(), client.request.pool, view.base),
   };
   const response = executeAdmin(commandOf(analysis), filtered);
   if (response.kind === "done") client.configure(response.config);
@@ -130,6 +132,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
       })),
     times: () => engine.meters,
     isolation: () => engine.meters.isolation,
+    holders: () => engine.meters.holders.view(),
     statements: () => engine.meters.statements.view(),
     gate: engine.gate,
     loginFailures: () => engine.loginFailures,

@@ -39,6 +39,7 @@ import { Clients } from "./clients.ts";
 import type { AuthQueryFactory, ClusterEngine, ProcessServices } from "./cluster_engine.ts";
 import { Clusters } from "./clusters.ts";
 import { CompiledCode } from "./compiled_code.ts";
+import { sampleHolders } from "./holder_samples.ts";
 
 /** Handles SHOW pool_* and PGPOOL commands. */
 export type AdminHandler = (client: Client, analysis: StatementAnalysis) => AdminResponse;
@@ -293,6 +294,7 @@ export class Engine implements ProcessServices {
     this.coarseNow = this.clock();
     this.clockStepMs = Math.round((this.timeOfDay() - this.coarseNow) / 1000) * 1000;
     this.meters.tick(this.#poolsInUse());
+    this.meters.holders.record(sampleHolders(this.clusters));
     this.#compiledCode.tick();
     this.others?.tick();
     this.clusters.tick();

@@ -2,6 +2,7 @@
  * Low-overhead latency and traffic statistics. Bytes and requests are counted per database, but
  * only about 500 requests per second are timed, each weighted by those skipped before it.
  */
+
 import type { PoolIsolation } from "../../core/admin/isolation_counts.ts";
 import { poolKey } from "../../core/admin/pool_usage.ts";
 import type {
@@ -13,6 +14,7 @@ import type {
 } from "../../core/admin/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
+import { HolderStats } from "./holder_stats.ts";
 import { IsolationCounters, type IsolationStats, MaskedQueries } from "./isolation_stats.ts";
 import { RequestSample } from "./request_sample.ts";
 import { StatementStats } from "./statement_stats.ts";
@@ -67,6 +69,7 @@ export class Meters implements TimesView {
   readonly waits = new Distribution();
   readonly poolWaits = new Map<string, { -readonly [K in keyof PoolWaits]: PoolWaits[K] }>();
   readonly statements = new StatementStats();
+  readonly holders = new HolderStats();
   readonly #isolation = new Map<string, IsolationCounters>();
   readonly #maskedQueries = new MaskedQueries();
   readonly #databases = new Map<string, Float64Array>();
@@ -171,6 +174,7 @@ export class Meters implements TimesView {
     if (!isFirst) this.perSecond = this.#rates();
     this.#evictUnused(inUse);
     for (const pool of this.#isolation.values()) pool.decay();
+    this.holders.decay();
     this.#before = new Map([...this.#databases].map(([name, traffic]) => [name, traffic.slice()]));
     this.#seconds = 0;
   }

@@ -16,6 +16,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
     serverPools: view.serverPools(),
     times: timesOf(view.times()),
     isolation: view.isolation(),
+    holders: view.holders(),
     loginDelays: view.loginDelays(),
     usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
     servers: [...engine.cluster.serverProcesses()],

@@ -169,6 +169,7 @@ const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_statements: "[Statement statistics](../statements.md), by total time",
   pool_isolation: "[Isolation work](isolation_work.md) per pool",
   pool_isolation_causes: "Isolation work per function, trigger or statement",
+  pool_holders: "[Who held the connections](pool_holders.md) of full pools",
   pool_workload: "A JSON summary for `pgpool doctor`; its format may change",
   pool_health_check_stats: "Health check results",
   pool_cache: "Query cache hits and size",

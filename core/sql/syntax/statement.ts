@@ -398,6 +398,7 @@ const poolShows: ReadonlySet<string> = new Set([
   "pool_statements",
   "pool_isolation",
   "pool_isolation_causes",
+  "pool_holders",
   "pool_workload",
 ]);
 

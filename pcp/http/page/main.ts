@@ -11,6 +11,7 @@ import {
 } from "./actions.ts";
 import { diagram } from "./diagram.ts";
 import { byId, type Child, h, replaceContent } from "./dom.ts";
+import { renderHolders } from "./holders.ts";
 import { renderIsolation } from "./isolation.ts";
 import { showNode } from "./node_details.ts";
 import { renderPlots } from "./plots.ts";
@@ -40,6 +41,7 @@ function render([overview, { samples }, sessions]: readonly [Overview, History, 
   );
   renderPools(overview);
   renderReads(overview);
+  renderHolders(overview);
   renderIsolation(overview);
   renderSessions(sessions, overview, refresh);
   replaceContent(byId("events"), eventList(overview));

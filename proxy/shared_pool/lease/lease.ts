@@ -99,6 +99,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     return this.server?.state;
   }
 
+  get host(): LeaseHost {
+    return this.#owner.host;
+  }
+
   get closed(): boolean {
     return this.#closed;
   }

@@ -136,6 +136,7 @@ export const view: AdminView = {
   gate: { isPaused: () => false, isDisabled: () => false, named: [] },
   loginFailures: () => new Map(),
   isolation: () => [],
+  holders: () => [],
   statements: () => [],
   now: () => 0,
   loginDelays: () => ({ delayedCount: 0, waitingCount: 0, origins: [] }),

@@ -1,4 +1,5 @@
 import { expect, test } from "bun:test";
+import type { HolderTime } from "../../../core/admin/holder.ts";
 import { type IsolationCount, NO_SOURCE } from "../../../core/admin/isolation_counts.ts";
 import type { Workload } from "../../../core/admin/workload.ts";
 import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_advice.ts";
@@ -122,4 +123,27 @@ test("blames isolation work instead of the size of the pool that it keeps busy",
     expect.stringMatching(/is busy with isolation work: 3 waiting now/),
   ]);
   expect(adviceFor({ ...pool({ ...waitingNow, user: "bob" }), ...busy })[1]).toMatch(/too small/);
+});
+
+test("lists who fills a pool, and blames idle transactions instead of its size", () => {
+  const holder = (seconds: number, changes: Partial<HolderTime>): HolderTime => ({
+    ...{ state: "idle_in_transaction", pinReason: "", application: "web", clientUser: "app" },
+    ...{ query: "TABLE carts", pid: 7, seconds, ...changes },
+  });
+  const holders = [
+    holder(40, {}),
+    holder(30, { application: "jobs" }),
+    holder(29, { state: "pinned", pinReason: "LISTEN", application: "jobs" }),
+    holder(1, { state: "active" }),
+  ];
+  expect(adviceFor(pool({ ...waitingNow, holders }))[0]?.split("\n")).toEqual([
+    expect.stringContaining("is filled by idle transactions: 3 waiting now"),
+    "Connection time while the pool was full (SHOW pool_holders):",
+    "  70% idle in transaction after: TABLE carts",
+    "  29% pinned: LISTEN, such as pool_pid 7",
+    "By application:",
+    "  59% jobs",
+    "  41% web",
+    expect.stringContaining("idle_in_transaction_session_timeout"),
+  ]);
 });

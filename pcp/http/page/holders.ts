@@ -1,0 +1,53 @@
+/** Who held the connections of full pools. */
+
+import type { Overview } from "../schema.ts";
+import { showDetails } from "./actions.ts";
+import { byId, h, replaceContent } from "./dom.ts";
+import { formatCount } from "./units.ts";
+import { badge, type Column, type Tone, table } from "./widgets.ts";
+
+type Holder = Overview["holders"][number];
+
+const tones: Readonly<Record<Holder["state"], Tone>> = {
+  active: "accent",
+  idle_in_transaction: "warn",
+  pinned: "warn",
+  idle: "idle",
+  waiting: "warn",
+  abandoned: "bad",
+  internal: "idle",
+};
+
+/** Version 0.4.0 omits the key, and may respond to an open page during an online upgrade. */
+export function renderHolders({ holders = [] }: Overview): void {
+  byId("holders-section").hidden = holders.length === 0;
+  replaceContent(byId("holders"), table(columns, holders));
+}
+
+const poolOf = ({ user, database, server, node_id }: Holder): string =>
+  `${user}@${database}, ${server ?? `node ${node_id}`}`;
+
+const columns: readonly Column<Holder>[] = [
+  { title: "Statement or pin reason", kind: "sql", cell: detailsButton },
+  {
+    title: "State",
+    kind: "wide",
+    cell: ({ state }) => badge(tones[state], state.replaceAll("_", " ")),
+  },
+  { title: "Application", kind: "wide", cell: ({ application }) => application ?? "" },
+  { title: "Pool", kind: "wide", cell: poolOf },
+  { title: "Time", kind: "number", cell: ({ seconds }) => `${formatCount(seconds)} s` },
+  { title: "Share of pool", kind: "number", cell: ({ share }) => `${Math.round(100 * share)}%` },
+];
+
+function detailsButton(holder: Holder): HTMLElement {
+  const text = holder.pin_reason ?? holder.query ?? "(other)";
+  const click = () =>
+    showDetails("Connection holder", [
+      [holder.pin_reason === null ? "Last statement" : "Pin reason", h("code", {}, text)],
+      ["Pool", poolOf(holder)],
+      ["Sampled client", `${holder.pid ?? "none"}`],
+    ]);
+  const key = [poolOf(holder), holder.state, holder.application, text].join(" ");
+  return h("button", { type: "button", "data-key": key, click }, text);
+}

@@ -1,0 +1,120 @@
+/** SHOW, the API and doctor name who fills a pool. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import { join } from "node:path";
+import { overviewSchema } from "../../../pcp/http/schema.ts";
+import {
+  eventually,
+  freePort,
+  ourBinary,
+  Pgpool,
+  Postgres,
+  pcpAdmin,
+  RawClient,
+  runCommand,
+  Scope,
+} from "../harness/harness.ts";
+import { cString, frame } from "../harness/raw_peer.ts";
+
+/** It ignores cancel requests, so that it outlives its client. */
+const STUBBORN = `CREATE FUNCTION stubborn() RETURNS void LANGUAGE plpgsql AS $$BEGIN LOOP
+  BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN NULL; END; END LOOP; END$$`;
+
+const shared = new Scope();
+let primary: Postgres;
+beforeAll(async () => {
+  primary = await Postgres.create(shared);
+  for (const user of ["app", "bob", "monitor"]) await primary.createRole(user, "secret");
+  await primary.sql(STUBBORN);
+});
+afterAll(() => shared.close());
+
+async function start(scope: Scope, config: Readonly<Record<string, number>>) {
+  const pgpool = await Pgpool.create(scope, {
+    program: ourBinary(),
+    backends: [primary],
+    pcpUsers: [pcpAdmin],
+    hba: ["local all all trust", "host all all 127.0.0.1/32 trust"],
+    config: { pool_mode: "transaction", default_pool_size: 4, stats_users: "monitor", ...config },
+  });
+  await pgpool.untilServing();
+  const login = async (user: string, application_name = "", database = "test") => {
+    const client = await RawClient.login(pgpool.tcp, {
+      user,
+      database,
+      parameters: { application_name },
+    });
+    scope.defer(() => client.destroy());
+    return client;
+  };
+  return { pgpool, login };
+}
+
+const query = (sql: string) => frame("Q", cString(sql));
+
+test("each holder is reported with its state, to those who may see it", async () => {
+  await using scope = new Scope();
+  const port = await freePort();
+  const { pgpool, login } = await start(scope, { http_port: port });
+  const [monitor, waiter] = [await login("monitor"), await login("app")];
+  const holders = () => monitor.rows("SHOW pool_holders");
+  await (await login("app", "import")).rows("CREATE TEMP TABLE staging (id int)");
+  const web = await login("app", "web");
+  await web.rows("BEGIN");
+  await web.rows("SELECT 42, 'private'");
+  const reports = await login("app", "reports");
+  // Repeated statements take the fast path.
+  for (let n = 0; n < 5; n++)
+    for (const sql of ["SELECT pg_sleep(000)", "SELECT 1"]) await reports.rows(sql);
+  reports.send(query("SELECT pg_sleep(600)"));
+  const impatient = await login("app", "cron");
+  impatient.send(query("SELECT stubborn()"));
+  await eventually(() =>
+    primary.value("SELECT pid FROM pg_stat_activity WHERE query = 'SELECT stubborn()'"),
+  );
+  impatient.destroy();
+  waiter.send(query("SELECT 1"));
+
+  const rows = await eventually(holders, (all) =>
+    all.some(({ state, seconds }) => state === "abandoned" && Number(seconds) >= 3),
+  );
+  for (const row of [
+    { state: "pinned", application_name: "import", pin_reason: "temporary table" },
+    { state: "idle_in_transaction", application_name: "web", query: "SELECT $1, ..." },
+    { state: "active", application_name: "reports", query: "SELECT pg_sleep($1)" },
+    { state: "abandoned", application_name: "cron", query: "SELECT stubborn()" },
+  ])
+    expect(rows).toContainEqual(expect.objectContaining({ username: "app", ...row }));
+
+  const seenByOthers = JSON.stringify(await (await login("bob")).rows("SHOW pool_holders"));
+  expect(seenByOthers).toContain("abandoned");
+  expect(seenByOthers).not.toMatch(/SELECT|reports/);
+
+  const headers = { authorization: `Basic ${btoa("admin:secret")}` };
+  const response = await fetch(`http://127.0.0.1:${port}/api/overview`, { headers });
+  expect(overviewSchema.parse(await response.json()).holders).toContainEqual(
+    expect.objectContaining({ application: "reports", query: "SELECT pg_sleep($1)" }),
+  );
+
+  const doctor = async (user: string) => {
+    const args = ["doctor", "-f", join(pgpool.dir, "pgpool.conf"), "-U", user, "-d", "test"];
+    return (await runCommand([ourBinary()?.path ?? "", ...args], { env: { PGPASSWORD: "secret" } }))
+      .stdout;
+  };
+  // doctor must not need a connection of the full pool.
+  const [own, others] = await Promise.all([doctor("app"), doctor("bob")]);
+  expect(own).toMatch(/% active: SELECT pg_sleep\(\$1\).*By application:.*% reports/s);
+  expect(others).toMatch(/% abandoned\n.*may not see/s);
+  expect(others).not.toContain("pg_sleep");
+});
+
+test("the holders of all workers are listed", async () => {
+  await using scope = new Scope();
+  const { login } = await start(scope, { workers: 2, default_pool_size: 2 });
+  const admin = await login("monitor", "", "pgbouncer");
+  const clients: RawClient[] = [];
+  while (clients.length < 24) clients.push(await login("app"));
+  for (const [n, client] of clients.entries()) client.send(query(`BEGIN; SELECT 1 AS c${n}`));
+  const idle = async () =>
+    (await admin.rows("SHOW pool_holders")).filter(({ state }) => state === "idle_in_transaction");
+  expect(await eventually(idle, (rows) => rows.length >= 2)).toHaveLength(2);
+});
