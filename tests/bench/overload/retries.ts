@@ -38,18 +38,27 @@ export const retries: Load = async (context, clients) => {
   const attempts = byClient.flat();
   const countOf = (wanted: Outcome) =>
     attempts.filter(({ outcome, endedAt }) => outcome === wanted && endedAt <= end).length;
-  const recoveredAt = attempts
-    .filter(({ outcome, ms }) => outcome !== "completed" || ms > statementMs + NORMAL_DELAY_MS)
-    .reduce((latest, { endedAt }) => Math.max(latest, endedAt), end);
+  const abnormal = attempts.filter(
+    ({ outcome, ms }) => outcome !== "completed" || ms > statementMs + NORMAL_DELAY_MS,
+  );
   return {
     "Completed × peak": countOf("completed") / peakCount,
     "Executed × peak": server.executed / peakCount,
     Timeouts: countOf("timeout"),
     Errors: countOf("error"),
     "Most running": server.mostRunning,
-    "Recovery, s": (recoveredAt - end) / 1000,
+    "Recovery, s": (recoveredAt(abnormal, end) - end) / 1000,
   };
 };
+
+/** The start of the first interval without an abnormal attempt, so that a later outlier is ignored. */
+function recoveredAt(abnormal: readonly Attempt[], overloadEnd: number): number {
+  const startOf = ({ endedAt, ms }: Attempt) => endedAt - ms;
+  let at = overloadEnd;
+  for (const attempt of abnormal.toSorted((a, b) => startOf(a) - startOf(b)))
+    if (startOf(attempt) < at + INTERVAL_MS) at = Math.max(at, attempt.endedAt);
+  return at;
+}
 
 /** Statements per second with one client per server connection. */
 async function peakRate(poolSize: number, clients: Clients, sql: string): Promise<number> {
