@@ -11,8 +11,6 @@ import {
 import { retainedWal, slotFaults } from "./slot_faults.ts";
 import { parseSyncNames } from "./synchronous.ts";
 
-export type { ReplicationFault };
-
 const BLOCKED_COMMITS_MS = 3000;
 const SETTLE_MS = 15_000;
 

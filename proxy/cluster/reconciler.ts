@@ -2,9 +2,10 @@
 
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { serversOf, withServerAddress } from "../../core/cluster/conninfo.ts";
+import type { ReplicationFault } from "../../core/cluster/fault.ts";
 import type { Member, ObservedCluster } from "../../core/cluster/observed_cluster.ts";
 import { reconcile, type Step } from "../../core/cluster/reconcile.ts";
-import { type ReplicationFault, replicationFaults } from "../../core/cluster/replication_faults.ts";
+import { replicationFaults } from "../../core/cluster/replication_faults.ts";
 import type { Backend } from "../backend/backend.ts";
 import { classifyFailure, reasonOf } from "../backend/connection.ts";
 import { backendAt } from "./backend_lookup.ts";

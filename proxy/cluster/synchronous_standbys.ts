@@ -1,5 +1,6 @@
 /** The part of the reconciliation loop and of a promotion that implements `synchronous_mode`. */
 import type { NodeId } from "../../core/base/state.ts";
+import type { ReplicationFault } from "../../core/cluster/fault.ts";
 import {
   type Member,
   type ObservedCluster,
@@ -7,7 +8,6 @@ import {
 } from "../../core/cluster/observed_cluster.ts";
 import type { PromotionInput } from "../../core/cluster/promotion_input.ts";
 import type { RecordStore } from "../../core/cluster/record_store.ts";
-import type { ReplicationFault } from "../../core/cluster/replication_faults.ts";
 import {
   type Candidate,
   isSetTo,
