@@ -172,6 +172,7 @@ const mergePool = (a: ServerPoolView, b: ServerPoolView): ServerPoolView => ({
   waitingInternal: (a.waitingInternal ?? 0) + (b.waitingInternal ?? 0),
   longestWaitSeconds: Math.max(a.longestWaitSeconds, b.longestWaitSeconds),
   timeouts: a.timeouts + b.timeouts,
+  rejections: a.rejections + b.rejections,
   connections: [...a.connections, ...b.connections],
 });
 
@@ -186,6 +187,7 @@ const mergeTimes = (all: readonly TimesView[]): TimesView => ({
       waits: a.waits + b.waits,
       waitSeconds: a.waitSeconds + b.waitSeconds,
       timeouts: a.timeouts + b.timeouts,
+      rejections: a.rejections + b.rejections,
     }),
   ),
   databases: mergeTraffic(all.map(({ databases }) => databases)),

@@ -224,6 +224,11 @@ function poolMetrics(view: AdminView, now: number): readonly Metric[] {
       "Waits that exceeded query_wait_timeout",
       byPool(totals, "timeouts"),
     ),
+    counter(
+      "pgpool_pool_rejections_total",
+      "Statements rejected by max_waiting_clients",
+      byPool(totals, "rejections"),
+    ),
     gauge(
       "pgpool_clients_pinned",
       "Pinned clients by reason",

@@ -25,7 +25,7 @@ export function poolUsageOf(view: AdminView, now: number): readonly PoolUsage[] 
     const row = rows.get(key) ?? {
       ...{ server: id.server, node: id.node, database: id.database, user: id.user, size },
       ...{ inUse: 0, idle: 0, pinned: 0, waiting: 0, longestWaitSeconds: 0 },
-      ...(poolWaits.get(key) ?? { waits: 0, waitSeconds: 0, timeouts: 0 }),
+      ...(poolWaits.get(key) ?? { waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0 }),
     };
     rows.set(key, row);
     return row;

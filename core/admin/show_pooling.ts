@@ -35,6 +35,7 @@ const poolColumns: readonly Column<ServerPoolView>[] = [
   ["waiting", (pool) => pool.waiting],
   ["longest_wait", (pool) => Math.floor(pool.longestWaitSeconds)],
   ["query_wait_timeouts", (pool) => pool.timeouts],
+  ["queue_rejections", (pool) => pool.rejections],
 ];
 
 export const showPoolServerPools = (view: AdminView): Table =>

@@ -168,6 +168,8 @@ export type PoolWaits = PoolId & {
   readonly waitSeconds: number;
   /** Waits that hit query_wait_timeout. */
   readonly timeouts: number;
+  /** Statements that max_waiting_clients rejected. */
+  readonly rejections: number;
 };
 
 /** `received` is bytes from clients, `sent` is bytes from servers. */
@@ -382,6 +384,8 @@ export type ServerPoolView = {
   readonly connections: readonly ServerConnectionView[];
   /** Statements that hit query_wait_timeout since the pool was created. */
   readonly timeouts: number;
+  /** Statements that max_waiting_clients rejected. */
+  readonly rejections: number;
 };
 
 export type CacheView = {

@@ -22,6 +22,7 @@ import { negotiateTls } from "./backend_tls.ts";
 import type { PasswordSource } from "./passwords/source.ts";
 
 const terminateMessage = encodeFrontend({ kind: "Terminate" });
+const DISCARDED_BYTES_MAX = 1024 * 1024;
 
 /** Dependencies of all server connections. */
 export type BackendDeps = OutgoingTls & {
@@ -235,13 +236,21 @@ export class Backend implements ConnHandler {
 
   /**
    * Sends Terminate and discards pending responses. Calls `onEnded` when the server closes the
-   * connection.
+   * connection, or sends a large result: closing the socket then ends that statement.
    */
   terminate(onEnded: IdleListener): void {
     this.onIdleLost = onEnded;
-    this.conn.handler = { ...noopHandler, onClose: () => this.onClose() };
+    let discarded = 0;
+    const onData = ({ length }: Uint8Array) => {
+      discarded += length;
+      if (discarded <= DISCARDED_BYTES_MAX) return;
+      this.#onLost();
+      this.conn.destroy();
+    };
+    this.conn.handler = { ...noopHandler, onData, onClose: () => this.onClose() };
     // Before PostgreSQL 14 the first Terminate only makes a COPY FROM STDIN fail.
     this.conn.send(Buffer.concat([terminateMessage, terminateMessage]));
+    this.conn.halfClose?.(); // for client_connection_check_interval
     this.conn.resume();
   }
 

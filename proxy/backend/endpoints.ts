@@ -22,6 +22,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
+import { LoginBackoff } from "./login_backoff.ts";
 import { isDenied, noPassword } from "./login_refused.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
 
@@ -46,6 +47,7 @@ export class Endpoints {
   /** The last successful login of each node, for probes: pgpool may have no role of its own. */
   readonly #logins = new Map<NodeId, BackendLogin>();
   readonly #probing = new Set<NodeId>();
+  readonly #backoffs: (LoginBackoff | undefined)[] = [];
   #ticks = 0;
   #sweepUntil = 0;
 
@@ -63,7 +65,7 @@ export class Endpoints {
       return secret;
     };
     const address = engine.addressOf(node);
-    const backend = await openBackend(engine.backendDeps, address, { ...login, secretFor }, signal);
+    const backend = await this.#openWithBackoff(node, address, { ...login, secretFor }, signal);
     // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
     if (login.isReplication === true || replicates(engine.state)) return backend;
     // The hosts of a list do not replace each other.
@@ -85,6 +87,23 @@ export class Endpoints {
     backend.server = this.#observe(node, identity);
     if (secret?.kind !== "client") this.#logins.set(node, reusableLogin(login, secret));
     return backend;
+  }
+
+  #openWithBackoff(
+    node: NodeId,
+    address: BackendAddress,
+    login: BackendLogin,
+    signal: AbortSignal,
+  ): Promise<Backend> {
+    const { backendDeps, config } = this.#engine;
+    this.#backoffs[node] ??= new LoginBackoff(() => performance.now());
+    return this.#backoffs[node].run(config.server_login_retry * 1000, (onAccepted) => {
+      const secretFor: BackendLogin["secretFor"] = (method) => {
+        onAccepted();
+        return login.secretFor(method);
+      };
+      return openBackend(backendDeps, address, { ...login, secretFor }, signal);
+    });
   }
 
   #isFormerPrimary(node: NodeId, identity: ServerIdentity): boolean {
@@ -109,7 +128,10 @@ export class Endpoints {
 
   /** Takes the results of the streaming replication check, which reach every worker with the state. */
   clusterChanged(before: ClusterState): void {
-    for (const { id, identity } of this.#engine.state.nodes) {
+    const { nodes, primary } = this.#engine.state;
+    for (const { id, identity, lastStatusChange } of nodes) {
+      if (primary !== before.primary || lastStatusChange !== before.nodes[id]?.lastStatusChange)
+        this.#backoffs[id] = undefined;
       if (identity !== undefined && identity.startedAt !== before.nodes[id]?.identity?.startedAt)
         this.#observe(id, identity);
     }

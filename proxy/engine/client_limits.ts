@@ -15,11 +15,6 @@ type Limits = Pick<
 
 export type IdleClient = {
   readonly config: Limits;
-  readonly session: { readonly busy: boolean };
-  /** Milliseconds, as `now`. */
-  readonly lastReceivedAt: number;
-  /** When it last had a pending response. */
-  readonly busySeenAt: number;
   /** Whether it has messages blocked by PAUSE. */
   readonly isPaused: boolean;
   /** client_idle_timeout replaces client_idle_limit. */
@@ -38,11 +33,10 @@ export type IdleClient = {
  * Returns an error if the client must be terminated. `isQuiescing` is true during online recovery.
  */
 export function idleTimeoutError(
-  { config, session, lastReceivedAt, busySeenAt, isPaused, leases, timeouts }: IdleClient,
-  now: number,
+  { config, isPaused, leases, timeouts }: IdleClient,
+  idleMs: number,
   isQuiescing: boolean,
 ): ClientIdle | undefined {
-  const idleMs = session.busy ? 0 : now - Math.max(lastReceivedAt, busySeenAt);
   const {
     client_idle_limit: limit,
     client_idle_limit_in_recovery: inRecovery,
@@ -65,6 +59,18 @@ export function idleTimeoutError(
   });
 }
 
+/** The time until `idleTimeoutError` may return an error, if the client stays idle. */
+export const untilIdleLimit = (config: Limits, idleMs: number): number =>
+  Math.min(
+    remainingMs(idleMs, config.client_idle_limit),
+    remainingMs(idleMs, config.client_idle_limit_in_recovery),
+    remainingMs(idleMs, config.kept_connection_timeout),
+  );
+
+/** A limit that has passed does not apply to this client. */
+const remainingMs = (idleMs: number, limit: number) =>
+  limit > 0 && !exceeds(idleMs, limit) ? limit * 1000 - idleMs : Infinity;
+
 type WaitingClient = {
   readonly wait: ClientWait | undefined;
   readonly request: StartupRequest | undefined;
@@ -86,8 +92,8 @@ export function waitTimeoutError(
   });
 }
 
-/** 0 is no limit. Activity has the time of the previous tick, so `idleMs` is up to 1 s too high. */
-const exceeds = (idleMs: number, limit: number) => limit > 0 && idleMs >= (limit + 1) * 1000;
+/** 0 is no limit. */
+const exceeds = (idleMs: number, limit: number) => limit > 0 && idleMs > limit * 1000;
 
 class ClientIdle extends PgpoolError {
   override readonly sqlstate = "57000";

@@ -6,11 +6,12 @@ import { isLive } from "../../core/base/state.ts";
 import { adminShutdown, Client } from "../frontend/client.ts";
 import { ClientCounts } from "../frontend/client_counts.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
+import type { TimeoutWatch } from "../frontend/timeout_watch.ts";
 import { areHeldIndefinitely, type Slot, type SlotRecord } from "../slot_pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";
-import { idleTimeoutError, waitTimeoutError } from "./client_limits.ts";
+import { idleTimeoutError, untilIdleLimit, waitTimeoutError } from "./client_limits.ts";
 import { ClientMoves } from "./client_moves.ts";
 
 /**
@@ -18,6 +19,8 @@ import { ClientMoves } from "./client_moves.ts";
  * 10 s after which drivers time out.
  */
 const SLOT_WAIT_TIMEOUT_MS = 6000;
+/** A timeout this near may expire before the next tick, which can be late. */
+const NEAR_TIMEOUT_MS = 1500;
 
 type Members<T> = Iterable<T> & { readonly size: number };
 
@@ -45,6 +48,8 @@ export class Clients {
   readonly moves: ClientMoves;
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
+  /** Sessions that are active or near a timeout. */
+  readonly watched = new ChangingSet<TimeoutWatch<Client>>();
   /** Logins and sessions in transaction pooling, which need no `Slot`. */
   #sharingCount = 0;
   /** By the index of the slot. */
@@ -191,6 +196,7 @@ export class Clients {
   admit(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
+    this.watched.add(client.timeoutWatch);
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
     this.moves.onAdmitted(login, client);
   }
@@ -199,12 +205,15 @@ export class Clients {
   replace(previous: Client, next: Client): void {
     this.#inSession.delete(previous);
     this.#inSession.add(next);
+    this.watched.delete(previous.timeoutWatch);
+    this.watched.add(next.timeoutWatch);
   }
 
   remove(client: ClientLogin | Client): void {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
-    if (!(client instanceof Client)) this.#awaitingSlot.delete(client);
+    if (client instanceof Client) this.watched.delete(client.timeoutWatch);
+    else this.#awaitingSlot.delete(client);
     if (client.request !== undefined) this.counts.remove(client.request.pool);
     if (client.sharesConnections) this.#sharingCount--;
     const { slots, others, clock } = this.#engine;
@@ -295,14 +304,10 @@ export class Clients {
   tick(isQuiescing: boolean): void {
     const { config, slots, state, coarseNow: now } = this.#engine;
     this.#growth.tick(this.count);
-    for (const login of this.#logins) this.#checkLoginTimeouts(login);
     const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
     this.each((client) => {
       const isManaged = client.cluster.server === undefined;
-      const error = idleTimeoutError(client, now, isQuiescing && isManaged);
-      if (error !== undefined) client.terminate(error);
-      const waitError = waitTimeoutError(client, config, now);
-      if (waitError !== undefined) client.terminate(waitError, "FATAL");
+      this.#checkSessionTimeouts(client, now, isQuiescing);
       if (client.isPaused && client.slot !== undefined) this.#pausedAt = now;
       client.tick(isManaged ? live : []);
     });
@@ -311,8 +316,38 @@ export class Clients {
     if (config.child_life_time > 0) this.#recycleIdle(config.child_life_time);
   }
 
-  #checkLoginTimeouts(login: ClientLogin): void {
-    const { config, coarseNow: now } = this.#engine;
+  /** Called several times a second. */
+  checkTimeouts(now: number, isQuiescing: boolean): void {
+    this.#logins.each((login) => this.#checkLoginTimeouts(login, now));
+    this.watched.each(({ client }) =>
+      client.session.guard(() => this.#checkSessionTimeouts(client, now, isQuiescing)),
+    );
+  }
+
+  #checkSessionTimeouts(client: Client, now: number, isQuiescing: boolean): void {
+    const { session, timeouts, timeoutWatch } = client;
+    const isActive = session.busy || client.isPaused;
+    const idleMs = timeoutWatch.sample(isActive, now);
+    const error = idleTimeoutError(
+      client,
+      idleMs,
+      isQuiescing && client.cluster.server === undefined,
+    );
+    if (error !== undefined) client.terminate(error);
+    const waitError = waitTimeoutError(client, this.#engine.config, now);
+    if (waitError !== undefined) client.terminate(waitError, "FATAL");
+    timeouts?.check();
+    const remainingMs = Math.min(
+      untilIdleLimit(client.config, idleMs),
+      timeouts?.remainingMs ?? Infinity,
+    );
+    if (!session.ended && (isActive || remainingMs < NEAR_TIMEOUT_MS))
+      this.watched.add(timeoutWatch);
+    else this.watched.delete(timeoutWatch);
+  }
+
+  #checkLoginTimeouts(login: ClientLogin, now: number): void {
+    const { config } = this.#engine;
     const limitMs = config.authentication_timeout * 1000;
     const isTimed = config.disconnect_on_wait_timeout ? !login.isConsoleSession : login.isLoggingIn;
     const waitError = login.isLoggingIn ? undefined : waitTimeoutError(login, config, now);

@@ -89,6 +89,11 @@ export type EngineOptions = {
 };
 
 const tickMs = 1000;
+/**
+ * One check notices that a timeout has started, and another that it has expired. Timers can be
+ * 50 ms late, so this keeps the total under 250 ms.
+ */
+const TIMEOUT_CHECK_MS = 70;
 
 export class Engine implements ProcessServices {
   config: Config;
@@ -135,6 +140,7 @@ export class Engine implements ProcessServices {
   );
   isClosing = false;
   readonly #compiledCode = new CompiledCode();
+  readonly #timeoutTicker: ReturnType<typeof setInterval>;
   #ticker: ReturnType<typeof setInterval> | undefined;
 
   constructor(options: EngineOptions) {
@@ -177,6 +183,7 @@ export class Engine implements ProcessServices {
     });
     this.clusters = new Clusters(this, options);
     this.#ticker = setInterval(() => this.#tick(), tickMs);
+    this.#timeoutTicker = setInterval(() => this.#checkTimeouts(), TIMEOUT_CHECK_MS);
   }
 
   /** The cluster of pgpool.conf. */
@@ -300,7 +307,13 @@ export class Engine implements ProcessServices {
     this.clusters.tick();
     this.clients.tick(this.cluster.draining.isQuiescing);
     this.cluster.deadlocks.tick();
-    this.#ageIdleSets();
+  }
+
+  #checkTimeouts(): void {
+    const now = this.clock();
+    for (const { sharedPools } of this.clusters) sharedPools.checkTimeouts();
+    this.clients.checkTimeouts(now, this.cluster.draining.isQuiescing);
+    this.#ageIdleSets(now);
   }
 
   *#poolsInUse(): Generator<PoolId> {
@@ -308,12 +321,12 @@ export class Engine implements ProcessServices {
       yield { database: set.identity.pool.name, user: set.identity.user };
   }
 
-  #ageIdleSets(): void {
+  #ageIdleSets(now: number): void {
     const { connection_life_time: lifeSeconds, server_check_delay: checkSeconds } = this.config;
     for (const set of this.pool.idle())
-      set.needsCheck = checkSeconds > 0 && this.coarseNow - set.releasedAt >= checkSeconds * 1000;
+      set.needsCheck = checkSeconds > 0 && now - set.releasedAt >= checkSeconds * 1000;
     if (lifeSeconds === 0) return;
-    const before = this.coarseNow - lifeSeconds * 1000;
+    const before = now - lifeSeconds * 1000;
     for (const set of this.pool.removeIdle((each) => each.releasedAt <= before)) set.close();
   }
 
@@ -338,6 +351,7 @@ export class Engine implements ProcessServices {
     await setImmediate();
     await setImmediate();
     clearInterval(this.#ticker);
+    clearInterval(this.#timeoutTicker);
     for (const cluster of this.clusters) cluster.stop();
     this.#ticker = undefined;
   }

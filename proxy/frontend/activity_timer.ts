@@ -41,6 +41,8 @@ export class ActivityTimer {
   /** ROLLBACK TO SAVEPOINT has the same command tag as ROLLBACK. */
   #hasSavepoint = false;
   #followsRollback = false;
+  /** The time from the last tick to the nearest timeout. */
+  remainingMs = Infinity;
 
   constructor(clock: Clock, inTransaction: boolean) {
     this.#clock = clock;
@@ -114,10 +116,12 @@ export class ActivityTimer {
     const now = this.#clock();
     this.#runningSince = activity === "running" ? (this.#runningSince ?? now) : undefined;
     const idleSince = activity === "idle" ? this.#lastActiveAt : undefined;
-    const check = (name: TimeoutName, since: number | undefined, limitMs = 0) =>
-      limitMs > 0 && since !== undefined && now - since >= limitMs
-        ? new TimeoutExpired(name, limitMs)
-        : undefined;
+    this.remainingMs = Infinity;
+    const check = (name: TimeoutName, since: number | undefined, limitMs = 0) => {
+      if (limitMs <= 0 || since === undefined) return undefined;
+      this.remainingMs = Math.min(this.remainingMs, since + limitMs - now);
+      return now - since >= limitMs ? new TimeoutExpired(name, limitMs) : undefined;
+    };
     const transactionSince = this.#transactionSince ?? this.#runningSince;
     return (
       check("query_timeout", this.#runningSince, timeouts.queryTimeoutMs) ??

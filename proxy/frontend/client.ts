@@ -47,6 +47,7 @@ import type { Slot, SlotActivity, SlotHolder } from "../slot_pool/slots.ts";
 import { Meter } from "../stats/meter.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
+import type { ChangingSet } from "../util/changing_set.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import { ClientTimeouts, hasTimeout } from "./client_timeouts.ts";
 import type { EngineServices } from "./engine_services.ts";
@@ -59,12 +60,17 @@ import { type NoticeRecipient, SessionLog } from "./session_log.ts";
 import { newSession, nodeAttachedError, type SessionOwner } from "./session_start.ts";
 import { StatementRecorder } from "./statement_recorder.ts";
 import { needsTracker, StatementTracker } from "./statement_tracker.ts";
+import { TimeoutWatch } from "./timeout_watch.ts";
 
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly isClosing: boolean;
   readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly clients: { remove(client: Client): void; replace(previous: Client, next: Client): void };
+  readonly clients: {
+    readonly watched: ChangingSet<TimeoutWatch<Client>>;
+    remove(client: Client): void;
+    replace(previous: Client, next: Client): void;
+  };
   /** Handles SHOW pool_* and PGPOOL commands. */
   answer(client: Client, analysis: StatementAnalysis): AdminResponse;
 }
@@ -104,8 +110,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
   lastReceivedAt: number;
   #receivedAtLastTick = 0;
-  /** The last tick with a pending response. */
-  busySeenAt = 0;
+  readonly timeoutWatch: TimeoutWatch<Client>;
   /** The last time when the client was seen idle while others waited for a slot. */
   idleSeenAt = 0;
   /** Only the `ChangingSet` of `Clients` uses this. */
@@ -135,6 +140,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     this.request = request;
     this.slot = admission.slot;
     this.lastReceivedAt = engine.coarseNow;
+    this.timeoutWatch = new TimeoutWatch<Client>(this, engine.clients.watched);
     this.recorder = new StatementRecorder(this, engine);
     this.log = new SessionLog(admission.log, this);
     if (access instanceof BackendSet) this.set = access;
@@ -202,7 +208,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     this.configure(overrides ? rebase(overrides, previous.#engine.config, config) : config);
     for (const backend of this.set.backends) if (backend !== undefined) this.#attach(backend);
     this.lastReceivedAt = previous.lastReceivedAt;
-    this.busySeenAt = previous.busySeenAt;
+    this.timeoutWatch.idleSince = previous.timeoutWatch.idleSince;
     this.#cancelKey = previous.#cancelKey;
     if (this.#cancelKey !== undefined) cancelKeys.transfer(this.#cancelKey, this);
   }
@@ -294,6 +300,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   onData(chunk: Uint8Array): void {
     const engine = this.#engine;
     this.lastReceivedAt = engine.coarseNow;
+    this.timeoutWatch.onClientData();
     this.timeouts?.onClientData();
     if (this.#isTrackerStale) this.#updateTracker();
     try {
@@ -343,7 +350,6 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   /** Called once a second. */
   tick(live: readonly NodeId[]): void {
     const { session } = this;
-    if (session.busy || this.isPaused) this.busySeenAt = this.#engine.coarseNow;
     session.tick();
     session.adjustIdleTimers(this.lastReceivedAt !== this.#receivedAtLastTick);
     this.#receivedAtLastTick = this.lastReceivedAt;
@@ -351,7 +357,6 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
     this.leases?.tick(this.request.standby === undefined ? live : []);
-    this.timeouts?.tick();
     if (this.#engine.isClosing) this.#disconnectIfIdle();
     this.#release?.tick(this.#engine.coarseNow);
   }
@@ -585,11 +590,13 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   /** Terminates the session for a shutdown, idle timeout or admin command. */
   terminate(error: PgpoolError, severity = error.severity): void {
-    if (this.#done) return;
-    this.#reconnection?.end(error);
-    this.logError(error);
-    const response = disconnectResponse(error, this.config, this.request.client, severity);
-    this.session.end({ kind: "broken", reason: error.message }, response);
+    if (!this.#done) {
+      this.#reconnection?.end(error);
+      this.logError(error);
+      const response = disconnectResponse(error, this.config, this.request.client, severity);
+      this.session.end({ kind: "broken", reason: error.message }, response);
+    }
+    this.#release?.closeAbandoned();
   }
 
   /** Applies disconnect_idle_on_shutdown. Returns whether the session was terminated. */
@@ -613,7 +620,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     } catch (error) {
       this.session.fail(error);
     }
-    this.#release.discard();
+    this.#release.abandon();
   }
 
   /** Closes everything except the server connections. */

@@ -47,7 +47,7 @@ export class ClientTimeouts implements ByteSink {
     this.settings = settings;
   }
 
-  /** Scanning must start at a message boundary. After a reload, `tick` retries until there is one. */
+  /** Scanning must start at a message boundary. After a reload, `check` retries until there is one. */
   start(): void {
     const { session } = this.#client;
     if (session.run(() => session.requests.refreshClientSink()) !== true) return;
@@ -58,8 +58,12 @@ export class ClientTimeouts implements ByteSink {
     this.#timer?.onProgress();
   }
 
-  /** Called once a second. */
-  tick(): void {
+  /** The time from the last `check` to the next timeout, if the client stays idle. */
+  get remainingMs(): number {
+    return this.#timer?.remainingMs ?? Infinity;
+  }
+
+  check(): void {
     if (this.#hasExpired || this.#client.session.ended) return;
     if (this.#timer === undefined) this.start();
     const error = this.#timer?.tick(this.#activity, this.#applicable);

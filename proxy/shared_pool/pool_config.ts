@@ -34,6 +34,7 @@ export class PoolConfig {
       reserve,
       reserveAfterMs: config.reserve_pool_timeout * 1000,
       waitMs: settings.queryWaitTimeoutMs,
+      maxWaiting: limitShareOf(config.max_waiting_clients, share),
       idleMs: config.server_idle_timeout * 1000,
       checkMs: config.server_check_delay * 1000,
       lifeMs: settings.serverLifetime * 1000,

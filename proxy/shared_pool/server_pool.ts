@@ -8,13 +8,15 @@ import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import { CurrvalUsage, RESERVATION_MS } from "../client_state/sequences/currval_usage.ts";
 import type { SessionSettings } from "../client_state/settings/session_settings.ts";
 import type { SetCache } from "../client_state/settings/set_cache.ts";
+import type { WaitFailure } from "../stats/meter.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
+import { OverloadPolicy } from "./overload_policy.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
 /** How long a standby may reject all connections as too many before reads move elsewhere. */
 const FULL_MS = 500;
-/** How long a disconnected client's statement may run before it is cancelled. */
+/** How long a disconnected client's statement may run before it is canceled, without Terminate. */
 const ABANDONED_MS = 1000;
 /** Probe interval for a server that no client needs yet. */
 const PROBE_MS = 5000;
@@ -41,6 +43,8 @@ export interface Borrower extends Waiter {
   readonly isPinned?: boolean;
   /** It acquires for a login or a reconnection, not for a statement. */
   readonly isInternal?: boolean;
+  /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
+  canReject?(): boolean;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }
@@ -52,6 +56,7 @@ export type PoolLimits = {
   readonly reserve: number;
   readonly reserveAfterMs: number;
   readonly waitMs: number;
+  readonly maxWaiting: number;
   readonly idleMs: number;
   readonly lifeMs: number;
   readonly checkMs: number;
@@ -99,7 +104,7 @@ type PoolDeps = {
   /** Watches an idle connection, and calls `drop` if the server closes it. */
   watch(server: ServerConnection): void;
   /** Called when a borrower leaves the queue, with or without a connection. */
-  onWaitEnded?(ms: number, isTimeout: boolean): void;
+  onWaitEnded?(ms: number, failure?: WaitFailure): void;
   /** Cancels the running statement. */
   cancel(server: ServerConnection): void;
 };
@@ -113,13 +118,17 @@ export class ServerPool {
    * allocate.
    */
   readonly #all = new Map<ServerConnection, Borrower | undefined>();
-  /** Connections still running a disconnected client's statement, with the disconnect time. */
-  readonly #abandoned = new Map<ServerConnection, number>();
+  /** Connections still running a disconnected client's statement. */
+  readonly #abandoned = new Map<
+    ServerConnection,
+    { cancelAt: number; hasSentTerminate: boolean }
+  >();
   /** Leased connections that await their borrower's next request, with their expiry timers. */
   readonly #reserved = new Map<ServerConnection, ReturnType<typeof setTimeout>>();
   readonly listenConnections: ListenConnections = new ListenConnections(this);
   readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
+  readonly #overload = new OverloadPolicy();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
   #opening = 0;
@@ -140,6 +149,8 @@ export class ServerPool {
   newest: ServerConnection | undefined;
   /** Number of query_wait_timeout errors since startup. */
   timeouts = 0;
+  /** Number of max_waiting_clients errors since startup. */
+  rejections = 0;
 
   constructor(deps: PoolDeps) {
     this.#deps = deps;
@@ -276,14 +287,27 @@ export class ServerPool {
       return;
     }
     this.#waiting.add(borrower, this.#deps.clock());
-    const { size } = this.#deps.limits();
-    if (this.#waiting.size <= this.#opening || this.#isRefused) return;
-    if (this.size < size || (borrower.holdsOther && isDeadlocked(this))) this.#openIfAllowed();
+    const { size, maxWaiting } = this.#deps.limits();
+    const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
+    if (needsMore && (this.size < size || (borrower.holdsOther && isDeadlocked(this))))
+      this.#openIfAllowed();
+    if (maxWaiting > 0 && this.#waiting.size - this.#opening > maxWaiting)
+      queueMicrotask(() => this.#reject(borrower));
+  }
+
+  #reject(borrower: Borrower): void {
+    if (borrower.canReject?.() !== true || this.#waiting.sinceOf(borrower) === undefined) return;
+    this.#endWait(borrower, this.now, "rejections");
+    borrower.refused(queueFull);
   }
 
   cancelWait(borrower: Borrower): void {
     for (const [server, each] of this.#claims) if (each === borrower) this.#claims.delete(server);
-    this.#endWait(borrower, this.now);
+    const { now } = this;
+    const since = this.#waiting.sinceOf(borrower);
+    if (since !== undefined && !borrower.isInternal)
+      this.#overload.onWaitCanceled(now - since, now);
+    this.#endWait(borrower, now);
   }
 
   /**
@@ -431,7 +455,8 @@ export class ServerPool {
       return;
     }
     const claimant = this.#claims.size > 0 ? this.#claims.get(server) : undefined;
-    const next = claimant ?? this.#waiterFor(server, now);
+    const next =
+      claimant ?? this.#overload.next(this.#waiting, now) ?? this.#waiterFor(server, now);
     const hasChoice = claimant === undefined && this.#idle.length > 0;
     if (next === undefined || hasChoice || !server.state.canApply(next.settings)) {
       this.#addIdle(server);
@@ -458,11 +483,12 @@ export class ServerPool {
     return first;
   }
 
-  #endWait(waiter: Borrower, now: number, isTimeout = false): void {
+  #endWait(waiter: Borrower, now: number, failure?: WaitFailure): void {
     const since = this.#waiting.sinceOf(waiter);
     if (since === undefined) return;
     this.#waiting.remove(waiter);
-    this.#deps.onWaitEnded?.(now - since, isTimeout);
+    if (failure !== undefined) this[failure]++;
+    this.#deps.onWaitEnded?.(now - since, failure);
   }
 
   #isExcess(server: ServerConnection): boolean {
@@ -477,10 +503,12 @@ export class ServerPool {
 
   /**
    * The client disconnected mid-statement. The server would not notice a closed socket until the
-   * statement ends, so the connection counts until then.
+   * statement ends, so the connection counts until then. PostgreSQL completes statements sent
+   * before Terminate, so only query_timeout cancels those.
    */
-  abandon(server: ServerConnection): void {
-    this.#abandoned.set(server, this.#deps.clock());
+  abandon(server: ServerConnection, { hasSentTerminate = false, queryTimeoutMs = 0 } = {}): void {
+    const cancelAt = this.now + (hasSentTerminate ? queryTimeoutMs || Infinity : ABANDONED_MS);
+    this.#abandoned.set(server, { cancelAt, hasSentTerminate });
     if (server.isOutdated) this.drop(server);
     else server.backend.terminate(() => this.drop(server));
   }
@@ -523,15 +551,12 @@ export class ServerPool {
 
   /** Removes a connection that is closed or must be closed. */
   drop(server: ServerConnection): void {
-    if (this.#abandoned.delete(server) && !server.backend.closed) this.#deps.cancel(server);
+    if (this.#abandoned.get(server)?.hasSentTerminate === false && !server.backend.closed)
+      this.#deps.cancel(server);
+    this.#abandoned.delete(server);
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();
-    this.detach(server);
-  }
-
-  /** Stops counting a leased connection. It stays open until its borrower drops it. */
-  detach(server: ServerConnection): void {
     if (!this.#all.delete(server)) return;
     this.unreserve(server);
     this.#isRefused = false;
@@ -541,7 +566,7 @@ export class ServerPool {
     if (this.wantsMore) this.#openIfAllowed();
   }
 
-  /** Assigns idle connections to waiters in FIFO order. */
+  /** Assigns idle connections to waiters. */
   serve(): void {
     for (let borrower = this.#next; borrower !== undefined; borrower = this.#next) {
       const server = this.#acquireIdle(borrower);
@@ -561,7 +586,22 @@ export class ServerPool {
   get #next(): Borrower | undefined {
     const isExtra = this.#idle.length > 0 && this.#isOversized;
     const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
-    return holder ?? this.#waiting.first;
+    return holder ?? this.#overload.next(this.#waiting, this.now) ?? this.#waiting.first;
+  }
+
+  /** Called several times a second. */
+  checkTimeouts(): void {
+    const limits = this.#deps.limits();
+    const now = this.#deps.clock();
+    while (limits.waitMs > 0) {
+      const { first: borrower, since = now } = this.#waiting;
+      if (borrower === undefined || now - since < limits.waitMs) break;
+      this.#endWait(borrower, now, "timeouts");
+      const cap = this.size < limits.size ? this.#deps.caps?.reachedLimit(this) : undefined;
+      borrower.refused(acquireTimeout(limits, cap));
+    }
+    this.openWanted();
+    this.#ageIdle(limits, now);
   }
 
   /** Called once a second. */
@@ -569,18 +609,9 @@ export class ServerPool {
     const limits = this.#deps.limits();
     const now = this.#deps.clock();
     this.#isRefused = false;
-    while (limits.waitMs > 0) {
-      const { first: borrower, since = now } = this.#waiting;
-      if (borrower === undefined || now - since < limits.waitMs) break;
-      this.#endWait(borrower, now, true);
-      this.timeouts++;
-      const cap = this.size < limits.size ? this.#deps.caps?.reachedLimit(this) : undefined;
-      borrower.refused(acquireTimeout(limits, cap));
-    }
-    this.openWanted();
-    for (const [server, since] of this.#abandoned)
-      if (now - since >= ABANDONED_MS) this.#deps.cancel(server);
-    this.#ageIdle(limits, now);
+    this.checkTimeouts();
+    for (const [server, { cancelAt }] of this.#abandoned)
+      if (now >= cancelAt) this.#deps.cancel(server);
     this.currvalUsage.tick(now);
     const mayFill =
       this.#deps.isServing() && this.#deps.keepsMin() && !isDenied(this.refusal?.error);
@@ -710,6 +741,11 @@ const acquireTimeout = ({ size, waitMs }: PoolLimits, cap: string | undefined) =
       : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
     hint: `Raise ${cap ?? "default_pool_size or the pool_size in pools_file"}, or check SHOW pool_clients for pinned sessions.`,
   });
+
+const queueFull = new AcquireTimeout("too many clients are waiting for a server connection", {
+  detail: "The queue of this user, database and server has reached max_waiting_clients.",
+  hint: "Try again later.",
+});
 
 const deadlock = (cap = "the pool") =>
   new AcquireTimeout("deadlock detected while waiting for a server connection", {

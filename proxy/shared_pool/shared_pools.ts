@@ -134,6 +134,7 @@ export class SharedPools {
       waitingInternal: pool.waitingInternalCount,
       longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
       timeouts: pool.timeouts,
+      rejections: pool.rejections,
       connections: [...pool.connections()].map((connection, at) => {
         const { backend, openedAt, idleSince, isOutdated, state } = connection;
         return {
@@ -151,6 +152,10 @@ export class SharedPools {
   #isServing(node: NodeId, database: string): boolean {
     const now = this.#engine.state.nodes[node];
     return now !== undefined && isLive(now) && !this.#engine.gate.isPaused(database);
+  }
+
+  checkTimeouts(): void {
+    for (const { pools } of this.#all.values()) for (const pool of pools) pool?.checkTimeouts();
   }
 
   tick(): void {

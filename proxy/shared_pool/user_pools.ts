@@ -203,9 +203,9 @@ export class UserPools implements PoolContext {
       const id = { server: server?.key, node, database: this.name, user: this.user };
       const countWait = meters.waitCounterOf(id);
       pool = new ServerPool({
-        onWaitEnded: (ms, isTimeout) => {
+        onWaitEnded: (ms, failure) => {
           meters.waits.add(ms / 1000);
-          countWait(ms, isTimeout);
+          countWait(ms, failure);
         },
         limits: () => this.#limits,
         clock: () => deps.engine.steadyClock(),

@@ -19,6 +19,8 @@ export class WaitQueue<T extends Waiter> {
   #head = 0;
   /** The position of the entry at index 0. */
   #dropped = 0;
+  /** The position at which `firstSince` continues. */
+  #cursor = 0;
   size = 0;
 
   get first(): T | undefined {
@@ -33,6 +35,16 @@ export class WaitQueue<T extends Waiter> {
   /** The waiter that was enqueued `offset` places after the first, unless it has left. */
   afterFirst(offset: number): T | undefined {
     return this.#waiters[this.#head + offset];
+  }
+
+  /** The oldest waiter enqueued at or after `time`, except those that an earlier call skipped. */
+  firstSince(time: number): T | undefined {
+    const waiters = this.#waiters;
+    let at = Math.max(this.#head, this.#cursor - this.#dropped);
+    while (at < waiters.length && (waiters[at] === undefined || (this.#times[at] ?? 0) < time))
+      at++;
+    this.#cursor = this.#dropped + at;
+    return waiters[at];
   }
 
   /** Enqueue time; undefined if the waiter is not queued. */

@@ -6,6 +6,7 @@ import type { Backend } from "../backend/backend.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
 import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
+import { type AbandonDeps, AbandonedStatements } from "./abandoned_statements.ts";
 import type { AccessValidator } from "./access_validator.ts";
 import type { BackendSet } from "./pool.ts";
 import { Reset } from "./reset.ts";
@@ -21,11 +22,13 @@ interface EndedClient {
   readonly recorder: { reset(node: NodeId, statements: readonly string[]): void };
   /** Undefined in the slot pool. */
   readonly leases: { end(): void } | undefined;
+  readonly timeouts: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
   /** Called last, even if the release throws, so that the client's slot is freed. */
   onReleased(): void;
 }
 
-interface ReleaseDeps {
+interface ReleaseDeps extends AbandonDeps {
+  clock(): number;
   readonly config: Config;
   readonly coarseNow: number;
   readonly accessValidator: AccessValidator;
@@ -38,6 +41,7 @@ export class SessionRelease {
   readonly #deps: ReleaseDeps;
   readonly #deadline: number;
   #resets: readonly Reset[] = [];
+  #abandoned: AbandonedStatements | undefined;
 
   constructor(client: EndedClient, deps: ReleaseDeps) {
     this.#client = client;
@@ -74,6 +78,28 @@ export class SessionRelease {
     return true;
   }
 
+  /** Like `discard`, but keeps the slot until the client's running statements end. */
+  abandon(): void {
+    const { set, session, leases, timeouts } = this.#client;
+    const running = session.currentLinks().flatMap((link) => {
+      const backend = link?.isCancellable && !link.lost ? set.backends[link.id] : undefined;
+      return backend?.closed === false ? backend : [];
+    });
+    // A shared pool counts them itself. Mid-message, the server would wait for the rest.
+    if (running.length === 0 || leases !== undefined || session.stream.isMidMessage) {
+      this.discard();
+      return;
+    }
+    for (const backend of set.backends) if (backend && !running.includes(backend)) backend.close();
+    const cancelAt = this.#deps.clock() + (timeouts?.settings.queryTimeoutMs || Infinity);
+    this.#abandoned = new AbandonedStatements(running, cancelAt, () => this.discard());
+  }
+
+  /** Frees the slot without waiting for running statements. */
+  closeAbandoned(): void {
+    this.#abandoned?.closeAll();
+  }
+
   discard(): void {
     this.#finish(false);
   }
@@ -81,6 +107,7 @@ export class SessionRelease {
   /** Called once a second. */
   tick(now: number): void {
     if (now >= this.#deadline) for (const reset of this.#resets) reset.abort();
+    this.#abandoned?.tick(now, this.#deps, this.#client.log);
   }
 
   #afterReset(isClean: boolean): void {

@@ -59,7 +59,9 @@ function evictOldest<V>(
   return evicted;
 }
 
-export type WaitCounter = (ms: number, isTimeout?: boolean) => void;
+export type WaitCounter = (ms: number, failure?: WaitFailure) => void;
+/** The counter for a wait that ended with an error. */
+export type WaitFailure = "timeouts" | "rejections";
 
 /** Per-engine statistics. Times are monotonic milliseconds. */
 export class Meters implements TimesView {
@@ -112,16 +114,16 @@ export class Meters implements TimesView {
   /** Counts waits for the pool and its database. The caller adds them to the histogram. */
   waitCounterOf(id: PoolId): WaitCounter {
     const key = poolKey(id);
-    return (ms, isTimeout) => {
+    return (ms, failure) => {
       // Created on first use, so that failed logins add no entries.
       let totals = this.poolWaits.get(key);
       if (totals === undefined) {
-        totals = { ...id, waits: 0, waitSeconds: 0, timeouts: 0 };
+        totals = { ...id, waits: 0, waitSeconds: 0, timeouts: 0, rejections: 0 };
         this.poolWaits.set(key, totals);
       }
       totals.waits++;
       totals.waitSeconds += ms / 1000;
-      if (isTimeout) totals.timeouts++;
+      if (failure !== undefined) totals[failure]++;
       add(this.of(id.database), TRAFFIC.waitMs, ms);
     };
   }

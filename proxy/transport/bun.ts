@@ -191,6 +191,10 @@ class BunConn implements Conn {
     if (this.#queue.bytes === 0) this.#finishSending();
   }
 
+  halfClose(): void {
+    if (this.#phase === "open" && this.#queue.bytes === 0) this.#socket.shutdown();
+  }
+
   destroy(): void {
     this.#abort(undefined);
   }

@@ -116,6 +116,8 @@ export interface Conn {
    * it is closing too, so there is no need to linger.
    */
   end(peerIsClosing?: boolean): void;
+  /** Sends EOF but keeps reading. May do nothing while output is buffered. */
+  halfClose?(): void;
   /** Closes immediately. */
   destroy(): void;
   /**

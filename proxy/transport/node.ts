@@ -147,6 +147,10 @@ class NodeConn implements Conn {
     this.#socket.end(() => this.#startLinger());
   }
 
+  halfClose(): void {
+    if (this.#phase === "open") this.#socket.end();
+  }
+
   destroy(): void {
     this.#abort(undefined);
   }

@@ -83,6 +83,7 @@ function convertSettings(source: Source): readonly Setting[] {
     const [line, at] = [source.lineOf(name), source.locationOf(name)];
     const subject = `${name} = ${line?.value ?? initial}`.trimEnd();
     const parameters = convert(source.get(name), {
+      isSet: line !== undefined,
       get: (other) => source.get(other),
       warn: (difference) =>
         line ? source.warn(at, `${subject}: ${difference}`) : differentDefaults.push(name),

@@ -7,6 +7,8 @@ import { tryParseBool } from "../value.ts";
 export type Parameters = { readonly [name in ParamName]?: string };
 
 export type RuleContext = {
+  /** False if the value is PgBouncer's default because the file has none. */
+  readonly isSet: boolean;
   /** The normalized value of another setting, or its default. */
   readonly get: (name: string) => string;
   /** Reports how pgpool differs. */

@@ -51,6 +51,10 @@ const queryWaitTimeout: Convert = (value, context) => ({
   disconnect_on_wait_timeout: "on",
 });
 
+/** PgBouncer's default would extend every server restart by up to 15 s. */
+const loginRetry: Convert = (value, context) =>
+  (context.isSet ? to("server_login_retry") : reported("the pause is 100 ms"))(value, context);
+
 const disableSimpleQuery: Convert = (value, { refuse }) => {
   if (value === "on")
     refuse("pgpool cannot disable the simple query protocol", "Remove the setting to allow it.");
@@ -164,7 +168,7 @@ const TIMEOUTS = {
   server_lifetime: rule("seconds", "3600", atLeastOneSecond(toWhole("s", "server_lifetime"))),
   server_idle_timeout: rule("seconds", "600", toWhole("s", "server_idle_timeout")),
   server_connect_timeout: rule("seconds", "15", connectTimeout),
-  server_login_retry: rule("seconds", "15", reported("the next client retries immediately", "0")),
+  server_login_retry: rule("seconds", "15", loginRetry),
   client_login_timeout: rule("seconds", "60", toWhole("s", "authentication_timeout")),
   client_idle_timeout: rule("seconds", "0", to("client_idle_timeout")),
   pool_idle_timeout: rule("seconds", "0", to("pool_idle_timeout")),

@@ -714,6 +714,14 @@ export const poolingParams = {
     since: "0.1",
     brief: "Timeout for acquiring a pooled connection; 0 disables it",
   },
+  max_waiting_clients: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    context: "reload",
+    since: "0.5",
+    brief: "Clients that may wait for a connection of one pool; 0 is no limit",
+  },
   disconnect_on_wait_timeout: {
     type: "bool",
     initial: false,
@@ -740,6 +748,16 @@ export const poolingParams = {
     context: "reload",
     since: "0.4",
     brief: "Time that a pool without clients and connections is kept",
+  },
+  server_login_retry: {
+    type: "real",
+    initial: 0.1,
+    min: 0,
+    max: INT_MAX,
+    unit: "s",
+    context: "reload",
+    since: "0.5",
+    brief: "Pause between logins to a server that is starting or stopping; 0 disables it",
   },
   server_login_timeout: {
     type: "int",

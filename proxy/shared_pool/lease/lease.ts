@@ -35,6 +35,7 @@ export interface LeaseHost extends ClientHost {
   readonly tracker?: { beginWait(): void; endWait(): void } | undefined;
   readonly meter?: { recordAssignment(): void } | undefined;
   readonly awaitsDrain?: boolean;
+  readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
   /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
 }
@@ -193,6 +194,14 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     this.#endWait();
     this.#prepare(server);
     if (!this.isBusy) this.#owner.onAcquired(this);
+  }
+
+  /** An error cannot replace a Sync, or precede pending responses. */
+  canReject(): boolean {
+    const { activeSession: session } = this.#owner.host;
+    const type = session?.run(() => session.stream.waitingType);
+    if (type === undefined || type === FRONTEND.Sync || this.hasUnsent) return false;
+    return session?.currentLinks().some((link) => link?.busy) === false;
   }
 
   refused(error: Error): void {
@@ -459,14 +468,18 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     this.affinity.endReservation();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
-    if (this.setup.pipelined?.isUnconfirmed === true && this.#owner.host.session.hasSentTerminate) {
+    const { session, timeouts } = this.#owner.host;
+    const { hasSentTerminate } = session;
+    if (this.setup.pipelined?.isUnconfirmed === true && hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
-      this.pool.detach(server);
       this.resume();
       return;
     }
     this.server = this.setup.pipelined = undefined;
-    this.pool.drop(server);
+    const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
+    const queryTimeoutMs = timeouts?.settings.queryTimeoutMs ?? 0;
+    if (link?.busy && !link.lost) this.pool.abandon(server, { hasSentTerminate, queryTimeoutMs });
+    else this.pool.drop(server);
   }
 
   destroy(): void {

@@ -161,6 +161,14 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     else this.#socket.notifyWhenSent();
   }
 
+  halfClose(): void {
+    if (this.#tlsConn !== undefined) this.#tlsConn.halfClose?.();
+    else if (this.#phase === "open") {
+      this.#socket.flushBatch();
+      if (this.#socket.unsent === 0) this.#socket.shutDown();
+    }
+  }
+
   destroy(): void {
     if (this.#tlsConn !== undefined) this.#tlsConn.destroy();
     else this.#abort(undefined);

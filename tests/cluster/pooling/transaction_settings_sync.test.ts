@@ -193,7 +193,7 @@ describe.each(Object.keys(pipelines))("everything before a Terminate runs once: 
   });
 });
 
-test("a statement before a Terminate releases its pool slot", async () => {
+test("a statement before a Terminate counts toward the pool until it ends", async () => {
   await using clients = await createWriter("waiter");
   await RawClient.session(servers.primary, login, async (locker) => {
     await locker.rows("BEGIN; LOCK waiter");
@@ -202,8 +202,11 @@ test("a statement before a Terminate releases its pool slot", async () => {
       servers.primary.value("SELECT max(pid) FROM pg_locks WHERE NOT granted"),
     );
     clients.client.destroy();
-    expect(await clients.other.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
+    await eventually(async () => (await clients.other.rows("SHOW pool_clients")).length === 1);
+    const pools = await clients.other.rows("SHOW pool_server_pools");
+    expect(pools.filter(({ in_use }) => in_use === "1")).not.toEqual([]);
   });
+  expect(await clients.other.rows("SELECT current_user")).toEqual([{ current_user: "postgres" }]);
   expect(await eventually(() => servers.primary.value("SELECT max(id) FROM waiter"))).toBe("1");
 });
 

@@ -9,7 +9,15 @@ test("shared connections take none of the slots that SHOW LISTS counts as free",
   const connections = Array.from({ length: 20 }, (_, pid) => ({ pid, openedAt: AT, isIdle: true }));
   const shared = {
     ...{ node: nodeId(0), database: "app", user: "bob", clients: 0, inUse: 0, idle: 20 },
-    ...{ size: 20, pinned: 0, waiting: 0, longestWaitSeconds: 0, timeouts: 0, connections },
+    ...{
+      size: 20,
+      pinned: 0,
+      waiting: 0,
+      longestWaitSeconds: 0,
+      timeouts: 0,
+      rejections: 0,
+      connections,
+    },
   };
   const info = { now: AT, memory: [], hosts: [] };
   const { rows } = consoleTable("lists", { ...view, serverPools: () => [shared] }, info);

@@ -21,7 +21,7 @@ const traffic = {
 const times = { bounds: [1, 2], counts: new Float64Array([1, 0, 2]), sum: 3 };
 const shared: ServerPoolView = {
   ...{ node: nodeId(0), database: "app", user: "ann", clients: 3, inUse: 1, idle: 2, waiting: 0 },
-  ...{ size: 20, pinned: 0, longestWaitSeconds: 4, connections: [], timeouts: 1 },
+  ...{ size: 20, pinned: 0, longestWaitSeconds: 4, connections: [], timeouts: 1, rejections: 0 },
 };
 
 const report = (change: Partial<WorkerReport>): WorkerReport => ({

@@ -78,6 +78,8 @@ describe("settings", () => {
     ["pool_idle_timeout = 30", { pool_idle_timeout: 30 }],
     ["query_wait_timeout = 5", { query_wait_timeout: 5, disconnect_on_wait_timeout: true }],
     ["server_connect_timeout = 2", { connect_timeout: 2000, server_login_timeout: 2000 }],
+    ["server_login_retry = 2.5", { server_login_retry: 2.5 }],
+    [";server_login_retry = 15", { server_login_retry: 0.1 }],
   ])("%j is converted exactly", (text, config) => {
     expect(imported(text)).toMatchObject({ config, reports: [] });
   });

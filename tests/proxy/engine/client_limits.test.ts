@@ -10,9 +10,6 @@ const config = {
 const none = { ...config, client_idle_limit: 0 };
 const idle: IdleClient = {
   config,
-  session: { busy: false },
-  lastReceivedAt: 0,
-  busySeenAt: 0,
   isPaused: false,
   leases: undefined,
 };
@@ -22,18 +19,11 @@ const perUser = { ...idle, timeouts: { settings: { ...disabled, clientIdleTimeou
 const rushed = { ...idle, config: { ...none, client_idle_limit_in_recovery: -1 } };
 
 const cases: readonly [string, IdleClient, number, boolean, string | undefined][] = [
-  ["a late tick does not terminate a client early", idle, 10_001, false, undefined],
-  ["the next tick terminates it", idle, 11_000, false, "client_idle_limit:10"],
-  ["a busy one may", { ...idle, session: { busy: true } }, 99_000, true, undefined],
-  [
-    "a client whose messages are held back may",
-    { ...idle, isPaused: true },
-    99_000,
-    false,
-    undefined,
-  ],
-  ["without a limit it may", { ...idle, config: none }, 99_000, false, undefined],
-  ["but not in recovery", { ...idle, config: none }, 99_000, true, "in_recovery:10"],
+  ["client_idle_limit does not expire early", idle, 9_999, false, undefined],
+  ["client_idle_limit expires on time", idle, 10_001, false, "client_idle_limit:10"],
+  ["a paused client is exempt", { ...idle, isPaused: true }, 99_000, false, undefined],
+  ["0 disables the limit", { ...idle, config: none }, 99_000, false, undefined],
+  ["recovery has its own limit", { ...idle, config: none }, 99_000, true, "in_recovery:10"],
   ["a negative limit ends everybody in recovery", rushed, 0, true, "online recovery"],
   ["and nobody else", rushed, 99_000, false, undefined],
   [
@@ -44,19 +34,12 @@ const cases: readonly [string, IdleClient, number, boolean, string | undefined][
     "LISTEN",
   ],
   ["unless it waits for RESUME", { ...keeping, isPaused: true }, 99_000, false, undefined],
-  [
-    "the time of a statement does not count",
-    { ...idle, busySeenAt: 90_000 },
-    99_000,
-    true,
-    undefined,
-  ],
   ["client_idle_timeout overrides client_idle_limit", perUser, 99_000, false, undefined],
   ["a pinned client may be idle for a shorter time", keeping, 10_000, false, undefined],
 ];
 
-test.each(cases)("%s", (_, client, now, mustAllLeave, expected) => {
-  const error = idleTimeoutError(client, now, mustAllLeave);
+test.each(cases)("%s", (_, client, idleMs, isQuiescing, expected) => {
+  const error = idleTimeoutError(client, idleMs, isQuiescing);
   if (expected === undefined) expect(error).toBeUndefined();
   else expect(`${error?.message} ${error?.detail}`).toContain(expected);
 });

@@ -27,8 +27,7 @@ test("a login timeout is logged once, however long closing takes", async () => {
   engine.accept(conn);
   const secretKey = new Uint8Array(4);
   conn.handler.onData(encodeFrontend({ kind: "CancelRequest", processId: 1, secretKey }));
-  engine.coarseNow = 1_000_000;
-  for (let second = 0; second < 3; second++) engine.clients.tick(false);
+  for (let second = 0; second < 3; second++) engine.clients.checkTimeouts(1_000_000, false);
   resolve(true);
   await engine.untilEmpty();
   expect(logged.filter((lines) => lines.includes("authentication timeout"))).toHaveLength(1);
@@ -104,4 +103,23 @@ test("an exception in the work for one client ends only its session", async () =
     if (visits++ === 0) throw new Error("a mistake");
   });
   expect([visits, clients.map(({ session }) => session.ended)]).toEqual([2, [true, false]]);
+});
+
+test("an idle client is checked between ticks only near its timeout", async () => {
+  const { engine, connect } = engineFixture({ client_idle_limit: "5" });
+  const { clients } = engine;
+  Object.assign(engine, { clock: () => 300 }); // the real timer runs too
+  const client = await connect();
+  clients.checkTimeouts(100, false);
+  expect(clients.watched.size).toBe(0);
+  await client.query("SELECT 1");
+  clients.checkTimeouts(300, false);
+  expect(clients.watched.size).toBe(0);
+  engine.coarseNow = 5000;
+  clients.tick(false);
+  clients.checkTimeouts(5299, false);
+  expect(clients.count).toBe(1);
+  clients.checkTimeouts(5301, false);
+  expect([clients.count, clients.watched.size]).toEqual([0, 0]);
+  await engine.untilEmpty();
 });

@@ -21,6 +21,7 @@ const limits: PoolLimits = {
   reserve: 0,
   reserveAfterMs: 5000,
   waitMs: 10_000,
+  maxWaiting: 0,
   idleMs: 60_000,
   lifeMs: 0,
   checkMs: 0,

@@ -1,0 +1,46 @@
+/**
+ * Keeps a disconnected client's slot until its statements end. A server does not notice a closed
+ * socket before that, so clients that time out and retry would exceed num_init_children.
+ */
+import type { Log } from "../../core/base/ports.ts";
+import { type ClusterState, isLive } from "../../core/base/state.ts";
+import type { Backend, BackendDeps } from "../backend/backend.ts";
+import { cancelOn } from "../backend/cancel_keys.ts";
+
+export interface AbandonDeps {
+  readonly state: ClusterState;
+  readonly backendDeps: BackendDeps;
+  readonly isClosing: boolean;
+}
+
+export class AbandonedStatements {
+  readonly #running: Set<Backend>;
+  readonly #cancelAt: number;
+  readonly #onEnded: () => void;
+
+  constructor(backends: readonly Backend[], cancelAt: number, onEnded: () => void) {
+    this.#running = new Set(backends);
+    this.#cancelAt = cancelAt;
+    this.#onEnded = onEnded;
+    for (const backend of backends) backend.terminate(() => this.#close(backend));
+  }
+
+  /** Called once a second. */
+  tick(now: number, { state, backendDeps, isClosing }: AbandonDeps, log: Log): void {
+    for (const backend of this.#running) {
+      const node = state.nodes[backend.node];
+      // A failed server may never close the connection.
+      if (isClosing || backend.isRetired || !node || !isLive(node)) this.#close(backend);
+      else if (now >= this.#cancelAt) void cancelOn(backend, backendDeps, log);
+    }
+  }
+
+  closeAll(): void {
+    for (const backend of this.#running) this.#close(backend);
+  }
+
+  #close(backend: Backend): void {
+    backend.close();
+    if (this.#running.delete(backend) && this.#running.size === 0) this.#onEnded();
+  }
+}
