@@ -22,7 +22,8 @@ type Attempt = { readonly outcome: Outcome; readonly endedAt: number; readonly m
 
 export const retries: Load = async (context, clients) => {
   const { poolSize, scale, seconds } = context;
-  const statementMs = STATEMENT_MS / scale;
+  // A longer statement would time out without any overload.
+  const statementMs = STATEMENT_MS / Math.max(1, scale);
   const sql = `SELECT pg_sleep(${statementMs / 1000})`;
   const peakCount = seconds * (await peakRate(poolSize, clients, sql));
   const count = Math.ceil((OVERLOAD_FACTOR * poolSize * INTERVAL_MS) / statementMs);
