@@ -16,6 +16,11 @@ const QUERY_TIMEOUT_MS = 10_000;
 const FEATURE_NOT_SUPPORTED = "0A000";
 
 type Row = readonly (string | undefined)[];
+export type QueryRunner = (
+  backend: Backend,
+  sql: string,
+  timeoutMs: number,
+) => Promise<readonly Row[]>;
 
 /**
  * Returns rows in text format (undefined for NULL). `values` bind to $1, $2 and so on. An
@@ -201,9 +206,13 @@ function rowOf(frame: Frame): Row {
  * Undefined on failure. Unless the server returned an error, closes the connection, since a
  * response may still arrive.
  */
-export async function queryRow(backend: Backend, query: string): Promise<Row | undefined> {
+export async function queryRow(
+  backend: Backend,
+  query: string,
+  run: QueryRunner = queryRows,
+): Promise<Row | undefined> {
   try {
-    return (await queryRows(backend, query, QUERY_TIMEOUT_MS))[0];
+    return (await run(backend, query, QUERY_TIMEOUT_MS))[0];
   } catch (error) {
     if (!(error instanceof BackendRefused)) backend.close();
     else if (error.code === FEATURE_NOT_SUPPORTED) backend.refusesReads = true;

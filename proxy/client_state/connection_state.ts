@@ -3,6 +3,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
+import { RepeatedQuery } from "../backend/repeated_query.ts";
 import { StatementCache } from "../session/statements/shared_statements.ts";
 import { CodeUse } from "./code/code_use.ts";
 import type { Probe } from "./inspection/probe.ts";
@@ -72,6 +73,7 @@ export class ConnectionState {
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
   hasProbeStatement = false;
+  readonly accessCheck = new RepeatedQuery("pgpool_access_check");
   /**
    * Custom settings with unknown names can be neither listed nor copied. `own`: the current client may
    * have some. `foreign`: an earlier one, so the next setup must start with RESET ALL.
@@ -285,7 +287,8 @@ export class ConnectionState {
   ): void {
     if (hasTemporarySchema) this.#recordTempBuffers();
     // A function may have prepared or deallocated statements, and it is unknown which.
-    const expected = this.statements.size + (this.hasProbeStatement ? 1 : 0);
+    const expected =
+      this.statements.size + Number(this.hasProbeStatement) + Number(this.accessCheck.isPrepared);
     if (bySql || statements !== expected) this.needsDeallocate = true;
   }
 
@@ -293,6 +296,7 @@ export class ConnectionState {
   onDeallocateAll(): void {
     this.statements.clear();
     this.hasProbeStatement = false;
+    this.accessCheck.onDeallocated();
   }
 
   /**

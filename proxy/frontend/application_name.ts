@@ -3,7 +3,7 @@ import type { Config } from "../../core/config/schema.ts";
 import { parseStartup, type StartupRequest } from "../auth/startup.ts";
 import { reportedValue } from "../client_state/settings/reported_parameters.ts";
 import type { SharedAccess } from "../shared_pool/lease/client_leases.ts";
-import { withApplicationName } from "../shared_pool/login/renamed_login.ts";
+import { withApplicationName } from "../shared_pool/login/login_cache.ts";
 import type { PeerAddress } from "../transport/conn.ts";
 
 const SETTING = "application_name";

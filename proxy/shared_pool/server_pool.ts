@@ -45,6 +45,8 @@ export interface Borrower extends Waiter {
   readonly isInternal?: boolean;
   /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
   canReject?(): boolean;
+  /** It gets a released connection first, because it would otherwise open an extra one. */
+  readonly hasPriority?: boolean;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }
@@ -129,6 +131,8 @@ export class ServerPool {
   readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
   readonly #overload = new OverloadPolicy();
+  /** The members of `#waiting` that have priority. */
+  readonly #priority = new Set<Borrower>();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
   #opening = 0;
@@ -287,6 +291,7 @@ export class ServerPool {
       return;
     }
     this.#waiting.add(borrower, this.#deps.clock());
+    if (borrower.hasPriority) this.#priority.add(borrower);
     const { size, maxWaiting } = this.#deps.limits();
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
     if (needsMore && (this.size < size || (borrower.holdsOther && isDeadlocked(this))))
@@ -456,7 +461,10 @@ export class ServerPool {
     }
     const claimant = this.#claims.size > 0 ? this.#claims.get(server) : undefined;
     const next =
-      claimant ?? this.#overload.next(this.#waiting, now) ?? this.#waiterFor(server, now);
+      claimant ??
+      this.#priorityWaiterFor(server) ??
+      this.#overload.next(this.#waiting, now) ??
+      this.#waiterFor(server, now);
     const hasChoice = claimant === undefined && this.#idle.length > 0;
     if (next === undefined || hasChoice || !server.state.canApply(next.settings)) {
       this.#addIdle(server);
@@ -469,6 +477,12 @@ export class ServerPool {
     this.#endWait(next, now);
     this.#all.set(server, next);
     next.onGranted(server);
+  }
+
+  /** Never twice in a row, so that other waiters are not starved. */
+  #priorityWaiterFor(server: ServerConnection): Borrower | undefined {
+    if (this.#priority.size === 0 || this.#all.get(server)?.hasPriority) return undefined;
+    return this.#priority.values().next().value;
   }
 
   /** Prefers a waiter with the connection's settings, which needs no setup. */
@@ -487,6 +501,7 @@ export class ServerPool {
     const since = this.#waiting.sinceOf(waiter);
     if (since === undefined) return;
     this.#waiting.remove(waiter);
+    if (waiter.hasPriority) this.#priority.delete(waiter);
     if (failure !== undefined) this[failure]++;
     this.#deps.onWaitEnded?.(now - since, failure);
   }

@@ -41,15 +41,16 @@ import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
+import { CheckBatcher } from "./login/check_batcher.ts";
 import { openOrReplace } from "./login/full_server.ts";
+import { LoginCache } from "./login/login_cache.ts";
 import type { LoginCapacity } from "./login/login_capacity.ts";
 import { LoginLimiter } from "./login/login_limiter.ts";
 import { takeTriggerSettings, undoTrigger } from "./login/login_trigger.ts";
-import { renamedLogin } from "./login/renamed_login.ts";
 import { type SharedStartup, withAsciiName } from "./login/startup_settings.ts";
 import { PoolConfig, templateLimits } from "./pool_config.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type Borrower, type PoolLimits, ServerPool } from "./server_pool.ts";
+import { type Borrower, type PoolLimits, QueryWaitTimeout, ServerPool } from "./server_pool.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
@@ -91,13 +92,15 @@ export type LoginResult = StartupState & {
 };
 
 const INVALID_BYTES = "22021";
-const LOGIN_CACHE_MAX = 100;
 /** How long a login waits for a pooled connection. */
 const ACQUIRE_TIMEOUT_MS = 1000;
 /** The same for an exhausted pool in session mode, where a release is unlikely. */
 const SESSION_ACQUIRE_TIMEOUT_MS = 100;
 /** How long an access check covers further logins to a busy pool. */
 const ACCESS_TTL_MS = 10_000;
+
+/** `unchecked`: the client must log in to the server itself. */
+type Verdict = "same" | "changed" | "unchecked";
 
 /** One client's login. `startedAt` is a `performance.now()` timestamp. */
 type Attempt = {
@@ -139,15 +142,11 @@ export class UserPools implements PoolContext {
   readonly #directLogins = new LoginLimiter(() => this.#limits.size);
   /** Authenticated clients running a login trigger. */
   readonly #triggerLogins = new LoginLimiter(() => this.#limits.size);
-  /** Keyed by startup settings. */
-  readonly #loginCache = new Map<
-    string,
-    {
-      readonly startup: SessionSettings;
-      readonly promise: Promise<LoginResult>;
-      result?: LoginResult;
-    }
-  >();
+  readonly #loginCache = new LoginCache<LoginResult>();
+  /** By node id. */
+  readonly #accessChecks: CheckBatcher<Verdict>[] = [];
+  /** How often logins have acquired a pooled connection. */
+  #loginAcquireCount = 0;
   clientCount = 0;
 
   constructor(options: {
@@ -269,16 +268,17 @@ export class UserPools implements PoolContext {
     node: NodeId,
     settings: SessionSettings,
     signal: AbortSignal,
+    { hasPriority = false } = {},
   ): Promise<ServerConnection> {
     for (;;) {
-      const server = await this.#acquire(node, settings, signal);
+      const server = await this.#acquire(node, { settings, hasPriority }, signal);
       if (!server.needsCheck || (await this.pool(node).check(server))) return server;
     }
   }
 
   #acquire(
     node: NodeId,
-    settings: SessionSettings,
+    request: Pick<Borrower, "settings" | "hasPriority">,
     signal: AbortSignal,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
@@ -288,7 +288,7 @@ export class UserPools implements PoolContext {
         reject(signal.reason as Error);
       };
       const borrower: Borrower = {
-        settings,
+        ...request,
         awaitedPool: undefined,
         holdsOther: false,
         isInternal: true,
@@ -360,18 +360,15 @@ export class UserPools implements PoolContext {
   /** The result of `admit` if no round trip is needed; otherwise undefined. */
   tryFastLogin(settings: SessionSettings, node: NodeId): LoginResult | undefined {
     if (this.#mustReauthenticate || this.#access?.authMethod !== "trust") return undefined;
-    return this.#isCachedAsCurrent(node) ? this.#loginCache.get(settings.key)?.result : undefined;
+    return this.#isCachedAsCurrent(node) ? this.#loginCache.get(settings) : undefined;
   }
 
   /** An earlier login that can be repeated while the server must not be contacted. */
   cachedLogin(settings: SessionSettings): { access: Access; login: LoginResult } | undefined {
     const access = this.#access;
     if (access === undefined || this.#mustReauthenticate || this.#hasLoginTrigger) return undefined;
-    for (const { startup, result } of this.#loginCache.values()) {
-      const login = result && renamedLogin(result, startup, settings);
-      if (login !== undefined) return { access, login };
-    }
-    return undefined;
+    const login = this.#loginCache.get(settings);
+    return login && { access, login };
   }
 
   /** Whether a cached check covers this login, so it needs no connection. */
@@ -392,13 +389,16 @@ export class UserPools implements PoolContext {
     const attempt = { authenticator, settings, node, signal, startedAt: performance.now() };
     for (;;) {
       if (authenticator.hasOtherPasswordSource(this.#access?.secret)) this.invalidateAccess();
-      const access = this.#mustReauthenticate ? undefined : this.#access;
-      const verdict = access && (await this.#checkAccess(settings, node, signal));
+      const before = this.#reusableAccess;
+      const verdict = before && (await this.#checkAccess(settings, node));
+      signal.throwIfAborted();
       if (verdict === "changed") {
-        if (access === this.#access) this.invalidateAccess();
+        if (before === this.#access) this.invalidateAccess();
         continue;
       }
-      if (access === undefined || verdict === "busy") {
+      // The check may have run on a connection that was opened with a newer password.
+      const access = this.#reusableAccess;
+      if (access === undefined || verdict === "unchecked") {
         if (this.#directLogins.isFull) {
           await this.#directLogins.untilOneEnds(signal);
           continue; // a pooled connection may exist by now
@@ -419,8 +419,12 @@ export class UserPools implements PoolContext {
       }
       signal.throwIfAborted();
       if (this.#hasLoginTrigger) return await this.#runTrigger(attempt, access);
-      return await this.#cachedResult(settings, () => this.#resultFromPool(settings, node));
+      return await this.#loginCache.getOrLoad(settings, () => this.#resultFromPool(settings, node));
     }
+  }
+
+  get #reusableAccess(): Access | undefined {
+    return this.#mustReauthenticate ? undefined : this.#access;
   }
 
   /** Whether a login to a busy pool may skip its check, which would exceed the limits. */
@@ -430,9 +434,26 @@ export class UserPools implements PoolContext {
     return engine.steadyClock() - this.#accessCheckedAt < ACCESS_TTL_MS;
   }
 
-  #acquireTimeout(node: NodeId): AbortSignal {
-    const isHeld = this.#config.settings.mode === "session" && this.pool(node).isExhausted;
-    return AbortSignal.timeout(isHeld ? SESSION_ACQUIRE_TIMEOUT_MS : ACQUIRE_TIMEOUT_MS);
+  /** Undefined if the pool releases no connection in time. */
+  async #acquireForLogin(
+    node: NodeId,
+    settings: SessionSettings,
+  ): Promise<ServerConnection | undefined> {
+    for (;;) {
+      const countBefore = this.#loginAcquireCount;
+      const isHeld = this.#config.settings.mode === "session" && this.pool(node).isExhausted;
+      // Logins share the result, so one client's disconnect does not abort the wait.
+      const timeout = AbortSignal.timeout(isHeld ? SESSION_ACQUIRE_TIMEOUT_MS : ACQUIRE_TIMEOUT_MS);
+      try {
+        const server = await this.lease(node, settings, timeout, { hasPriority: true });
+        this.#loginAcquireCount++;
+        return server;
+      } catch (error) {
+        if (!timeout.aborted && !(error instanceof QueryWaitTimeout)) throw error;
+        // The wait continues while earlier logins make progress.
+        if (this.#loginAcquireCount === countBefore) return undefined;
+      }
+    }
   }
 
   /**
@@ -466,30 +487,44 @@ export class UserPools implements PoolContext {
     );
   }
 
-  /**
-   * Checks that PostgreSQL would still accept this user with the same settings. Returns `busy` if
-   * no connection is free, so that an operator can still log in to investigate.
-   */
-  async #checkAccess(
-    wanted: SessionSettings,
-    node: NodeId,
-    signal: AbortSignal,
-  ): Promise<"same" | "changed" | "busy"> {
+  /** Checks that PostgreSQL would still accept this user with the same settings. */
+  #checkAccess(wanted: SessionSettings, node: NodeId): Verdict | Promise<Verdict> {
     if (this.#isCachedAsCurrent(node)) return "same";
     // The client needs a dedicated connection anyway, and opening one here would fire the trigger
     // twice.
     const mayLoginDirectly = this.#hasLoginTrigger && !this.#directLogins.isFull;
-    if (mayLoginDirectly && this.pool(node).idleCount === 0) return "busy";
-    const timeout = this.#acquireTimeout(node);
-    let server: ServerConnection;
-    try {
-      server = await this.lease(node, wanted, AbortSignal.any([signal, timeout]));
-    } catch (error) {
-      signal.throwIfAborted();
-      if (timeout.aborted) return this.#isRecentlyChecked ? "same" : "busy";
-      if (isDenied(error)) return "changed";
-      throw error;
-    }
+    if (mayLoginDirectly && this.pool(node).idleCount === 0) return "unchecked";
+    this.#accessChecks[node] ??= new CheckBatcher();
+    return this.#accessChecks[node].join(async (closeBatch) => {
+      try {
+        const server = await this.#acquireForLogin(node, wanted);
+        closeBatch();
+        if (server === undefined) return await this.#checkOnDedicated(wanted, node);
+        return await this.#checkOn(server).finally(() => this.pool(node).release(server));
+      } catch (error) {
+        if (isDenied(error)) return "changed";
+        throw error;
+      }
+    });
+  }
+
+  /** A full pool accepts logins, so that an operator can investigate. */
+  async #checkOnDedicated(wanted: SessionSettings, node: NodeId): Promise<Verdict> {
+    if (this.#isRecentlyChecked) return "same";
+    // The client's own connection both checks access and validates its settings.
+    if (this.#loginCache.get(wanted) === undefined) return "unchecked";
+    // A cleartext password may be a token that has expired.
+    const hasLastingSecret = this.#access?.expiresAt === Infinity;
+    if (!hasLastingSecret || !this.#mayShare(node) || this.#directLogins.isFull) return "unchecked";
+    const check = (server: ServerConnection) => this.#checkOn(server);
+    const open = () => this.#open(node);
+    // After an error, each client's own login determines what it is told.
+    return await this.#withDedicated(this.#directLogins, node, open, check).catch(
+      () => "unchecked",
+    );
+  }
+
+  async #checkOn(server: ServerConnection): Promise<Verdict> {
     const { loginInfo, backend } = server;
     try {
       if (server.state.settings.values.has(AUTHORIZATION))
@@ -497,7 +532,9 @@ export class UserPools implements PoolContext {
       await server.state.clearShortTimeout();
       const backends = byNode(backend);
       const { accessValidator } = this.#deps.engine;
-      if (!(await accessValidator.isCurrent({ identity: this, backends, loginInfo })))
+      const { accessCheck } = server.state;
+      const runQuery = accessCheck.run.bind(accessCheck);
+      if (!(await accessValidator.isCurrent({ identity: this, backends, loginInfo, runQuery })))
         return "changed";
       const isSameAuth = !this.#mustReauthenticate && backend.demand === this.#access?.authMethod;
       if (!isSameAuth || this.#recordRole(server) === "changed") return "changed";
@@ -506,8 +543,6 @@ export class UserPools implements PoolContext {
     } catch {
       server.markOutdated();
       return "changed";
-    } finally {
-      this.pool(node).release(server);
     }
   }
 
@@ -544,7 +579,7 @@ export class UserPools implements PoolContext {
       if (this.#recordRole(server) === "changed" || this.#mustReauthenticate) this.#recycle();
       this.#mustReauthenticate = false;
       if (hasTrigger) return await this.#resultWithTrigger(settings, server);
-      return await this.#cachedResult(settings, () => this.#buildResult(settings, server));
+      return await this.#loginCache.getOrLoad(settings, () => this.#buildResult(settings, server));
     });
   }
 
@@ -565,12 +600,12 @@ export class UserPools implements PoolContext {
   }
 
   /** Uses a connection outside the pool, then adds it to the pool if it fits. */
-  #withDedicated(
+  #withDedicated<T>(
     logins: LoginLimiter,
     node: NodeId,
     open: () => Promise<ServerConnection>,
-    use: (server: ServerConnection) => Promise<LoginResult>,
-  ): Promise<LoginResult> {
+    use: (server: ServerConnection) => Promise<T>,
+  ): Promise<T> {
     return logins.run(async () => {
       const pool = this.pool(node);
       const { engine, loginCapacity } = this.#deps;
@@ -594,33 +629,14 @@ export class UserPools implements PoolContext {
     });
   }
 
-  /** Reported parameters depend only on the settings, so clients share the result. */
-  async #cachedResult(
-    settings: SessionSettings,
-    runQuery: () => Promise<LoginResult>,
-  ): Promise<LoginResult> {
-    const { key } = settings;
-    let loginResponse = this.#loginCache.get(key);
-    if (loginResponse === undefined) {
-      if (this.#loginCache.size >= LOGIN_CACHE_MAX) this.#loginCache.clear();
-      loginResponse = { startup: settings, promise: runQuery() };
-      this.#loginCache.set(key, loginResponse);
-      loginResponse.promise.catch(() => this.#loginCache.delete(key));
-    }
-    loginResponse.result = await loginResponse.promise;
-    return loginResponse.result;
-  }
-
   async #resultFromPool(
     settings: SessionSettings,
     node: NodeId,
     mustWait = false,
   ): Promise<LoginResult> {
-    // Other clients wait for the same result, so it is not cancelled when this client disconnects.
-    const timeout = mustWait ? new AbortController().signal : this.#acquireTimeout(node);
-    const server = await this.lease(node, settings, timeout).catch((error) => {
-      if (!timeout.aborted) throw error;
-    });
+    const server = mustWait
+      ? await this.lease(node, settings, new AbortController().signal, { hasPriority: true })
+      : await this.#acquireForLogin(node, settings);
     if (server === undefined) return await this.#resultFromDedicated(settings, node);
     try {
       return await this.#buildResult(settings, server);

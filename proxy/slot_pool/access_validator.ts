@@ -10,7 +10,7 @@
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
-import { queryRow } from "../backend/backend_query.ts";
+import { type QueryRunner, queryRow } from "../backend/backend_query.ts";
 import { EQUALS } from "../cache/catalog_names.ts";
 
 /** The result of the last checks for a user and a database. */
@@ -61,6 +61,8 @@ type PooledSet = {
   readonly identity: { readonly user: string; readonly database: string };
   readonly backends: readonly (Backend | undefined)[];
   readonly loginInfo: LoginInfo | undefined;
+  /** Runs the check. The default is a simple query. */
+  readonly runQuery?: QueryRunner;
 };
 
 /**
@@ -153,7 +155,7 @@ export class AccessValidator {
   }
 
   /** Queries the server, bypassing the cache. */
-  async check({ loginInfo, identity, backends }: PooledSet): Promise<boolean> {
+  async check({ loginInfo, identity, backends, runQuery }: PooledSet): Promise<boolean> {
     const now = this.#clock();
     if (loginInfo?.query === undefined || now >= loginInfo.expiresAt) return false;
     const { query, since, hasSamePassword } = loginInfo;
@@ -164,7 +166,7 @@ export class AccessValidator {
     const isSame =
       backend !== undefined &&
       (hasSamePassword === undefined || (await hasSamePassword())) &&
-      (await queryFingerprint(backend, query)) === loginInfo.fingerprint;
+      (await queryFingerprint(backend, query, runQuery)) === loginInfo.fingerprint;
     if (this.#checks.size >= CACHE_SIZE_MAX) this.#checks.clear();
     if (isSame) this.#checks.set(name, mergeIntervals(this.#checks.get(name), since, now));
     else this.#checks.delete(name);
@@ -302,8 +304,12 @@ async function queryRoleInfo(backend: Backend): Promise<RoleInfo> {
 
 const oid = (number: string | undefined): string => `'${number}'::pg_catalog.oid`;
 
-async function queryFingerprint(backend: Backend, query: string): Promise<string | undefined> {
-  const row = await queryRow(backend, query);
+async function queryFingerprint(
+  backend: Backend,
+  query: string,
+  run: QueryRunner | undefined,
+): Promise<string | undefined> {
+  const row = await queryRow(backend, query, run);
   return row && fingerprintOf(row);
 }
 

@@ -44,7 +44,7 @@ async function repeat(...args: Parameters<typeof run>) {
 
 const prepared = () =>
   other.rows(`SELECT statement, generic_plans > 0 AS generic FROM pg_prepared_statements
-    WHERE name <> 'pgpool_probe'`);
+    WHERE name !~ '^pgpool_(probe|access)'`);
 const select = "SELECT * FROM t WHERE a = $1";
 
 test("clients share one plan for a repeated statement", async () => {

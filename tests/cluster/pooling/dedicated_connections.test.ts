@@ -24,7 +24,8 @@ const SCHEMA = `CREATE USER app;
   GRANT ALL ON events TO app`;
 const INSERT = "INSERT INTO events VALUES (1)";
 const STATE = "SELECT current_setting('port') AS port, current_setting('work_mem') AS work_mem";
-const NAMES = "SELECT name FROM pg_prepared_statements WHERE name <> 'pgpool_probe' ORDER BY name";
+const NAMES =
+  "SELECT name FROM pg_prepared_statements WHERE name !~ '^pgpool_(probe|access)' ORDER BY name";
 
 const servers = new Scope();
 let primary: Postgres;

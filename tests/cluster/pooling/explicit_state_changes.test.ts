@@ -295,7 +295,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       await client.rows("DISCARD TEMP");
     }
     const [{ count } = {}] = await client.rows(
-      "SELECT count(*) FROM pg_prepared_statements WHERE name <> 'pgpool_probe'",
+      "SELECT count(*) FROM pg_prepared_statements WHERE name !~ '^pgpool_(probe|access)'",
     );
     await client.terminate();
     expect(Number(count)).toBeLessThanOrEqual(200);

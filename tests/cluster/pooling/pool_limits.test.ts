@@ -112,7 +112,7 @@ test("clients that have sent no statement hold no connection", async () => {
 
 test("session state lasts until disconnect, and does not reach the next client", async () => {
   const state = `concat_ws(' ', current_setting('application_name'), current_setting('lock_timeout'),
-    to_regclass('scratch'), (SELECT name FROM pg_prepared_statements WHERE name <> 'pgpool_probe'),
+    to_regclass('scratch'), (SELECT name FROM pg_prepared_statements WHERE name !~ '^pgpool_(probe|access)'),
     (SELECT pg_listening_channels()))`;
   const first = await connect("reset", { parameters: { application_name: "first" } });
   await first.rows("DO 'BEGIN EXECUTE ''PREPARE hidden AS SELECT 1''; END'");

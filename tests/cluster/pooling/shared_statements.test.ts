@@ -55,15 +55,17 @@ async function run(client: RawClient, name: string, values: readonly BoundValue[
 }
 
 const names = async (client: RawClient) =>
-  (await client.rows("SELECT name FROM pg_prepared_statements WHERE name <> 'pgpool_probe'")).map(
-    ({ name }) => name,
-  );
+  (
+    await client.rows(
+      "SELECT name FROM pg_prepared_statements WHERE name !~ '^pgpool_(probe|access)'",
+    )
+  ).map(({ name }) => name);
 
 /** How often each shared statement has run since it was parsed. */
 const planCounts = async (client: RawClient) =>
   (
     await client.rows(
-      "SELECT generic_plans + custom_plans AS n FROM pg_prepared_statements WHERE name <> 'pgpool_probe'",
+      "SELECT generic_plans + custom_plans AS n FROM pg_prepared_statements WHERE name !~ '^pgpool_(probe|access)'",
     )
   ).map(({ n }) => Number(n));
 

@@ -119,6 +119,19 @@ test.each([
   expect(others.filter(({ server }) => server !== undefined)).toHaveLength(count);
 });
 
+test("waiters with priority go first, and alternate with the others", async () => {
+  const { pool } = new Fixture({ size: 1 });
+  const holder = new Client().ask(pool);
+  await settle();
+  const waiters = [false, false, true, true].map((hasPriority) =>
+    Object.assign(new Client(), { hasPriority }).ask(pool),
+  );
+  for (const next of [2, 0, 3, 1]) {
+    pool.release(holder.server as ServerConnection);
+    expect(waiters[next]?.server).toBe(holder.server);
+  }
+});
+
 test("an expired reservation is not repeated until the client calls lastval()", async () => {
   const fixture = new Fixture({ size: 1 });
   const { pool } = fixture;
