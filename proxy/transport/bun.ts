@@ -31,6 +31,7 @@ import { type DialAddress, withActualError } from "./connect_error.ts";
 import { asError, Delivery, lingerMs } from "./delivery.ts";
 import { countGarbage } from "./garbage.ts";
 import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
+import { trackHandshake } from "./pending_handshakes.ts";
 import { SendQueue } from "./send_queue.ts";
 
 /** `data` is undefined for the raw socket under TLS, whose events must be ignored. */
@@ -242,7 +243,7 @@ class BunConn implements Conn {
       readonly initialData?: Uint8Array;
     },
   ): Promise<void> {
-    return new Promise((resolve, reject) => {
+    const handshake = new Promise<void>((resolve, reject) => {
       if (this.#phase !== "open") return reject(new Error("connection is closed"));
       const isServer = options.isServer === true;
       if (this.#delivery.hasQueuedData || (this.#earlyData.length > 0 && !isServer)) {
@@ -264,6 +265,7 @@ class BunConn implements Conn {
         this.#abort(asError(error));
       }
     });
+    return trackHandshake(handshake);
   }
 
   #onHandshake(socket: BunSocket, completed: boolean, verifyError: Error | null): void {

@@ -64,6 +64,18 @@ async function withPgpool(
   expect(await pgpool.stop("fast")).toBe("exit 0");
 }
 
+test("a burst of handshakes completes without other traffic", () =>
+  withPgpool({ config: tlsConfig() }, async (pgpool) => {
+    const connect = () => RawClient.connect(pgpool.tcp, 60_000);
+    const clients = await Promise.all(Array.from({ length: 400 }, connect));
+    try {
+      const responses = await Promise.all(clients.map((client) => client.requestTls()));
+      expect(new Set(responses)).toEqual(new Set(["S"]));
+    } finally {
+      for (const client of clients) client.destroy();
+    }
+  }));
+
 type Env = Record<string, string>;
 
 async function psql(pgpool: Pgpool, env: Env): Promise<string> {
