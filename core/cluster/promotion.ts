@@ -53,6 +53,31 @@ export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
 export function decidePromotion(observed: PromotionInput): PromotionDecision {
   const input = withRecordedStandbys(observed);
+  const decision = decideWithAttached(input);
+  return (decision.kind === "wait" && reattachment(input)) || decision;
+}
+
+/**
+ * A failed standby is normally reattached once it streams, which needs a primary. Under synchronous
+ * replication the promotion may in turn need that standby.
+ */
+function reattachment(input: PromotionInput): PromotionDecision | undefined {
+  const returned = input.detached.filter(({ isRejoinable }) => isRejoinable);
+  const [first] = returned;
+  if (first === undefined || !isSynchronous(input)) return undefined;
+  const { kind } = decideWithAttached({
+    ...input,
+    standbys: [...input.standbys, ...returned],
+    detached: input.detached.filter((each) => !returned.includes(each)),
+  });
+  if (kind === "wait") return undefined;
+  return { kind: "attach", node: first.node, why: "it may hold acknowledged commits" };
+}
+
+const isSynchronous = ({ synchronous, primaryInfo }: PromotionInput): boolean =>
+  synchronous !== undefined || primaryInfo?.synchronousSince !== undefined;
+
+function decideWithAttached(input: PromotionInput): PromotionDecision {
   const decision = decideFailover(
     hasFinishedWriting(input) ? { ...input, oldPrimary: { kind: "refused" } } : input,
   );

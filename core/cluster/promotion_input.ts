@@ -65,6 +65,8 @@ export type StandbyReport = {
 export type DetachedStandby = StandbyReport & {
   /** False if an operator detached it, or if a watchdog cluster decides its status. */
   readonly mayAttach: boolean;
+  /** It was detached by a failure, so it would be reattached if it streamed. */
+  readonly isRejoinable?: boolean | undefined;
 };
 
 /** A server that is not in recovery, other than the lost primary. */

@@ -378,7 +378,8 @@ export class Promotion {
       const report = await this.#reportOf(id, upstreams);
       const mayAttach = status === "down" && isRetired !== true && !this.#ports.hasWatchdog;
       const priority = this.#ports.deps.config().backends[id]?.failover_priority;
-      return report === undefined ? [] : [{ ...report, mayAttach, priority }];
+      const isRejoinable = this.#ports.state().rejoinable?.includes(id);
+      return report === undefined ? [] : [{ ...report, mayAttach, isRejoinable, priority }];
     });
     return (await Promise.all(reports)).flat();
   }

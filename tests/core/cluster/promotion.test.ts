@@ -516,6 +516,24 @@ describe("detached servers", () => {
     expect(decided({ standbys: [], detached: server({}) })).toBe("no standby is reachable");
   });
 
+  const returned = server({ mayAttach: false, isRejoinable: true });
+  test.each<[string, Partial<PromotionInput>, string]>([
+    ["is attached if the promotion needs it", {}, "attach 1"],
+    [
+      "is not if an operator detached it",
+      { detached: server({ mayAttach: false }) },
+      'standby "s1"',
+    ],
+    ["is not if another one is missing", { standbys: [] }, "no standby is reachable"],
+    ["is not while failover is suspended", { isSuspended: true }, "automatic failover is"],
+    ["is not if it is asynchronous", { standbys: [], primaryInfo: memoryWith("") }, "no standby"],
+  ])("a standby that returns after the primary failed %s", (_, changes, expected) => {
+    const primaryInfo = { ...memoryWith("ANY 1 (s1, s2)"), synchronousSince: 0n };
+    expect(decided({ primaryInfo, standbys: two, detached: returned, ...changes })).toStartWith(
+      expected,
+    );
+  });
+
   const blocked = "node 1 is already a primary";
   test.each<[string, Partial<DetachedStandby>, number, string]>([
     ["the standbys follow", { timeline: 4 }, 4, "attach 1"],
