@@ -1,6 +1,6 @@
 /**
- * The cluster under test, on six hosts in network namespaces. Hosts 0 to 2 run etcd, hosts 0 and 1
- * also pgpool, and hosts 3 to 5 PostgreSQL.
+ * The cluster under test, on hosts in network namespaces. Hosts 0 to 2 run etcd, hosts 0 and 1
+ * also pgpool, and the others PostgreSQL.
  */
 import { EtcdMembers } from "../cluster/harness/etcd.ts";
 import type { Config } from "../cluster/harness/failover_fixture.ts";
@@ -13,22 +13,32 @@ import {
   TestNetwork,
 } from "../cluster/harness/harness.ts";
 import { WatchdogCluster } from "../cluster/harness/watchdog_cluster.ts";
+import { createFenceCommand } from "./fence.ts";
+import { MAX_LAG_BYTES } from "./history.ts";
+import { isManaged, type Topology } from "./topologies.ts";
 
 export type Cluster = {
+  readonly topology: Topology;
   readonly network: TestNetwork;
+  readonly etcd: EtcdMembers;
   /** By node id. */
   readonly servers: readonly Postgres[];
   readonly pgpools: readonly Pgpool[];
   readonly watchdog: WatchdogCluster;
 };
 
+/** Also its application name, and the name of its slot. */
 export const serverName = (node: number): string => `server${node}`;
+
+const ETCD_HOSTS = 3;
+/** Segments have 1 MB. */
+export const WAL_KEEP_SEGMENTS = 4;
 
 const serverSettings = {
   shared_buffers: "8MB",
   max_connections: 60,
   wal_log_hints: "on", // for pg_rewind
-  wal_keep_size: "32MB",
+  wal_keep_size: `${WAL_KEEP_SEGMENTS}MB`,
   wal_retrieve_retry_interval: "200ms",
   wal_receiver_timeout: "5s",
   wal_sender_timeout: "5s",
@@ -41,7 +51,8 @@ const pgpoolConfig: Config = {
   // Otherwise reads this short would stay on the primary.
   database_redirect_preference_list: "postgres:standby",
   failover_method: "promote",
-  synchronous_fencing: true,
+  failover_max_lag: MAX_LAG_BYTES,
+  promote_at_startup: true,
   recovery_user: superuser,
   failover_on_backend_error: true,
   health_check_period: 1,
@@ -50,8 +61,6 @@ const pgpoolConfig: Config = {
   health_check_retry_delay: 1,
   connect_timeout: 1000,
   search_primary_node_timeout: 300,
-  auto_failback: true,
-  auto_failback_interval: 1,
   wd_store: "etcd",
   wd_etcd_lease: 4,
   enable_consensus_with_half_votes: true, // one of two pgpools must be able to fail over
@@ -60,7 +69,13 @@ const pgpoolConfig: Config = {
 
 /** The parameters that disable each safeguard, to show that the checker notices. */
 export const unsafeConfigs = {
-  "synchronous-replication": { synchronous_fencing: false, failover_max_lag: -1 },
+  // The loop leaves the standbys to this command, which does nothing.
+  reconciliation: {
+    follow_primary_command: "true",
+    auto_failback: true,
+    auto_failback_interval: 1,
+  },
+  "lag-limit": { failover_max_lag: -1 },
   fencing: { synchronous_fencing: false, fence_command: "true" },
   "strict-reads": { read_consistency: "eventual" },
 } as const satisfies Record<string, Config>;
@@ -69,48 +84,76 @@ export type Safeguard = keyof typeof unsafeConfigs;
 
 export async function createCluster(
   scope: Scope,
+  topology: Topology,
   disabled: readonly Safeguard[],
 ): Promise<Cluster> {
-  const network = await TestNetwork.create(scope, 6);
+  const network = await TestNetwork.create(scope, ETCD_HOSTS + topology.servers);
   const etcd = await EtcdMembers.startQuick(scope, network);
-  const servers = await createServers(scope, network);
-  if (!disabled.includes("synchronous-replication")) {
-    const names = servers.map((_, node) => serverName(node)).join(", ");
-    for (const server of servers) {
-      await server.sql(
-        `ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (${names})'`,
-        "postgres",
-      );
-      await server.reload();
-    }
-  }
+  const servers = await createServers(scope, network, topology);
   const watchdog = await WatchdogCluster.create(scope, {
     programs: [ourBinary(), ourBinary()],
     network,
     backends: servers,
     config: Object.assign(
-      { wd_etcd_endpoints: etcd.endpoints },
-      pgpoolConfig,
+      {
+        ...pgpoolConfig,
+        wd_etcd_endpoints: etcd.endpoints,
+        synchronous_fencing: topology.fencing === "synchronous",
+        fence_command: topology.fencing === "command" ? createFenceCommand(scope) : "",
+        ...(isManaged(topology) && { synchronous_mode: topology.synchronous }),
+      },
+      ...servers.map(({ dataDir }, node) => ({ [`backend_data_directory${node}`]: dataDir })),
       ...disabled.map((name) => unsafeConfigs[name]),
     ),
   });
   await watchdog.start();
-  return { network, servers, watchdog, pgpools: watchdog.nodes.map(({ pgpool }) => pgpool) };
+  const pgpools = watchdog.nodes.map(({ pgpool }) => pgpool);
+  return { topology, network, etcd, servers, watchdog, pgpools };
 }
 
-async function createServers(scope: Scope, network: TestNetwork): Promise<Postgres[]> {
+async function createServers(
+  scope: Scope,
+  network: TestNetwork,
+  topology: Topology,
+): Promise<Postgres[]> {
+  const hasSlots = topology.retention === "slots";
+  const names = Array.from({ length: topology.servers }, (_, node) => serverName(node));
+  const settings = {
+    ...serverSettings,
+    ...(!hasSlots && archiveSettings(scope)),
+    ...(topology.synchronous === "static" && {
+      synchronous_standby_names: `ANY 1 (${names.join()})`,
+    }),
+  };
   const primary = await Postgres.create(scope, {
-    networkHost: network.host(3),
+    networkHost: network.host(ETCD_HOSTS),
     smallWalSegments: true,
-    settings: serverSettings,
+    settings,
     hba: ["host all all samenet trust", "host replication all samenet trust"],
     databases: [],
   });
+  const servers = [primary];
+  for (let node = 1; node < topology.servers; node++)
+    servers.push(await primary.createStandby(settings, network.host(ETCD_HOSTS + node)));
+  // Created last, because the standbys would get copies of them.
+  for (const [node, server] of hasSlots ? servers.entries() : []) {
+    const slot = serverName(node);
+    if (server !== primary)
+      await primary.sql(`SELECT pg_create_physical_replication_slot('${slot}', true)`, "postgres");
+    await server.sql(`ALTER SYSTEM SET primary_slot_name = ${slot}`, "postgres");
+    await server.reload();
+  }
   // A unique index would hide duplicated writes.
   await primary.sql("CREATE TABLE writes (id int); CREATE INDEX ON writes (id)", "postgres");
-  return [
-    primary,
-    await primary.createStandby(serverSettings, network.host(4)),
-    await primary.createStandby(serverSettings, network.host(5)),
-  ];
+  return servers;
+}
+
+function archiveSettings(scope: Scope) {
+  const file = `${scope.makeDir("archive")}/%f`;
+  return {
+    archive_mode: "on",
+    // A killed server must not leave a partial file.
+    archive_command: `test -f ${file} || { cp %p ${file}.$$ && mv ${file}.$$ ${file}; }`,
+    restore_command: `test -f ${file} && cp ${file} %p`,
+  };
 }

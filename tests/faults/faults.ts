@@ -1,172 +1,278 @@
-/** The kinds of fault. Each begins with a healthy cluster, and leaves the damage for `repair`. */
-import { eventually, type Pgpool, type Postgres, pause } from "../cluster/harness/harness.ts";
-import { type Rng, rngOf } from "../random.ts";
-import { type Cluster, serverName } from "./cluster.ts";
-import type { Workload } from "./workload.ts";
+/**
+ * The kinds of fault. Each begins with a healthy cluster, ends in a state in which writes must
+ * resume, and leaves the remaining damage for `repair`.
+ */
+import { pause } from "../cluster/harness/harness.ts";
+import {
+  type FaultContext,
+  isolate,
+  killLeaderAfter,
+  killPrimary,
+  partition,
+  pauseAroundTimeouts,
+  pauseBeyondTimeouts,
+  pick,
+  recycleWal,
+  requestSwitchover,
+  restart,
+  switchOver,
+  untilExcluded,
+  untilPromoted,
+  untilReplaced,
+  untilReplacedOrReachable,
+} from "./actions.ts";
+import { startUnlessFenced } from "./fence.ts";
+import { poll, requireStandbys } from "./inspection.ts";
+import { repair } from "./repair.ts";
+import {
+  commitsAlone,
+  hasFencing,
+  hasTwoStandbys,
+  isSynchronous,
+  type Topology,
+} from "./topologies.ts";
 
-export type FaultContext = {
-  readonly cluster: Cluster;
-  readonly workload: Workload;
-  readonly rng: Rng;
-  readonly primary: Postgres;
-  readonly leader: Pgpool;
-  /** Chosen at random. */
-  readonly standby: Postgres;
-  /** Chosen at random; it may be the leader. */
-  readonly pgpool: Pgpool;
+export type Fault = {
+  /** The default is every topology. */
+  readonly requires?: (topology: Topology) => boolean;
+  /** Only such a fault may lose writes, and only under asynchronous replication. */
+  readonly failsPrimary?: true;
+  readonly inject: (context: FaultContext) => Promise<void>;
 };
 
-export const faults = {
-  "kill-primary": killPrimary,
-  "kill-standby": async ({ standby, rng }) => {
-    await standby.kill();
-    await pause(rng(3000));
+const singleFaults = {
+  "kill-primary": {
+    failsPrimary: true,
+    async inject(context) {
+      await killPrimary(context);
+      // It returns as a primary, as after a reboot. Its commits must block.
+      if (isSynchronous(context.cluster.topology)) await context.primary.start();
+    },
   },
-  "kill-pgpool": ({ pgpool }) => pgpool.kill(),
-  "restart-primary": ({ primary, rng }) => restart(primary, rng),
-  "restart-standby": ({ standby, rng }) => restart(standby, rng),
-  "black-hole-primary": async (context) => {
-    await isolate(context, [context.primary]);
-    await untilReplaced(context);
+  "kill-standby": {
+    async inject({ primary, standby, rng }) {
+      await standby.kill();
+      await pause(rng(3000));
+      await recycleWal(primary);
+    },
   },
-  "black-hole-standby": async (context) => {
-    await isolate(context, [context.standby]);
-    await pauseAroundTimeouts(context);
+  "kill-pgpool": { inject: ({ pgpool }) => pgpool.kill() },
+  "restart-primary": {
+    // Without fencing, a primary that starts during a promotion accepts direct writes.
+    requires: hasFencing,
+    failsPrimary: true,
+    inject: ({ primary, rng }) => restart(primary, rng),
   },
-  "black-hole-pgpool": async (context) => {
-    await isolate(context, [context.pgpool]);
-    await pauseAroundTimeouts(context);
+  "restart-standby": { inject: ({ standby, rng }) => restart(standby, rng) },
+  "black-hole-primary": {
+    failsPrimary: true,
+    async inject(context) {
+      await isolate(context, [context.primary]);
+      await untilReplacedOrReachable(context);
+    },
+  },
+  "black-hole-standby": {
+    async inject(context) {
+      await isolate(context, [context.standby]);
+      await pauseAroundTimeouts(context);
+    },
+  },
+  "black-hole-pgpool": {
+    async inject(context) {
+      await isolate(context, [context.pgpool]);
+      await pauseAroundTimeouts(context);
+    },
   },
   // The standbys keep streaming, so the primary acknowledges direct writes until it is fenced.
-  "partition-primary-from-pgpools": async (context) => {
-    await partition(context, [context.primary], context.cluster.pgpools);
-    await untilReplaced(context);
+  "partition-primary-from-pgpools": {
+    failsPrimary: true,
+    async inject(context) {
+      await partition(context, [context.primary], context.cluster.pgpools);
+      await untilReplacedOrReachable(context);
+    },
   },
-  "partition-primary-with-pgpool": async (context) => {
-    await isolate(context, [context.primary, context.pgpool]);
-    await untilReplaced(context);
+  "partition-primary-with-pgpool": {
+    failsPrimary: true,
+    async inject(context) {
+      await isolate(context, [context.primary, context.pgpool]);
+      await untilReplacedOrReachable(context);
+    },
   },
   // The primary still has a synchronous standby, so no promotion is safe.
-  "partition-primary-with-standby": async (context) => {
-    await isolate(context, [context.primary, context.standby]);
-    await pause(5000 + context.rng(5000));
-    await context.cluster.network.unfilter();
+  "partition-primary-with-standby": {
+    requires: isSynchronous,
+    async inject(context) {
+      await isolate(context, [context.primary, context.standby]);
+      await pauseBeyondTimeouts(context);
+      await context.cluster.network.unfilter();
+    },
   },
-  "lag-replay": async ({ standby, rng }) => {
-    await standby.sql("SELECT pg_wal_replay_pause()", "postgres");
-    await pause(1000 + rng(1000));
-    await standby.sql("SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery()", "postgres");
+  "lag-replay": {
+    async inject({ workload, standby, rng }) {
+      await standby.sql("SELECT pg_wal_replay_pause()", "postgres");
+      await pause(1000 + rng(1000));
+      await workload.untilAllSucceed();
+      await standby.sql("SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery()", "postgres");
+    },
   },
-  "lag-one-standby-kill-primary": (context) => lagAndKillPrimary(context, [context.standby]),
-  "lag-both-standbys-kill-primary": (context) =>
-    lagAndKillPrimary(
-      context,
-      context.cluster.servers.filter((server) => server !== context.primary),
-    ),
-  switchover: async (context) => {
-    const { code, stderr } = await switchOver(context);
-    if (code !== 0) throw new Error(`the switchover failed: ${stderr}`);
-    await untilReplaced(context);
+} as const satisfies Record<string, Fault>;
+
+const maintenance = {
+  switchover: { inject: switchOver },
+  "rolling-restart": {
+    async inject(context) {
+      const { cluster, workload, primary, standbys, log } = context;
+      for (const member of [...standbys, primary, ...cluster.pgpools]) {
+        if (member === primary) await switchOver(context);
+        await member.stop();
+        await workload.untilWritable();
+        await member.start();
+        await repair(cluster, log);
+      }
+    },
   },
-  "kill-pgpool-in-failover": async (context) => {
-    const { primary, rng } = context;
-    const isSilent = rng(2) === 0;
-    const step = pick(
-      [/Starting degeneration/, /disconnecting node|promoting node/, /promoting node/],
-      rng,
-    );
-    await Promise.all([
-      killLeaderAfter(context, step),
-      isSilent ? isolate(context, [primary]) : primary.kill(),
-    ]);
-    await untilReplaced(context);
+  // The absent standby returns to a stopped upstream, and commits may depend on it.
+  "switchover-without-standby": {
+    requires: hasTwoStandbys,
+    async inject(context) {
+      const { cluster, primary, standby, otherStandby } = context;
+      await otherStandby.stop();
+      await untilExcluded(context, otherStandby);
+      await switchOver(context);
+      await recycleWal(standby);
+      await primary.stop();
+      await otherStandby.start();
+      await poll(() => requireStandbys(cluster, standby, [otherStandby]), "the standby to follow");
+    },
   },
-  "kill-pgpool-in-switchover": async (context) => {
-    const step = pick([/Starting switchover/, /restarting node/, /promoting node/], context.rng);
-    await Promise.all([killLeaderAfter(context, step), switchOver(context)]);
+} as const satisfies Record<string, Fault>;
+
+/** A second fault occurs before the first is repaired. */
+const doubleFaults = {
+  "lag-one-standby-kill-primary": {
+    requires: hasTwoStandbys,
+    failsPrimary: true,
+    async inject(context) {
+      await partition(context, [context.primary], [context.standby]);
+      await pause(500 + context.rng(1000));
+      await killPrimary(context);
+    },
   },
-} as const satisfies Record<string, (context: FaultContext) => Promise<void>>;
+  "lag-all-standbys-kill-primary": {
+    failsPrimary: true,
+    async inject(context) {
+      await partition(context, [context.primary], context.standbys);
+      await pause(500 + context.rng(1000));
+      await killPrimary(context);
+    },
+  },
+  "exceed-lag-limit-kill-primary": {
+    // With an archive the standbys would catch up despite the partition.
+    requires: (topology) => !isSynchronous(topology) && topology.retention === "slots",
+    failsPrimary: true,
+    async inject(context) {
+      const { primary, standbys } = context;
+      await partition(context, [primary], standbys);
+      await recycleWal(primary);
+      await pause(3000); // the limit applies to a position that pgpool samples every second
+      await primary.kill();
+      await pauseBeyondTimeouts(context);
+      await startUnlessFenced(primary);
+    },
+  },
+  // The only survivor lacks acknowledged commits, which a new leader must know too.
+  "kill-all-but-stale-standby": {
+    requires: isSynchronous,
+    async inject(context) {
+      const { cluster, workload, primary, standbys, standby, leader, rng } = context;
+      const others = [primary, ...standbys.filter((server) => server !== standby)];
+      await partition(context, others, [standby]);
+      await workload.untilWritable();
+      await pause(rng(2) * rng(10_000)); // before or after pgpool notices
+      await Promise.all([...others, ...(rng(2) === 0 ? [leader] : [])].map((each) => each.kill()));
+      await cluster.network.unfilter();
+      await pauseBeyondTimeouts(context);
+      for (const server of others) await server.start();
+    },
+  },
+  // As after a power failure, from which the primary does not return.
+  "kill-all-servers": {
+    requires: isSynchronous,
+    async inject(context) {
+      const { primary, standbys } = context;
+      await Promise.all([primary, ...standbys].map((server) => server.kill()));
+      await pauseAroundTimeouts(context);
+      for (const standby of standbys) await standby.start();
+      await untilReplaced(context);
+    },
+  },
+  "kill-both-standbys": {
+    requires: hasTwoStandbys,
+    async inject(context) {
+      const { cluster, workload, standby, otherStandby, rng } = context;
+      await standby.kill();
+      await pause(rng(4000));
+      await otherStandby.kill();
+      if (commitsAlone(cluster.topology)) return;
+      const since = performance.now();
+      await pauseBeyondTimeouts(context);
+      if (workload.writes.some(({ sentAt }) => sentAt > since))
+        throw new Error("a commit was acknowledged without a standby");
+      await standby.start();
+    },
+  },
+  "kill-standby-then-primary": {
+    requires: hasTwoStandbys,
+    failsPrimary: true,
+    async inject(context) {
+      const { cluster, primary, standby, otherStandby } = context;
+      await standby.kill();
+      await untilExcluded(context, standby);
+      await primary.kill();
+      // With a static list, only the absent standby can show that it has no other commits.
+      if (cluster.topology.synchronous === "static") await pauseAroundTimeouts(context);
+      else await untilPromoted(otherStandby);
+      if (!commitsAlone(cluster.topology)) await standby.start();
+      await untilReplaced(context);
+    },
+  },
+  "kill-primary-then-successor": {
+    requires: (topology) => hasTwoStandbys(topology) && commitsAlone(topology),
+    failsPrimary: true,
+    async inject(context) {
+      const { cluster, primary, standbys, standby, otherStandby } = context;
+      await killPrimary(context);
+      const successor = (await standby.isInRecovery()) ? otherStandby : standby;
+      const rest = standbys.filter((server) => server !== successor);
+      await poll(() => requireStandbys(cluster, successor, rest), "the standby to follow");
+      await untilExcluded({ ...context, primary: successor }, primary);
+      await killPrimary({ ...context, primary: successor });
+    },
+  },
+  "kill-pgpool-in-failover": {
+    failsPrimary: true,
+    async inject(context) {
+      const { cluster, primary, rng } = context;
+      const isSilent = rng(2) === 0 && hasFencing(cluster.topology);
+      const step = pick(
+        [/Starting degeneration/, /disconnecting node|promoting node/, /promoting node/],
+        rng,
+      );
+      await Promise.all([
+        killLeaderAfter(context, step),
+        isSilent ? isolate(context, [primary]) : primary.kill(),
+      ]);
+      await untilReplaced(context);
+    },
+  },
+  "kill-pgpool-in-switchover": {
+    async inject(context) {
+      const step = pick([/Starting switchover/, /restarting node/, /promoting node/], context.rng);
+      await Promise.all([killLeaderAfter(context, step), requestSwitchover(context)]);
+    },
+  },
+} as const satisfies Record<string, Fault>;
+
+export const faults = { ...singleFaults, ...maintenance, ...doubleFaults };
 
 export type FaultKind = keyof typeof faults;
-export type PlannedFault = {
-  readonly number: number;
-  readonly kind: FaultKind;
-  readonly seed: number;
-};
-
-/** Draws without replacement, so that all kinds occur equally often. */
-export function planFaults(
-  kinds: readonly FaultKind[],
-  count: number,
-  seed: number,
-): PlannedFault[] {
-  const rng = rngOf(seed);
-  let remaining: readonly FaultKind[] = [];
-  return Array.from({ length: count }, (_, i) => {
-    if (remaining.length === 0) remaining = kinds;
-    const kind = pick(remaining, rng);
-    remaining = remaining.filter((each) => each !== kind);
-    return { number: i + 1, kind, seed: rng(2 ** 31) };
-  });
-}
-
-export function pick<T>(items: readonly T[], rng: Rng): T {
-  const item = items[rng(items.length)];
-  if (item === undefined) throw new Error("cannot pick from an empty list");
-  return item;
-}
-
-type Hosts = readonly { readonly host: string }[];
-
-const addresses = (hosts: Hosts) => hosts.map(({ host }) => host);
-
-const partition = ({ cluster }: FaultContext, one: Hosts, other: Hosts) =>
-  cluster.network.partition(addresses(one), addresses(other));
-
-/** Partitions the group from all other hosts. Clients still reach both sides. */
-function isolate({ cluster: { network } }: FaultContext, group: Hosts): Promise<void> {
-  const inside = addresses(group);
-  const all = network.hosts.map(({ address }) => address);
-  return network.partition(
-    inside,
-    all.filter((address) => !inside.includes(address)),
-  );
-}
-
-/** Ends before, while or after health checks and the etcd lease time out. */
-const pauseAroundTimeouts = ({ rng }: FaultContext) => pause(1000 + rng(5000));
-
-const untilReplaced = ({ cluster, workload, primary }: FaultContext) =>
-  workload.untilWritable(serverName(cluster.servers.indexOf(primary)));
-
-async function killPrimary(context: FaultContext): Promise<void> {
-  await context.primary.kill();
-  await untilReplaced(context);
-}
-
-/** The downtime varies, so that the start races with the failover. */
-async function restart(server: Postgres, rng: Rng): Promise<void> {
-  await server.stop(pick(["fast", "immediate"] as const, rng));
-  await pause(rng(2000));
-  await server.start();
-}
-
-async function lagAndKillPrimary(context: FaultContext, lagging: Hosts): Promise<void> {
-  await partition(context, [context.primary], lagging);
-  await pause(500 + context.rng(1000));
-  await killPrimary(context);
-}
-
-const switchOver = ({ cluster, pgpool, standby }: FaultContext) =>
-  pgpool.pcp(["promote_node", "--switchover", "-n", String(cluster.servers.indexOf(standby))]);
-
-async function killLeaderAfter({ leader, rng }: FaultContext, message: RegExp): Promise<void> {
-  const start = leader.log().length;
-  await eventually(() => message.test(leader.log().slice(start)), Boolean, {
-    what: `${message} in the leader's log`,
-    maxIntervalMs: 20,
-  });
-  // Log-uniform, because the steps differ widely in duration.
-  await pause(2 ** rng(9));
-  await leader.kill();
-}

@@ -1,14 +1,20 @@
 /** What the clients observed, and the invariants that it must satisfy. All functions are pure. */
 
+/** The clusters' `failover_max_lag`. */
+export const MAX_LAG_BYTES = 2 * 1024 * 1024;
+
+/** A server that executed an INSERT, even if the commit then blocked. */
+export type Primary = { readonly server: string; readonly timeline: number };
+
 /** An acknowledged INSERT. Times are from `performance.now()`. */
-export type Write = {
+export type Write = Primary & {
   readonly id: number;
   /** Sent to a server, bypassing pgpool. */
   readonly isDirect: boolean;
   readonly sentAt: number;
   readonly ackedAt: number;
-  readonly server: string;
-  readonly timeline: number;
+  /** The WAL position before its commit. */
+  readonly lsn: number;
 };
 
 /** A lookup of a write that was acknowledged before the lookup was sent. */
@@ -18,37 +24,114 @@ export type Read = {
   readonly server: string;
   readonly isOnStandby: boolean;
   readonly isFound: boolean;
+  readonly endedAt: number;
 };
 
 /** `writes` is ordered by `ackedAt`. */
-export type History = { readonly writes: readonly Write[]; readonly reads: readonly Read[] };
+export type History = {
+  readonly writes: readonly Write[];
+  readonly reads: readonly Read[];
+  readonly primaries: readonly Primary[];
+  /** The timelines whose primary failed under asynchronous replication. */
+  readonly lossyTimelines: ReadonlySet<number>;
+};
+
+/** The state of a repaired cluster, read while no client writes. */
+export type Snapshot = {
+  /** The ids on each server. */
+  readonly rows: ReadonlyMap<string, readonly number[]>;
+  /** The primary's timeline and its ancestors, with the WAL position at which each ends. */
+  readonly timelineEnds: ReadonlyMap<number, number>;
+};
 
 export type Violation = {
-  readonly kind: "lost write" | "duplicated write" | "stale read" | "two primaries" | "no recovery";
+  readonly kind:
+    | "lost write"
+    | "duplicated write"
+    | "different rows"
+    | "stale read"
+    | "two primaries"
+    | "failed step";
   readonly detail: string;
 };
 
-/** `stored` has each server's rows, read after it replayed the history. One violation per kind. */
-export function checkHistory(
-  { writes, reads }: History,
-  stored: ReadonlyMap<string, readonly number[]>,
-): Violation[] {
-  const tables = [...stored];
-  const stale = reads
-    .filter(({ isFound }) => !isFound)
-    .map(({ id, client, server }) => `${client} did not find write ${id} on ${server}`);
+/** Returns one violation per kind. A cluster that did not recover has no snapshot. */
+export function checkHistory(history: History, snapshot?: Snapshot): Violation[] {
+  const tables = [...(snapshot?.rows ?? [])];
+  const permitted = permittedLosses(history, snapshot);
+  const durable = history.writes.filter(({ id }) => !permitted.has(id));
   return [
     ...summarize(
       "lost write",
-      tables.flatMap(([server, ids]) => lostWrites(writes, server, ids)),
+      tables.flatMap(([server, ids]) => lostWrites(durable, server, ids)),
     ),
     ...summarize(
       "duplicated write",
       tables.flatMap(([server, ids]) => duplicates(server, ids)),
     ),
-    ...summarize("stale read", stale),
-    ...summarize("two primaries", conflictingWrites(writes)),
+    ...summarize("different rows", differences(tables)),
+    ...summarize("stale read", staleReads(history, permitted)),
+    ...summarize("two primaries", [
+      ...conflictingWrites(history.writes),
+      ...conflictingPromotions(history.primaries, snapshot),
+    ]),
   ];
+}
+
+/** An asynchronous failover may lose the last writes of a timeline, up to the lag limit. By id. */
+export function permittedLosses(
+  { writes, lossyTimelines }: History,
+  snapshot?: Snapshot,
+): ReadonlyMap<number, Write> {
+  const stored = new Set([...(snapshot?.rows.values() ?? [])].flat());
+  const losses = [...lossyTimelines].flatMap((timeline) => {
+    const own = writes.filter((write) => write.timeline === timeline);
+    const lastStoredAt = own.reduce(
+      (at, { id, sentAt }) => (stored.has(id) ? Math.max(at, sentAt) : at),
+      0,
+    );
+    const end = snapshot?.timelineEnds.get(timeline) ?? Infinity;
+    return own.filter(
+      ({ id, ackedAt, lsn }) =>
+        !stored.has(id) && ackedAt > lastStoredAt && lsn - end <= MAX_LAG_BYTES,
+    );
+  });
+  return new Map(losses.map((write) => [write.id, write]));
+}
+
+/** Even a write that is lost later must be found while its primary still commits. */
+function staleReads({ writes, reads }: History, lost: ReadonlyMap<number, Write>): string[] {
+  const lastSentAt = new Map(writes.map(({ timeline, sentAt }) => [timeline, sentAt]));
+  const isAfterLoss = ({ id, endedAt }: Read) => {
+    const write = lost.get(id);
+    return write !== undefined && endedAt > (lastSentAt.get(write.timeline) ?? Infinity);
+  };
+  return reads
+    .filter((read) => !read.isFound && !isAfterLoss(read))
+    .map(({ id, client, server }) => `${client} did not find write ${id} on ${server}`);
+}
+
+/** An unacknowledged write must be on all servers or on none. */
+function differences(tables: readonly (readonly [string, readonly number[]])[]): string[] {
+  const all = [...new Set(tables.flatMap(([, ids]) => ids))];
+  return tables.flatMap(([server, ids]) => {
+    const present = new Set(ids);
+    return all
+      .filter((id) => !present.has(id))
+      .map((id) => `${server} lacks row ${id}, which another server has`);
+  });
+}
+
+/** A fenced old primary may be writable. Any other writable server shows a second promotion. */
+function conflictingPromotions(primaries: readonly Primary[], snapshot?: Snapshot): string[] {
+  return primaries.flatMap(({ server, timeline }) => {
+    const first = primaries.find((each) => each.timeline === timeline)?.server;
+    if (first !== server) return [`${first} and ${server} were writable on timeline ${timeline}`];
+    if (snapshot === undefined || snapshot.timelineEnds.has(timeline)) return [];
+    return [
+      `${server} was writable on timeline ${timeline}, which is not in the primary's history`,
+    ];
+  });
 }
 
 const summarize = (kind: Violation["kind"], cases: readonly string[]): Violation[] =>

@@ -3,15 +3,18 @@ import { mkdtempSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { missing, Scope } from "../cluster/harness/harness.ts";
-import { planFaults } from "./faults.ts";
 import { type Options, parseOptions, usage } from "./options.ts";
-import { hasFailed, renderReport } from "./report.ts";
+import { type PlannedFault, planFaults } from "./plan.ts";
+import { describeFault, hasFailed, renderReport } from "./report.ts";
 import { type FaultResult, FaultRunner } from "./runner.ts";
+import type { TopologyName } from "./topologies.ts";
 
 async function main(): Promise<number> {
   let options: Options;
+  let plan: PlannedFault[];
   try {
     options = parseOptions(process.argv.slice(2));
+    plan = planFaults(options);
   } catch (error) {
     console.error(`${error}\n\n${usage}`);
     return 2;
@@ -25,42 +28,37 @@ async function main(): Promise<number> {
     console.error(`missing: ${absent.join(", ")}`);
     return 2;
   }
-  const results = await run(options);
+  const results = await run(plan, options);
   console.log(renderReport(results, options.count));
   return results.length < options.count || results.some(hasFailed) ? 1 : 0;
 }
 
-async function run({
-  kinds,
-  count,
-  seed,
-  clusters,
-  minutes,
-  disabled,
-}: Options): Promise<FaultResult[]> {
-  const queue = planFaults(kinds, count, seed);
+async function run(
+  plan: readonly PlannedFault[],
+  { minutes, disabled }: Options,
+): Promise<FaultResult[]> {
   const deadline = performance.now() + minutes * 60_000;
-  const next = () => (performance.now() < deadline ? queue.shift() : undefined);
   const results: FaultResult[] = [];
 
   // A failed cluster is replaced, so that later faults do not inherit its damage.
-  const runUntilFailure = async () => {
+  const runUntilFailure = async (cluster: TopologyName, queue: PlannedFault[]) => {
     await using scope = new Scope();
-    const runner = await FaultRunner.create(scope, disabled);
+    const runner = await FaultRunner.create(scope, cluster, disabled);
+    const next = () => (performance.now() < deadline ? queue.shift() : undefined);
     for (let fault = next(); fault !== undefined; fault = next()) {
-      const label = `fault ${fault.number}, ${fault.kind}`;
+      const label = describeFault(fault);
       const log = (text: string) => console.error(`${new Date().toISOString()} ${label}: ${text}`);
-      const result = await runner.apply(fault, log);
+      const result = await runner.apply(fault, { log, checksSlots: queue.length === 0 });
       results.push(result);
       for (const { kind, detail } of result.violations) log(`${kind}: ${detail}`);
       if (hasFailed(result)) return log(`FAILED, logs are in ${saveLogs(runner)}`);
       log(`passed, writes interrupted for ${Math.round(result.interruptionMs)} ms`);
     }
   };
-  const work = async () => {
-    while (queue.length > 0 && performance.now() < deadline) await runUntilFailure();
-  };
-  await Promise.all(Array.from({ length: Math.min(clusters, count) }, work));
+  const runs = [...Map.groupBy(plan, ({ cluster }) => cluster)].map(async ([cluster, queue]) => {
+    while (queue.length > 0 && performance.now() < deadline) await runUntilFailure(cluster, queue);
+  });
+  await Promise.all(runs);
   return results;
 }
 

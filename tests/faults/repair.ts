@@ -1,63 +1,49 @@
 /**
  * Repairs a cluster as an operator would: restores the network, starts what was stopped, and runs
- * `pgpool rejoin`. It never promotes or attaches a server; pgpool must do that.
+ * `pgpool rejoin` on old primaries. It never promotes or attaches a server, and never changes a
+ * standby; pgpool must do that.
  */
-import {
-  eventually,
-  mustRun,
-  type Postgres,
-  pause,
-  superuser,
-} from "../cluster/harness/harness.ts";
+import { existsSync } from "node:fs";
+import { join } from "node:path";
+import { mustRun, type Postgres, superuser } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
-
-/** How long a standby may take to stream again by itself. */
-const RECONNECT_MS = 8000;
-/** How long the direct clients can try a restarted old primary. */
-const EXPOSURE_MS = 300;
+import { unfence } from "./fence.ts";
+import { poll, requireStandbys } from "./inspection.ts";
 
 export type Log = (message: string) => void;
 
-/** Returns the primary, once both standbys stream from it and both pgpools use all servers. */
+/** Returns the primary, once all standbys stream from it and both pgpools use all servers. */
 export async function repair(cluster: Cluster, log: Log): Promise<Postgres> {
   const { network, servers, pgpools, watchdog } = cluster;
   await network.unfilter();
-  // An old primary returns as a primary, as it would after a reboot.
-  await Promise.all([
-    ...servers.filter(({ running }) => !running).map((server) => server.start()),
-    ...pgpools
-      .filter(({ end }) => end !== undefined)
-      .map((pgpool) => {
-        if (!pgpool.end?.includes("SIGKILL")) throw new Error(`pgpool crashed: ${pgpool.end}`);
-        return pgpool.start();
-      }),
-  ]);
-  await pause(EXPOSURE_MS);
+  for (const { end } of pgpools)
+    if (end !== undefined && !end.includes("SIGKILL")) throw new Error(`pgpool crashed: ${end}`);
+  await Promise.all(pgpools.filter(({ end }) => end !== undefined).map((pgpool) => pgpool.start()));
   await watchdog.untilAgreed(undefined, 15_000);
-  let reconnectDeadline = performance.now() + RECONNECT_MS;
-  let initialChecks: readonly number[] | undefined;
-  const attempt = async () => {
+  // A standby that started before the rejoin could stream from the old primary, and diverge.
+  const { oldPrimaries } = await poll(() => agreedState(cluster), "the pgpools to agree");
+  for (const server of oldPrimaries) await rejoin(cluster, server, log);
+  await Promise.all(servers.filter(({ running }) => !running).map((server) => server.start()));
+  const initialChecks = await poll(() => successfulChecks(cluster), "health check statistics");
+  const state = await poll(async () => {
     const checks = await successfulChecks(cluster);
-    initialChecks ??= checks;
-    const { primary, statuses } = await agreedState(cluster);
-    const broken = await notStreaming(cluster, primary);
-    for (const server of broken) {
-      const isStandby = server.running && (await server.isInRecovery());
-      if (isStandby && performance.now() < reconnectDeadline) continue;
-      await rejoin(cluster, server, log);
-      reconnectDeadline = performance.now() + RECONNECT_MS;
-    }
-    if (broken.length > 0) throw new Error("a standby is not streaming");
-    if (!statuses.every((status) => status === "up" || status === "waiting")) {
+    const current = await agreedState(cluster);
+    const { primary, statuses } = current;
+    if (current.oldPrimaries.length > 0) return current;
+    await requireStandbys(
+      cluster,
+      primary,
+      servers.filter((server) => server !== primary),
+    );
+    if (!statuses.every((status) => status === "up" || status === "waiting"))
       throw new Error(`the node statuses are ${statuses.join(" ")}`);
-    }
     // A health check that began during the fault can still detach its node.
-    if (initialChecks.some((count, i) => count === checks[i])) {
+    if (initialChecks.some((count, i) => count === checks[i]))
       throw new Error("a node has not passed a health check since the fault");
-    }
-    return primary;
-  };
-  return await eventually(attempt, Boolean, { deadlineMs: 30_000, what: "a healthy cluster" });
+    return current;
+  }, "a healthy cluster");
+  // A failover can finish after its fault has ended.
+  return state.oldPrimaries.length === 0 ? state.primary : await repair(cluster, log);
 }
 
 /** One count for each pgpool and node. */
@@ -73,31 +59,31 @@ async function agreedState({ servers, pgpools }: Cluster) {
   const nodes = views.map((rows) => rows.findIndex(({ role }) => role === "primary"));
   const primary = servers.find((_, node) => nodes.every((each) => each === node));
   if (primary === undefined) throw new Error(`the pgpools' primaries are ${nodes.join(" and ")}`);
-  return { primary, statuses: views.flat().map(({ status }) => status) };
+  if (await primary.isInRecovery()) throw new Error("the pgpools' primary is a standby");
+  const oldPrimaries = servers.filter(
+    (server) => server !== primary && !existsSync(join(server.dataDir, "standby.signal")),
+  );
+  return { primary, oldPrimaries, statuses: views.flat().map(({ status }) => status) };
 }
 
-async function notStreaming({ servers }: Cluster, primary: Postgres): Promise<Postgres[]> {
-  const sql = "SELECT application_name AS name FROM pg_stat_replication WHERE state = 'streaming'";
-  const names = (await primary.sql(sql, "postgres")).map(({ name }) => name);
-  return servers.filter((server, node) => server !== primary && !names.includes(serverName(node)));
-}
-
-async function rejoin({ servers, watchdog }: Cluster, server: Postgres, log: Log): Promise<void> {
+async function rejoin(
+  { servers, watchdog, topology }: Cluster,
+  server: Postgres,
+  log: Log,
+): Promise<void> {
   const name = serverName(servers.indexOf(server));
   const hosts = servers.map(({ host, port }) => `${host}:${port}`).join();
   log(`rejoining ${name}`);
-  try {
-    // With --no-start the server remains a child process, which the scope can clean up.
-    await mustRun([
-      "env",
-      ...server.execPrefix,
-      ...[watchdog.pgpool(0).program.path, "rejoin", "-D", server.dataDir],
-      ...["--discard-diverged", "--no-start", "--application-name", name],
-      ...["--bindir", server.install.bin, `postgres://${superuser}@${hosts}/postgres`],
-    ]);
-    await server.start();
-  } catch (error) {
-    log(`could not rejoin ${name}: ${error}`);
-    throw error;
-  }
+  unfence(server);
+  // With either option the server remains a child process, which the scope can clean up.
+  const mode = server.running ? "--no-start" : "--before-start";
+  await mustRun([
+    "env",
+    ...server.execPrefix,
+    ...[watchdog.pgpool(0).program.path, "rejoin", "-D", server.dataDir],
+    ...["--discard-diverged", mode, "--application-name", name],
+    ...(topology.retention === "slots" ? ["--slot", name] : []),
+    ...["--bindir", server.install.bin, `postgres://${superuser}@${hosts}/postgres`],
+  ]);
+  await server.start();
 }

@@ -1,37 +1,58 @@
 /** Formats the results of a run as Markdown. */
-import { cell, markdown, spread } from "../bench/table.ts";
+import { markdown } from "../bench/table.ts";
 import { faults } from "./faults.ts";
+import type { PlannedFault } from "./plan.ts";
 import type { FaultResult } from "./runner.ts";
+import { topologies } from "./topologies.ts";
 
 export const hasFailed = ({ violations }: FaultResult): boolean => violations.length > 0;
 
-export function renderReport(results: readonly FaultResult[], planned: number): string {
-  const header = [
-    "Fault",
-    "Runs",
-    "Failed",
-    "Write interruption, s: median (min–max)",
-    "Client errors",
-  ];
-  const rows = Object.keys(faults).flatMap((kind) => {
+export const describeFault = ({ number, kind, cluster }: PlannedFault): string =>
+  `fault ${number}, ${kind} in ${cluster}`;
+
+type Results = readonly FaultResult[];
+
+const totals: Record<string, (result: FaultResult) => number> = {
+  Faults: () => 1,
+  Failed: (result) => Number(hasFailed(result)),
+  Promotions: ({ promotions }) => promotions,
+  "Acknowledged writes": ({ writes }) => writes.length,
+  "Lost within the lag limit": ({ permittedLosses }) => permittedLosses,
+  Reads: ({ reads }) => reads.length,
+  "Reads on standbys": ({ reads }) => reads.filter(({ isOnStandby }) => isOnStandby).length,
+  "Client errors": ({ clientErrors }) => clientErrors,
+};
+
+export function renderReport(results: Results, planned: number): string {
+  const clusters = Object.keys(topologies).filter((name) =>
+    results.some(({ fault }) => fault.cluster === name),
+  );
+  const header = clusters.map((name) => `\`${name}\``);
+  const cells = (runs: Results, format: (runs: Results) => string) =>
+    clusters.map((name) => format(runs.filter(({ fault }) => fault.cluster === name)));
+  const sums = Object.entries(totals).map(([title, count]) => [
+    title,
+    ...cells(results, (runs) =>
+      runs.reduce((sum, run) => sum + count(run), 0).toLocaleString("en"),
+    ),
+  ]);
+  const interruptions = Object.keys(faults).flatMap((kind) => {
     const runs = results.filter(({ fault }) => fault.kind === kind);
-    const seconds = cell(spread(runs.map(({ interruptionMs }) => interruptionMs / 1000)), 1);
-    const errors = runs.reduce((sum, { clientErrors }) => sum + clientErrors, 0);
-    const row = [`\`${kind}\``, runs.length, runs.filter(hasFailed).length, seconds, errors];
-    return runs.length === 0 ? [] : [row.map(String)];
+    return runs.length === 0 ? [] : [[`\`${kind}\``, ...cells(runs, longestInterruption)]];
   });
-  const writes = results.flatMap((result) => result.writes);
-  const reads = results.flatMap((result) => result.reads);
-  const standbyReads = reads.filter(({ isOnStandby }) => isOnStandby);
   return [
-    markdown(header, rows),
+    markdown(["Cluster", ...header], sums),
+    "",
+    markdown(["Longest write interruption, s", ...header], interruptions),
     "",
     ...results.flatMap(({ fault, violations }) =>
-      violations.map(
-        ({ kind, detail }) => `* fault ${fault.number}, ${fault.kind}: ${kind}: ${detail}`,
-      ),
+      violations.map(({ kind, detail }) => `* ${describeFault(fault)}: ${kind}: ${detail}`),
     ),
-    `Checked ${writes.length} acknowledged writes and ${reads.length} reads, ${standbyReads.length} of them on standbys.`,
     `${results.length} of ${planned} faults applied, ${results.filter(hasFailed).length} failed.`,
   ].join("\n");
 }
+
+const longestInterruption = (runs: Results): string =>
+  runs.length === 0
+    ? ""
+    : (Math.max(...runs.map(({ interruptionMs }) => interruptionMs)) / 1000).toFixed(1);

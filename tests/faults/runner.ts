@@ -1,20 +1,39 @@
 /** Applies faults to a cluster under load, and repairs and checks it after each one. */
-import { eventually, type Postgres, pause, type Scope } from "../cluster/harness/harness.ts";
+import { type Postgres, pause, type Scope } from "../cluster/harness/harness.ts";
 import { rngOf } from "../random.ts";
+import { pick } from "./actions.ts";
 import { type Cluster, createCluster, type Safeguard, serverName } from "./cluster.ts";
-import { faults, type PlannedFault, pick } from "./faults.ts";
-import { checkHistory, type History, type Violation, writeInterruption } from "./history.ts";
+import { type Fault, faults } from "./faults.ts";
+import {
+  checkHistory,
+  type History,
+  permittedLosses,
+  type Snapshot,
+  type Violation,
+  writeInterruption,
+} from "./history.ts";
+import { takeSnapshot, untilNoUnusedSlots } from "./inspection.ts";
+import type { PlannedFault } from "./plan.ts";
 import { type Log, repair } from "./repair.ts";
+import { isSynchronous, type TopologyName, topologies } from "./topologies.ts";
 import { Workload } from "./workload.ts";
 
 /** How long a fault persists after writes have resumed, so that both sides of it are observed. */
 const OBSERVATION_MS = 400;
 
-export type FaultResult = History & {
+export type FaultResult = Pick<History, "writes" | "reads"> & {
+  readonly promotions: number;
+  readonly permittedLosses: number;
   readonly fault: PlannedFault;
   readonly interruptionMs: number;
   readonly clientErrors: number;
   readonly violations: readonly Violation[];
+};
+
+type ApplyOptions = {
+  readonly log?: Log;
+  /** Also waits for pgpool to drop unused slots, which takes ten seconds. */
+  readonly checksSlots?: boolean;
 };
 
 type LogSource = { log(): string };
@@ -22,6 +41,7 @@ type LogSource = { log(): string };
 export class FaultRunner {
   readonly #cluster: Cluster;
   readonly #workload: Workload;
+  readonly #lossyTimelines = new Set<number>();
   #primary: Postgres;
 
   private constructor(cluster: Cluster, primary: Postgres) {
@@ -30,8 +50,12 @@ export class FaultRunner {
     this.#workload = new Workload(cluster);
   }
 
-  static async create(scope: Scope, disabled: readonly Safeguard[] = []): Promise<FaultRunner> {
-    const cluster = await createCluster(scope, disabled);
+  static async create(
+    scope: Scope,
+    name: TopologyName,
+    disabled: readonly Safeguard[] = [],
+  ): Promise<FaultRunner> {
+    const cluster = await createCluster(scope, topologies[name], disabled);
     const runner = new FaultRunner(cluster, await repair(cluster, () => {}));
     scope.defer(() => runner.#workload.stop());
     await runner.#workload.untilAllSucceed();
@@ -39,33 +63,53 @@ export class FaultRunner {
   }
 
   /** The violations cover the cluster's whole history; the other results only this fault. */
-  async apply(fault: PlannedFault, log: Log = () => {}): Promise<FaultResult> {
-    const { writes, reads, errors } = this.#workload;
-    const before = { writes: writes.length, reads: reads.length, errors: errors.length };
+  async apply(
+    fault: PlannedFault,
+    { log = () => {}, checksSlots }: ApplyOptions = {},
+  ): Promise<FaultResult> {
+    const [cluster, workload] = [this.#cluster, this.#workload];
+    const { writes, reads, primaries, errors } = workload;
+    const before = {
+      writes: writes.length,
+      reads: reads.length,
+      primaries: primaries.length,
+      errors: errors.length,
+    };
     const startedAt = performance.now();
-    let violations: Violation[];
+    const check = (endedAt: number, snapshot?: Snapshot): FaultResult => {
+      const { failsPrimary }: Fault = faults[fault.kind];
+      const replaced = primaries.slice(before.primaries - 1, -1);
+      if (failsPrimary && !isSynchronous(cluster.topology))
+        for (const { timeline } of replaced) this.#lossyTimelines.add(timeline);
+      const history = { writes, reads, primaries, lossyTimelines: this.#lossyTimelines };
+      const lost = snapshot === undefined ? [] : [...permittedLosses(history, snapshot).values()];
+      return {
+        fault,
+        violations: checkHistory(history, snapshot),
+        writes: writes.slice(before.writes),
+        reads: reads.slice(before.reads),
+        promotions: replaced.length,
+        permittedLosses: lost.filter(({ ackedAt }) => ackedAt > startedAt).length,
+        clientErrors: errors.length - before.errors,
+        interruptionMs: writeInterruption(writes, startedAt, endedAt),
+      };
+    };
     try {
       await this.#inject(fault, log);
-      await this.#workload.untilWritable();
+      await workload.untilWritable();
       await pause(OBSERVATION_MS);
-      this.#primary = await repair(this.#cluster, log);
-      await this.#workload.untilAllSucceed();
-      const history = { writes: [...writes], reads };
-      violations = checkHistory(history, await this.#storedRows());
+      this.#primary = await repair(cluster, log);
+      await workload.untilAllSucceed();
+      if (checksSlots) await untilNoUnusedSlots(cluster);
+      const endedAt = performance.now();
+      return await workload.whilePaused(async () =>
+        check(endedAt, await takeSnapshot(cluster, this.#primary)),
+      );
     } catch (error) {
-      violations = [
-        { kind: "no recovery", detail: String(error) },
-        ...checkHistory({ writes, reads }, new Map()),
-      ];
+      const result = check(performance.now());
+      const failure = { kind: "failed step", detail: String(error) } as const;
+      return { ...result, violations: [failure, ...result.violations] };
     }
-    return {
-      fault,
-      violations,
-      writes: writes.slice(before.writes),
-      reads: reads.slice(before.reads),
-      clientErrors: errors.length - before.errors,
-      interruptionMs: writeInterruption(writes, startedAt, performance.now()),
-    };
   }
 
   /** The logs of all processes and clients, by name. */
@@ -82,31 +126,15 @@ export class FaultRunner {
     const [cluster, workload, primary] = [this.#cluster, this.#workload, this.#primary];
     const { servers, pgpools, watchdog } = cluster;
     const rng = rngOf(seed);
-    const standby = pick(
-      servers.filter((server) => server !== primary),
-      rng,
-    );
+    const standbys = servers.filter((server) => server !== primary);
+    const standby = pick(standbys, rng);
+    const otherStandby = standbys.find((server) => server !== standby) ?? standby;
     const pgpool = pick(pgpools, rng);
     const { id, pgpool: leader } = await watchdog.untilAgreed();
     log(
       `primary ${servers.indexOf(primary)}, standby ${servers.indexOf(standby)}, pgpool ${pgpools.indexOf(pgpool)}, leader ${id}`,
     );
-    await faults[kind]({ cluster, workload, rng, primary, standby, pgpool, leader });
-  }
-
-  async #storedRows(): Promise<Map<string, number[]>> {
-    const lsn = await this.#primary.value("SELECT pg_current_wal_flush_lsn()", "postgres");
-    const isCurrent = `SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '${lsn}'`;
-    const tables = this.#cluster.servers.map(async (server, node) => {
-      const name = serverName(node);
-      await eventually(
-        () => server.value(isCurrent, "postgres"),
-        (value) => value === "t",
-        { what: `${name} to catch up` },
-      );
-      const ids = await server.value("SELECT string_agg(id::text, ',') FROM writes", "postgres");
-      return [name, ids?.split(",").map(Number) ?? []] as const;
-    });
-    return new Map(await Promise.all(tables));
+    const targets = { primary, standbys, standby, otherStandby, pgpool, leader };
+    await faults[kind].inject({ cluster, workload, rng, log, ...targets });
   }
 }

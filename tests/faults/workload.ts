@@ -1,5 +1,5 @@
 /**
- * Rate-limited clients that record a history: two writers and two readers on each pgpool, and a
+ * Rate-limited clients that record a history: two writers and a reader on each pgpool, and a
  * writer on each server's Unix socket, which no partition affects.
  */
 import {
@@ -10,9 +10,9 @@ import {
   type Target,
 } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
-import type { Read, Write } from "./history.ts";
+import type { Primary, Read, Write } from "./history.ts";
 
-const INTERVAL_MS = 100;
+const INTERVAL_MS = 200;
 /** Longer than any wait for recovery, so that a reconnect cannot hide a hung client. */
 const CLIENT_TIMEOUT_MS = 120_000;
 
@@ -24,6 +24,7 @@ type Client = {
   connection?: RawClient | undefined;
   /** When its last successful operation began. */
   succeededAt?: number;
+  isBusy?: boolean;
 };
 
 /** A read-only default is no fence. Standbys would log every rejected write. */
@@ -32,6 +33,7 @@ const directParameters = { default_transaction_read_only: "off", log_min_message
 export class Workload {
   readonly writes: Write[] = [];
   readonly reads: Read[] = [];
+  readonly primaries: Primary[] = [];
   /** Errors of pgpool's clients. */
   readonly errors: string[] = [];
   readonly #serverPorts: readonly number[];
@@ -39,10 +41,11 @@ export class Workload {
   readonly #loops: readonly Promise<void>[];
   #nextId = 1;
   #isStopped = false;
+  #isPaused = false;
 
   constructor({ servers, pgpools }: Cluster) {
     this.#serverPorts = servers.map(({ port }) => port);
-    const operations = ["write", "transaction", "read", "read"] as const;
+    const operations = ["write", "transaction", "read"] as const;
     this.#clients = [
       ...pgpools.flatMap(({ tcp: target }, id) =>
         operations.map((operation) => ({
@@ -57,7 +60,7 @@ export class Workload {
           name: `client of ${serverName(node)}`,
           target: { path },
           isDirect: true,
-          operation: "write",
+          operation: "transaction", // its INSERT returns even where commits block
         }),
       ),
     ];
@@ -88,6 +91,21 @@ export class Workload {
     );
   }
 
+  /** Runs `body` while no operation is in progress. */
+  async whilePaused<T>(body: () => Promise<T>): Promise<T> {
+    this.#isPaused = true;
+    try {
+      await eventually(
+        () => this.#clients.filter(({ isBusy }) => isBusy).map(({ name }) => name),
+        (busy) => busy.length === 0,
+        { what: "all operations to finish" },
+      );
+      return await body();
+    } finally {
+      this.#isPaused = false;
+    }
+  }
+
   async stop(): Promise<void> {
     this.#isStopped = true;
     for (const { connection } of this.#clients) connection?.destroy();
@@ -96,19 +114,26 @@ export class Workload {
 
   async #run(client: Client): Promise<void> {
     while (!this.#isStopped) {
-      const startedAt = performance.now();
-      try {
-        const connection = client.connection ?? (await this.#connect(client));
-        if (client.operation === "read") await this.#read(client, connection);
-        else await this.#write(client, connection);
-        client.succeededAt = startedAt;
-      } catch (error) {
-        if (!client.isDirect)
-          this.errors.push(`${new Date().toISOString()} ${client.name}: ${error}`);
-        await this.#rollBack(client);
-      }
-      await pause(INTERVAL_MS);
+      if (!this.#isPaused) await this.#operate(client);
+      // Without jitter, a read would always follow a write by the same time.
+      await pause(INTERVAL_MS * (0.5 + Math.random()));
     }
+  }
+
+  async #operate(client: Client): Promise<void> {
+    const startedAt = performance.now();
+    client.isBusy = true;
+    try {
+      const connection = client.connection ?? (await this.#connect(client));
+      if (client.operation === "read") await this.#read(client, connection);
+      else await this.#write(client, connection);
+      client.succeededAt = startedAt;
+    } catch (error) {
+      if (!client.isDirect)
+        this.errors.push(`${new Date().toISOString()} ${client.name}: ${error}`);
+      await this.#rollBack(client);
+    }
+    client.isBusy = false;
   }
 
   async #connect(client: Client): Promise<RawClient> {
@@ -136,18 +161,21 @@ export class Workload {
     const id = this.#nextId++;
     if (operation === "transaction") await connection.rows("BEGIN");
     let sentAt = performance.now();
-    const [{ port, wal } = {}] = await connection.rows(
-      `INSERT INTO writes VALUES (${id}) RETURNING current_setting('port') AS port, pg_walfile_name(pg_current_wal_lsn()) AS wal`,
+    const [{ port, timeline: hex, lsn } = {}] = await connection.rows(
+      `INSERT INTO writes VALUES (${id}) RETURNING current_setting('port') AS port, left(pg_walfile_name(pg_current_wal_lsn()), 8) AS timeline, pg_current_wal_insert_lsn() - '0/0' AS lsn`,
     );
+    const timeline = Number.parseInt(String(hex), 16);
+    const server = this.#serverAt(Number(port));
+    if (!this.primaries.some((each) => each.server === server && each.timeline === timeline))
+      this.primaries.push({ server, timeline });
     if (operation === "transaction") {
       sentAt = performance.now();
       const { tags, errors } = await connection.query("COMMIT");
       if (tags[0] !== "COMMIT")
         throw new Error(`COMMIT failed: ${errors[0]?.M ?? tags[0] ?? "connection closed"}`);
     }
-    const timeline = Number.parseInt(String(wal).slice(0, 8), 16);
-    const server = this.#serverAt(Number(port));
-    this.writes.push({ id, isDirect, sentAt, ackedAt: performance.now(), server, timeline });
+    const ackedAt = performance.now();
+    this.writes.push({ id, isDirect, sentAt, ackedAt, server, timeline, lsn: Number(lsn) });
   }
 
   async #read({ name: client }: Client, connection: RawClient): Promise<void> {
@@ -164,6 +192,7 @@ export class Workload {
       server,
       isOnStandby: server !== latest.server,
       isFound: Number(count) > 0,
+      endedAt: performance.now(),
     });
   }
 

@@ -4,44 +4,44 @@ import type { Safeguard } from "../../faults/cluster.ts";
 import type { FaultKind } from "../../faults/faults.ts";
 import type { Violation } from "../../faults/history.ts";
 import { FaultRunner } from "../../faults/runner.ts";
+import type { TopologyName } from "../../faults/topologies.ts";
 import { withDiagnostics } from "../harness/failover_fixture.ts";
 import { Scope, testNeeding } from "../harness/harness.ts";
 
 const faultTest = await testNeeding("dist/pgpool", "postgres", "network namespaces", "etcd");
 
 async function withRunner(
+  cluster: TopologyName,
   disabled: readonly Safeguard[],
   body: (apply: (kind: FaultKind) => Promise<readonly Violation[]>) => Promise<void>,
 ): Promise<void> {
   await using scope = new Scope();
-  const runner = await FaultRunner.create(scope, disabled);
+  const runner = await FaultRunner.create(scope, cluster, disabled);
   const apply = async (kind: FaultKind) =>
-    (await runner.apply({ number: 1, kind, seed: 1 })).violations;
+    (await runner.apply({ number: 1, cluster, kind, seed: 1 })).violations;
   await withDiagnostics([...runner.logs.values()], () => body(apply));
 }
 
 faultTest(
-  "lag, a switchover, kills and a black hole violate no invariant",
+  "rolling maintenance and double faults violate no invariant",
   () =>
-    withRunner([], async (apply) => {
-      expect(await apply("lag-replay")).toEqual([]);
-      expect(await apply("switchover")).toEqual([]);
-      expect(await apply("kill-primary")).toEqual([]);
+    withRunner("managed", [], async (apply) => {
+      expect(await apply("switchover-without-standby")).toEqual([]);
+      expect(await apply("kill-standby-then-primary")).toEqual([]);
       expect(await apply("black-hole-primary")).toEqual([]);
-      expect(await apply("kill-pgpool")).toEqual([]);
+      expect(await apply("kill-all-servers")).toEqual([]);
     }),
-  120_000,
+  180_000,
 );
 
 faultTest(
-  "without safeguards, stale reads, lost writes and two primaries are detected",
+  "without safeguards, stale reads and two primaries are detected",
   () =>
-    withRunner(["strict-reads", "synchronous-replication", "fencing"], async (apply) => {
-      expect(await apply("black-hole-primary")).toMatchObject([
-        { kind: "lost write" },
-        { kind: "stale read" },
-        { kind: "two primaries" },
-      ]);
+    withRunner("async", ["strict-reads", "fencing"], async (apply) => {
+      await apply("lag-replay");
+      const kinds = (await apply("black-hole-primary")).map(({ kind }) => kind);
+      expect(kinds).toContain("stale read");
+      expect(kinds).toContain("two primaries");
     }),
-  60_000,
+  120_000,
 );

@@ -1,0 +1,33 @@
+/** The kinds of cluster under test, and what each of them guarantees. */
+
+export type Topology = {
+  readonly servers: 2 | 3;
+  /** `static` is `ANY 1` of all servers. `on` and `strict` are values of `synchronous_mode`. */
+  readonly synchronous: "off" | "static" | "on" | "strict";
+  readonly fencing: "synchronous" | "command" | "none";
+  /** Where a standby finds the WAL that was written in its absence. */
+  readonly retention: "slots" | "archive";
+};
+
+export const topologies = {
+  quorum: { servers: 3, synchronous: "static", fencing: "synchronous", retention: "slots" },
+  async: { servers: 3, synchronous: "off", fencing: "command", retention: "archive" },
+  "async-pair": { servers: 2, synchronous: "off", fencing: "none", retention: "slots" },
+  managed: { servers: 3, synchronous: "on", fencing: "synchronous", retention: "slots" },
+  "managed-pair": { servers: 2, synchronous: "on", fencing: "synchronous", retention: "slots" },
+  strict: { servers: 3, synchronous: "strict", fencing: "synchronous", retention: "archive" },
+} as const satisfies Record<string, Topology>;
+
+export type TopologyName = keyof typeof topologies;
+
+export const isSynchronous = ({ synchronous }: Topology): boolean => synchronous !== "off";
+
+export const isManaged = ({ synchronous }: Topology): boolean =>
+  synchronous === "on" || synchronous === "strict";
+
+export const commitsAlone = ({ synchronous }: Topology): boolean =>
+  synchronous === "off" || synchronous === "on";
+
+export const hasFencing = ({ fencing }: Topology): boolean => fencing !== "none";
+
+export const hasTwoStandbys = ({ servers }: Topology): boolean => servers === 3;
