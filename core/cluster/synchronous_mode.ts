@@ -27,6 +27,7 @@ export type WalSender = {
   readonly isStreaming: boolean;
   readonly isSync: boolean;
   readonly flushLsn: bigint;
+  readonly replayLsn: bigint;
 };
 
 export type SynchronousPrimary = Lineage & {
@@ -50,6 +51,8 @@ export type SynchronousGoal = {
   readonly primaryName: string;
   /** In order of preference. */
   readonly candidates: readonly Candidate[];
+  /** From `ReplayTracker`. */
+  readonly replayedLsn?: bigint;
 };
 
 export type SynchronousInput = SynchronousGoal & {
@@ -78,7 +81,7 @@ export const SYNCHRONOUS_STANDBYS_MAX = 2;
 const JOIN_LAG_MAX = 16n * 2n ** 20n;
 
 export function nextSynchronousStep(input: SynchronousInput): SynchronousStep {
-  const { mode, primary, primaryName, record } = input;
+  const { mode, primary, primaryName, record, replayedLsn = 0n } = input;
   if (mode === "off") {
     const isReleased = record === undefined && isSetTo(primary.setting, undefined);
     return isReleased ? { kind: "done" } : { kind: "set", record: undefined, setting: undefined };
@@ -93,12 +96,15 @@ export function nextSynchronousStep(input: SynchronousInput): SynchronousStep {
   const kept: SynchronousRecord = {
     ...{ primary: primaryName, systemIdentifier, timeline },
     standbys: wanted.filter((name) => required.includes(name) && own?.standbys.includes(name)),
-    lsn: own?.lsn ?? 0n,
+    lsn: own !== undefined && own.lsn > replayedLsn ? own.lsn : replayedLsn,
   };
   const names = input.candidates.map(({ name }) => name);
   const setting = wanted.length > 0 ? requireAll(wanted) : initialSetting(mode, names);
   if (!isSetTo(primary.setting, setting)) return { kind: "set", record: kept, setting };
   if (own?.standbys.length !== kept.standbys.length || own.successor !== undefined)
+    return { kind: "record", record: kept };
+  // Strict mode keeps an absent standby, which must not be promoted if it returns with less WAL.
+  if (kept.lsn > own.lsn && kept.standbys.some((name) => !senderOf(primary, name)))
     return { kind: "record", record: kept };
   return extendRecord(input, kept, required);
 }

@@ -1,5 +1,6 @@
 /** Applies the record of `synchronous_mode` to a promotion. */
 
+import { formatLsn } from "./lsn.ts";
 import type { PromotionInput, StandbyReport } from "./promotion_input.ts";
 import { requireAll, requiredNames } from "./synchronous.ts";
 import { isRecordOf } from "./synchronous_record.ts";
@@ -43,5 +44,5 @@ export function recordedLossRisk(input: PromotionInput, best: StandbyReport): st
   const isCovered = (each: StandbyReport) =>
     each.lsn >= record.lsn && (each === best || (!each.isEndUnknown && each.lsn <= best.lsn));
   if (record.standbys.flatMap((name) => reportOf(name) ?? []).some(isCovered)) return undefined;
-  return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}`;
+  return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}, with WAL up to at least ${formatLsn(record.lsn)}`;
 }

@@ -44,7 +44,7 @@ export async function querySynchronousPrimary(backend: Backend): Promise<Synchro
   const setting = await querySynchronousSetting(backend);
   const senders = await queryRows(
     backend,
-    `SELECT application_name, state, sync_state, flush_lsn
+    `SELECT application_name, state, sync_state, flush_lsn, replay_lsn
      FROM pg_catalog.pg_stat_replication WHERE flush_lsn IS NOT NULL`,
   );
   const [[systemIdentifier = "", timeline = "", isReloaded, lsn] = []] = await queryRows(
@@ -57,11 +57,12 @@ export async function querySynchronousPrimary(backend: Backend): Promise<Synchro
     timeline: Number.parseInt(timeline, 16),
     setting,
     isReloaded: isReloaded === "t",
-    senders: senders.map(([name = "", state, syncState, flushLsn]) => ({
+    senders: senders.map(([name = "", state, syncState, flushLsn, replayLsn]) => ({
       name: name.toLowerCase(),
       isStreaming: state === "streaming",
       isSync: syncState === "sync",
       flushLsn: parseLsn(flushLsn) ?? 0n,
+      replayLsn: parseLsn(replayLsn) ?? 0n,
     })),
     lsn: parseLsn(lsn) ?? 0n,
   };

@@ -22,6 +22,7 @@ import {
   parseSynchronousRecord,
   type SynchronousRecord,
 } from "../../core/cluster/synchronous_record.ts";
+import { ReplayTracker } from "../../core/cluster/synchronous_replay.ts";
 import { StallDetector } from "../../core/cluster/synchronous_stalls.ts";
 import type { Backend } from "../backend/backend.ts";
 import { reasonOf, sleep } from "../backend/connection.ts";
@@ -51,6 +52,7 @@ export class SynchronousStandbys {
   readonly #servers: ServerAccess;
   readonly #store: RecordStore;
   readonly #stalls = new StallDetector();
+  readonly #replay = new ReplayTracker();
   /** No promotion relies on this copy. */
   #lastRecord: SynchronousRecord | undefined;
 
@@ -117,7 +119,10 @@ export class SynchronousStandbys {
     return await this.#servers.withNode(node, async (backend): Promise<ReplicationFault[]> => {
       // The round's observation may have waited seconds for another server.
       const primary = await querySynchronousPrimary(backend);
-      const goal = this.#goalOf(cluster, this.#stalls.update(primary, performance.now()));
+      const goal = {
+        ...this.#goalOf(cluster, this.#stalls.update(primary, performance.now())),
+        replayedLsn: this.#replay.update(primary, record),
+      };
       const step = nextSynchronousStep({ ...goal, primary, record });
       if (step.kind === "wait") return [{ ...updateFault(node, step.why), hint: RESET_HINT }];
       if (step.kind !== "done" && isCurrent()) await this.#runSteps(backend, goal, isCurrent);

@@ -11,6 +11,7 @@ import {
 } from "../harness/failover_fixture.ts";
 import {
   eventually,
+  mustRun,
   type Pgpool,
   Postgres,
   RawClient,
@@ -120,6 +121,56 @@ test(
         await untilSetting(second, "");
         await first.start();
         await untilSetting(first, "");
+      },
+      options,
+    ),
+  TIMEOUT_MS,
+);
+
+test(
+  "strict mode does not promote a standby that was restored from an older backup",
+  () =>
+    withTestCluster(
+      1,
+      // The standby stays attached, so that only the record can prevent its promotion.
+      {
+        ...config,
+        synchronous_mode: "strict",
+        backend_flag1: "DISALLOW_TO_FAILOVER",
+        search_primary_node_timeout: 0,
+      },
+      async ({ nodes, pgpool }) => {
+        const [primary, standby] = nodes as [Postgres, Postgres];
+        const backup = `${standby.dataDir}.backup`;
+        await untilRecorded(pgpool, 1, "server1");
+        await primary.sql("CREATE TABLE in_backup ()");
+        await standby.stop();
+        await mustRun(["cp", "-a", standby.dataDir, backup]);
+        await standby.start();
+        await primary.sql("SET synchronous_commit = remote_apply; CREATE TABLE acked ()");
+        // Each revert takes a round of the loop, so pgpool then has seen the standby's position.
+        for (let reverts = 0; reverts < 3; reverts++) {
+          await standby.sql("ALTER SYSTEM SET synchronous_standby_names = 'other'");
+          await eventually(
+            () => standby.value("SELECT count(*) FROM pg_file_settings WHERE setting = 'other'"),
+            (count) => count === "0",
+            { deadlineMs },
+          );
+        }
+        const logged = pgpool.log().length;
+        await standby.stop();
+        await eventually(
+          () => pgpool.log().slice(logged),
+          (log) => /commits on node 0 wait/.test(log),
+          { deadlineMs },
+        );
+        await primary.kill();
+
+        await mustRun(["rm", "-r", standby.dataDir]);
+        await mustRun(["mv", backup, standby.dataDir]);
+        await standby.start();
+        await pgpool.logged(/node 1 may lack acknowledged commits|node 1 is promoted/, deadlineMs);
+        expect(await standby.isInRecovery()).toBe(true);
       },
       options,
     ),

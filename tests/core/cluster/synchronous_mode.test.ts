@@ -6,6 +6,7 @@ import {
   type WalSender,
 } from "../../../core/cluster/synchronous_mode.ts";
 import { parseSynchronousRecord } from "../../../core/cluster/synchronous_record.ts";
+import { ReplayTracker } from "../../../core/cluster/synchronous_replay.ts";
 import { StallDetector } from "../../../core/cluster/synchronous_stalls.ts";
 
 const lsn = 2n ** 30n;
@@ -14,6 +15,7 @@ const record = { ...lineage, primary: "p", standbys: ["a"], lsn };
 const sender = (name: string, flushLsn = lsn): WalSender => ({
   name,
   flushLsn,
+  replayLsn: flushLsn,
   isStreaming: true,
   isSync: true,
 });
@@ -24,16 +26,26 @@ type Scenario = Partial<SynchronousInput> & {
   readonly health?: Candidate["health"];
 };
 
-function stepOf({ senders = [sender("a")], health = "healthy", ...changes }: Scenario): string {
-  const setting = { active: listed, pending: listed, managed: listed };
-  const step = nextSynchronousStep({
+const primaryWith = (senders: readonly WalSender[]) => ({
+  ...lineage,
+  setting: { active: listed, pending: listed, managed: listed },
+  senders,
+  lsn,
+  isReloaded: true,
+});
+
+const decide = ({ senders = [sender("a")], health = "healthy", ...changes }: Scenario) =>
+  nextSynchronousStep({
     mode: "on",
     primaryName: "p",
     candidates: ["c", "b", "a"].map((name) => ({ name, health })),
-    primary: { ...lineage, setting, senders, lsn, isReloaded: true },
+    primary: primaryWith(senders),
     record,
     ...changes,
   });
+
+function stepOf(scenario: Scenario): string {
+  const step = decide(scenario);
   if (step.kind === "record") return `[${step.record.standbys}]`;
   return step.kind === "set" ? `[${step.record?.standbys}] '${step.setting}'` : step.kind;
 }
@@ -62,6 +74,26 @@ test.each<[string, Scenario, string]>([
   ["an abandoned promotion is cleared", { record: promoting }, "[a]"],
 ])("%s", (_, scenario, expected) => {
   expect(stepOf(scenario)).toBe(expected);
+});
+
+test("strict mode records how much WAL a standby had when it disconnects", () => {
+  const scenario = { mode: "strict", record: { ...record, lsn: 1n }, replayedLsn: lsn } as const;
+  expect(decide(scenario)).toEqual({ kind: "done" });
+  expect(decide({ ...scenario, senders: [] })).toEqual({ kind: "record", record });
+  expect(decide({ ...scenario, senders: [], record })).toEqual({ kind: "done" });
+});
+
+test("the replayed position is that of the slowest recorded standby, and never decreases on a timeline", () => {
+  const tracker = new ReplayTracker();
+  const replayed = (senders: readonly WalSender[], timeline = 2) =>
+    tracker.update(
+      { ...primaryWith(senders), timeline },
+      { ...record, standbys: ["a", "b"], timeline },
+    );
+  expect(replayed([sender("a", 9n), sender("b", 5n), sender("c", 1n)])).toBe(5n);
+  expect(replayed([sender("a", 9n)])).toBe(5n);
+  expect(replayed([sender("a", 9n), sender("b", 2n)])).toBe(5n);
+  expect(replayed([], 3)).toBe(0n);
 });
 
 test("a standby is stalled only if it is behind and makes no progress", () => {

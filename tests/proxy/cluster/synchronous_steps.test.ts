@@ -39,7 +39,11 @@ class Primary {
       ...{ systemIdentifier: "1", timeline: 1, lsn },
       setting: { active, pending, managed },
       isReloaded: this.waitsForStandbys === (active !== ""),
-      senders: this.standbys.map((each) => ({ ...each, isSync: active.includes(each.name) })),
+      senders: this.standbys.map((each) => ({
+        ...each,
+        replayLsn: each.flushLsn,
+        isSync: active.includes(each.name),
+      })),
     };
   }
 
