@@ -340,6 +340,10 @@ const replicationSections = (hasQueryCache = false): readonly Section[] => [
     },
   },
   {
+    comment: "Each read goes to a server chosen by weight, avoiding full pools and slow servers.",
+    values: { load_balance_policy: "adaptive" },
+  },
+  {
     comment: "Transaction blocks stay on the primary unless they are READ ONLY.",
     values: { load_balance_transactions: "read_only" },
   },

@@ -59,6 +59,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     startsSerializable:
       owner.leases?.login.isSerializable ?? backends.some(({ refusesReads }) => refusesReads),
     balanceSeed: owner.leases && engine.random(),
+    releasesConnections: owner.leases !== undefined && owner.leases.mode !== "session",
     log: owner.log,
   });
   router.standardStrings = main.standardStrings;

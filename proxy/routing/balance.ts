@@ -36,7 +36,7 @@ export const primaryOf = (cluster: ClusterState): NodeId => primaryOrMain(cluste
 export const isUsable = (reader: Reader, node: BackendNode): boolean =>
   isLive(node) && !reader.lostNodes.has(node.id);
 
-const mayRead = (reader: Reader, node: BackendNode): boolean =>
+export const mayRead = (reader: Reader, node: BackendNode): boolean =>
   isUsable(reader, node) && !node.noLoadBalance && !reader.nodesWithoutSettings.has(node.id);
 
 /**
@@ -102,26 +102,37 @@ export function seededRandom(balanceSeed: number): Random {
   return () => (count++ === 0 ? (balanceSeed * 2 ** 20) % 1 : balanceSeed);
 }
 
-/** The redirect list that applies: application_name comes before database, database before user. */
+/** A redirect rule assigns whole sessions to nodes, so it overrides the adaptive policy. */
+export const balancesAdaptively = (
+  reader: Reader & { readonly releasesConnections: boolean },
+  rules: RoutingRules,
+): boolean =>
+  rules.isAdaptive && reader.releasesConnections && matchingRedirect(reader, rules) === undefined;
+
+/** The redirect rule that applies, unless its node is unusable. */
 export function redirectOf(
   reader: Reader,
   cluster: ClusterState,
-  { redirects }: RoutingRules,
+  rules: RoutingRules,
 ): Redirect | undefined {
-  const found =
-    (reader.applicationName === ""
-      ? undefined
-      : firstMatch(redirects.appName, reader.applicationName)) ??
-    firstMatch(redirects.database, reader.database) ??
-    firstMatch(redirects.user, reader.user);
+  const found = matchingRedirect(reader, rules);
   if (found === undefined || typeof found.node === "string") return found;
   const node = cluster.nodes[found.node];
   if (node === undefined) return { ...found, node: firstUsable(reader, cluster) };
   return mayRead(reader, node) ? found : undefined;
 }
 
+/** application_name comes before database, database before user. */
+const matchingRedirect = (reader: Reader, { redirects }: RoutingRules): Redirect | undefined =>
+  (reader.applicationName === ""
+    ? undefined
+    : firstMatch(redirects.appName, reader.applicationName)) ??
+  firstMatch(redirects.database, reader.database) ??
+  firstMatch(redirects.user, reader.user);
+
 function firstMatch(list: readonly Redirect[], name: string): Redirect | undefined {
-  return list.find((redirect) => redirect.pattern.test(name));
+  for (const redirect of list) if (redirect.pattern.test(name)) return redirect;
+  return undefined;
 }
 
 /** The live node of the lowest id that the session can use. */

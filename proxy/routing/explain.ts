@@ -15,7 +15,7 @@ import type {
 } from "../../core/sql/analysis/analyze.ts";
 import { READ_TRIMMED, READ_WITH_HINT } from "../../core/sql/analysis/read_bits.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
-import { primaryOf, redirectOf } from "./balance.ts";
+import { balancesAdaptively, primaryOf, redirectOf } from "./balance.ts";
 import type {
   CatalogLookups,
   FunctionInfo,
@@ -251,6 +251,7 @@ function setting(params: RoutingParams, name: keyof RoutingParams & string): str
 
 function loadBalanceRule({ session, view }: ExplainContext): string {
   const { cluster, rules } = view;
+  if (balancesAdaptively(session, rules)) return "backend_weight, load_balance_policy = adaptive";
   const drawn = rules.statementLevel ? "drawn for each statement" : "drawn for the session";
   const redirect = redirectOf(session, cluster, rules);
   if (redirect === undefined) return `backend_weight, ${drawn}`;

@@ -45,6 +45,8 @@ export interface TrackedFreshness extends Freshness {
 export interface SessionFence extends Freshness {
   /** Whether the statement would read from a standby that stands in for a missing primary. */
   lacksPrimary(analysis: StatementAnalysis, cluster: ClusterState): boolean;
+  /** The standby whose replay a read is waiting for, if any. */
+  readonly awaitedNode: NodeId | undefined;
   /** The waiting message is retried afterwards. */
   run(step: FenceStep, protocol: "simple" | "extended"): void;
   onClientData(): void;

@@ -17,6 +17,7 @@ import { RouteTable } from "./routes.ts";
 export type RoutingParams = Pick<
   Config,
   | "load_balance_mode"
+  | "load_balance_policy"
   | "load_balance_transactions"
   | "statement_level_load_balance"
   | "allow_sql_comments"
@@ -45,6 +46,8 @@ export type RoutingRules = {
   /** The route reason of reads while `loadBalance` is false. */
   readonly unbalancedReason: "load_balance_off" | "target_primary";
   readonly statementLevel: boolean;
+  /** Whether load_balance_policy = adaptive applies under the other parameters. */
+  readonly isAdaptive: boolean;
   /** False if read-write transaction blocks stay on the primary. */
   readonly balancesAllBlocks: boolean;
   /** Which bit of `StatementAnalysis.readBits` says that a statement is a read. */
@@ -94,6 +97,12 @@ export function routingRules(params: RoutingParams): RoutingRules {
     loadBalance: params.load_balance_mode,
     unbalancedReason: "load_balance_off",
     statementLevel: params.statement_level_load_balance,
+    isAdaptive:
+      params.load_balance_policy === "adaptive" &&
+      params.load_balance_mode &&
+      !params.statement_level_load_balance &&
+      mode !== "raw" &&
+      !replicates({ mode }),
     balancesAllBlocks:
       params.load_balance_transactions === "all" || mode === "raw" || replicates({ mode }),
     readBit: readBitOf(params),

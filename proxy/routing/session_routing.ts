@@ -41,6 +41,8 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
   /** Transaction pooling: the seed of the first node selection, reused when the nodes change. */
   readonly balanceSeed: number;
   readonly usesTransactionPooling: boolean;
+  /** Unlike `usesTransactionPooling`, false in session mode with pool limits. */
+  readonly releasesConnections: boolean;
   /** The number of load-balance node selections. */
   selectionCount = 0;
   /** Whether the request being routed has already failed on a standby. */
@@ -91,6 +93,7 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
       readonly protocolMajor?: number;
       readonly startsSerializable?: boolean;
       readonly balanceSeed?: number | undefined;
+      readonly releasesConnections?: boolean;
     },
     statements = noStatements,
   ) {
@@ -98,6 +101,7 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
     this.statements = statements;
     this.balanceSeed = client.balanceSeed ?? 0;
     this.usesTransactionPooling = client.balanceSeed !== undefined;
+    this.releasesConnections = client.releasesConnections === true;
     this.startsSerializable = client.startsSerializable === true;
     this.user = client.user;
     this.database = client.database;
@@ -170,8 +174,9 @@ export function recordSuccess(
   if (analysis.multiStatement) recordMultiStatement(session, analysis, rules);
   else if (begins) recordBeginNodes(session, analysis, rules, nodes);
   recordObjects(session, analysis, inTransaction);
-  if (setsSessionScope(analysis)) recordSettings(session, nodes);
   recordNodeLocalChanges(session, analysis, rules, catalog);
+  // Last, because a reset that the read node has missed must also keep reads on the primary.
+  if (setsSessionScope(analysis)) recordSettings(session, nodes);
   session.onStatement(inTransaction);
 }
 

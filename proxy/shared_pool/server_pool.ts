@@ -148,6 +148,7 @@ export class ServerPool {
   refusal: { readonly error: Error; readonly since: number } | undefined;
   /** Incremented by `recycle`, to invalidate connections that are still being opened. */
   #generation = 0;
+  #hasOpenFailed = false;
   #probedAt = Number.NEGATIVE_INFINITY;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
@@ -189,6 +190,15 @@ export class ServerPool {
   /** Whether clients have all the connections that the limits allow. */
   get isExhausted(): boolean {
     return this.#idle.length === 0 && this.isServed && !this.hasRoom;
+  }
+  /** Whether a new request would wait for another client's connection. */
+  get isFull(): boolean {
+    if (this.#waiting.size > this.#opening) return true;
+    return this.#idle.length === 0 && this.size >= this.#deps.limits().size;
+  }
+  /** Connections in use, plus waiting clients. */
+  get demand(): number {
+    return this.leasedCount + this.#waiting.size;
   }
   get isOpening(): boolean {
     return this.#opening > 0;
@@ -372,6 +382,11 @@ export class ServerPool {
     return false;
   }
 
+  /** Like `probe`, but assumes that the server accepts connections until one has failed. */
+  probeAfterFailure(): boolean {
+    return !this.#hasOpenFailed || this.probe();
+  }
+
   /** Opens a connection regardless of limits. */
   open(): void {
     this.#opening++;
@@ -398,7 +413,7 @@ export class ServerPool {
     if (server.backend.isRetired) server.backend.close();
     if (!server.backend.closed) {
       this.refusal = undefined;
-      this.#isRefused = false;
+      this.#isRefused = this.#hasOpenFailed = false;
       this.newest = server;
       this.#addIdle(server);
     }
@@ -420,6 +435,7 @@ export class ServerPool {
   #onOpenFailed(error: Error): void {
     const now = this.#deps.clock();
     const since = this.refusal?.since ?? now;
+    this.#hasOpenFailed = true;
     if (isDenied(error) || isTooManyConnections(error)) this.refusal = { error, since };
     const shouldFailFast =
       now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#deps.isStandby();

@@ -100,6 +100,14 @@ export const loadBalanceParams = {
     since: "0.1",
     brief: "Which commits a standby read must see: none, the session's, all through pgpool, or all",
   },
+  load_balance_policy: {
+    type: "enum",
+    initial: "session",
+    values: ["session", "adaptive"],
+    context: "reload",
+    since: "0.5",
+    brief: "Whether transaction pooling chooses the read node per session, or per request by load",
+  },
   load_balance_transactions: {
     type: "enum",
     initial: "all",

@@ -96,6 +96,10 @@ export class FencedReads implements SessionFence {
     return this.#steps > 0 && this.#point !== undefined;
   }
 
+  get awaitedNode(): NodeId | undefined {
+    return this.#state === "waiting" ? this.#node : undefined;
+  }
+
   /** Even `SELECT 1` is fenced, since it may take the snapshot of an implicit transaction. */
   #decide(analysis: StatementAnalysis | undefined, node: NodeId, now: number): Visibility {
     const { ports, responses, router } = this.#session;
@@ -149,9 +153,11 @@ export class FencedReads implements SessionFence {
 
   /** A busy primary responds more slowly, so its reads then move to the standbys. */
   #isFasterOnPrimary(analysis: StatementAnalysis, node: NodeId, now: number): boolean {
-    const { cluster, rules, session } = this.#session.router;
+    const { ports, primaryLink, router } = this.#session;
+    const { cluster, rules, session } = router;
     if (this.#deps.scope !== "strict" || session.status !== "I") return false;
     if (cluster.nodes[primaryOf(cluster)]?.weight === 0) return false;
+    if (ports.leases?.wouldWait?.(primaryLink.id) === true) return false;
     return (
       this.#fence.isFasterOnPrimary(analysis, node, now) &&
       redirectOf(session, cluster, rules) === undefined

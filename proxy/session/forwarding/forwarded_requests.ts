@@ -49,6 +49,7 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { ResponseEvents } from "./pending_queue.ts";
+import { balanceReads } from "./read_balancing.ts";
 import { ResponseEffects } from "./response_effects.ts";
 import { PENDING_MAX, Responses } from "./responses.ts";
 import { Segment } from "./segment.ts";
@@ -319,9 +320,17 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   fromClient(chunk: Uint8Array): void {
     this.router.fence?.onClientData();
+    if (this.router.isAdaptive && !this.isClientWaiting)
+      balanceReads(this, this.#extended.stateless.learner);
     if (this.fastPath?.fromClient(chunk) === true) return;
     this.catchUp();
     this.stream.receive(chunk);
+  }
+
+  rebalanceWaiting(): void {
+    this.catchUp();
+    if (this.responses.empty && balanceReads(this, this.#extended.stateless.learner))
+      this.nodesChanged();
   }
 
   respondFromCache(chunk: Uint8Array): boolean {

@@ -24,7 +24,8 @@ export function isDeferrableSet(session: SessionContext, analysis: StatementAnal
 
 /**
  * The links for the Query, Parse or Bind at `at`: only the primary for a deferrable SET. A pipelined
- * SET still goes to all `links`, or the reads that follow it could not use a standby.
+ * SET still goes to all `links`, or the reads that follow it could not use a standby, unless it
+ * would wait for a standby's pool.
  */
 export function deferSet(
   session: SessionContext,
@@ -33,10 +34,27 @@ export function deferSet(
   bytes: Uint8Array,
   at: number,
 ): readonly NodeLink[] {
-  if (links.length === 1 || !isDeferrableSet(session, analysis) || !isLastStatement(bytes, at))
-    return links;
+  if (links.length === 1) return links;
+  const isStandalone = isDeferrableSet(session, analysis) && isLastStatement(bytes, at);
+  if (!isStandalone && !wouldWaitForStandby(session, analysis, links)) return links;
   session.router.session.setOnPrimary = "session"; // until the connection is released
   return session.nodes.primaryOnly;
+}
+
+/** Whether a full standby pool would delay settings that the standbys can get later instead. */
+function wouldWaitForStandby(
+  { ports: { leases }, primaryLink, transaction }: SessionContext,
+  analysis: StatementAnalysis,
+  links: readonly NodeLink[],
+): boolean {
+  if (leases?.state.canDeferSettings !== true || !setsSessionScope(analysis)) return false;
+  if (transaction.isOpen || transaction.hasBegun || primaryLink.lost) return false;
+  const standbys = links.filter((link) => link !== primaryLink);
+  // A standby that is not quiescent may have a deferred BEGIN.
+  return (
+    standbys.every(({ isQuiescent }) => isQuiescent) &&
+    standbys.some(({ id }) => leases.wouldWait?.(id))
+  );
 }
 
 /** Whether the rest of the chunk is one complete request with at most one Execute. */

@@ -5,6 +5,7 @@ import type { Config } from "../../../core/config/schema.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
+import type { PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { StatementSharing } from "../statements/shared_statements.ts";
@@ -112,6 +113,10 @@ export interface PooledConnections {
   isDedicated?(analysis: StatementAnalysis): boolean;
   /** Whether the session has no connection to this node, and waits for none. */
   isFree(node: NodeId): boolean;
+  /** Whether the session has no connection to this node, and its pool is full. */
+  wouldWait?(node: NodeId): boolean;
+  /** Undefined while the client holds a connection, whose state other nodes may lack. */
+  readonly loads?: PoolLoads | undefined;
   /** Whether a transaction can begin before the session has a connection to this node. */
   canDeferBegin(node: NodeId): boolean;
   /**

@@ -133,6 +133,8 @@ interface ServerEvents {
 
   // Called only in a shared pool.
   connectionAcquired(node: ByteSink): boolean;
+  /** Chooses the read node again for a request that waits for a connection. */
+  rebalanceWaiting?(): void;
   released(link: NodeLink): boolean;
   onInternalQuery(link: NodeLink): void;
 }

@@ -15,7 +15,13 @@ import type { RecentWrites } from "../../cache/recent_writes.ts";
 import type { RelationCache } from "../../cache/relcache.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
-import { chooseLoadBalanceNode, primaryOf, seededRandom } from "../../routing/balance.ts";
+import { chooseAdaptively, type PoolLoads } from "../../routing/adaptive_balance.ts";
+import {
+  balancesAdaptively,
+  chooseLoadBalanceNode,
+  primaryOf,
+  seededRandom,
+} from "../../routing/balance.ts";
 import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
 import type { SessionFence, TrackedFreshness } from "../../routing/freshness.ts";
@@ -110,6 +116,7 @@ export class SessionRouter extends SqlDecoder {
     readonly reset?: boolean;
     readonly startsSerializable?: boolean;
     readonly balanceSeed?: number | undefined;
+    readonly releasesConnections?: boolean;
     readonly log?: Log;
   }) {
     super();
@@ -173,6 +180,24 @@ export class SessionRouter extends SqlDecoder {
   /** The session must be between two transactions, and the node must have its settings. */
   moveReads(node: NodeId): void {
     this.stateless.invalidate();
+    this.session.loadBalanceNode = node;
+    logChoice(this.#log, node);
+  }
+
+  get isAdaptive(): boolean {
+    return balancesAdaptively(this.session, this.rules);
+  }
+
+  chooseReadNode(loads: PoolLoads): NodeId | undefined {
+    const { state, random } = this.#engine;
+    return chooseAdaptively(this.session, state, this.rules, loads, random());
+  }
+
+  /** Like `moveReads`, but keeps the cached routes of the previous node. */
+  switchReadNode(node: NodeId): void {
+    const from = this.session.loadBalanceNode;
+    if (from === undefined) this.stateless.invalidate();
+    else this.stateless.switchReadNode(from, node);
     this.session.loadBalanceNode = node;
     logChoice(this.#log, node);
   }

@@ -16,6 +16,7 @@ import type { RoutingSession } from "../../routing/session_routing.ts";
 import { isolationIn, type Stage } from "../../routing/stage.ts";
 import { takesDefaultIsolation } from "../protocol/effects.ts";
 import type { CatalogQueries } from "./catalog_queries.ts";
+import { PerReadNode } from "./per_read_node.ts";
 import {
   allowsRouteCaching,
   areCurrent,
@@ -23,6 +24,7 @@ import {
   RouteCache,
   type RouteDependencies,
   type RoutingInputs,
+  type SharedRouteCaches,
 } from "./route_cache.ts";
 
 /** The subset of `SessionRouter` used here. */
@@ -38,7 +40,10 @@ interface Router {
   decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route;
 }
 
-type Engine = RoutingInputs["engine"] & { readonly relcache: { readonly clock: Clock } };
+type Engine = RoutingInputs["engine"] & {
+  readonly relcache: { readonly clock: Clock };
+  readonly sharedRoutes?: SharedRouteCaches | undefined;
+};
 
 const hasNoSessionEffect = (answer: FunctionInfo | undefined): boolean =>
   answer?.sessionEffect === "nothing" &&
@@ -52,6 +57,7 @@ export class StatelessRoutes {
   readonly #engine: Engine;
   #cache: RouteCache;
   #hasPrivateCache: boolean;
+  #otherCaches: PerReadNode<RouteCache> | undefined;
 
   /** `shared`: the cache of all new sessions, used until this session's state changes. */
   constructor(router: Router, engine: Engine, shared: RouteCache | undefined) {
@@ -235,15 +241,26 @@ export class StatelessRoutes {
     return (fence ?? freshness)?.of(analysis, main) ?? "fresh";
   }
 
+  switchReadNode(from: NodeId, to: NodeId): void {
+    const { sharedRoutes } = this.#engine;
+    if (!this.#hasPrivateCache && sharedRoutes !== undefined) {
+      this.#cache = sharedRoutes.of(this.#router.session.database, to);
+      return;
+    }
+    this.#otherCaches ??= new PerReadNode();
+    this.#cache = this.#otherCaches.swap(this.#cache, from, to) ?? new RouteCache();
+  }
+
   /** Frees the routes that no other session shares. */
   clearPrivate(): void {
+    this.#otherCaches = undefined;
     if (this.#hasPrivateCache) this.#cache.clear();
   }
 
   /** Call when the session's state changes. */
   invalidate(): void {
     if (this.#hasPrivateCache) {
-      this.#cache.clear();
+      this.clearPrivate();
       return;
     }
     this.#hasPrivateCache = true;

@@ -12,6 +12,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../auth/startup.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { type ClientConnections, ClientState } from "../../client_state/client_state.ts";
+import type { PoolLoad, PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { PooledConnections } from "../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
@@ -41,7 +42,7 @@ export type SharedAccess = {
 };
 
 export class ClientLeases
-  implements LeaseOwner, ClientConnections, PooledConnections, ReleasingClient
+  implements LeaseOwner, ClientConnections, PooledConnections, PoolLoads, ReleasingClient
 {
   readonly mode: PoolMode;
   readonly host: PoolClient;
@@ -52,6 +53,8 @@ export class ClientLeases
   readonly #leases: (Lease | undefined)[] = [];
   /** The nodes that the last statement goes to, or waits for. */
   #wanted: readonly NodeLink[] = [];
+  /** Whether that statement has released one of its nodes while waiting for another. */
+  #hasYielded = false;
   #rebalancing: Rebalancing | undefined;
   /** Created after the first LISTEN. */
   listener: Listener | undefined;
@@ -196,14 +199,44 @@ export class ClientLeases
       if (lease?.waitsFor !== undefined && !links.some(({ id }) => id === lease.node))
         lease.cancelWait();
     }
+    if (this.#hasYielded && this.isWaiting) return false;
     let isReady = true;
     for (const { id } of links) {
       const lease = this.#leases[id];
       if (lease?.acquire() !== false) continue;
+      if (lease.waitsFor !== undefined) this.#onWait();
       if (lease.waitsFor !== undefined || lease.isCleaning) return false;
       isReady = false;
     }
+    if (isReady) this.#hasYielded = false;
     return isReady;
+  }
+
+  /** Releases idle connections to other servers, once the session has stalled the message. */
+  #onWait(): void {
+    const { state, host } = this;
+    if (host.session.inTransaction) return;
+    for (const lease of this.#leases) {
+      if (lease?.server === undefined || state.isPinned(lease.node) || this.retains(lease.node))
+        continue;
+      queueMicrotask(this.onResponse.bind(this, undefined));
+      return;
+    }
+  }
+
+  wouldWait(node: NodeId): boolean {
+    const lease = this.#leases[node];
+    return lease !== undefined && lease.server === undefined && lease.pool.isFull;
+  }
+
+  get loads(): PoolLoads | undefined {
+    for (const lease of this.#leases) if (lease?.server !== undefined) return undefined;
+    return this;
+  }
+
+  loadOf(node: NodeId): PoolLoad | undefined {
+    const lease = this.#leases[node];
+    return lease?.closed === false && lease.pool.probeAfterFailure() ? lease.pool : undefined;
   }
 
   beforeCurrval(): "wait" | undefined {
@@ -325,6 +358,8 @@ export class ClientLeases
       session.run(() =>
         leaveStalledStandby(session, awaited, this.state.isPinned(session.primaryLink.id)),
       );
+    if (awaited !== undefined && isWaitingForReadNode(session, awaited))
+      session.run(() => session.requests.rebalanceWaiting?.());
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
@@ -366,9 +401,15 @@ export class ClientLeases
   #releaseIfIdle(): void {
     const { activeSession: session } = this.host;
     if (session === undefined) return;
-    const awaited = session.busy ? this.#awaited : undefined;
-    if (!session.busy || awaited !== undefined)
-      this.#releaseIdleLeases(session, awaited, session.busy);
+    if (!session.busy) {
+      this.#releaseIdleLeases(session, undefined, false);
+      return;
+    }
+    // A busy client keeps its connections for the next message, unless it waits for another server.
+    const awaited = this.#awaited;
+    const isFenced = session.router.fence?.awaitedNode !== undefined;
+    if (awaited !== undefined || isFenced || session.primaryLink.lost)
+      this.#releaseIdleLeases(session, awaited, true);
   }
 
   /** Starts a deferred inspection without waiting for the next response or tick. */
@@ -391,10 +432,16 @@ export class ClientLeases
     // cannot be replayed, so other connections with the same changes are not released.
     const { id, isQuiescent } = session.primaryLink;
     const isSetting = !isQuiescent && state.tracker?.needsMultiNodeInspection(id) === true;
+    // Yielding only once prevents starvation when both pools are full.
+    const mayYield = !this.#hasYielded && !session.inTransaction;
+    const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
     for (const lease of this.#leases) {
-      if (lease?.server === undefined || lease.isBusy) continue;
+      if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
       if (isSetting && state.tracker?.needsInspection(lease.node)) continue;
-      if (awaited !== undefined && this.#isNext(lease, awaited)) continue;
+      if (awaited !== undefined && this.#isNext(lease, awaited)) {
+        if (!mayYield) continue;
+        this.#hasYielded = true;
+      }
       const link = session.currentLinks()[lease.node];
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
@@ -409,6 +456,12 @@ export class ClientLeases
     return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
   }
 }
+
+const isWaitingForReadNode = ({ router, inTransaction }: Session, awaited: Lease): boolean =>
+  router.isAdaptive &&
+  !inTransaction &&
+  router.loadBalanceNode === awaited.node &&
+  !awaited.hasUnsent;
 
 class NoTransactions extends PgpoolError {
   override readonly sqlstate = "0A000";

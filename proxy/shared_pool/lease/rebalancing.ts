@@ -27,6 +27,7 @@ const assignedNode = ({ session, cluster, rules }: SessionRouter) =>
 export function isUnbalanced(session: Session, live: readonly NodeId[]): boolean {
   for (const id of live) if (session.lacks(id)) return true;
   const { router } = session;
+  if (router.isAdaptive) return false;
   const mayHaveMoved =
     live.length > 1 && router.rules.preferLowerDelay && !router.rules.statementLevel;
   return mayHaveMoved && assignedNode(router) !== router.loadBalanceNode;
@@ -70,8 +71,17 @@ export class Rebalancing {
     // A node may be about to become primary. The session switches by itself once it knows what
     // state it would lose.
     if (router.cluster.ongoing === "failback") return;
-    for (const { id } of router.cluster.nodes.filter(isLive))
-      if (session.lacks(id) && id !== router.primary) this.#client.join(id);
+    const missing = router.cluster.nodes.filter(
+      (node) => isLive(node) && session.lacks(node.id) && node.id !== router.primary,
+    );
+    // An adaptive client reads from a node as soon as it has joined it.
+    if (router.isAdaptive && this.#sinceMove < this.#backoff) return;
+    for (const { id } of missing) this.#client.join(id);
+    if (router.isAdaptive) {
+      if (missing.length > 0) this.#onMoved();
+      this.#state = "balanced";
+      return;
+    }
     if (this.#client.state.pinReason !== undefined || this.#sinceMove < this.#backoff) return;
     if (links.some((link) => link?.isQuiescent === false)) return;
     const node = assignedNode(router);
@@ -79,9 +89,13 @@ export class Rebalancing {
     if (node !== router.loadBalanceNode) {
       if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;
       router.moveReads(node);
-      this.#backoff = Math.min(2 * this.#backoff || 1, BACKOFF_MAX);
-      this.#sinceMove = 0;
+      this.#onMoved();
     }
     this.#state = "balanced";
+  }
+
+  #onMoved(): void {
+    this.#backoff = Math.min(2 * this.#backoff || 1, BACKOFF_MAX);
+    this.#sinceMove = 0;
   }
 }

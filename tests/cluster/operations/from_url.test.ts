@@ -140,6 +140,7 @@ test("with several URLs, the primary is detected and restarted servers return", 
   await sql(url, "CREATE TABLE t AS SELECT 1 AS n");
   await readsFrom(standby);
   expect(await sql(url, "PGPOOL SHOW load_balance_transactions")).toBe("read_only");
+  expect(await sql(url, "PGPOOL SHOW load_balance_policy")).toBe("adaptive");
   expect(server.log()).not.toContain("WARNING");
   expect(await sql(url, "PGPOOL SHOW read_consistency")).toBe("strict");
 

@@ -132,7 +132,8 @@ export class FastPath {
     const cached = isExpected ? expected.cached : this.routes.find(bytes);
     if (cached === undefined)
       return this.#stage === NO_TRANSACTION && this.#forwardWithBegin(bytes);
-    let route = isExpected ? expected : this.routes.of(cached, this.#stage);
+    let route =
+      isExpected && this.routes.has(expected) ? expected : this.routes.of(cached, this.#stage);
     if (route === undefined || !this.#isValid(cached, route)) route = this.#newRoute(cached, bytes);
     if (route === undefined) return false;
     const fence = this.#fenceOf(route);

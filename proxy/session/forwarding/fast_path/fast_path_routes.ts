@@ -2,12 +2,14 @@
  * A client's fast-path routes, valid until their cache dependencies change. An application has
  * hundreds of statements but few routes, so each `routeKey` costs only a map entry.
  */
+import type { NodeId } from "../../../../core/base/state.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
 import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
+import { PerReadNode } from "../../routing/per_read_node.ts";
 import type { RouteDependencies } from "../../routing/route_cache.ts";
 import {
   type Delivery,
@@ -53,6 +55,14 @@ export type Decision = Routed & {
   readonly dependencies: RouteDependencies;
 };
 
+/** The routes for one read node. All have the same cache dependencies. */
+type RouteTable = {
+  readonly routes: FastPathRoute[];
+  readonly byStage: (Map<FastPathRequest, FastPathRoute> | undefined)[];
+};
+
+const newTable = (): RouteTable => ({ routes: [], byStage: [] });
+
 /** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
 export class FastPathRoute extends LastRequest implements Decision, Delivery {
   cached: FastPathRequest;
@@ -65,6 +75,7 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
   readonly stage: Stage;
   readonly next: Stage;
   readonly dependencies: RouteDependencies;
+  readonly table: RouteTable;
   /** The request for which the route was made. */
   readonly #first: FastPathRequest;
   /**
@@ -75,7 +86,12 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
   counter: StatementCounter | undefined;
   #successor: FastPathRoute | undefined;
 
-  constructor(cached: FastPathRequest, decision: Decision, { mode, link, role, other }: Delivery) {
+  constructor(
+    cached: FastPathRequest,
+    decision: Decision,
+    { mode, link, role, other }: Delivery,
+    table: RouteTable,
+  ) {
     super();
     const { links, reason, stage, next, dependencies } = decision;
     this.cached = cached;
@@ -88,6 +104,7 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
     this.stage = stage;
     this.next = next;
     this.dependencies = dependencies;
+    this.table = table;
     this.#first = cached;
   }
 
@@ -128,13 +145,26 @@ export class FastPathRoutes {
   /** Created lazily. */
   #binds: FastPathCache | undefined;
   #pipelinedBegins: readonly PipelinedBegin[] = noPipelinedBegins;
-  /** All routes have the same cache dependencies. */
-  #routes: FastPathRoute[] = [];
-  #byStage: (Map<FastPathRequest, FastPathRoute> | undefined)[] = [];
+  #table = newTable();
+  #otherTables: PerReadNode<RouteTable> | undefined;
 
   constructor(shared: FastPathCache, nodes: Nodes) {
     this.#shared = shared;
     this.#nodes = nodes;
+  }
+
+  switchReadNode(from: NodeId, to: NodeId): void {
+    this.#otherTables ??= new PerReadNode();
+    this.#table = this.#otherTables.swap(this.#table, from, to) ?? newTable();
+  }
+
+  /** False for a route that was learned for another read node. */
+  has(route: FastPathRoute): boolean {
+    return route.table === this.#table;
+  }
+
+  get #tables(): readonly RouteTable[] {
+    return [this.#table, ...(this.#otherTables?.values() ?? [])];
   }
 
   find(bytes: Uint8Array): FastPathRequest | undefined {
@@ -160,23 +190,24 @@ export class FastPathRoutes {
     const others = this.#pipelinedBegins.filter((each) => !each.isPrefixOf(bytes));
     const kept = [pipelined, ...others.slice(0, PIPELINED_BEGINS_MAX - 1)];
     for (const each of this.#pipelinedBegins)
-      if (!kept.includes(each)) this.#byStage[NO_TRANSACTION]?.delete(each.cached);
+      if (!kept.includes(each))
+        for (const { byStage } of this.#tables) byStage[NO_TRANSACTION]?.delete(each.cached);
     this.#pipelinedBegins = kept;
   }
 
   #clearBindRoutes(): void {
-    for (const stageRoutes of this.#byStage) {
+    for (const stageRoutes of this.#tables.flatMap(({ byStage }) => byStage)) {
       for (const cached of stageRoutes?.keys() ?? []) if (cached.named) stageRoutes?.delete(cached);
     }
   }
 
   of(cached: FastPathRequest, stage: Stage): FastPathRoute | undefined {
-    return this.#byStage[stage]?.get(cached.routeKey);
+    return this.#table.byStage[stage]?.get(cached.routeKey);
   }
 
   /** Whether a request with a route begins a transaction. */
   get hasBegin(): boolean {
-    return this.#routes.some(
+    return this.#table.routes.some(
       ({ stage, next }) => stage === NO_TRANSACTION && next !== NO_TRANSACTION,
     );
   }
@@ -187,25 +218,23 @@ export class FastPathRoutes {
    */
   store(cached: FastPathRequest, decision: Decision): FastPathRoute | undefined {
     // Another route may match the same bytes, since the client can reuse a statement name.
-    for (const route of this.#routes) route.successor = undefined;
-    if (this.#routes[0]?.dependencies !== decision.dependencies) {
-      this.#routes = [];
-      this.#byStage = [];
-    }
-    const stageRoutes = this.#byStage[decision.stage] ?? new Map<FastPathRequest, FastPathRoute>();
+    for (const { routes } of this.#tables) for (const route of routes) route.successor = undefined;
+    if (this.#table.routes[0]?.dependencies !== decision.dependencies) this.#table = newTable();
+    const { byStage } = this.#table;
+    const stageRoutes = byStage[decision.stage] ?? new Map<FastPathRequest, FastPathRoute>();
     if (stageRoutes.size >= COUNT_MAX) return undefined;
     const route = this.routeFor(cached, decision);
-    if (route !== undefined)
-      this.#byStage[decision.stage] = stageRoutes.set(cached.routeKey, route);
+    if (route !== undefined) byStage[decision.stage] = stageRoutes.set(cached.routeKey, route);
     return route;
   }
 
   /** Like `store`, for one request only. The dependencies must be those of the other routes. */
   routeFor(cached: FastPathRequest, decision: Decision): FastPathRoute | undefined {
-    for (const route of this.#routes) if (route.isFor(cached, decision)) return route;
+    const { routes } = this.#table;
+    for (const route of routes) if (route.isFor(cached, decision)) return route;
     const delivery = deliveryOf(cached.analysis, decision, this.#nodes);
-    const route = delivery && new FastPathRoute(cached, decision, delivery);
-    if (route !== undefined) this.#routes.push(route);
+    const route = delivery && new FastPathRoute(cached, decision, delivery, this.#table);
+    if (route !== undefined) routes.push(route);
     return route;
   }
 }

@@ -1,4 +1,5 @@
 /** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
+import type { NodeId } from "../../../../core/base/state.ts";
 import { isDiverted } from "../../../../core/routing/reasons.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
@@ -188,6 +189,10 @@ export class RouteLearner {
     responses.enterSteadyState();
     this.#session.useFastPath(fastPath);
     return true;
+  }
+
+  switchReadNode(from: NodeId, to: NodeId): void {
+    this.#fastPath?.routes.switchReadNode(from, to);
   }
 
   /** Frees the learned routes. The fast path must not be active. */
