@@ -225,6 +225,7 @@ export class Fixture {
       applicationName: "",
       nodes: ids,
       reset: false,
+      releasesConnections: options.shares === true,
     });
     // An earlier session has found that all users may read pg_proc.
     this.router.catalog.catalogAccess.record(accessCodes.all);

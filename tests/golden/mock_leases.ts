@@ -57,7 +57,11 @@ export class MockLeases {
 
   /** `deliverSynthetic` gives the session what pgpool says in the place of a server. */
   leases(heardInstead: PooledConnections["deliverSynthetic"]): PooledConnections {
+    const lent = this.#lent;
     return {
+      get loads() {
+        return lent.size > 0 ? undefined : { loadOf: () => ({ demand: 0, isFull: false }) };
+      },
       acquire: (links) => {
         this.#awaited = this.#isFull ? links.find(({ id }) => !this.#lent.has(id)) : undefined;
         if (this.#awaited !== undefined) return false;

@@ -27,6 +27,29 @@ test("a connection that has had only fast-path reads is reset for the next clien
   expect(fixture.session.currentLinks()[1]?.dirty).toBe(true);
 });
 
+test.each([
+  ["a read", ["SELECT n FROM t"]],
+  ["a transaction block", ["BEGIN", "SELECT n FROM t", "COMMIT"]],
+])("%s stays on the fast path when the adaptive policy changes its node", (_, statements) => {
+  let draw = 0;
+  const settings = { load_balance_policy: "adaptive" };
+  const fixture = new Fixture({ nodes: 3, shares: true, settings, random: () => draw });
+  const runAll = (round: number) => {
+    draw = round % 2 === 0 ? 0.75 : 0.25;
+    fixture.mockLeases?.taken.clear();
+    const areFast = statements.map((sql) => {
+      fixture.send(query(sql));
+      const isFast = fastPathOf(fixture.session)?.bypassesSession === true;
+      fixture.settle();
+      return isFast;
+    });
+    return { nodes: [...(fixture.mockLeases?.taken ?? [])], isFast: areFast.every(Boolean) };
+  };
+  for (let round = 0; round < 10; round++) runAll(round);
+  for (let round = 0; round < 4; round++)
+    expect(runAll(round)).toEqual({ nodes: [1 + (round % 2)], isFast: true });
+});
+
 test("a read returns from another standby when its own one has caught up", () => {
   let now = 0;
   const params = {
