@@ -6,7 +6,7 @@ const HEADER_SIZE = 5;
 /** `owner` is passed through so that all connections can share one listener. */
 export interface TapListener<Owner> {
   /** How many bytes of the body `onMessage` needs. */
-  prefixSize(type: number): number;
+  prefixSize(type: number, size: number): number;
   /** The prefix of the body is at [from, to), and valid only during the call. */
   onMessage(owner: Owner, type: number, bytes: Uint8Array, from: number, to: number): void;
 }
@@ -31,7 +31,7 @@ export class MessageTap<Owner> {
       const type = bytes[at] as number;
       const from = at + HEADER_SIZE;
       const size = from > bytes.length ? 0 : Math.max(0, int32At(bytes, at + 1) - 4);
-      const to = from + Math.min(size, this.#listener.prefixSize(type));
+      const to = from + Math.min(size, this.#listener.prefixSize(type, size));
       if (to > bytes.length) {
         this.#parts = [new Uint8Array(bytes.subarray(at))];
         this.#missing = to - bytes.length;

@@ -49,6 +49,7 @@ import type { StatementParser } from "../parser/parser.ts";
 import { needsRebalancing } from "../routing/balance.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";
 import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_cache.ts";
+import type { MessageBudget } from "../session/handler/message_budget.ts";
 import { SnapshotGate } from "../session/handler/snapshots.ts";
 import { SharedRouteCaches } from "../session/routing/route_cache.ts";
 import { SharedPools } from "../shared_pool/shared_pools.ts";
@@ -95,6 +96,7 @@ export interface ProcessServices {
   readonly pool: Pool;
   readonly gate: Gate;
   readonly meters: Meters;
+  readonly messageBudget: MessageBudget;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -173,6 +175,7 @@ export class ClusterEngine implements LoginEngine {
   readonly pool: Pool;
   readonly gate: Gate;
   readonly meters: Meters;
+  readonly messageBudget: MessageBudget;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -194,6 +197,7 @@ export class ClusterEngine implements LoginEngine {
     this.pool = process.pool;
     this.gate = process.gate;
     this.meters = process.meters;
+    this.messageBudget = process.messageBudget;
     this.loginDelays = process.loginDelays;
     this.cancelKeys = process.cancelKeys;
     this.console = process.console;

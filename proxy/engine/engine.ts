@@ -29,11 +29,13 @@ import type { ConsoleHandler } from "../frontend/console.ts";
 import { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
+import { MessageBudget } from "../session/handler/message_budget.ts";
 import { Gate } from "../slot_pool/gate.ts";
 import { type BackendSet, Pool } from "../slot_pool/pool.ts";
 import { type SlotRecord, Slots } from "../slot_pool/slots.ts";
 import { Meters } from "../stats/meter.ts";
 import type { Conn } from "../transport/conn.ts";
+import { reclaimMemory } from "../transport/garbage.ts";
 import { randomBytes } from "../util/random_bytes.ts";
 import { Clients } from "./clients.ts";
 import type { AuthQueryFactory, ClusterEngine, ProcessServices } from "./cluster_engine.ts";
@@ -89,6 +91,8 @@ export type EngineOptions = {
 };
 
 const tickMs = 1000;
+/** A full GC pauses all clients, so it must be rare. */
+const RECLAIM_TICKS = 20;
 /**
  * One check notices that a timeout has started, and another that it has expired. Timers can be
  * 50 ms late, so this keeps the total under 250 ms.
@@ -121,6 +125,7 @@ export class Engine implements ProcessServices {
   /** Failed logins by SQLSTATE. */
   readonly loginFailures = new Map<string, number>();
   readonly meters: Meters;
+  readonly messageBudget = new MessageBudget();
   readonly gate = new Gate();
   readonly clients: Clients;
   readonly clusters: Clusters;
@@ -140,6 +145,7 @@ export class Engine implements ProcessServices {
   );
   isClosing = false;
   readonly #compiledCode = new CompiledCode();
+  #tickCount = 0;
   readonly #timeoutTicker: ReturnType<typeof setInterval>;
   #ticker: ReturnType<typeof setInterval> | undefined;
 
@@ -303,6 +309,7 @@ export class Engine implements ProcessServices {
     this.meters.tick(this.#poolsInUse());
     this.meters.holders.record(sampleHolders(this.clusters));
     this.#compiledCode.tick();
+    if (++this.#tickCount % RECLAIM_TICKS === 0) reclaimMemory();
     this.others?.tick();
     this.clusters.tick();
     this.clients.tick(this.cluster.draining.isQuiescing);

@@ -33,6 +33,7 @@ import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
+import type { IdleStatements } from "../session/statements/idle_statements.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import {
   ClientLeases,
@@ -348,7 +349,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   // ---------------------------------------------------------------- session tasks
 
   /** Called once a second. */
-  tick(live: readonly NodeId[]): void {
+  tick(live: readonly NodeId[], retained: IdleStatements): void {
     const { session } = this;
     session.tick();
     session.adjustIdleTimers(this.lastReceivedAt !== this.#receivedAtLastTick);
@@ -356,6 +357,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     const isLongIdle =
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
+    if (isLongIdle && this.sharesConnections) session.requests.limitUnnamed?.(retained);
     this.leases?.tick(this.request.standby === undefined ? live : []);
     if (this.#engine.isClosing) this.#disconnectIfIdle();
     this.#release?.tick(this.#engine.coarseNow);
@@ -656,6 +658,8 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   onReleased(): void {
     this.#engine.clients.remove(this);
+    // A pooled connection may still refer to its last client.
+    this.session.router.statements.clear();
   }
 }
 

@@ -10,6 +10,7 @@ import type { QueryCache } from "../cache/query_cache.ts";
 import type { UntrackedWrites } from "../cache/untracked_writes.ts";
 import type { WalFence } from "../fence/wal_fence.ts";
 import type { ForwardingOptions } from "../session/forwarding/forwarded_requests.ts";
+import type { MessageBudget } from "../session/handler/message_budget.ts";
 import type { ChunkCount } from "../session/handler/other_sessions.ts";
 import type { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { RoutingEngine } from "../session/routing/router.ts";
@@ -46,6 +47,7 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly replicaChunks: ChunkCount;
   readonly counters: Counters;
   readonly meters: Meters;
+  readonly messageBudget: MessageBudget;
   readonly servers: ServerProbes;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;

@@ -105,7 +105,8 @@ export function isUnfinished(session: Session): boolean {
   const { expects, segmentState } = session.requests;
   if (session.inTransaction) return true;
   if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
-  if (expects === "data" || session.stream.isMidMessage) return true;
+  const { isMidMessage, isOverBudget } = session.stream;
+  if (expects === "data" || isMidMessage || isOverBudget) return true;
   // asyncpg sends no Sync after Parse when it only prepares a statement.
   return segmentState === "executed" || (segmentState === "open" && session.busy);
 }

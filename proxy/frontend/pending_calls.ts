@@ -8,7 +8,7 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { BACKEND, FRONTEND, TARGET } from "../../core/wire/codes.ts";
 import { TEXT_LENGTH_MAX } from "../parser/parser.ts";
 import type { RepeatedRequest } from "../session/handler/ports.ts";
-import { cstringEnd, text } from "../session/protocol/messages.ts";
+import { cstringEnd, LARGE_MESSAGE_SIZE, PREFIX_SIZE, text } from "../session/protocol/messages.ts";
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { CompletedCall } from "../stats/statement_stats.ts";
 
@@ -23,8 +23,9 @@ export const PORTALS_MAX = 1000;
 const BATCH_SIZE_MAX = 1000;
 const BATCH_TEXT_LENGTH_MAX = 1024 * 1024;
 
-export function requestPrefixSize(type: number): number {
-  if (type === FRONTEND.Query || type === FRONTEND.Parse) return TEXT_LENGTH_MAX;
+export function requestPrefixSize(type: number, size: number): number {
+  if (type === FRONTEND.Query || type === FRONTEND.Parse)
+    return size <= TEXT_LENGTH_MAX ? size : NAMES_SIZE_MAX + PREFIX_SIZE;
   return type === FRONTEND.CopyData ? 0 : NAMES_SIZE_MAX;
 }
 
@@ -278,8 +279,10 @@ export class PendingCalls {
     this.#state = "normal";
     while (this.#head !== undefined && !endsWithReady(this.#head)) this.#shift(this.#head);
     if (this.#head !== undefined) this.#complete(this.#head);
-    if (isIdle && this.#head === undefined)
-      this.#portal = this.#portals = this.#parsing = undefined;
+    if (!isIdle || this.#head !== undefined) return;
+    this.#portal = this.#portals = this.#parsing = undefined;
+    // A later Bind finds it in the session.
+    if ((this.#unnamed?.sql.length ?? 0) > LARGE_MESSAGE_SIZE) this.#unnamed = undefined;
   }
 
   /** The session has ended. A statement that a server is still running counts too. */

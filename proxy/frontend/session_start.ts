@@ -74,6 +74,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
     primary: main.node,
     transparent,
+    messageBudget: owner.leases && engine.messageBudget,
     cache: isUntracked ? undefined : cacheDepsOf(owner, engine),
     fence: transparent ? undefined : fenceDepsOf(owner, engine),
     replication:

@@ -17,6 +17,7 @@ import {
 } from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
+import { countReleased } from "../transport/garbage.ts";
 import { ForwardedRequests, type ForwardingOptions } from "./forwarding/forwarded_requests.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
@@ -31,6 +32,8 @@ import type { SessionRouter } from "./routing/router.ts";
 
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a primary node");
 const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
+/** The approximate memory of an idle client. */
+const SESSION_BYTES = 10 * 1024;
 
 /** The messages that PostgreSQL accepts during COPY FROM STDIN. */
 const copyTypes: readonly number[] = [
@@ -66,7 +69,7 @@ export class Session implements HandledSession {
     this.ports = options.ports;
     this.router = options.router;
     this.#stateFlags = options.transparent === true ? stateFlag.other : stateFlag.nothing;
-    this.stream = new ClientStream(this, options.bufferedSizeMax);
+    this.stream = new ClientStream(this, options.messageBudget, options.bufferedSizeMax);
     const { replication } = options;
     this.requests =
       replication === undefined
@@ -392,6 +395,7 @@ export class Session implements HandledSession {
     this.requests.catchUp();
     this.stream.end();
     this.requests.finished();
+    countReleased(SESSION_BYTES + this.router.statements.estimateBytes());
     this.ports.ended(end);
   }
 

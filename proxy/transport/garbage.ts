@@ -10,11 +10,19 @@ const YOUNG_BYTES_MAX = 8 * 2 ** 20;
 const OLD_BYTES_MAX = 8 * 2 ** 20;
 /** Maximum share of time for full GCs, which are slow with thousands of clients. */
 const TIME_SHARE_MAX = 0.05;
+/** With this many promoted bytes, memory matters more, and full GCs may take the larger share. */
+const URGENT_BYTES = 24 * 2 ** 20;
+const URGENT_TIME_SHARE_MAX = 0.33;
+
+/** Chunks of this size belong to a bulk transfer, and may be queued long enough to be promoted. */
+const BULK_CHUNK_SIZE = 32 * 1024;
 
 /** GC entry points, which return the resulting heap size, and a millisecond clock. */
 export interface Collector {
   collectYoung(): number;
   collectAll(): number;
+  /** Like `collectAll`, and returns the free memory to the system. */
+  releaseAll(): void;
   now(): number;
 }
 
@@ -23,7 +31,9 @@ export class ChunkGarbage {
   #youngBytes = 0;
   /** Since the last full GC. */
   #minHeapSize = Number.POSITIVE_INFINITY;
-  #nextFullGcAt = 0;
+  #lastFullGc = { startedAt: 0, durationMs: 0 };
+  /** An estimate of old garbage. The heap size does not show that objects have died. */
+  #releasedBytes = 0;
 
   constructor(collector: Collector) {
     this.#collector = collector;
@@ -32,6 +42,7 @@ export class ChunkGarbage {
   count(size: number): void {
     const wasScheduled = this.#youngBytes >= YOUNG_BYTES_MAX;
     this.#youngBytes += size;
+    if (size >= BULK_CHUNK_SIZE) this.#releasedBytes += size;
     // Deferred, because the current chunk is live until its handler returns.
     if (!wasScheduled && this.#youngBytes >= YOUNG_BYTES_MAX) queueMicrotask(() => this.collect());
   }
@@ -43,9 +54,23 @@ export class ChunkGarbage {
     const heapSize = collector.collectYoung();
     this.#minHeapSize = Math.min(this.#minHeapSize, heapSize);
     const startedAt = collector.now();
-    if (heapSize - this.#minHeapSize < OLD_BYTES_MAX || startedAt < this.#nextFullGcAt) return;
+    const promoted = heapSize - this.#minHeapSize;
+    const share = promoted < URGENT_BYTES ? TIME_SHARE_MAX : URGENT_TIME_SHARE_MAX;
+    const last = this.#lastFullGc;
+    if (promoted < OLD_BYTES_MAX || startedAt < last.startedAt + last.durationMs / share) return;
     this.#minHeapSize = collector.collectAll();
-    this.#nextFullGcAt = startedAt + (collector.now() - startedAt) / TIME_SHARE_MAX;
+    this.#lastFullGc = { startedAt, durationMs: collector.now() - startedAt };
+  }
+
+  countReleased(size: number): void {
+    this.#releasedBytes += size;
+  }
+
+  /** Runs a full GC if enough was released. After a load, no allocation would trigger one. */
+  reclaim(): void {
+    if (this.#releasedBytes < OLD_BYTES_MAX) return;
+    this.#releasedBytes = 0;
+    this.#collector.releaseAll();
   }
 }
 
@@ -55,11 +80,22 @@ const engine: Partial<typeof import("bun:jsc")> | undefined =
 const garbage = new ChunkGarbage({
   collectYoung: () => engine?.edenGC?.() ?? 0,
   collectAll: () => engine?.fullGC?.() ?? 0,
+  releaseAll: () => engine && Bun.gc(true),
   now: () => performance.now(),
 });
 
 export function collectGarbage(): void {
   garbage.collect();
+}
+
+/** Call periodically. */
+export function reclaimMemory(): void {
+  garbage.reclaim();
+}
+
+/** Records that long-lived objects of about this size are no longer referenced. */
+export function countReleased(size: number): void {
+  garbage.countReleased(size);
 }
 
 /** Records the allocation of a short-lived chunk. */

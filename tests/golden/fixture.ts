@@ -19,6 +19,7 @@ import { RelationCache } from "../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { CacheDeps } from "../../proxy/session/cache/session_cache.ts";
 import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
+import type { MessageBudget } from "../../proxy/session/handler/message_budget.ts";
 import type {
   ReplicationPorts,
   SessionEnd,
@@ -121,6 +122,7 @@ export type FixtureOptions = {
   readonly clock?: () => number;
   /** Longer messages pass in pieces. */
   readonly wholeSizeMax?: number | undefined;
+  readonly messageBudget?: MessageBudget | undefined;
   /** See `ModelStore`. Servers that pgpool replicates to always do. */
   readonly mindsQueries?: boolean;
   /** With the query cache. */
@@ -247,6 +249,7 @@ export class Fixture {
       cache: depsOf(options),
       replication: ours ? this.#replicationPorts(settings, nodes, mode) : undefined,
       parameters,
+      messageBudget: options.messageBudget,
       bufferedSizeMax: options.wholeSizeMax,
     });
     this.nodes = ids.map((id) => {

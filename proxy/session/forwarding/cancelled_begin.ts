@@ -129,7 +129,7 @@ export class CancelledBegin {
     if (subject instanceof Closing) this.#after.push(closeOf(subject.name, subject.kind));
     if (analysisOfPending(pending) === undefined) return;
     if (kind === "Parse" && subject instanceof Prepared)
-      this.#after.push(subject.shared?.messages ?? subject.message);
+      this.#after.push(subject.shared?.messagesOf(subject.message) ?? subject.message);
     if (kind === "Bind" || runs) this.#hasPortal = !runs;
     if (runs) this.#status = IDLE;
   }

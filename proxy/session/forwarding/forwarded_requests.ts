@@ -12,6 +12,7 @@ import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/ana
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
+import { countReleased } from "../../transport/garbage.ts";
 import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
@@ -26,6 +27,7 @@ import type {
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
+import type { IdleStatements } from "../statements/idle_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
@@ -312,6 +314,15 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.responses.clearSpares();
   }
 
+  limitUnnamed(retained: IdleStatements): void {
+    const { statements } = this.router;
+    const unnamed = statements.parsed("");
+    if (unnamed === undefined || this.transaction.isOpen || this.segment.isOpen) return;
+    if (retained.tryRetain(unnamed.message.length)) return;
+    statements.delete("");
+    countReleased(unnamed.message.length + unnamed.sql.length);
+  }
+
   // ---------------------------------------------------------------- the client's bytes
 
   get stream(): ClientStream {
@@ -367,7 +378,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   flush(bytes: Uint8Array, from: number, to: number): void {
-    this.out.flush();
+    this.out.close();
     // The client may learn of a commit before it sends its next bytes.
     if (this.router.checksFreshness || this.router.rules.tracksWrites) this.segment.epoch++;
     if (to === from) return;
@@ -396,6 +407,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     // The pending response will show whether the statement is a COPY.
     this.waitDrained();
     return "wait";
+  }
+
+  acquireConnection(): boolean {
+    return this.hasFailedBegin || this.nodes.acquireAny();
   }
 
   analyseStreamed(prefix: string): StatementAnalysis {

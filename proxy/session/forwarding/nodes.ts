@@ -11,6 +11,7 @@ import type { Responses } from "./responses.ts";
 
 interface Leases {
   acquire(links: readonly NodeLink[]): boolean;
+  isFree(node: NodeId): boolean;
   readonly state: { awaitsInspection(node: NodeId): boolean };
 }
 
@@ -177,6 +178,20 @@ export class SessionNodes {
     const isSameStatus = main === primaryLink || main.status === primaryLink.status;
     if (links.length === 1 && responses.isOnlyPendingOn(main)) return isSameStatus;
     return links.length > 1 && responses.isOnlyPendingOnAll(links, main);
+  }
+
+  /**
+   * For a message whose route is not known yet. Acquires a connection to the primary, unless the
+   * client is using one on any node.
+   */
+  acquireAny(): boolean {
+    const { leases } = this.#ports;
+    const { primaryLink, primaryOnly } = this;
+    if (leases === undefined || !this.#responses.empty) return true;
+    const isInUse = (link: NodeLink | undefined) =>
+      link !== undefined && link !== primaryLink && !link.isQuiescent && !leases.isFree(link.id);
+    if (this.#responses.links.some(isInUse)) return true;
+    return primaryLink.lost ? !this.#needsPrimary(primaryOnly) : leases.acquire(primaryOnly);
   }
 
   /** Like `mayFollow`, for a Sync, which is allowed even while statements are blocked. */

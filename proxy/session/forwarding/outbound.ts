@@ -12,8 +12,10 @@ interface Client {
   };
 }
 
+const noChunk = new Uint8Array(0);
+
 export class Outbound {
-  #chunk: Uint8Array = new Uint8Array(0);
+  #chunk: Uint8Array = noChunk;
   #link: NodeLink | undefined;
   #from = 0;
   #to = 0;
@@ -30,6 +32,12 @@ export class Outbound {
     this.#chunk = chunk;
     this.#link = undefined;
     this.#broadcastEnd = 0;
+  }
+
+  /** Flushes and releases the chunk, which may be a large message. */
+  close(): void {
+    this.flush();
+    this.#chunk = noChunk;
   }
 
   /**

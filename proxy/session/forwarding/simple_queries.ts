@@ -9,6 +9,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { withEquivalentSet } from "../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
+import { countGarbage } from "../../transport/garbage.ts";
 import { needsLookup } from "../handler/internal_responses.ts";
 import {
   beginsTransaction,
@@ -16,7 +17,7 @@ import {
   mayDropNames,
   takesSnapshot,
 } from "../protocol/effects.ts";
-import { invalidString, queryMessage } from "../protocol/messages.ts";
+import { invalidString, LARGE_MESSAGE_SIZE, queryMessage } from "../protocol/messages.ts";
 import { FAILED, type NodeLink } from "../protocol/pending_response.ts";
 import { columnsChanged } from "../statements/columns.ts";
 import type { CachedResponses } from "./cached/cached_responses.ts";
@@ -53,6 +54,7 @@ export class SimpleQueries {
     const session = this.#session;
     const sql = session.router.decodeSql(bytes, at + 5, end - 1);
     if (bytes[end - 1] !== 0) return session.protocolViolation(invalidString);
+    if (sql.length > LARGE_MESSAGE_SIZE) countGarbage(sql.length);
     const analysis =
       this.#extended.stateless.cachedAt(bytes, at, end)?.analysis ?? this.#analyse(sql);
     if (originalSql === undefined) {

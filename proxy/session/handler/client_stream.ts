@@ -8,6 +8,7 @@ import { copyOfChunk } from "../../transport/garbage.ts";
 import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
+import type { MessageBudget, Reservation } from "./message_budget.ts";
 import type { CallTracker, Observer } from "./ports.ts";
 
 /**
@@ -41,6 +42,11 @@ export interface MessageReader {
    * read again later.
    */
   canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait";
+  /**
+   * Acquires a connection, unless the client has one. On false, the message is retried when it is
+   * ready. Only needed with a `MessageBudget`.
+   */
+  acquireConnection?(): boolean;
   /**
    * The message just handled, starting at `at`, is incomplete. Returns whether it is streamed to a
    * node.
@@ -81,6 +87,9 @@ type State =
 export class ClientStream {
   readonly #session: SessionDeps;
   readonly #bufferedSizeMax: number;
+  readonly #budget: MessageBudget | undefined;
+  /** For the large message that is incomplete or stalled. */
+  #reservation: Reservation | undefined;
   #state: State = "ready";
   /** Created lazily. */
   #backlog: Uint8Array[] | undefined;
@@ -100,8 +109,9 @@ export class ClientStream {
   chunkCount = 0;
 
   /** Messages longer than `bufferedSizeMax` are streamed. */
-  constructor(session: SessionDeps, bufferedSizeMax = BUFFERED_SIZE_MAX) {
+  constructor(session: SessionDeps, budget?: MessageBudget, bufferedSizeMax = BUFFERED_SIZE_MAX) {
     this.#session = session;
+    this.#budget = budget;
     this.#bufferedSizeMax = bufferedSizeMax;
   }
 
@@ -117,7 +127,12 @@ export class ClientStream {
   /** Whether a message of the client is waiting, or a server has received only a part of one. */
   get isBusy(): boolean {
     if (this.#state === "stalled" || this.#nodesFull) return true;
-    return this.#bodyLeft > 0 && this.#isForwarded;
+    return (this.#bodyLeft > 0 && this.#isForwarded) || this.isOverBudget;
+  }
+
+  /** Whether the client must keep its connection until a buffered message is complete. */
+  get isOverBudget(): boolean {
+    return this.#partial !== undefined && this.#reservation?.isGranted === false;
   }
 
   /** Whether a streamed message is incomplete. */
@@ -169,6 +184,7 @@ export class ClientStream {
 
   end(): void {
     this.#state = "ended";
+    this.#releaseReservation();
   }
 
   // ---------------------------------------------------------------- reading
@@ -185,9 +201,9 @@ export class ClientStream {
     }
     const { requests } = this.#session;
     if (this.#respondFromCache(chunk) || requests.received(chunk)) return;
-    this.#scan(
-      requests.retainsMessages && this.#partial === undefined ? copyOfChunk(chunk) : chunk,
-    );
+    if (requests.retainsMessages && this.#partial === undefined)
+      this.#scan(copyOfChunk(chunk), true);
+    else this.#scan(chunk, false);
   }
 
   #respondFromCache(chunk: Uint8Array): boolean {
@@ -199,9 +215,11 @@ export class ClientStream {
     return this.#observer === undefined && this.#bodyLeft === 0 && this.#partial === undefined;
   }
 
-  #scan(chunk: Uint8Array): void {
+  /** `isCopy`: the chunk is not borrowed. */
+  #scan(chunk: Uint8Array, isCopy: boolean): void {
     const bytes = this.#partial === undefined ? chunk : this.#partial.join(chunk);
     if (bytes === undefined) return;
+    const isOwned = isCopy || bytes !== chunk;
     this.#partial = undefined;
     const session = this.#session;
     const { requests } = session;
@@ -221,9 +239,10 @@ export class ClientStream {
       if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
       if (!session.message(bytes[at] as number, bytes, at, at + needed, true)) {
         this.#markObserved();
-        this.#stall(bytes.subarray(at));
+        this.#stall(bytes.subarray(at), isOwned);
         break;
       }
+      if (this.#reservation !== undefined) this.#releaseReservation();
       at += needed;
       if (this.#extraConsumed > 0) {
         at += this.#extraConsumed;
@@ -290,20 +309,29 @@ export class ClientStream {
     const isIgnored = requests.expects === "sync";
     const isData = type === FRONTEND.CopyData && !isIgnored;
     if (!isData) {
-      if (size <= this.#bufferedSizeMax) return size;
+      const smallSizeMax = Math.min(this.#bufferedSizeMax, this.#budget?.exemptSize ?? Infinity);
+      if (size <= smallSizeMax) return size;
+      const prefix = Math.min(PREFIX_SIZE, smallSizeMax);
+      if (available < prefix) return prefix;
+      if (size <= this.#bufferedSizeMax && this.#tryReserve(size)) return size;
       if (isIgnored) {
-        this.#bodyLeft = size - available;
-        this.#isForwarded = false;
+        this.#skipRest(size - available);
         return 0;
       }
-      const prefix = Math.min(PREFIX_SIZE, this.#bufferedSizeMax);
-      if (available < prefix) return prefix;
     }
     const canStream = requests.canStream(type, bytes, at, end);
     if (canStream === false) return size;
+    // Streaming would skip the analysis, which must not depend on the load.
+    const hasSql = type === FRONTEND.Query || type === FRONTEND.Parse;
+    if (canStream === true && hasSql && size <= this.#bufferedSizeMax) {
+      if (requests.acquireConnection?.() !== false) return size;
+      this.#stall(bytes.subarray(at));
+      return 0;
+    }
     if (canStream !== "wait" && this.#observer !== undefined)
       this.#observe(this.#observer, bytes, at, end);
     if (canStream !== "wait" && session.message(type, bytes, at, end, false)) {
+      this.#releaseReservation();
       this.#bodyLeft = size - available;
       this.#isForwarded = requests.beginStreaming(bytes, at);
     } else {
@@ -313,9 +341,27 @@ export class ClientStream {
     return 0;
   }
 
+  /** A denial is final, or a retry would give up the connection that it has waited for. */
+  #tryReserve(size: number): boolean {
+    this.#reservation ??= this.#budget?.reserve(size);
+    return this.#reservation?.isGranted !== false;
+  }
+
+  #releaseReservation(): void {
+    this.#reservation?.release();
+    this.#reservation = undefined;
+  }
+
+  /** Discards the current message, of which `size` bytes have not arrived yet. */
+  #skipRest(size: number): void {
+    this.#releaseReservation();
+    this.#bodyLeft = size;
+    this.#isForwarded = false;
+  }
+
   // ---------------------------------------------------------------- waiting
 
-  #stall(rest: Uint8Array): void {
+  #stall(rest: Uint8Array, isOwned = false): void {
     const { requests } = this.#session;
     this.#state = "stalled";
     this.#backlog ??= [];
@@ -323,7 +369,9 @@ export class ClientStream {
       this.#backlog.unshift(rest);
       return; // the client is paused when it sends more
     }
-    this.#backlog.unshift(copyOfChunk(rest));
+    // A short rest must not retain a large buffer.
+    const isReused = isOwned && 2 * rest.length > rest.buffer.byteLength;
+    this.#backlog.unshift(isReused ? rest : copyOfChunk(rest));
     this.#limitBacklog();
   }
 
@@ -344,7 +392,9 @@ export class ClientStream {
       return false;
     const backlog = this.#backlog ?? [];
     if (backlog.length > WATCHED_CHUNKS_MAX) return false;
-    return backlog.slice(1).reduce((sum, { length }) => sum + length, 0) < WATCHED_BYTES_MAX;
+    const readAhead = backlog.slice(1).reduce((sum, { length }) => sum + length, 0);
+    // A read may return 512 kB, which is wasted if a large message comes before the disconnect.
+    return Math.max(readAhead, missingBytes(backlog[0])) < WATCHED_BYTES_MAX;
   }
 
   /** Retries the stalled message, which may stall again. */
@@ -354,7 +404,7 @@ export class ClientStream {
     while (this.#isReady) {
       const chunk = this.#backlog?.shift();
       if (chunk === undefined) break;
-      if (!this.#respondFromCache(chunk)) this.#scan(chunk);
+      if (!this.#respondFromCache(chunk)) this.#scan(chunk, true);
     }
     if (!this.#isStalled && !this.#nodesFull) this.#session.ports.client.resume();
   }
@@ -375,9 +425,7 @@ export class ClientStream {
     if (rest === undefined) return;
     const size = endOfFrame(rest, 0);
     backlog[0] = rest.subarray(size);
-    if (size <= rest.length) return;
-    this.#bodyLeft = size - rest.length;
-    this.#isForwarded = false;
+    this.#skipRest(Math.max(0, size - rest.length));
   }
 
   /** The input that the session has not handled, in order. */
@@ -402,8 +450,17 @@ export class ClientStream {
     if (this.#observer !== undefined) this.#observed += countMessages(bytes);
     if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
     this.#partial = undefined;
+    this.#releaseReservation();
     this.#stall(bytes);
   }
+}
+
+/** How much of the chunk's last message has not arrived in it. */
+function missingBytes(chunk: Uint8Array | undefined): number {
+  if (chunk === undefined) return 0;
+  let at = 0;
+  while (at + 5 <= chunk.length) at += 1 + Math.max(4, int32(chunk, at + 1));
+  return at - chunk.length;
 }
 
 function countMessages(bytes: Uint8Array): number {

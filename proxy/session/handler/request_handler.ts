@@ -10,8 +10,10 @@ import type { SessionStateFlags } from "../../../core/sql/analysis/session_state
 import type { CacheDeps } from "../cache/session_cache.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import type { IdleStatements } from "../statements/idle_statements.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";
+import type { MessageBudget } from "./message_budget.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
 
 export type SessionOptions = {
@@ -27,6 +29,8 @@ export type SessionOptions = {
   readonly replication?: ReplicationPorts | undefined;
   /** The ParameterStatus messages sent to the client at login, by name. */
   readonly parameters?: ReadonlyMap<string, Uint8Array> | undefined;
+  /** Undefined in the slot pool, where the number of slots bounds memory. */
+  readonly messageBudget?: MessageBudget | undefined;
   /** In bytes. Overridden by tests. */
   readonly bufferedSizeMax?: number | undefined;
 };
@@ -150,6 +154,8 @@ interface HandlerLifecycle {
   recordLastStatements(): void;
   /** Frees the cached requests of a client that has long been idle. */
   clearRequestCache(): void;
+  /** Discards the unnamed statement of such a client if it exceeds the limit. */
+  limitUnnamed?(retained: IdleStatements): void;
   /** `ports.client` has changed. Returns whether the next output starts at a message boundary. */
   refreshClientSink(): boolean;
   /** Enables `read_consistency` in a session that started without a standby. */

@@ -43,6 +43,8 @@ export const invalidString = "invalid string in message";
 
 /** In bytes. Longer messages are streamed, and only their prefix is parsed. */
 export const BUFFERED_SIZE_MAX = 4 * 1024 * 1024;
+/** In bytes. Longer messages count toward the memory limits of the process. */
+export const LARGE_MESSAGE_SIZE = 64 * 1024;
 /** In bytes. The prefix contains the names and the statement type. */
 export const PREFIX_SIZE = 16 * 1024;
 

@@ -1,14 +1,25 @@
 import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
+import { BUFFERED_SIZE_MAX, LARGE_MESSAGE_SIZE } from "./messages.ts";
+
+/** Room for the short messages that usually follow, such as Execute and Sync. */
+const TRAILING_SIZE = 1024;
 
 /** Buffers an incomplete message. */
 export class PartialFrame {
   readonly #pieces: Uint8Array[];
   #bytes: number;
   readonly #needed: number;
+  /** A large message is assembled in place, which halves its memory. It is then the only piece. */
+  readonly #buffer: Uint8Array | undefined;
 
   /** Copies the beginning of a message, which can be read when `needed` bytes have arrived. */
   constructor(bytes: Uint8Array, needed: number) {
-    this.#pieces = [copyOfChunk(bytes)];
+    if (needed > LARGE_MESSAGE_SIZE && needed <= BUFFERED_SIZE_MAX) {
+      countGarbage(needed);
+      this.#buffer = new Uint8Array(needed + TRAILING_SIZE);
+      this.#buffer.set(bytes);
+    }
+    this.#pieces = [this.#buffer?.subarray(0, bytes.length) ?? copyOfChunk(bytes)];
     this.#bytes = bytes.length;
     this.#needed = needed;
   }
@@ -16,6 +27,11 @@ export class PartialFrame {
   /** Returns the buffered and new bytes once there are enough. Each message is joined once. */
   join(chunk: Uint8Array): Uint8Array | undefined {
     this.#bytes += chunk.length;
+    if (this.#buffer !== undefined && this.#bytes <= this.#buffer.length) {
+      this.#buffer.set(chunk, this.#bytes - chunk.length);
+      this.#pieces[0] = this.#buffer.subarray(0, this.#bytes);
+      return this.#bytes < this.#needed ? undefined : this.#pieces[0];
+    }
     if (this.#bytes < this.#needed) {
       this.#pieces.push(copyOfChunk(chunk));
       return undefined;

@@ -25,14 +25,17 @@ export class AutoStatement extends LastingStatement {
   override readonly kind = "automatic";
   readonly node: NodeId;
   readonly parse: Uint8Array;
+  /** See `messagesOf`. */
+  readonly messages: Uint8Array;
   readonly isEligible: boolean;
   #generation = 0;
   #validUntil = Number.NEGATIVE_INFINITY;
 
   constructor(name: string, parse: UnnamedParse, settings: string, node: NodeId) {
-    super(name, parse.message, settings);
+    super(name, settings);
     this.node = node;
     this.parse = parse.message;
+    this.messages = this.messagesOf(parse.message);
     this.isEligible = isEligible(parse);
   }
 

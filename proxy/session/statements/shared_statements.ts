@@ -4,6 +4,7 @@
  * client's Parse replaces and first execution uses, and a lasting one for later executions.
  */
 
+import { createHash } from "node:crypto";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { areEqual } from "../../../core/wire/compare.ts";
 import { encodeText } from "../../../core/wire/text.ts";
@@ -13,12 +14,11 @@ import type { NodeLink } from "../protocol/pending_response.ts";
 import type { Columns, Description } from "./columns.ts";
 import type { StatementUsage } from "./statement_usage.ts";
 
+/** Has no SQL text, which only its clients store, so that the text is freed with them. */
 export class SharedStatement {
   readonly name: string;
   /** `automatic`: created by `auto_prepare`, so no client refers to it. */
   readonly kind: "initial" | "lasting" | "automatic" = "initial";
-  /** Close followed by Parse, which works whether or not the statement exists. */
-  readonly messages: Uint8Array;
   /** The settings that can change the meaning of the SQL. */
   readonly settings: string;
   /**
@@ -30,11 +30,9 @@ export class SharedStatement {
   lasting: LastingStatement | undefined;
   #version = 0;
 
-  /** `parse` is the client's message. */
-  constructor(name: string, parse: Uint8Array, settings: string) {
+  constructor(name: string, settings: string) {
     this.name = name;
     this.settings = settings;
-    this.messages = this.messagesOf(parse);
   }
 
   /** A copy has the version at which it was prepared. */
@@ -47,7 +45,7 @@ export class SharedStatement {
     this.#version++;
   }
 
-  /** Like `messages`, for another Parse of the same statement. */
+  /** Close followed by the client's `parse`, which works whether or not the statement exists. */
   messagesOf(parse: Uint8Array): Uint8Array {
     return Buffer.concat([closeOf(this.name), renamed(parse, 5, this.name)]);
   }
@@ -144,8 +142,8 @@ export class SharedStatements {
   of(parse: Uint8Array, settings: string): SharedStatement {
     return intern(
       this.#initial,
-      `${settings}\0${textOf(parse)}`,
-      () => new SharedStatement(this.#nextName(), parse, settings),
+      keyOf(settings, parse),
+      () => new SharedStatement(this.#nextName(), settings),
     );
   }
 
@@ -154,8 +152,8 @@ export class SharedStatements {
     const result = columns?.map((each) => `${each.typeId} ${each.typeModifier} ${each.name}`);
     return intern(
       this.#lasting,
-      `${settings}\0${JSON.stringify(result)}\0${textOf(parse)}`,
-      () => new LastingStatement(this.#nextName(), parse, settings),
+      keyOf(`${settings}\0${JSON.stringify(result)}`, parse),
+      () => new LastingStatement(this.#nextName(), settings),
     );
   }
 
@@ -164,9 +162,18 @@ export class SharedStatements {
   }
 }
 
-/** The SQL and parameter types of a Parse. */
-const textOf = (parse: Uint8Array): string =>
-  latin1Text(parse, parse.indexOf(0, 5) + 1, parse.length);
+/** Longer keys are replaced by their SHA-256 digest, for which clients cannot craft collisions. */
+const KEY_LENGTH_MAX = 256;
+
+/** Covers the SQL and parameter types of a Parse. Only a digest has no zero byte. */
+function keyOf(context: string, parse: Uint8Array): string {
+  const sqlAt = parse.indexOf(0, 5) + 1;
+  if (context.length + parse.length - sqlAt <= KEY_LENGTH_MAX)
+    return `${context}\0${latin1Text(parse, sqlAt, parse.length)}`;
+  // UTF-8 would lose the escapes of invalid bytes.
+  const hash = createHash("sha256").update(`${context.length} ${context}`, "utf16le");
+  return hash.update(parse.subarray(sqlAt)).digest("base64");
+}
 
 function intern<S>(statements: Map<string, S>, key: string, create: () => S): S {
   let statement = statements.get(key);

@@ -29,6 +29,7 @@ export interface StatementLocator<S extends Prepared> {
 }
 
 const none: readonly never[] = [];
+const STATEMENT_BYTES = 1024;
 
 export class StatementRegistry<S extends Prepared = Prepared>
   extends OptimisticNames<NamedStatement<S>>
@@ -76,6 +77,14 @@ export class StatementRegistry<S extends Prepared = Prepared>
 
   #uncount(name: string): void {
     if (this.#sqlCount > 0 && this.get(name) instanceof SqlStatement) this.#sqlCount--;
+  }
+
+  /** The approximate memory of the statements, which store their SQL as text and as a message. */
+  estimateBytes(): number {
+    let bytes = 0;
+    for (const each of this.values())
+      bytes += STATEMENT_BYTES + (each instanceof InternalStatement ? 0 : 2 * each.sql.length);
+    return bytes;
   }
 
   // ---------------------------------------------------------------- lookup by name

@@ -122,7 +122,14 @@ export function checkInTurn(
 
 type Cluster = Pick<
   FixtureOptions,
-  "nodes" | "mode" | "cache" | "readConsistency" | "wholeSizeMax" | "shares" | "settings"
+  | "nodes"
+  | "mode"
+  | "cache"
+  | "readConsistency"
+  | "wholeSizeMax"
+  | "messageBudget"
+  | "shares"
+  | "settings"
 >;
 
 function checkScenario(

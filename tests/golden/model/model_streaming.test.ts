@@ -6,6 +6,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
+import { MessageBudget } from "../../../proxy/session/handler/message_budget.ts";
 import { Fixture } from "../fixture.ts";
 import { check, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
 import { block, copyDone, sync } from "./model_scripts.ts";
@@ -25,6 +26,28 @@ test(
         fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         (nodes, wholeSizeMax, script, moves, draws) =>
           check({ nodes, wholeSizeMax }, script, moves, draws),
+      ),
+      { seed, numRuns, includeErrorInReport: true },
+    );
+  },
+  timeoutMs,
+);
+
+test(
+  "messages beyond the budget get the same responses, and the budget is released",
+  () => {
+    fc.assert(
+      fc.property(
+        fc.constantFrom(1, 2, 3),
+        fc.constantFrom(0, 32, 1000),
+        fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
+        fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
+        fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
+        (nodes, bytes, script, moves, draws) => {
+          const messageBudget = new MessageBudget(bytes, 12);
+          check({ nodes, shares: true, messageBudget }, script, moves, draws);
+          expect(messageBudget.freeBytes).toBe(bytes);
+        },
       ),
       { seed, numRuns, includeErrorInReport: true },
     );

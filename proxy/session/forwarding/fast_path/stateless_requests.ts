@@ -362,7 +362,7 @@ export class StatelessRequests implements RequestSender {
 
   /** Frees the cached requests. Requires that no response is pending. */
   clear(): void {
-    this.#sent = undefined;
+    this.#sent = this.#toPrepare = undefined;
     this.#recent.clear();
     this.learner.clear();
   }

@@ -36,7 +36,7 @@ export class Descriptions {
    */
   messagesFor(statement: Prepared, links: readonly NodeLink[]): Uint8Array {
     const { shared, message, serverName } = statement;
-    const messages = shared?.messages ?? message;
+    const messages = shared?.messagesOf(message) ?? message;
     const [link] = links;
     if (link === undefined || links.length > 1 || !mayDescribe(statement)) return messages;
     this.#expectDescription(statement, link);

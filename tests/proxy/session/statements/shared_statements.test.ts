@@ -1,4 +1,4 @@
-/** Statements are keyed by their full SQL, so a client cannot forge a collision. */
+/** Statements are keyed by their full SQL or its SHA-256, so a client cannot forge a collision. */
 import { expect, test } from "bun:test";
 import {
   SharedStatements,
@@ -22,6 +22,16 @@ test("a query string under other settings, or with other types of parameters, is
   const withType = Buffer.concat([typed.subarray(0, -2), Buffer.from([0, 1, 0, 0, 0, 23])]);
   withType.writeInt32BE(withType.length - 1, 1);
   expect(statements.of(withType, "").name).not.toBe(untyped);
+});
+
+test("long statements are distinguished by their SQL and settings, not their name", () => {
+  const statements = new SharedStatements();
+  const of = (name: string, end: string, settings = "") =>
+    statements.of(parse(name, `SELECT '${"x".repeat(5000)}${end}'`), settings);
+  expect(of("a", "1")).toBe(of("other", "1"));
+  expect(of("a", "1")).not.toBe(of("a", "2"));
+  expect(of("a", "1")).not.toBe(of("a", "1", "search_path=other"));
+  expect(JSON.stringify(of("a", "1")).length).toBeLessThan(100);
 });
 
 test("a lower limit evicts the least recently used statements", () => {
