@@ -1,6 +1,6 @@
 /** `npm run faults`: fault injection with real servers. See docs/developing/testing.md. */
 import { mkdtempSync, writeFileSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { availableParallelism, tmpdir } from "node:os";
 import { join } from "node:path";
 import { missing, Scope } from "../cluster/harness/harness.ts";
 import { type Options, parseOptions, usage } from "./options.ts";
@@ -55,10 +55,14 @@ async function run(
       log(`passed, writes interrupted for ${Math.round(result.interruptionMs)} ms`);
     }
   };
-  const runs = [...Map.groupBy(plan, ({ cluster }) => cluster)].map(async ([cluster, queue]) => {
-    while (queue.length > 0 && performance.now() < deadline) await runUntilFailure(cluster, queue);
-  });
-  await Promise.all(runs);
+  // An idle cluster also needs CPU, so more of them at once would only slow each other down.
+  const pending = Map.groupBy(plan, ({ cluster }) => cluster).entries();
+  const runPending = async () => {
+    for (const [cluster, queue] of pending)
+      while (queue.length > 0 && performance.now() < deadline)
+        await runUntilFailure(cluster, queue);
+  };
+  await Promise.all(Array.from({ length: availableParallelism() + 1 }, runPending));
   return results;
 }
 

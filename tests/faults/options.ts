@@ -7,8 +7,8 @@ import { topologies } from "./topologies.ts";
 export const usage = `usage: npm run faults -- [options]
   --count N        number of faults (default 300)
   --seed N         determines their order, targets and durations (default 1)
-  --clusters NAMES comma-separated clusters, which run in parallel (default all)
-  --minutes N      fail if faults remain after this time (default 30)
+  --clusters NAMES comma-separated clusters (default all)
+  --minutes N      fail if faults remain after this time (default 60)
   --only KINDS     comma-separated kinds of fault (default all)
   --disable NAMES  comma-separated safeguards to disable; the run should then fail
 
@@ -28,7 +28,7 @@ export function parseOptions(args: string[]) {
       count: { type: "string", default: "300" },
       seed: { type: "string", default: "1" },
       clusters: { type: "string", default: Object.keys(topologies).join() },
-      minutes: { type: "string", default: "30" },
+      minutes: { type: "string", default: "60" },
       only: { type: "string", default: Object.keys(faults).join() },
       disable: { type: "string" },
       help: { type: "boolean", default: false },
