@@ -301,6 +301,7 @@ export type WatchdogEvent =
 export type Notice =
   /** The node has become the leader or a standby, and needs the status of the backends. */
   | "state_changed"
+  /** Also sent to a new leader, which may have quarantined backends while it had no quorum. */
   | "quorum_changed"
   /** Vote again on each backend in quarantine. */
   | "revote_quarantined"

@@ -81,6 +81,7 @@ function onDeclareFinished(step: ElectionStep, outcome: CommandOutcome): void {
     );
   }
   step.notify("state_changed");
+  step.notify("quorum_changed");
 }
 
 function onJoinFinished(step: ElectionStep, outcome: CommandOutcome): void {

@@ -221,6 +221,7 @@ function becomeLeader(step: Step, store: Store): void {
     node.hasNews = (node.hasNews && step.isUpToDate) || store.backends === undefined;
     node.quorum = step.quorumWith(store.nodes.length - 1);
     step.notify("state_changed");
+    step.notify("quorum_changed");
     return;
   }
   const quorum = step.quorumWith(store.nodes.length - 1);

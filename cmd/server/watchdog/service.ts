@@ -445,19 +445,25 @@ export class Watchdog implements WatchdogPeers {
       case "sync_backends":
         this.#leaderSync.sync();
         return;
-      case "quorum_changed": {
-        if (!this.#service.isConfirmedLeader) return;
-        const { quorum, quarantined } = this.#service.view;
-        for (const id of attachAfterQuorum(quorum, quarantined).nodes) {
-          void cluster.execute(
-            { kind: "restore", node: nodeId(id) },
-            "the watchdog ended the quarantine",
-          );
-        }
+      case "quorum_changed":
+        void this.#endQuarantines(cluster);
         return;
-      }
       case "revote_quarantined":
         void cluster.revote();
+    }
+  }
+
+  /** A backend that is still unreachable then fails its health check, which starts a new vote. */
+  async #endQuarantines(cluster: ControlPlane): Promise<void> {
+    // An earlier leader may have detached the backend.
+    await this.#leaderSync.idle();
+    if (!this.#service.isConfirmedLeader) return;
+    const { quorum, quarantined } = this.#service.view;
+    for (const id of attachAfterQuorum(quorum, quarantined).nodes) {
+      void cluster.execute(
+        { kind: "restore", node: nodeId(id) },
+        "the watchdog ended the quarantine",
+      );
     }
   }
 

@@ -1,8 +1,8 @@
-/** State restored from etcd after all pgpools were stopped. */
+/** Recovery after all pgpools were stopped, or etcd was unavailable. */
 import { expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { primaryOf, untilStatuses } from "../harness/failover_fixture.ts";
-import { MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
+import { eventually, MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const clusterTest = await testNeeding("dist/pgpool", "etcd");
@@ -48,6 +48,44 @@ clusterTest(
       await first.start();
       await cluster.untilAgreed();
       expect(await primaryOf(first)).toBe(1);
+    });
+  },
+  150_000,
+);
+
+clusterTest(
+  "a server that failed during an etcd outage is detached afterward",
+  async () => {
+    await using scope = new Scope();
+    const [first, second] = [await MockPostgres.create(scope), await MockPostgres.create(scope)];
+    const etcd = await EtcdMembers.startQuick(scope);
+    const cluster = await WatchdogCluster.create(scope, {
+      backends: [first, second],
+      programs: [undefined, undefined],
+      config: {
+        backend_clustering_mode: "raw",
+        wd_store: "etcd",
+        wd_etcd_endpoints: etcd.endpoints,
+        wd_etcd_lease: 4,
+        enable_consensus_with_half_votes: true,
+      },
+    });
+    await cluster.withDiagnostics(async () => {
+      await cluster.start();
+      await cluster.untilAgreed();
+      // With a peer, its vote would hide a missing one of the leader.
+      await cluster.pgpool(1).stop();
+      const pgpool = cluster.pgpool(0);
+      for (const id of [0, 1]) await etcd.kill(id);
+      await eventually(
+        () => pgpool.log(),
+        (log) => log.includes("to [NETWORK ISOLATION]"),
+        { deadlineMs: 30_000, what: "the lease to expire" },
+      );
+      second.close();
+      await untilStatuses(pgpool, "up quarantine");
+      etcd.launch(0);
+      await untilStatuses(pgpool, "up down", 40_000);
     });
   },
   150_000,
