@@ -23,11 +23,12 @@ import {
 } from "./actions.ts";
 import { startUnlessFenced } from "./fence.ts";
 import { poll, requireStandbys } from "./inspection.ts";
-import { repair } from "./repair.ts";
+import { rejoin, repair } from "./repair.ts";
 import {
   commitsAlone,
   hasFencing,
   hasTwoStandbys,
+  isManaged,
   isSynchronous,
   type Topology,
 } from "./topologies.ts";
@@ -98,13 +99,17 @@ const singleFaults = {
       await untilReplacedOrReachable(context);
     },
   },
-  // The primary still has a synchronous standby, so no promotion is safe.
   "partition-primary-with-standby": {
     requires: isSynchronous,
     async inject(context) {
-      await isolate(context, [context.primary, context.standby]);
-      await pauseBeyondTimeouts(context);
-      await context.cluster.network.unfilter();
+      const { cluster, primary, standby, otherStandby, log } = context;
+      // Otherwise that standby alone can acknowledge commits, so no promotion is safe.
+      const isPromotable = isManaged(cluster.topology) && hasTwoStandbys(cluster.topology);
+      await isolate(context, [primary, standby]);
+      await (isPromotable ? untilPromoted(otherStandby) : pauseBeyondTimeouts(context));
+      await cluster.network.unfilter();
+      // The standby received the old primary's unacknowledged WAL, so both have diverged.
+      if (isPromotable) for (const server of [primary, standby]) await rejoin(cluster, server, log);
     },
   },
   "lag-replay": {

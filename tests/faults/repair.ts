@@ -66,7 +66,7 @@ async function agreedState({ servers, pgpools }: Cluster) {
   return { primary, oldPrimaries, statuses: views.flat().map(({ status }) => status) };
 }
 
-async function rejoin(
+export async function rejoin(
   { servers, watchdog, topology }: Cluster,
   server: Postgres,
   log: Log,
