@@ -3,6 +3,7 @@
  */
 import { createLog } from "../../core/log/log.ts";
 import { authenticationOk, backendKeyData, readyForQuery } from "../../core/wire/backend.ts";
+import { FRONTEND } from "../../core/wire/codes.ts";
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Engine, EngineOptions } from "../../proxy/engine/engine.ts";
@@ -141,6 +142,11 @@ export function engineFixture(
       if (server === undefined) {
         server = new SharedServer(false);
         conn.receive(loginResponse);
+        return;
+      }
+      // A real server reads nothing after Terminate.
+      if (bytes[0] === FRONTEND.Terminate) {
+        queueMicrotask(() => conn.closed || conn.handler.onClose(undefined));
         return;
       }
       server.feed(bytes, store);

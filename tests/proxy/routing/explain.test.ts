@@ -280,6 +280,7 @@ test.each([
   router.fence = {
     ...{ of: () => visibility, ofFallback: () => visibility, lacksPrimary: () => false },
     ...{ run: ignore, onClientData: ignore, onNodeData: ignore, onCancel: ignore },
+    awaitedNode: undefined,
   };
   const sql = "SELECT * FROM t";
   const preview = answering(router, () => router.preview(parser.analysis(sql), sql, "simple"));
