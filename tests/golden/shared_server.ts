@@ -116,6 +116,7 @@ export class SharedServer {
       ...{ role: "none", firstRole: "none", user: "alice" },
       ...{ temporary: false, channels: isListening, locks: false, cursors: false },
       statements: [...statements.keys()].filter((name) => name !== "").length,
+      bySql: [...statements.values()].some(({ isFromSql }) => isFromSql),
     };
   }
 }

@@ -33,6 +33,8 @@ export class ModelStore {
 }
 
 export type Plan = {
+  /** As `from_sql` in pg_prepared_statements. */
+  readonly isFromSql?: true;
   readonly kind:
     | "empty"
     | "value"
@@ -545,7 +547,7 @@ export class SqlSession {
     switch (plan.kind) {
       case "prepare":
         if (this.statements.has(name)) throw duplicateStatement(name);
-        this.statements.set(name, planOf(plan.words[1] ?? ""));
+        this.statements.set(name, { ...planOf(plan.words[1] ?? ""), isFromSql: true });
         return done("PREPARE");
       case "execute":
         return this.#execute(name);
