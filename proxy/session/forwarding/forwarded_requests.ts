@@ -340,7 +340,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   rebalanceWaiting(): void {
     this.catchUp();
-    if (this.responses.empty && balanceReads(this, this.#extended.stateless.learner))
+    if (this.responses.empty && balanceReads(this, this.#extended.stateless.learner, true))
       this.nodesChanged();
   }
 

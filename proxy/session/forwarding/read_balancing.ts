@@ -10,7 +10,11 @@ interface BalancedSession extends SessionContext {
 }
 
 /** Returns whether the node has changed. The caller must ensure that no response is pending. */
-export function balanceReads(session: BalancedSession, learner: RouteLearner): boolean {
+export function balanceReads(
+  session: BalancedSession,
+  learner: RouteLearner,
+  isWaiting = false,
+): boolean {
   const { ports, router, segment, transaction } = session;
   if (session.inTransaction || transaction.hasBegun || segment.isOpen) return false;
   const loads = ports.leases?.loads;
@@ -18,6 +22,8 @@ export function balanceReads(session: BalancedSession, learner: RouteLearner): b
   const from = router.loadBalanceNode;
   const to = router.chooseReadNode(loads);
   if (to === undefined || to === from) return false;
+  // In another queue the read would lose its position, and restart query_wait_timeout.
+  if (isWaiting && loads.loadOf(to)?.isFull !== false) return false;
   router.switchReadNode(to);
   if (from !== undefined) learner.switchReadNode(from, to);
   return true;
