@@ -15,16 +15,12 @@ import {
 } from "../harness/harness.ts";
 import { cString, frame } from "../harness/raw_peer.ts";
 
-/** It ignores cancel requests, so that it outlives its client. */
-const STUBBORN = `CREATE FUNCTION stubborn() RETURNS void LANGUAGE plpgsql AS $$BEGIN LOOP
-  BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN NULL; END; END LOOP; END$$`;
-
 const shared = new Scope();
 let primary: Postgres;
 beforeAll(async () => {
   primary = await Postgres.create(shared);
   for (const user of ["app", "bob", "monitor"]) await primary.createRole(user, "secret");
-  await primary.sql(STUBBORN);
+  await primary.sql("CREATE FUNCTION slow() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(600)'");
 });
 afterAll(() => shared.close());
 
@@ -67,10 +63,11 @@ test("each holder is reported with its state, to those who may see it", async ()
     for (const sql of ["SELECT pg_sleep(000)", "SELECT 1"]) await reports.rows(sql);
   reports.send(query("SELECT pg_sleep(600)"));
   const impatient = await login("app", "cron");
-  impatient.send(query("SELECT stubborn()"));
+  impatient.send(query("SELECT slow()"));
   await eventually(() =>
-    primary.value("SELECT pid FROM pg_stat_activity WHERE query = 'SELECT stubborn()'"),
+    primary.value("SELECT pid FROM pg_stat_activity WHERE query = 'SELECT slow()'"),
   );
+  impatient.send(frame("X")); // after Terminate, the statement is not canceled
   impatient.destroy();
   waiter.send(query("SELECT 1"));
 
@@ -81,7 +78,7 @@ test("each holder is reported with its state, to those who may see it", async ()
     { state: "pinned", application_name: "import", pin_reason: "temporary table" },
     { state: "idle_in_transaction", application_name: "web", query: "SELECT $1, ..." },
     { state: "active", application_name: "reports", query: "SELECT pg_sleep($1)" },
-    { state: "abandoned", application_name: "cron", query: "SELECT stubborn()" },
+    { state: "abandoned", application_name: "cron", query: "SELECT slow()" },
   ])
     expect(rows).toContainEqual(expect.objectContaining({ username: "app", ...row }));
 

@@ -12,7 +12,7 @@ beforeAll(async () => {
   primary = await Postgres.create(scope);
   pgpool = await Pgpool.create(scope, {
     backends: [primary],
-    config: { pool_mode: "transaction", default_pool_size: 1, query_wait_timeout: 1 },
+    config: { pool_mode: "transaction", default_pool_size: 1 },
   });
   await pgpool.untilServing();
 }, 300_000);
@@ -42,8 +42,20 @@ async function fillPool(user: string): Promise<void> {
   await (await connect(user)).rows("BEGIN; SELECT 1");
 }
 
+async function setWaitTimeout(client: RawClient, seconds: number): Promise<void> {
+  const show = async () => JSON.stringify(await client.rows("PGPOOL SHOW query_wait_timeout"));
+  const before = await show();
+  pgpool.reload({ query_wait_timeout: seconds });
+  await eventually(show, (value) => value !== before);
+}
+
 test("logins to a full pool outlast query_wait_timeout and get their own parameters", async () => {
   await fillPool("ann");
+  // Only for the logins: on a slow machine, any statement may wait for a second.
+  await using own = new Scope();
+  const observer = await connect("postgres");
+  await setWaitTimeout(observer, 1);
+  own.defer(() => setWaitTimeout(observer, 120));
   const names = Array.from({ length: 100 }, (_, n) => `worker ${n}`);
   const logins = names.map((name) => reported("ann", "application_name", name));
   expect(await Promise.all(logins)).toEqual(names);
