@@ -6,7 +6,7 @@
  */
 import type { Waiter, WaitQueue } from "./wait_queue.ts";
 
-/** A shorter wait was probably rerouted. */
+/** A shorter wait was not ended by a timeout. */
 const CLIENT_TIMEOUT_MIN_MS = 20;
 /** Fewer canceled waits do not indicate overload. Also the window of the moving average. */
 const SAMPLES = 8;
@@ -25,13 +25,14 @@ export class OverloadPolicy {
     this.#expiresAt = now + Math.max(2 * this.#clientTimeoutMs, ESTIMATE_TTL_MIN_MS);
   }
 
-  /** Undefined if the normal order applies. */
-  next<T extends Waiter>(queue: WaitQueue<T>, now: number): T | undefined {
+  /** Undefined if the normal order applies. `waitMaxMs` is query_wait_timeout, or 0. */
+  next<T extends Waiter>(queue: WaitQueue<T>, now: number, waitMaxMs: number): T | undefined {
     if (this.#samples < SAMPLES || now >= this.#expiresAt) return undefined;
     const timeoutMs = this.#clientTimeoutMs;
     const waitedMs = now - (queue.since ?? now);
-    // A client that has waited twice as long has another timeout, and must not starve.
-    if (waitedMs <= timeoutMs / 2 || waitedMs >= 2 * timeoutMs) return undefined;
+    // A client that outlasts the estimate has another timeout, and must run before it is refused.
+    const yieldMaxMs = Math.min(2 * timeoutMs, (timeoutMs + (waitMaxMs || Infinity)) / 2);
+    if (waitedMs <= timeoutMs / 2 || waitedMs >= yieldMaxMs) return undefined;
     return queue.firstSince(now - timeoutMs / 2);
   }
 }

@@ -111,6 +111,11 @@ type PoolDeps = {
   cancel(server: ServerConnection): void;
 };
 
+/** How a client disconnected, and its query_timeout or 0. */
+type Disconnect = { readonly hasSentTerminate: boolean; readonly queryTimeoutMs: number };
+
+const withoutTerminate: Disconnect = { hasSentTerminate: false, queryTimeoutMs: 0 };
+
 export class ServerPool {
   readonly #deps: PoolDeps;
   /** Most recently used last. */
@@ -135,6 +140,8 @@ export class ServerPool {
   readonly #priority = new Set<Borrower>();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
+  /** Waiters that are not statements, such as logins and background scans. */
+  waitingInternalCount = 0;
   #opening = 0;
   /** Dedicated login connections that count toward the limits. */
   #logins = 0;
@@ -173,10 +180,6 @@ export class ServerPool {
   get leasedCount(): number {
     return this.#all.size - this.#idle.length;
   }
-  get waitingInternalCount(): number {
-    return this.#waiting.all().filter(({ isInternal }) => isInternal).length;
-  }
-
   get waitingCount(): number {
     return this.#waiting.size;
   }
@@ -302,12 +305,13 @@ export class ServerPool {
     }
     this.#waiting.add(borrower, this.#deps.clock());
     if (borrower.hasPriority) this.#priority.add(borrower);
+    if (borrower.isInternal) this.waitingInternalCount++;
     const { size, maxWaiting } = this.#deps.limits();
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
     if (needsMore && (this.size < size || (borrower.holdsOther && isDeadlocked(this))))
       this.#openIfAllowed();
-    if (maxWaiting > 0 && this.#waiting.size - this.#opening > maxWaiting)
-      queueMicrotask(() => this.#reject(borrower));
+    const queued = this.#waiting.size - this.waitingInternalCount - this.#opening;
+    if (maxWaiting > 0 && queued > maxWaiting) queueMicrotask(() => this.#reject(borrower));
   }
 
   #reject(borrower: Borrower): void {
@@ -316,11 +320,12 @@ export class ServerPool {
     borrower.refused(queueFull);
   }
 
-  cancelWait(borrower: Borrower): void {
+  /** A wait that pgpool has rerouted says nothing about the client's timeout. */
+  cancelWait(borrower: Borrower, { isRerouted = false } = {}): void {
     for (const [server, each] of this.#claims) if (each === borrower) this.#claims.delete(server);
     const { now } = this;
     const since = this.#waiting.sinceOf(borrower);
-    if (since !== undefined && !borrower.isInternal)
+    if (since !== undefined && !borrower.isInternal && !isRerouted)
       this.#overload.onWaitCanceled(now - since, now);
     this.#endWait(borrower, now);
   }
@@ -468,10 +473,11 @@ export class ServerPool {
   /** Hands the connection to a waiter, or returns it to the pool. */
   release(server: ServerConnection): void {
     if (this.#all.get(server) === undefined) return;
-    const { lifeMs } = this.#deps.limits();
+    const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
     const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
-    if (isExpired || !isReusable(server) || (this.#mayHaveExcess && this.#isExcess(server))) {
+    const isUsable = !isExpired && isReusable(server) && !this.#abandoned.has(server);
+    if (!isUsable || (this.#mayHaveExcess && this.#isExcess(server))) {
       this.drop(server);
       return;
     }
@@ -479,7 +485,7 @@ export class ServerPool {
     const next =
       claimant ??
       this.#priorityWaiterFor(server) ??
-      this.#overload.next(this.#waiting, now) ??
+      this.#overload.next(this.#waiting, now, waitMs) ??
       this.#waiterFor(server, now);
     const hasChoice = claimant === undefined && this.#idle.length > 0;
     if (next === undefined || hasChoice || !server.state.canApply(next.settings)) {
@@ -518,6 +524,7 @@ export class ServerPool {
     if (since === undefined) return;
     this.#waiting.remove(waiter);
     if (waiter.hasPriority) this.#priority.delete(waiter);
+    if (waiter.isInternal) this.waitingInternalCount--;
     if (failure !== undefined) this[failure]++;
     this.#deps.onWaitEnded?.(now - since, failure);
   }
@@ -534,14 +541,22 @@ export class ServerPool {
 
   /**
    * The client disconnected mid-statement. The server would not notice a closed socket until the
-   * statement ends, so the connection counts until then. PostgreSQL completes statements sent
-   * before Terminate, so only query_timeout cancels those.
+   * statement ends, so the connection counts until then.
    */
-  abandon(server: ServerConnection, { hasSentTerminate = false, queryTimeoutMs = 0 } = {}): void {
-    const cancelAt = this.now + (hasSentTerminate ? queryTimeoutMs || Infinity : ABANDONED_MS);
-    this.#abandoned.set(server, { cancelAt, hasSentTerminate });
+  abandon(server: ServerConnection, disconnect?: Disconnect): void {
+    this.markAbandoned(server, disconnect);
     if (server.isOutdated) this.drop(server);
     else server.backend.terminate(() => this.drop(server));
+  }
+
+  /** Like `abandon`, but the borrower may still send. The connection is never reused. */
+  markAbandoned(
+    server: ServerConnection,
+    { hasSentTerminate, queryTimeoutMs }: Disconnect = withoutTerminate,
+  ): void {
+    // PostgreSQL completes statements sent before Terminate, so only query_timeout cancels those.
+    const cancelAt = this.now + (hasSentTerminate ? queryTimeoutMs || Infinity : ABANDONED_MS);
+    if (!this.#abandoned.has(server)) this.#abandoned.set(server, { cancelAt, hasSentTerminate });
   }
 
   /** Replaces a connection that its borrower has terminated. */
@@ -617,7 +632,8 @@ export class ServerPool {
   get #next(): Borrower | undefined {
     const isExtra = this.#idle.length > 0 && this.#isOversized;
     const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
-    return holder ?? this.#overload.next(this.#waiting, this.now) ?? this.#waiting.first;
+    const { waitMs } = this.#deps.limits();
+    return holder ?? this.#overload.next(this.#waiting, this.now, waitMs) ?? this.#waiting.first;
   }
 
   /** Called several times a second. */

@@ -36,7 +36,7 @@ export function leaveStalledStandby(session: Session, awaited: Lease, isPinned: 
   const { hasBegun, wroteData } = router.transaction;
   const mayHaveLocks = isPinned || (hasBegun ? wroteData : primaryLink.inSegment);
   if (link === undefined || link === primaryLink || !mayHaveLocks) return;
-  awaited.cancelWait();
+  awaited.cancelWait({ isRerouted: true });
   session.nodeLost(
     link,
     "its pool is exhausted, and other sessions may be waiting for this session's locks",

@@ -197,7 +197,7 @@ export class ClientLeases
     this.#wanted = links;
     for (const lease of this.#leases) {
       if (lease?.waitsFor !== undefined && !links.some(({ id }) => id === lease.node))
-        lease.cancelWait();
+        lease.cancelWait({ isRerouted: true });
     }
     if (this.#hasYielded && this.isWaiting) return false;
     let isReady = true;

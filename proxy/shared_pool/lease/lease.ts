@@ -15,6 +15,7 @@ import type { ConnectionState } from "../../client_state/connection_state.ts";
 import type { PipelinedSetup } from "../../client_state/settings/pipelined_setup.ts";
 import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
+import { flushMessage } from "../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../transport/conn.ts";
 import type { ServerConnection } from "../server_connection.ts";
@@ -184,10 +185,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     this.pool.wait(this);
   }
 
-  cancelWait(): void {
+  cancelWait(options?: { readonly isRerouted: boolean }): void {
     if (this.#state !== "waiting") return;
     this.#endWait();
-    this.pool.cancelWait(this);
+    this.pool.cancelWait(this, options);
   }
 
   onGranted(server: ServerConnection): void {
@@ -470,15 +471,18 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     if (server === undefined || this.isBusy) return; // released when the internal query completes
     const { session, timeouts } = this.#owner.host;
     const { hasSentTerminate } = session;
+    const disconnect = { hasSentTerminate, queryTimeoutMs: timeouts?.settings.queryTimeoutMs ?? 0 };
     if (this.setup.pipelined?.isUnconfirmed === true && hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
+      // The server buffers the confirmation until it reads a Flush or the statement ends.
+      this.pool.markAbandoned(server, disconnect);
+      this.send(flushMessage);
       this.resume();
       return;
     }
     this.server = this.setup.pipelined = undefined;
     const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
-    const queryTimeoutMs = timeouts?.settings.queryTimeoutMs ?? 0;
-    if (link?.busy && !link.lost) this.pool.abandon(server, { hasSentTerminate, queryTimeoutMs });
+    if (link?.busy && !link.lost) this.pool.abandon(server, disconnect);
     else this.pool.drop(server);
   }
 

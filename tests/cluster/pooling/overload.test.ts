@@ -9,6 +9,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverCertificate,
 } from "../harness/harness.ts";
 
 const scope = new Scope();
@@ -17,13 +18,16 @@ let primary: Postgres;
 let standby: Postgres;
 
 beforeAll(async () => {
-  primary = await Postgres.create(scope);
+  const { cert, key } = await serverCertificate(scope);
+  const settings = { ssl: "on", ssl_cert_file: cert, ssl_key_file: key };
+  primary = await Postgres.create(scope, { settings });
   await primary.sql("CREATE TABLE t (id int)");
   standby = await primary.createSynchronousStandby();
 }, 300_000);
 afterAll(() => scope.close());
 
-const login = ({ tcp }: Pgpool) => RawClient.login(tcp, user, 30_000);
+const login = ({ tcp }: Pgpool, application_name = "") =>
+  RawClient.login(tcp, { ...user, parameters: { application_name } }, 30_000);
 const query = (sql: string) => frame("Q", cString(sql));
 const execute = (sql: string) => [
   frame("P", cString(""), cString(sql), Buffer.alloc(2)),
@@ -58,7 +62,12 @@ test.each([1, 2])(
     for (let run = 0; run < 5; run++) await client.rows(insert); // enables the fast path
     await holder.rows("BEGIN; DELETE FROM t");
     waiter.send(query("INSERT INTO t VALUES (2)"));
-    await eventually(async () => (await pool())?.["waiting"] === "1");
+    // The pool's count of waiters may include a background scan.
+    await eventually(async () =>
+      (await client.rows("SHOW pool_clients")).some(
+        ({ status }) => status === "Wait for server connection",
+      ),
+    );
 
     client.send(query(insert));
     expect(await nextErrors(client)).toEqual(["53300"]);
@@ -72,7 +81,7 @@ test.each([1, 2])(
     );
     for (let request = 0; request < 3; request++)
       expect(await nextErrors(client)).toEqual(["53300"]);
-    expect(await pool()).toMatchObject({ waiting: "1", queue_rejections: "4" });
+    expect(await pool()).toMatchObject({ queue_rejections: "4" });
 
     for (const request of [
       (sql: string) => [query(sql)],
@@ -96,7 +105,10 @@ test.each([1, 2])(
 
 describe.each([
   ["transaction pooling", { pool_mode: "transaction", default_pool_size: 1 }],
-  ["session pooling with pool limits", { pool_mode: "session", max_server_connections: 1 }],
+  [
+    "session pooling with pool limits and TLS",
+    { pool_mode: "session", max_server_connections: 1, backend_sslmode: "require" },
+  ],
   ["client slots", { pool_mode: "session", num_init_children: 1 }],
 ])("an abandoned statement in %s", (_, config) => {
   const own = new Scope();
@@ -131,13 +143,27 @@ describe.each([
     expect(await pgpool.sql("TABLE t")).toEqual([]);
   });
 
+  test("ends if it is only a Parse", async () => {
+    const client = await login(pgpool, "unsynced");
+    client.send(...execute("SELECT 1").slice(0, 1), frame("X"));
+    client.end();
+    expect(await pgpool.sql("TABLE t")).toEqual([]);
+  });
+
   test("is canceled by query_timeout", async () => {
     pgpool.reload({ query_timeout: 1 });
     await eventually(
       async () => (await pgpool.sql("PGPOOL SHOW query_timeout"))[0]?.["query_timeout"] !== "0",
     );
-    await abandon("SELECT pg_sleep(600)");
     const sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    await eventually(async () => (await primary.sql(sleeping)).length === 0);
+    const isSleeping = async () => (await primary.sql(sleeping)).length > 0;
+    // A new name needs a pipelined setup, whose response the server buffers.
+    const client = await login(pgpool, "new name");
+    client.send(query("SELECT pg_sleep(600)"));
+    // On a slow machine, the timeout may precede the disconnect.
+    await eventually(async () => client.ended || (await isSleeping()));
+    if (!client.ended) client.send(frame("X"));
+    client.destroy();
+    await eventually(async () => !(await isSleeping()));
   });
 });

@@ -6,7 +6,7 @@ import { type Waiter, WaitQueue } from "../../../proxy/shared_pool/wait_queue.ts
 type Statement = Waiter & { readonly at: number; readonly timeoutMs: number; latencyMs?: number };
 
 /** The load is three times the capacity for 20 s, and then half of it. */
-function simulate(policy: OverloadPolicy | undefined): readonly Statement[] {
+function simulate(policy: OverloadPolicy | undefined, waitMaxMs = 0): readonly Statement[] {
   const queue = new WaitQueue<Statement>();
   const all: Statement[] = [];
   for (let now = 0; now < 30_000; now += 10) {
@@ -19,7 +19,7 @@ function simulate(policy: OverloadPolicy | undefined): readonly Statement[] {
       policy?.onWaitCanceled(now - statement.at, now);
       queue.remove(statement);
     }
-    const next = policy?.next(queue, now) ?? queue.first;
+    const next = policy?.next(queue, now, waitMaxMs) ?? queue.first;
     if (next === undefined) continue;
     queue.remove(next);
     next.latencyMs = now + 100 - next.at;
@@ -45,6 +45,12 @@ test("clients without a timeout do not starve", () => {
   );
 });
 
+test("clients without a timeout run before query_wait_timeout", () => {
+  const all = simulate(new OverloadPolicy(), 1500);
+  expect(maxLatency(all.filter(({ timeoutMs }) => timeoutMs === Infinity))).toBeLessThan(1500);
+  expect(goodput(all)).toBeGreaterThan(0.95);
+});
+
 test("latency returns to normal after the overload", () => {
   expect(maxLatency(statements.filter(({ at }) => at > 23_000))).toBe(100);
 });
@@ -54,5 +60,5 @@ test("occasional cancel requests keep FIFO order", () => {
   const queue = new WaitQueue<Waiter>();
   for (let now = 0; now <= 100_000; now += 5000) policy.onWaitCanceled(1000, now);
   for (const at of [99_100, 100_000]) queue.add({}, at);
-  expect(policy.next(queue, 100_000)).toBeUndefined();
+  expect(policy.next(queue, 100_000, 0)).toBeUndefined();
 });

@@ -391,3 +391,44 @@ test.each([true, false])(
     );
   },
 );
+
+test("max_waiting_clients does not count internal waiters", async () => {
+  const { pool } = new Fixture({ size: 1, maxWaiting: 1 });
+  new Client().ask(pool);
+  await settle();
+  const scan = Object.assign(new Client(), { isInternal: true }).ask(pool);
+  const statement = () => Object.assign(new Client(), { canReject: () => true }).ask(pool);
+  const first = statement();
+  pool.cancelWait(scan);
+  const second = statement();
+  await settle();
+  expect(first.error).toBeUndefined();
+  expect(second.error).toBeInstanceOf(AcquireTimeout);
+});
+
+test.each([true, false])(
+  "only client timeouts end FIFO order (rerouted: %p)",
+  async (isRerouted) => {
+    const fixture = new Fixture({ size: 1 });
+    const { pool } = fixture;
+    const holder = new Client().ask(pool);
+    await settle();
+    const oldest = new Client().ask(pool);
+    const leaving = Array.from({ length: 10 }, () => new Client().ask(pool));
+    fixture.now = 500;
+    for (const client of leaving) pool.cancelWait(client, { isRerouted });
+    const newest = new Client().ask(pool);
+    pool.release(holder.server as ServerConnection);
+    expect((isRerouted ? oldest : newest).server).toBeDefined();
+  },
+);
+
+test("a connection that is marked as abandoned is not reused", async () => {
+  const { pool } = new Fixture();
+  const client = new Client().ask(pool);
+  await settle();
+  const server = client.server as ServerConnection;
+  pool.markAbandoned(server, { hasSentTerminate: true, queryTimeoutMs: 1000 });
+  pool.release(server);
+  expect(pool.size).toBe(0);
+});
