@@ -28,7 +28,7 @@ import type {
   Transport,
 } from "./conn.ts";
 import { type DialAddress, withActualError } from "./connect_error.ts";
-import { asError, Delivery, lingerMs } from "./delivery.ts";
+import { asError, Delivery, type DeliveryOwner, lingerMs } from "./delivery.ts";
 import { countGarbage } from "./garbage.ts";
 import { alpnMissing, plainBytesBeforeTls, postgresqlAlpn, tlsFailure } from "./handshake.ts";
 import { trackHandshake } from "./pending_handshakes.ts";
@@ -69,7 +69,7 @@ export const bunTransport: Transport = {
 
 const noBytes = new Uint8Array(0);
 
-class BunConn implements Conn {
+class BunConn implements Conn, DeliveryOwner {
   peer: PeerAddress;
   #tls: TlsInfo | undefined;
   #socket: BunSocket;
@@ -80,7 +80,7 @@ class BunConn implements Conn {
   #linger: ReturnType<typeof setTimeout> | undefined;
   readonly #earlyData: Uint8Array;
   readonly #queue = new SendQueue();
-  readonly #delivery = new Delivery({ onHandlerError: (error) => this.#abort(error) });
+  readonly #delivery = new Delivery(this);
 
   /** Callbacks shared by all connections. The listener or `dial` adds `open`. */
   static readonly handler: BunHandler = {
@@ -179,6 +179,10 @@ class BunConn implements Conn {
     if (!this.#delivery.paused) return;
     this.#delivery.resume();
     if (this.#phase === "open") this.#socket.resume();
+  }
+
+  onHandlerError(error: Error): void {
+    this.#abort(error);
   }
 
   end(): void {

@@ -64,19 +64,24 @@ export function peerCertificate(socket: TlsSocket): PeerCertificate | undefined 
 
 export function tlsInfo(socket: TlsSocket, { withPeerName, endPoint }: CertInfoOptions): TlsInfo {
   const certificate = withPeerName ? peerCertificate(socket) : undefined;
-  return {
+  const info = {
     version: socket.getTLSVersion(),
     cipher: socket.getCipher().name,
     hasPeerCertificate: certificate !== undefined,
-    // Lazy, since few server logins need it.
-    get endPoint() {
-      if (endPoint !== "the peer's") return endPoint;
-      const peerCert = peerCertificate(socket);
-      return peerCert && channelBindingHash(peerCert.raw);
-    },
+    endPoint: endPoint === "the peer's" ? undefined : endPoint,
     peerCommonName: certificate && subjectCommonName(certificate.raw),
     peerDistinguishedName: certificate && subjectDistinguishedName(certificate.raw),
     alpn: socket.alpnProtocol || undefined,
+  };
+  // A getter would retain a closure per client.
+  if (endPoint !== "the peer's") return info;
+  return {
+    ...info,
+    // Lazy, since few server logins need it.
+    get endPoint() {
+      const peerCert = peerCertificate(socket);
+      return peerCert && channelBindingHash(peerCert.raw);
+    },
   };
 }
 

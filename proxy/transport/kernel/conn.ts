@@ -3,14 +3,15 @@
  * object delegates to it.
  */
 import { adoptDescriptor } from "../bun.ts";
-import type {
-  ClientTls,
-  Conn,
-  ConnHandler,
-  PeerAddress,
-  ServerTls,
-  TcpOptions,
-  TlsInfo,
+import {
+  type ClientTls,
+  type Conn,
+  type ConnHandler,
+  noopHandler,
+  type PeerAddress,
+  type ServerTls,
+  type TcpOptions,
+  type TlsInfo,
 } from "../conn.ts";
 import { Delivery, type DeliveryOwner, lingerMs } from "../delivery.ts";
 import { plainBytesBeforeTls, tlsFailure } from "../handshake.ts";
@@ -281,6 +282,8 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     const wasClosed = this.#isClosed();
     this.#phase = "secured";
     if (wasClosed) conn.destroy();
+    // The unused `delivery` would otherwise retain the login's state until disconnect.
+    else this.delivery.handler = noopHandler;
     await handshake(conn);
   }
 
