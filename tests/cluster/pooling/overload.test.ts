@@ -157,7 +157,6 @@ describe.each([
     );
     const sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     const isSleeping = async () => (await primary.sql(sleeping)).length > 0;
-    // A new name needs a pipelined setup, whose response the server buffers.
     const client = await login(pgpool, "new name");
     client.send(query("SELECT pg_sleep(600)"));
     // On a slow machine, the timeout may precede the disconnect.
