@@ -3,6 +3,7 @@
  * library of the pgpool_recovery extension.
  */
 
+import { existsSync } from "node:fs";
 import {
   recoveryExtensionSql,
   recoveryFunctionsSql,
@@ -85,7 +86,12 @@ function portOf(text: string): number {
 }
 
 function targetOf(host: string, port: number): SqlTarget {
-  refuseUnsupportedVariables(process.env);
+  const tls = host.startsWith("/") ? undefined : tlsFromEnvironment(process.env);
+  refuseUnsupportedVariables(process.env, {
+    isUnixSocket: tls === undefined,
+    hasCa: tls !== undefined && (tls.rootCert === "system" || existsSync(tls.rootCert)),
+    hasClientCertificate: tls !== undefined && existsSync(tls.cert),
+  });
   const { PGCHANNELBINDING } = process.env;
   if (PGCHANNELBINDING === "require") {
     throw new CommandFailure("this command does not support PGCHANNELBINDING=require", {
@@ -93,7 +99,5 @@ function targetOf(host: string, port: number): SqlTarget {
       exitCode: 1,
     });
   }
-  return host.startsWith("/")
-    ? { path: `${host}/.s.PGSQL.${port}` }
-    : { host, port, tls: tlsFromEnvironment(process.env) };
+  return tls === undefined ? { path: `${host}/.s.PGSQL.${port}` } : { host, port, tls };
 }

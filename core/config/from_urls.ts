@@ -114,8 +114,8 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
     });
   }
   const servers = urls.flatMap((url) => serversOf(url, context.env));
-  for (const url of urls) refuseUnsupportedVariables(context.env, url.options);
   const options = mergeOptions(urls, context.env);
+  for (const url of urls) checkVariables(url, options, context);
   const user = options.get("user") ?? context.osUser;
   if (user === undefined) throw invalidUrl("no user name is given");
   const database = options.get("dbname") ?? user;
@@ -169,6 +169,21 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
     clientOptions: [...options].filter(([name]) => CLIENT_OPTIONS.includes(name)),
     warnings,
   };
+}
+
+function checkVariables(url: ConnectionUrl, shared: Options, context: UrlContext): void {
+  const values = connectionValues(new Map([...shared, ...url.options]), context);
+  const usesTls = values["backend_sslmode"] !== "disable";
+  // As in libpq, the option overrides its variable.
+  const env = { ...context.env, ...(url.options.has("gssencmode") && { PGGSSENCMODE: "" }) };
+  for (const { address } of serversOf(url, env)) {
+    refuseUnsupportedVariables(env, {
+      isUnixSocket: address.startsWith("/"),
+      hasCa:
+        usesTls && (values["backend_sslmode"] === "verify-full" || "backend_sslrootcert" in values),
+      hasClientCertificate: usesTls && "backend_sslcert" in values,
+    });
+  }
 }
 
 const isStrayKeyword = ({ scheme, host, options }: ConnectionUrl): boolean =>

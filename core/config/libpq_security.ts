@@ -2,24 +2,46 @@
 import { ConfigError } from "../base/errors.ts";
 import type { Environment } from "./overrides.ts";
 
-/** Each option with its variable, the values that demand nothing, and an alternative. */
-const UNSUPPORTED: readonly (readonly [string, string, readonly string[], string])[] = [
-  ["require_auth", "PGREQUIREAUTH", [], "sslmode=verify-full authenticates the server"],
-  ["gssencmode", "PGGSSENCMODE", ["disable", "prefer"], "sslmode=require encrypts with TLS"],
-  ["requirepeer", "PGREQUIREPEER", [], "directory permissions protect a Unix socket"],
-  ["sslcrldir", "PGSSLCRLDIR", [], "PGSSLCRL names a file of CRLs"],
-  ["sslcertmode", "PGSSLCERTMODE", ["allow"], "PGSSLCERT names the client certificate"],
-  ["ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", ["TLSv1.3"], "TLS 1.3 is always enabled"],
-];
+/** The properties of a connection that decide whether a variable affects it. */
+export type LibpqTarget = {
+  readonly isUnixSocket: boolean;
+  readonly hasCa: boolean;
+  readonly hasClientCertificate: boolean;
+};
 
-/** As in libpq, a variable does not apply if `options` has its option. */
-export function refuseUnsupportedVariables(
-  env: Environment,
-  options?: ReadonlyMap<string, string>,
-): void {
-  for (const [option, variable, harmless, alternative] of UNSUPPORTED) {
+type UnsupportedVariable = {
+  /** Whether pgpool's behavior already satisfies the value. */
+  readonly isHarmless?: (value: string, target: LibpqTarget) => boolean;
+  readonly alternative: string;
+};
+
+const UNSUPPORTED: Readonly<Record<string, UnsupportedVariable>> = {
+  PGSERVICE: { alternative: "specify the service's options directly" },
+  PGREQUIREAUTH: { alternative: "sslmode=verify-full authenticates the server" },
+  PGGSSENCMODE: {
+    isHarmless: (mode, { isUnixSocket }) => isUnixSocket || mode === "disable" || mode === "prefer",
+    alternative: "sslmode=require encrypts with TLS",
+  },
+  PGREQUIREPEER: {
+    isHarmless: (_, { isUnixSocket }) => !isUnixSocket,
+    alternative: "directory permissions protect a Unix socket",
+  },
+  PGSSLCRLDIR: {
+    isHarmless: (_, { isUnixSocket, hasCa }) => isUnixSocket || !hasCa,
+    alternative: "PGSSLCRL names a file of CRLs",
+  },
+  PGSSLCERTMODE: {
+    isHarmless: (mode, { hasClientCertificate }) =>
+      mode === "allow" || (mode === "disable" && !hasClientCertificate),
+    alternative: "PGSSLCERT names the client certificate",
+  },
+};
+
+/** PGSSLMAXPROTOCOLVERSION is not refused, since a newer protocol version is no weaker. */
+export function refuseUnsupportedVariables(env: Environment, target: LibpqTarget): void {
+  for (const [variable, { isHarmless, alternative }] of Object.entries(UNSUPPORTED)) {
     const value = env[variable];
-    if (!value || harmless.includes(value) || options?.has(option)) continue;
+    if (!value || isHarmless?.(value, target)) continue;
     throw new ConfigError(`environment variable ${variable}=${value} is not supported`, {
       hint: `Unset it; ${alternative}.`,
     });

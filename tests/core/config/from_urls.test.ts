@@ -52,9 +52,21 @@ test.each([
   ["PGREQUIREAUTH", "scram-sha-256"],
   ["PGGSSENCMODE", "require"],
   ["PGSSLCRLDIR", "/crls"],
+  ["PGSSLCERTMODE", "disable"],
+  ["PGSERVICE", "production"],
   ["PGSSLMINPROTOCOLVERSION", "TLSv2"],
 ])("%s=%s is refused", (name, value) => {
-  expect(() => load("postgres://h/db", { [name]: value })).toThrow(value);
+  const url = "postgres://h/db?sslrootcert=ca.pem&sslcert=cert.pem&sslkey=key.pem";
+  expect(() => load(url, { [name]: value })).toThrow(value);
+});
+
+test.each([
+  ["PGSSLCERTMODE", "disable"],
+  ["PGSSLCRLDIR", "/crls"],
+  ["PGREQUIREPEER", "postgres"],
+  ["PGSSLMAXPROTOCOLVERSION", "TLSv1.2"],
+])("%s=%s is accepted where it does not affect security", (name, value) => {
+  expect(load("postgres://h/db", { [name]: value }).config.backend_sslmode).toBe("prefer");
 });
 
 test("each URL has its own TLS options", () => {
