@@ -5,12 +5,13 @@ import { parseUserlist } from "./from_pgbouncer/userlist.ts";
 
 /**
  * Why `file` looks truncated, given the `previous` contents. The result never quotes the file.
+ * Once the file has stopped changing (`isSettled`), a missing final newline is no reason.
  * A cut between two lines is not reported, because removing a user looks the same.
  */
 export function truncationOf(
   file: Uint8Array,
   previous: Uint8Array,
-  isAuthFile: boolean,
+  { isAuthFile, isSettled }: { readonly isAuthFile: boolean; readonly isSettled: boolean },
 ): string | undefined {
   if (previous.length === 0) return undefined;
   if (file.length === 0) return "the file is empty";
@@ -19,14 +20,12 @@ export function truncationOf(
   if (last.trim() === "" || previousLines.includes(last)) return undefined;
   const isCut = isAuthFile
     ? parseUserlist(last).invalidLine !== undefined
-    : isEntryCut(last, previousLines);
+    : !splitFields(last)[1] || (!isSettled && mayBeCut(last, previousLines));
   return isCut ? `line ${lines.length} is not terminated` : undefined;
 }
 
 const linesOf = (file: Uint8Array): string[] => decodeConfText(file).split(/\r?\n/);
 
-/** Mounted secrets often have no final newline, so it is required only if the file had one. */
-const isEntryCut = (line: string, previousLines: readonly string[]): boolean =>
-  previousLines.at(-1) === "" ||
-  !splitFields(line)[1] ||
-  previousLines.some((each) => each.startsWith(line));
+/** Mounted secrets often have no final newline, so it is expected only if the file had one. */
+const mayBeCut = (line: string, previousLines: readonly string[]): boolean =>
+  previousLines.at(-1) === "" || previousLines.some((each) => each.startsWith(line));

@@ -24,9 +24,24 @@ import { encodeText } from "../../../core/wire/text.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 import { fileVersion } from "./file_version.ts";
 
+/** A file that has not changed for this long is no longer being written. */
+const SETTLE_MS = 2000;
+
+function hasSettled(path: string): boolean {
+  try {
+    return Math.abs(Date.now() - statSync(path).mtimeMs) >= SETTLE_MS;
+  } catch {
+    return true; // reading it reports the error
+  }
+}
+
 /** @throws ConfigError if the file is unreadable, or looks truncated compared with `previous` */
-function readPasswordFile(path: string, isAuthFile: boolean, previous: Uint8Array): Uint8Array {
-  const failure = `could not read ${isAuthFile ? "auth_file" : "pool_passwd"} "${path}"`;
+function readPasswordFile(
+  path: string,
+  previous: Uint8Array,
+  file: { readonly isAuthFile: boolean; readonly isSettled: boolean },
+): Uint8Array {
+  const failure = `could not read ${file.isAuthFile ? "auth_file" : "pool_passwd"} "${path}"`;
   let bytes: Uint8Array;
   try {
     bytes = readFileSync(path);
@@ -34,7 +49,7 @@ function readPasswordFile(path: string, isAuthFile: boolean, previous: Uint8Arra
     const { reason, hint } = fileProblem(path, error);
     throw new ConfigError(`${failure}: ${reason}`, { hint, cause: error });
   }
-  const truncation = truncationOf(bytes, previous, isAuthFile);
+  const truncation = truncationOf(bytes, previous, file);
   if (truncation === undefined) return bytes;
   throw new ConfigError(`${failure}: ${truncation}`, {
     hint: "The previous entries remain in use. If the file is complete, end it with a newline or reload pgpool.",
@@ -115,6 +130,7 @@ export class PasswordFile {
     const path = this.#pathOf();
     if (path !== "" && !existsSync(path)) create(path, log);
     this.#version = undefined;
+    this.#problem = undefined;
     this.#entries = noEntries;
     this.#bytes = new Uint8Array();
     this.#refresh();
@@ -172,10 +188,12 @@ export class PasswordFile {
     const version = fileVersion(path);
     if (version === this.#version) return;
     this.#version = version;
+    const lastProblem = this.#problem;
     this.#problem = undefined;
     if (version === "" && this.#entries === noEntries) return;
+    const file = { isAuthFile: authFile !== undefined, isSettled: hasSettled(path) };
     try {
-      this.#bytes = readPasswordFile(path, authFile !== undefined, this.#bytes);
+      this.#bytes = readPasswordFile(path, this.#bytes, file);
       this.#entries = new PasswordEntries(
         authFile === undefined
           ? this.#bytes
@@ -186,9 +204,11 @@ export class PasswordFile {
       if (this.#log !== undefined) logMessages(this.#log, messages);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
-      if (resourceErrorOf(error) !== undefined) this.#version = undefined; // retry at the next login
+      const retries = !file.isSettled || resourceErrorOf(error) !== undefined;
+      if (retries) this.#version = undefined; // at the next login
       this.#problem = error.message;
-      this.#log?.write("WARNING", error.message, { hint: error.hint });
+      if (error.message !== lastProblem)
+        this.#log?.write("WARNING", error.message, { hint: error.hint });
     }
   }
 

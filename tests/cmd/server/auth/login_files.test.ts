@@ -2,7 +2,15 @@
 import { afterAll, beforeAll, beforeEach, describe, expect, test } from "bun:test";
 import { execFileSync } from "node:child_process";
 import { createPrivateKey } from "node:crypto";
-import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  chmodSync,
+  mkdirSync,
+  mkdtempSync,
+  rmSync,
+  symlinkSync,
+  utimesSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileProblem } from "../../../../cmd/cli/file_problem.ts";
@@ -136,6 +144,11 @@ describe("pool_passwd", () => {
     expect(file.credentialOf("u")).toBeUndefined();
   });
 
+  const setAge = (ageMs: number) => {
+    const modified = new Date(Date.now() - ageMs);
+    utimesSync(join(dir, "users"), modified, modified);
+  };
+
   /** A leading quote selects the auth_file format. */
   function openAndRewrite(before: string, after: string): PasswordFile {
     const path = put("users", before);
@@ -146,6 +159,7 @@ describe("pool_passwd", () => {
     );
     file.open(log, undefined);
     put("users", after);
+    setAge(0);
     return file;
   }
 
@@ -156,20 +170,26 @@ describe("pool_passwd", () => {
     ["u:TEXTold", "added:", "line 1 is not terminated"],
     ['"u" "old"\n', "", "the file is empty"],
     ['"u" "old"', '"u" "ne', "line 1 is not terminated"],
-  ])(
-    "%j truncated to %j is reported once, and applied only by a reload",
-    (before, after, cause) => {
-      const file = openAndRewrite(before, after);
-      expect([file.credentialOf("u"), file.credentialOf("u")]).toEqual([
-        clear("old"),
-        clear("old"),
-      ]);
-      expect(output).toEqual([expect.stringContaining(`": ${cause}||The previous entries`)]);
-      file.open(log, undefined);
-      expect(file.credentialOf("u")).not.toEqual(clear("old"));
-      expect(file.problem).toBeUndefined();
-    },
-  );
+  ])("%j truncated to %j is reported once, and applied by a reload", (before, after, cause) => {
+    const file = openAndRewrite(before, after);
+    expect([file.credentialOf("u"), file.credentialOf("u")]).toEqual([clear("old"), clear("old")]);
+    expect(output).toEqual([expect.stringContaining(`": ${cause}||The previous entries`)]);
+    file.open(log, undefined);
+    expect(file.credentialOf("u")).not.toEqual(clear("old"));
+    expect(file.problem).toBeUndefined();
+  });
+
+  test.each([
+    ["u:TEXTnew", "new"],
+    ["u:TEXTol", "ol"],
+    ["u:", "old"],
+    ["", "old"],
+  ])("%j has the password %j once it has stopped changing", (after, password) => {
+    const file = openAndRewrite("u:TEXTold\n", after);
+    expect(file.credentialOf("u")).toEqual(clear("old"));
+    setAge(60_000);
+    expect(file.credentialOf("u")).toEqual(clear(password));
+  });
 
   test("is applied once it is complete", () => {
     const file = openAndRewrite("u:TEXTold\n", "u:TEXTne");
