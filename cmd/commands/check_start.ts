@@ -19,11 +19,13 @@ import { codeOf, systemError } from "../../proxy/transport/connect_error.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { heartbeatListenAddresses } from "../../watchdog/election/settings.ts";
+import { findAccountByName } from "../cli/account.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { accountName, fileProblem } from "../cli/file_problem.ts";
 import { readPidFile } from "../cli/pid_file.ts";
 import { findPgpoolOnPort } from "../cli/port_owner.ts";
 import { bindHttp } from "../server/http_service.ts";
+import { canWrite } from "../server/process/file_owner.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
 import { logFilePath } from "../server/process/log_destination.ts";
 import { readRuntimeState } from "../server/process/runtime_state.ts";
@@ -67,6 +69,10 @@ export async function checkStart(
       if (!warnOfRuntimeDirectory(dirname(pidFile), log))
         requireDirectory("pid_file_name", dirname(pidFile));
     });
+    const pidDirectory = config.pid_file_name && dirname(pathOf(config.pid_file_name));
+    const logFile = config.logging_collector ? logFilePath(config, configDir, Date.now()) : "";
+    for (const path of [logFile, pidDirectory])
+      await step(() => requireUserAccess(path, config.run_as_user), "WARNING");
     // An unwritable pgpool_status does not prevent startup.
     const workDir = workDirectory(configDir, config.work_dir);
     await step(() => requireDirectory("work_dir", workDir), "WARNING");
@@ -222,4 +228,15 @@ function requireLogFile(path: string): void {
     const { reason, hint = "Change log_filename." } = fileProblem(path, error);
     throw new ConfigError(`could not open log file "${path}": ${reason}`, { hint });
   }
+}
+
+/** Root passes the other checks, but the server opens its files as run_as_user. */
+function requireUserAccess(path: string, user: string): void {
+  const account = user !== "" && process.geteuid?.() === 0 ? findAccountByName(user) : undefined;
+  if (account === undefined || path === "") return;
+  const existing = existsSync(path) ? path : dirname(path);
+  if (!existsSync(existing) || canWrite(existing, account)) return;
+  throw new ConfigError(`user "${user}" cannot write to "${path}": Permission denied`, {
+    hint: `Change the path, or its owner to "${user}".`,
+  });
 }

@@ -25,6 +25,7 @@ import {
   strftime,
 } from "../../../core/log/log_file.ts";
 import { syslogLines, syslogPriority } from "../../../core/log/syslog.ts";
+import { fileProblem } from "../../cli/file_problem.ts";
 import { LogWriter } from "./log_writer.ts";
 import { descriptorOf, FLUSH_TIMEOUT_MS, QUEUE_MAX, StandardError } from "./standard_error.ts";
 
@@ -171,7 +172,9 @@ class LogFiles {
       this.#file = this.#open(path, "a");
       this.writer.hasPartialLine = endsMidLine(path);
     } catch (error) {
-      throw new ConfigError(`could not open log file "${path}": ${reasonOf(error)}`);
+      throw new ConfigError(`could not open log file "${path}": ${reasonOf(error)}`, {
+        hint: fileProblem(path, error).hint,
+      });
     }
   }
 
