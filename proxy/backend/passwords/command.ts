@@ -27,11 +27,16 @@ export class PasswordCommand {
     this.#log = log;
   }
 
-  /** An old password is renewed in the background, so that a slow command delays no login. */
+  /**
+   * An old password is renewed in the background, so that a slow command delays no login. After a
+   * long time without logins it has probably expired, so the login waits.
+   */
   async get(): Promise<string> {
     if (this.#password === undefined) return await this.renew();
     const intervalMs = this.#config().backend_password_refresh_interval * 1000;
-    if (performance.now() - this.#renewedAt >= intervalMs) void this.#runShared();
+    const now = performance.now();
+    if (now - this.#finishedAt >= 2 * intervalMs) await this.#runShared();
+    else if (now - this.#renewedAt >= intervalMs) void this.#runShared();
     return this.#password;
   }
 
