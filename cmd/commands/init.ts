@@ -31,9 +31,9 @@ export const initCommand: Command<typeof flags> = defineCommand({
   brief: "write pgpool.conf, pool_hba.conf and pool_passwd for connection URLs",
   usage: ["[-d DIRECTORY] [-c NAME=VALUE]... [--failover | [--endpoints] [--no-connect]] URL..."],
   flags,
-  notes: `The configuration is the one that "pgpool serve URL..." runs. The files have mode 0600.
-Existing files are never overwritten. --failover needs a superuser, in the URL or as recovery_user,
-and also writes pcp.conf and pcppass. It writes nothing if a promotion would not work.
+  notes: `The configuration is the one that "pgpool serve URL..." runs. pcp.conf and pcppass hold a login for
+"pgpool pcp". The files have mode 0600. Existing files are never overwritten. --failover needs a
+superuser, in the URL or as recovery_user. It writes nothing if a promotion would not work.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, urls, call) {
@@ -74,33 +74,34 @@ and also writes pcp.conf and pcppass. It writes nothing if a promotion would not
     const failover = promotes
       ? await planFailover(createProbeDeps(config, files), configWith, values.synchronous)
       : undefined;
-    const sections = failover ? [...failover.sections, PATHS, LOCAL_PCP] : [PATHS, NO_SOCKETS];
+    const hasOwnPcp = ["pcp.conf", "pcppass"].some((name) => existsSync(join(directory, name)));
+    const sections = failover
+      ? [...failover.sections, PATHS, localPcp()]
+      : [PATHS, hasOwnPcp ? NO_SOCKETS : localPcp(config.port)];
     const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;
-    createFiles(directory, {
+    const contents = {
       "pgpool.conf": formatConfig([...setup.sections, ...sections], overrides),
       "pool_hba.conf": setup.hba,
       pool_passwd: setup.poolPasswd,
-      ...(failover && pcpFiles()),
-    });
+      ...(failover ? pcpFiles(PCP_USER) : !hasOwnPcp && pcpFiles(PLAIN_PCP_USER)),
+    };
+    createFiles(directory, contents);
     for (const warning of setup.warnings) call.err(`WARNING:  ${warning}\n`);
     for (const option of ["sslrootcert", "sslcrl", "sslcert", "sslkey"] as const) {
       const path = config[`backend_${option}`];
       if (path !== "" && path !== "system" && !existsSync(resolve(directory, path)))
         call.err(`WARNING:  ${option} file "${path}" does not exist\n`);
     }
-    if (failover === undefined) {
-      call.out(`Wrote pgpool.conf, pool_hba.conf and pool_passwd to ${directory}
+    const names = new Intl.ListFormat("en-GB").format(Object.keys(contents));
+    call.out(`Wrote ${names} to ${directory}
 Start pgpool:  pgpool serve -f ${configFile}
 Connect to:    ${clientUrl(setup, config)}
 `);
-      return 0;
-    }
+    if ("pcppass" in contents) call.out(`Show status:   pgpool pcp status -f ${configFile}\n`);
+    if (failover === undefined) return 0;
     const { pcp_socket_dir, pcp_port } = configWith(sections);
     const pcpOptions = `-h ${pcp_socket_dir[0] ?? "localhost"} -p ${pcp_port} -U ${PCP_USER}`;
-    call.out(`Wrote pgpool.conf, pool_hba.conf, pool_passwd, pcp.conf and pcppass to ${directory}
-Start pgpool:  pgpool serve -f ${configFile}
-Connect to:    ${clientUrl(setup, config)}
-Switch over:   PCPPASSFILE=${join(directory, "pcppass")} pgpool pcp promote_node ${pcpOptions} -s -n NODE
+    call.out(`Switch over:   PCPPASSFILE=${join(directory, "pcppass")} pgpool pcp promote_node ${pcpOptions} -s -n NODE
 
 ${formatAdvice(failover.advice)}`);
     return 0;
@@ -122,10 +123,22 @@ const NO_SOCKETS: Section = {
   values: { unix_socket_directories: "", pcp_listen_addresses: "", pcp_socket_dir: "" },
 };
 
-const LOCAL_PCP: Section = {
+/** Not `admin`, which the operator may append to pcp.conf with another password. */
+const PLAIN_PCP_USER = "pgpool";
+
+/** The default ports differ by this much. Instances on one host then get different PCP sockets. */
+const PCP_PORT_OFFSET = 101;
+const PORT_MIN = 1025;
+
+const localPcp = (port = 0): Section => ({
   comment: "Clients use only TCP, and PCP only a Unix socket.",
-  values: { unix_socket_directories: "", pcp_listen_addresses: "", pcp_socket_dir: "/tmp" },
-};
+  values: {
+    unix_socket_directories: "",
+    pcp_listen_addresses: "",
+    pcp_socket_dir: "/tmp",
+    ...(port - PCP_PORT_OFFSET >= PORT_MIN && { pcp_port: port - PCP_PORT_OFFSET }),
+  },
+});
 
 /** An override replaces the generated line, so that each parameter appears once. */
 function formatConfig(sections: readonly Section[], overrides: readonly Setting[]): string {

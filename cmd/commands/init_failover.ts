@@ -77,10 +77,10 @@ function rejectBlockers(advice: readonly Advice[]): void {
 export const PCP_USER = "admin";
 
 /** The server's and the client's file for one account with a random password. */
-export function pcpFiles(): Record<string, string> {
+export function pcpFiles(user: string): Record<string, string> {
   const password = randomBytes(24).toString("hex");
   return {
-    "pcp.conf": `${PCP_USER}:${createHash("md5").update(password).digest("hex")}\n`,
-    pcppass: `*:*:${PCP_USER}:${password}\n`,
+    "pcp.conf": `${user}:${createHash("md5").update(password).digest("hex")}\n`,
+    pcppass: `*:*:${user}:${password}\n`,
   };
 }

@@ -1,5 +1,6 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
+import { resolve } from "node:path";
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
@@ -36,6 +37,11 @@ import { pinLines, poolTable, printable, readLines } from "./status_usage.ts";
 const { json, help } = reportFlags;
 const statusFlags = {
   ...connectionFlags,
+  "config-file": {
+    short: "f",
+    arg: "FILE",
+    brief: "take the address from this pgpool.conf, and the login from the pcppass beside it",
+  },
   watch: { brief: "refresh until interrupted" },
   interval: { arg: "SECONDS", brief: "refresh interval for --watch (default: 2)" },
   json,
@@ -61,7 +67,7 @@ const defaultScreen: Screen = {
   terminal: process.stdout.isTTY === true,
   colors: process.stdout.isTTY === true && !NO_COLOR,
   now: Date.now,
-  pause: (ms) => new Promise((resolve) => setTimeout(() => resolve(true), clampDelay(ms))),
+  pause: (ms) => new Promise((done) => setTimeout(() => done(true), clampDelay(ms))),
 };
 
 export function createStatusCommand(screen: Screen): Command<typeof statusFlags> {
@@ -70,9 +76,12 @@ export function createStatusCommand(screen: Screen): Command<typeof statusFlags>
     brief: "show nodes, sessions, pools and recent events",
     usage: ["[OPTION]..."],
     flags: statusFlags,
-    notes: "Also works with Pgpool-II, which does not report events.\n",
+    notes: `Without connection options, uses the files that "pgpool init" wrote to the current or the default
+directory. Also works with Pgpool-II, which does not report events.
+`,
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
-    async run(values, operands, call) {
+    async run(given, operands, call) {
+      const { values, deps } = await withLocalLogin(given, screen.deps);
       const [extra] = operands;
       if (extra !== undefined) return usageError(command, call, `unexpected argument "${extra}"`);
       if (portOf(values) === undefined) {
@@ -85,12 +94,25 @@ export function createStatusCommand(screen: Screen): Command<typeof statusFlags>
       return values.watch
         ? await watch(values, seconds * 1000, call, {
             ...screen,
-            deps: withCachedPassword(screen.deps),
+            deps: withCachedPassword(deps),
           })
-        : await showOnce(values, call, screen);
+        : await showOnce(values, call, { ...screen, deps });
     },
   });
   return command;
+}
+
+/** Options and PCPPASSFILE take precedence over the files of `pgpool init`. */
+async function withLocalLogin(values: StatusValues, deps: PcpClientDeps) {
+  const { PCPPASSFILE } = deps.env;
+  const isExplicit = values.host || values.port || values.username || PCPPASSFILE;
+  if (isExplicit && values["config-file"] === undefined) return { values, deps };
+  const { findInitConfig, localLogin } = await import("./local_login.ts");
+  const file = values["config-file"] ?? findInitConfig();
+  if (file === undefined) return { values, deps };
+  const local = localLogin(resolve(file));
+  const env = { ...deps.env, PCPPASSFILE: PCPPASSFILE || local.passfile };
+  return { values: { ...local.values, ...values }, deps: { ...deps, env } };
 }
 
 async function showOnce(values: StatusValues, call: Invocation, screen: Screen): Promise<number> {

@@ -765,6 +765,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const address = deps.addressOf(node);
     try {
       await withBackend(deps, node, login, { timeoutMs: limitMs, signal }, async () => {});
+      // A shared pool opens no connection until it needs one, so the node could remain `waiting`.
+      if (config.pool_mode !== "session") this.connected(node);
       return { kind: "succeeded" };
     } catch (error) {
       // A failure of the previous address must not detach the new server.

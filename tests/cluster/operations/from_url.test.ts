@@ -195,7 +195,7 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
   rmSync(directory, { recursive: true });
   expect(await run([...init, urlOf(primary)])).toMatchObject({ code: 0 });
   const modes = readdirSync(directory).map((name) => statSync(join(directory, name)).mode & 0o777);
-  expect(modes).toEqual([0o600, 0o600, 0o600]);
+  expect(modes).toEqual([0o600, 0o600, 0o600, 0o600, 0o600]);
 
   const file = `-f${directory}/pgpool.conf`;
   expect((await run(["check", file])).stdout).toContain("no errors, no warnings");
@@ -207,6 +207,7 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
     code: 0,
   });
   const url = `postgres://app@localhost:${port}/shop`;
+  expect(await run(["pcp", "status", file])).toMatchObject({ code: 0, stderr: "" });
   for (const command of ["doctor", "reload", "upgrade"]) {
     expect(await run([command, file])).toMatchObject({ code: 0 });
     expect(await sql(url, "PGPOOL SHOW default_pool_size")).toBe("7");

@@ -4,6 +4,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { pages } from "../../docs/manual.ts";
 import {
+  eventually,
   freePorts,
   mustRun,
   Postgres,
@@ -82,6 +83,11 @@ async function followGuide(scope: Scope, ports: Ports, id: 1 | 2) {
     else {
       const { code, stdout, stderr } = await run(step.replace("sudo install -o pgpool", "install"));
       expect(code, `${step}\n${stdout}${stderr}`).toBe(0);
+      if (step === "pgpool pcp status")
+        await eventually(
+          async () => JSON.parse((await run(`${step} --json`)).stdout).nodes,
+          (nodes) => nodes.every(({ status }: { status: string }) => status === "up"),
+        );
     }
   }
   return { run, stop: () => service?.stop("SIGINT") };
