@@ -302,6 +302,10 @@ export async function main(call: Call): Promise<number> {
       pid: process.pid,
     });
     call.err(text);
+    if (style === "log") {
+      const { findPredecessor } = await import("./server/upgrade/predecessor.ts");
+      await (await findPredecessor())?.reportFailure(error);
+    }
     return program === "pgbouncer" ? 1 : exitCode;
   }
 }

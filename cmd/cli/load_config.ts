@@ -2,7 +2,7 @@
 
 import { lstatSync, readFileSync } from "node:fs";
 import { hostname } from "node:os";
-import { resolve } from "node:path";
+import { isAbsolute, resolve } from "node:path";
 import { ConfigError } from "../../core/base/errors.ts";
 import { serverRule } from "../../core/config/checks.ts";
 import { ConfigFileError, type ConfigMessage, type Setting } from "../../core/config/conf_file.ts";
@@ -165,6 +165,21 @@ export function unreadableFile(file: string, input?: ConfigInput): ConfigError |
     const { reason, hint = fallback } = fileProblem(file, error);
     return new ConfigError(`could not open configuration file "${file}": ${reason}`, { hint });
   }
+}
+
+/**
+ * The pid file for `reload` and `upgrade`. If it is given directly, the default pgpool.conf may
+ * belong to another server.
+ *
+ * @throws ConfigError if the configuration file is needed but unreadable
+ */
+export function runningPidFile(options: ConfigOptions): string {
+  const { configFile, input } = locateConfig(options);
+  const given = input.overrides.findLast(({ name }) => name === "pid_file_name")?.value ?? "";
+  if (options["config-file"] === undefined && isAbsolute(given)) return given;
+  const unreadable = unreadableFile(configFile, input);
+  if (unreadable !== undefined) throw unreadable;
+  return pidFileOf(configFile, input).pidFile;
 }
 
 /** Empty when there is no pid file. */

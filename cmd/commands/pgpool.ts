@@ -20,8 +20,8 @@ import {
   locateConfig,
   pidFileOf,
   pidFilePath,
+  runningPidFile,
   setFlag,
-  unreadableFile,
 } from "../cli/load_config.ts";
 import {
   type Command,
@@ -43,7 +43,7 @@ import { maskProcessTitle } from "../cli/process_title.ts";
 import { serverName } from "../cli/self.ts";
 import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
 import { switchUser } from "../server/switch_user.ts";
-import { isSuccessor, Predecessor } from "../server/upgrade/predecessor.ts";
+import { findPredecessor, isSuccessor } from "../server/upgrade/predecessor.ts";
 import type { ServerFiles } from "./check.ts";
 
 const configDir = defaultConfigDir();
@@ -317,7 +317,7 @@ async function start(
   call: Invocation,
 ): Promise<number> {
   const pidFile = pidFilePath(location.configFile, config);
-  const predecessor = await Predecessor.connect();
+  const predecessor = await findPredecessor();
   const refusal = predecessor === undefined ? checkNotRunning(pidFile, call.err) : undefined;
   if (refusal !== undefined) {
     call.err(refusal.text);
@@ -413,17 +413,14 @@ function resendSignal(pid: number, signal: StopSignal): void {
 /** Validates the files, signals the server, and waits for the result. */
 async function reload(values: PgpoolValues, call: Invocation): Promise<number> {
   const reloadText = (of: number) => `could not reload configuration file pid: ${of}`;
-  const { configFile, input } = locateConfig(values);
-  const unreadable = unreadableFile(configFile, input);
-  if (unreadable !== undefined) throw unreadable;
-  const { pidFile } = pidFileOf(configFile, input);
+  const pidFile = runningPidFile(values);
   const found = readPidFile(pidFile);
   // Validate first, since a truncated file may lack pid_file_name.
   if (!(await validateFiles(values, found.kind === "running" ? found.pid : undefined, call))) {
     call.err("Reload failed; the previous configuration is still in effect.\n");
     return 1;
   }
-  if (input.isPgbouncer) requirePidFile(pidFile);
+  if (locateConfig(values).input.isPgbouncer) requirePidFile(pidFile);
   const pid = serverPid(pidFile, reloadText, 1);
   const { confirmReload, readRuntimeState } = await import("../server/process/runtime_state.ts");
   const before = readRuntimeState(pidFile, pid);
@@ -453,8 +450,8 @@ export async function validateFiles(
 }
 
 /**
- * The files that a reload reads; pcp.conf and pool_passwd are read at logins. The overrides and the path of
- * pool_hba.conf are the running server's, as `pgpool reload` may be called without them. Undefined for a
+ * The files that a reload reads; pcp.conf and pool_passwd are read at logins. The overrides and the
+ * paths are the running server's, as `pgpool reload` may be called without them. Undefined for a
  * server that was started from URLs.
  */
 function reloadedFiles(
@@ -471,7 +468,11 @@ function reloadedFiles(
   }
   if (parsed.operands.some(looksLikeUrl)) return undefined;
   const overrides = parseOverrides(running.env, parsed.values.set ?? []);
-  const files = { ...local, input: { ...local.input, overrides } };
+  const serverFile = values["config-file"] === undefined && parsed.values["config-file"];
+  const location = serverFile
+    ? locateConfig({ "config-file": resolve(running.directory, serverFile) })
+    : local;
+  const files = { ...local, ...location, input: { ...location.input, overrides } };
   const hbaFile = parsed.values["hba-file"] ?? locateAuthFile("hba_file", files);
   return { ...files, hbaFile: resolve(running.directory, hbaFile) };
 }

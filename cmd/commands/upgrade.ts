@@ -6,7 +6,7 @@
 import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { CommandFailure } from "../cli/failure.ts";
-import { locateConfig, pidFileOf, setFlag, unreadableFile } from "../cli/load_config.ts";
+import { runningPidFile, setFlag } from "../cli/load_config.ts";
 import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { isAlive, readPidFile } from "../cli/pid_file.ts";
 import { selfCommand } from "../cli/self.ts";
@@ -37,10 +37,7 @@ process exits when its last client disconnects. If the new one fails to start, t
     const [extra] = operands;
     if (extra !== undefined)
       return usageError(upgradeCommand, call, `unexpected argument "${extra}"`);
-    const { configFile, input } = locateConfig(values);
-    const unreadable = unreadableFile(configFile, input);
-    if (unreadable !== undefined) throw unreadable;
-    const { pidFile } = pidFileOf(configFile, input);
+    const pidFile = runningPidFile(values);
     const found = readPidFile(pidFile);
     if (found.kind !== "running") {
       const detail = `no running process found in ${pidFile}`;

@@ -54,7 +54,7 @@ import { type ListenSockets, type SqlSockets, sqlSocketsOf } from "./process/lis
 import { type LogDestination, openLogDestination } from "./process/log_destination.ts";
 import { openFileWarnings } from "./process/open_files.ts";
 import { RuntimeStateFile } from "./process/runtime_state.ts";
-import { sdNotify } from "./process/service_manager.ts";
+import { activatedSockets, sdNotify, sdNotifyReloaded } from "./process/service_manager.ts";
 import { descriptorOf, stderrWritableCheck } from "./process/standard_error.ts";
 import { noStatusStore, readText, statusStore } from "./process/status_store.ts";
 import { UncleanStopTracker } from "./process/unclean_stop.ts";
@@ -173,8 +173,8 @@ class Server {
       return await this.#serve(log, destination);
     } catch (error) {
       if (!(error instanceof PgpoolError)) throw error;
-      this.#options.predecessor?.reportFailure(error.message);
       log.write("FATAL", error.message, { detail: error.detail, hint: error.hint });
+      await this.#options.predecessor?.reportFailure(error);
       return FATAL_EXIT;
     } finally {
       this.#auth.close();
@@ -199,10 +199,12 @@ class Server {
     this.#auth.openPasswords(log);
     const transport = await openTransport(config, log, this.#options.predecessor?.sockets);
     // Bind first, so that a second instance fails before it changes any file.
-    const sockets = sqlSocketsOf(transport, config, log);
+    const activated = activatedSockets(this.#options.predecessor?.sockets);
+    const sockets = sqlSocketsOf(transport, config, log, activated);
     // With a watchdog clients are refused until this pgpool has joined the cluster, so that they try another
     // one. In an upgrade the old process still serves them.
-    const joinsFirst = config.use_watchdog && this.#options.predecessor === undefined;
+    const joinsFirst =
+      config.use_watchdog && this.#options.predecessor === undefined && activated.length === 0;
     await (joinsFirst ? sockets.checkAddresses() : sockets.open());
     try {
       const pcpSockets = await openPcpSockets(transport, config, log);
@@ -283,7 +285,10 @@ class Server {
         upgrades.onReload();
         if (!control.stopping) http.reloadTls(engine.login.tls);
       },
-      onReloadResult: (error) => this.#runtimeState.recordReload(error),
+      onReloadResult: (error) => {
+        this.#runtimeState.recordReload(error);
+        if (http.phase === "serving") void sdNotifyReloaded(log);
+      },
       rotateLog: () => destination.rotate(),
     });
     const pgbouncer =

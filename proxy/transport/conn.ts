@@ -194,6 +194,8 @@ export type AcceptedSocket = { readonly descriptor: number; readonly kind: PeerA
 export interface RawSockets {
   /** Like `Transport.listen`, but `onSocket` takes ownership of each descriptor. */
   listen(address: ListenAddress, onSocket: (socket: AcceptedSocket) => void): Promise<Listener>;
+  /** Like `listen`, for a socket that the service manager has opened. */
+  listenActivated(socket: SharedSocket, onSocket: (socket: AcceptedSocket) => void): Listener;
   /** Starts reading. `onConn` is not called if the client has already disconnected. */
   open(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
   /** Like `open`, for a socket accepted by another process. */

@@ -8,6 +8,7 @@ import type {
   Conn,
   ListenAddress,
   Listener,
+  RawSockets,
   SharedSocket,
   Transport,
 } from "../../../proxy/transport/conn.ts";
@@ -125,7 +126,13 @@ async function closeAll(listeners: readonly Listener[]): Promise<void> {
 export type SqlSockets = ListenSockets<Conn> | ListenSockets<AcceptedSocket>;
 
 /** @throws ConfigError when the group in unix_socket_group does not exist */
-export function sqlSocketsOf(transport: Transport, config: Config, log: Log): SqlSockets {
+export function sqlSocketsOf(
+  transport: Transport,
+  config: Config,
+  log: Log,
+  activated: readonly SharedSocket[],
+): SqlSockets {
+  if (activated.length > 0) return activatedSqlSockets(transport, activated, log);
   // Not in `addressesOf`: a socket of `pgpool check` would take clients from a running server.
   const addresses = addressesOf(config).map((address) =>
     address.kind === "tcp" ? { ...address, reusePort: config.so_reuseport } : address,
@@ -136,9 +143,31 @@ export function sqlSocketsOf(transport: Transport, config: Config, log: Log): Sq
       (add) => openListeners(transport, addresses, add, log, IN_USE_HINT),
       connOps,
     );
-  // Nothing is read from a socket before it is opened.
-  const ops = { pause() {}, resume() {}, destroy: raw.close };
-  return new ListenSockets((add) => openListeners(raw, addresses, add, log, IN_USE_HINT), ops);
+  return new ListenSockets(
+    (add) => openListeners(raw, addresses, add, log, IN_USE_HINT),
+    rawOps(raw),
+  );
+}
+
+/** Nothing is read from a socket before it is opened. */
+const rawOps = ({ close }: RawSockets): ClientOps<AcceptedSocket> => ({
+  pause() {},
+  resume() {},
+  destroy: close,
+});
+
+/** As in PgBouncer, the sockets of the service manager replace the configured addresses. */
+function activatedSqlSockets(
+  { raw }: Transport,
+  sockets: readonly SharedSocket[],
+  log: Log,
+): SqlSockets {
+  if (raw === undefined) throw new ConfigError("socket activation requires transport = kernel");
+  log.write("LOG", "using the sockets of the service manager instead of the configured addresses");
+  return new ListenSockets(
+    async (add) => sockets.map((socket) => raw.listenActivated(socket, add)),
+    rawOps(raw),
+  );
 }
 
 /** The addresses for SQL. @throws ConfigError when the group in unix_socket_group does not exist */

@@ -3,6 +3,7 @@
  * until this one has started, and then serves them until they disconnect.
  */
 import { closeSync, rmSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
@@ -28,6 +29,17 @@ import {
 /** Whether `pgpool upgrade` has started this process. */
 export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
   env[inheritanceVariable] !== undefined;
+
+/** The old process must read the cause of a failure before it notices this one's exit. */
+const FAILURE_DELIVERY_MS = 200;
+
+let connection: Promise<Predecessor | undefined> | undefined;
+
+/** Undefined when this process was not started by `pgpool upgrade`. */
+export function findPredecessor(): Promise<Predecessor | undefined> {
+  connection ??= Predecessor.connect();
+  return connection;
+}
 
 export class Predecessor {
   /** The listening sockets of the old process. */
@@ -94,7 +106,6 @@ export class Predecessor {
     };
   }
 
-  /** Undefined when this process was not started by `pgpool upgrade`. */
   static async connect(env: NodeJS.ProcessEnv = process.env): Promise<Predecessor | undefined> {
     const text = env[inheritanceVariable];
     if (text === undefined) return undefined;
@@ -203,8 +214,11 @@ export class Predecessor {
   }
 
   /** Startup failed, so the old process continues. */
-  reportFailure(why: string): void {
-    this.send({ kind: "failed", why });
+  async reportFailure(error: unknown): Promise<void> {
+    const message = error instanceof Error ? error.message : String(error);
+    const detail = error instanceof PgpoolError ? error.detail : undefined;
+    this.send({ kind: "failed", why: detail === undefined ? message : `${message}: ${detail}` });
+    await delay(FAILURE_DELIVERY_MS);
   }
 
   /**

@@ -32,6 +32,7 @@ const symbols = {
   shutdown: { args: [T.i32, T.i32], returns: T.i32 },
   fcntl: { args: [T.i32, T.i32, T.i32], returns: T.i32 },
   close: { args: [T.i32], returns: T.i32 },
+  clock_gettime: { args: [T.i32, T.ptr], returns: T.i32 },
   prctl: { args: [T.i32, T.u64_fast], returns: T.i32 },
   epoll_create1: { args: [T.i32], returns: T.i32 },
   epoll_ctl: { args: [T.i32, T.i32, T.i32, T.ptr], returns: T.i32 },

@@ -92,6 +92,15 @@ function rawSocketsOn(poller: EpollPoller, inherited?: InheritedSockets): RawSoc
       const isInherited = inherited?.has(path) === true;
       return await listenUnix(address, bind, isInherited ? () => inherited.areShared : undefined);
     },
+    listenActivated(socket, onSocket) {
+      const local = nameOf(libc().getsockname, socket.descriptor);
+      if (local === undefined) throw errorOf(errno(), "getsockname");
+      if (local.kind === "tcp") setOptions(socket.descriptor, local);
+      const mayAccept = inherited?.mayAccept ?? Promise.resolve();
+      return listenInherited(poller, socket, undefined, mayAccept, (descriptor) =>
+        onSocket({ descriptor, kind: local.kind }),
+      );
+    },
     open: (socket, onConn) => open(poller, socket, onConn),
     adopt(socket, onConn) {
       // The main process may be of a release that used io_uring, with blocking sockets.
@@ -148,7 +157,7 @@ function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
 function listenInherited(
   poller: EpollPoller,
   socket: SharedSocket,
-  backlog: number,
+  backlog: number | undefined,
   mayAccept: Promise<void>,
   onAccepted: OnAccepted,
 ): Listener {
@@ -157,7 +166,7 @@ function listenInherited(
   libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
   // Releases that used io_uring hand over blocking sockets.
   libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | O_NONBLOCK);
-  libc().listen(descriptor, backlog);
+  if (backlog !== undefined) libc().listen(descriptor, backlog);
   let acceptor: Acceptor | undefined;
   let isClosed = false;
   void mayAccept.then(() => {

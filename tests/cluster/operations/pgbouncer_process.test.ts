@@ -16,6 +16,7 @@ import {
 } from "../harness/harness.ts";
 
 const rootTest = await testNeeding("root");
+const pythonTest = await testNeeding("python3");
 const initTest = await testNeeding("root", "pgbouncer");
 const scope = new Scope();
 const prefix = scope.makeDir("prefix");
@@ -117,12 +118,60 @@ test.each(["kernel", "bun", "node"])(
   60_000,
 );
 
+pythonTest(
+  "the sockets of a socket unit are served, also after an upgrade, and a reload is reported",
+  async () => {
+    await using own = new Scope();
+    const [configuredPort, port] = [await freePort(), await freePort()];
+    const { dir, ini, pid } = instance(configuredPort);
+    // Does what systemd does for a socket unit and a service with Type=notify-reload.
+    const script = `import os, socket, time
+notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+notify.bind("${dir}/notify")
+listener = socket.create_server(("127.0.0.1", ${port}))
+if os.fork() == 0:
+    os.dup2(listener.fileno(), 3)
+    env = dict(os.environ, LISTEN_FDS="1", LISTEN_PID=str(os.getpid()), NOTIFY_SOCKET="${dir}/notify")
+    os.execve("${link}", ["pgbouncer", "${ini}"], env)
+print("began", time.monotonic_ns() // 1000, flush=True)
+while True: print(notify.recv(100).decode(), flush=True)`;
+    const logPath = join(dir, "output");
+    const manager = own.start({ name: "systemd", argv: ["python3", "-c", script], logPath });
+    const pgpool = (...args: string[]) =>
+      runCommand([join(prefix, "bin/pgpool"), ...args, "-f", ini]);
+    own.defer(async () => void (await pgpool("-mi", "stop")));
+    const login = { user: "admin", database: "pgbouncer" };
+    const query = () =>
+      RawClient.session({ host: "127.0.0.1", port }, login, (client) =>
+        client.rows("SHOW VERSION"),
+      );
+    await eventually(() => manager.log().includes("READY=1"));
+    expect(await query()).toHaveLength(1);
+
+    process.kill(pid(), "SIGHUP");
+    const reloaded = /RELOADING=1\nMONOTONIC_USEC=(\d+)\n.*READY=1/s;
+    await eventually(() => reloaded.test(manager.log()));
+    const timeOf = (pattern: RegExp) => Number(pattern.exec(manager.log())?.[1]);
+    expect(timeOf(reloaded)).toBeGreaterThan(timeOf(/began (\d+)/));
+
+    expect(await pgpool("upgrade")).toMatchObject({ code: 0 });
+    expect(await query()).toHaveLength(1);
+    expect(existsSync(join(dir, `.s.PGSQL.${configuredPort}`))).toBe(false);
+
+    writeFileSync(ini, `logfile = ${dir}/users/log\n`, { flag: "a" });
+    expect((await pgpool("upgrade")).stderr).toContain("could not open log file");
+    expect(await query()).toHaveLength(1);
+  },
+  60_000,
+);
+
 rootTest(
   "root switches to user, which -u overrides",
   async () => {
     await using own = new Scope();
     const { dir, ini, start, setting } = instance(await freePort(), "user = no_such_user");
     expect((await runCommand([link, ini])).stderr).toContain('switch to user "no_such_user"');
+    writeFileSync(join(dir, "pgbouncer.log"), "", { mode: 0o600 }); // left by a start as root
     const { pid } = await start(own, ["-u", scope.owner.name], { PGPOOL_PARAMS_WORKERS: "2" });
     const { uid, gid } = statSync(dir);
     const status = read(`/proc/${pid}/status`);
