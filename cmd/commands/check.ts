@@ -32,8 +32,8 @@ export type ServerFiles = {
   readonly keyFile: string | undefined;
 };
 
-/** `harm` is the category under which `doctor` lists it, if the severity does not imply that. */
-export type Finding = ConfigMessage & { readonly harm?: Impact };
+/** `impact` is the category under which `doctor` lists it, if the severity does not imply that. */
+export type Finding = ConfigMessage & { readonly impact?: Impact };
 
 type CheckResult = {
   /** An ERROR would make startup or a reload fail. */
@@ -68,7 +68,7 @@ export function checkFiles(files: ServerFiles): CheckResult {
 /** Returns warnings, and throws ConfigError on an error. */
 type Check = () => readonly Finding[];
 
-const asSecurity = (message: ConfigMessage): Finding => ({ ...message, harm: "security" });
+const asSecurity = (message: ConfigMessage): Finding => ({ ...message, impact: "security" });
 
 /** Checks of the startup requirements other than pgpool.conf. */
 function checksOf(config: Config, files: ServerFiles): readonly Check[] {

@@ -80,9 +80,9 @@ export async function readFailoverServers(
     .map(({ id }) =>
       withBackend(deps, id, login, limit, readServer).catch(
         (error: unknown): Advice => ({
-          harm: "failover",
+          impact: "failover",
           message: `built-in promotion cannot use node ${id} as ${login.parameter} "${login.user}": ${reasonOf(error)}`,
-          cure:
+          fix:
             classifyFailure(error) === "alive"
               ? SUPERUSER_HINT
               : "Check that the server is running.",
@@ -92,7 +92,7 @@ export async function readFailoverServers(
   const results = await Promise.all(queries);
   return {
     servers: results.filter((result) => "node" in result),
-    failures: results.filter((result) => "harm" in result),
+    failures: results.filter((result) => "impact" in result),
   };
 }
 
@@ -100,9 +100,9 @@ async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
   if (backend.major < 12) {
     const message = `built-in promotion cannot use node ${backend.node}, which runs PostgreSQL ${backend.major}`;
     return {
-      harm: "failover",
+      impact: "failover",
       message,
-      cure: "Upgrade to PostgreSQL 12 or later, or use failover_command.",
+      fix: "Upgrade to PostgreSQL 12 or later, or use failover_command.",
     };
   }
   const primaryInfo = await queryPrimaryInfo(backend);

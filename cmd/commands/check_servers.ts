@@ -60,10 +60,10 @@ export async function checkServers(
 }
 
 /** Never an ERROR, because pgpool can serve clients without a working failover. */
-const messageOf = ({ harm, message, cure }: Advice): ConfigMessage => ({
-  severity: harm === "note" ? "LOG" : "WARNING",
+const messageOf = ({ impact, message, fix }: Advice): ConfigMessage => ({
+  severity: impact === "note" ? "LOG" : "WARNING",
   message,
-  ...(cure !== "" && { hint: cure }),
+  ...(fix !== "" && { hint: fix }),
 });
 
 /** Tests every internal login, and checks that clients can authenticate. */
@@ -83,7 +83,7 @@ export async function checkLogins(
   if (!config.use_watchdog || config.wd_store !== "etcd") return found;
   const pathOf = (name: string) => resolvePath(directoryOf(files.configFile), name);
   const etcd = await checkEtcd(etcdOf(config, pathOf));
-  return [...found, ...etcd.map((message): Finding => ({ ...message, harm: "failover" }))];
+  return [...found, ...etcd.map((message): Finding => ({ ...message, impact: "failover" }))];
 }
 
 function checkClientLogin(
@@ -216,7 +216,7 @@ async function checkAuthQuery(
     // A lookup function may exclude privileged roles on purpose, so this proves no outage.
     return {
       severity: "ERROR",
-      harm: "configuration",
+      impact: "configuration",
       message: `auth_query returned no password on ${where}`,
       hint: "The query must return the name and the password of the user in $1.",
     };
@@ -307,7 +307,7 @@ async function checkLogin(
   } catch (error) {
     const failure = loginFailure(backend, login, error);
     if (login.parameter !== "health_check_user") return failure;
-    return { ...failure, harm: backend.health_check_period > 0 ? "failover" : "configuration" };
+    return { ...failure, impact: backend.health_check_period > 0 ? "failover" : "configuration" };
   }
 }
 

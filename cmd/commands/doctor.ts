@@ -29,7 +29,7 @@ import {
 } from "./check_servers.ts";
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
-import { formatAdvice } from "./doctor_format.ts";
+import { formatAdvice, formatAdviceJson } from "./doctor_format.ts";
 import { readServerInfo } from "./doctor_queries.ts";
 import {
   checkAsClient,
@@ -83,13 +83,12 @@ user sees in SHOW pool_statements. Advice on isolation work covers about the las
     ];
     // Several checks report an unreachable server.
     const advice = sortBySeverity([...new Map(found.map((each) => [each.message, each])).values()]);
-    if (values.json) call.out(`${JSON.stringify(advice)}\n`);
-    else call.out(formatAdvice(advice));
-    return advice.some(({ harm }) => isSerious(harm)) ? 1 : 0;
+    call.out(values.json ? formatAdviceJson(advice) : formatAdvice(advice));
+    return advice.some(({ impact }) => isSerious(impact)) ? 1 : 0;
   },
 });
 
-const isSerious = (harm: Impact): boolean => ["outage", "data", "failover"].includes(harm);
+const isSerious = (impact: Impact): boolean => ["outage", "data", "failover"].includes(impact);
 
 async function runChecks(
   files: ServerFiles,
@@ -121,7 +120,7 @@ async function runChecks(
     checkFailover(deps),
   ]);
   advice.push(...logins.flatMap(adviceOf), ...servers, ...failover, ...missingScripts(config));
-  advice.push(...openFileWarnings(config).flatMap((each) => adviceOf({ ...each, harm: "load" })));
+  advice.push(...openFileWarnings(config).flatMap((each) => adviceOf({ ...each, impact: "load" })));
   if (instance.kind === "running") {
     const client: Options = options.compare ? {} : options;
     const mustAuthenticate = client.username !== undefined;
@@ -167,10 +166,10 @@ function failureAdvice(config: Config, backend: BackendConfig, error: unknown): 
     config.backends.filter(isUsed).length > 1;
   if (failure.severity === "WARNING" && config.backend_clustering_mode === "raw") {
     const hint = "To inspect the server's settings too, add -c sr_check_user=NAME.";
-    return adviceOf({ ...failure, hint, harm: "note" });
+    return adviceOf({ ...failure, hint, impact: "note" });
   }
   const isOptional = failure.severity === "WARNING" && !needsPrimary;
-  return adviceOf({ ...failure, harm: isOptional ? "blindness" : "outage" });
+  return adviceOf({ ...failure, impact: isOptional ? "monitoring" : "outage" });
 }
 
 async function consistencyAdvice(
@@ -186,23 +185,30 @@ async function consistencyAdvice(
     // An inaccessible work_dir has been reported already.
   }
   const warning = uncleanStopWarning(config, markers);
-  const unresolved = warning === undefined ? [] : adviceOf({ ...warning, harm: "data" });
+  const unresolved = warning === undefined ? [] : adviceOf({ ...warning, impact: "data" });
   if (!options.compare) return unresolved;
   const differences = await compareNodes(deps, loginOf(config, options));
   if (differences.length > 0) return [...differences, ...unresolved];
   for (const marker of markers) rmSync(marker, { force: true });
-  const cure =
+  const fix =
     warning === undefined ? "" : "The unclean stop is resolved, so reads can use all nodes again.";
-  return [{ harm: "note", message: "all tables and sequences match on all nodes", cure }];
+  return [{ impact: "note", message: "all tables and sequences match on all nodes", fix }];
 }
 
-function adviceOf({ severity, message, detail, hint, context, harm }: Finding): readonly Advice[] {
+function adviceOf({
+  severity,
+  message,
+  detail,
+  hint,
+  context,
+  impact,
+}: Finding): readonly Advice[] {
   if (severity !== "ERROR" && severity !== "WARNING") return [];
   return [
     {
-      harm: harm ?? (severity === "ERROR" ? "outage" : "configuration"),
+      impact: impact ?? (severity === "ERROR" ? "outage" : "configuration"),
       message: context ? `${message} (${context})` : message,
-      cure: [detail, hint].filter((text) => text !== undefined).join("\n"),
+      fix: [detail, hint].filter((text) => text !== undefined).join("\n"),
     },
   ];
 }
@@ -220,7 +226,7 @@ function missingScripts(config: Config): readonly Advice[] {
     const problem = problemOf(program);
     if (problem === undefined) return [];
     const message = `${name} cannot run: ${program} ${problem}`;
-    return [{ harm: "failover", message, cure: `Fix the path, or run chmod +x ${program}.` }];
+    return [{ impact: "failover", message, fix: `Fix the path, or run chmod +x ${program}.` }];
   });
 }
 

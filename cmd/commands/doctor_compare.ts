@@ -60,9 +60,9 @@ export async function compareNodes(
       await compare();
     } catch (error) {
       advice.push({
-        harm: "data",
+        impact: "data",
         message: `could not compare ${what}: ${reasonOf(error)}`,
-        cure: `Check that all nodes are running and that user "${login.user}" can connect to every database, or specify another user with -U.`,
+        fix: `Check that all nodes are running and that user "${login.user}" can connect to every database, or specify another user with -U.`,
       });
     }
   };

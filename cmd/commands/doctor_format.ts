@@ -1,25 +1,36 @@
-/** Prints findings under their categories. They must be sorted by severity. */
+/** The text and JSON output of `pgpool doctor`. */
 import type { Advice, Impact } from "../../core/cluster/diagnosis.ts";
 
-const titles: { readonly [H in Impact]: string } = {
+const titles: { readonly [I in Impact]: string } = {
   outage: "Outage",
   data: "Data integrity",
   failover: "Failover",
   security: "Security",
   configuration: "Configuration",
   load: "Capacity",
-  blindness: "Monitoring gaps",
+  monitoring: "Monitoring gaps",
   note: "Notes",
 };
 
+/** Groups the findings by impact. They must be sorted by severity. */
 export function formatAdvice(advice: readonly Advice[]): string {
   if (advice.length === 0) return "No problems found.\n";
   return advice
-    .map(({ harm, message, cure }, at) => {
-      const isFirst = advice[at - 1]?.harm !== harm;
-      const title = isFirst ? `${at === 0 ? "" : "\n"}${titles[harm]}\n` : "";
-      const text = `${message}\n${cure}`.trimEnd().replaceAll("\n", "\n    ");
+    .map(({ impact, message, fix }, at) => {
+      const isFirst = advice[at - 1]?.impact !== impact;
+      const title = isFirst ? `${at === 0 ? "" : "\n"}${titles[impact]}\n` : "";
+      const text = `${message}\n${fix}`.trimEnd().replaceAll("\n", "\n    ");
       return `${title}  * ${text}\n`;
     })
     .join("");
+}
+
+/** Scripts depend on the released keys and values, which differ from the internal names. */
+export function formatAdviceJson(advice: readonly Advice[]): string {
+  const entries = advice.map(({ impact, message, fix }) => ({
+    harm: impact === "monitoring" ? "blindness" : impact,
+    message,
+    cure: fix,
+  }));
+  return `${JSON.stringify(entries)}\n`;
 }

@@ -51,25 +51,25 @@ export function instanceAdvice(
     case "missing":
       return [
         {
-          harm: "note",
+          impact: "note",
           message: `pgpool is not running: pid file "${instance.pidFile}" does not exist`,
-          cure: "Start it, and run doctor again to test a login through it.",
+          fix: "Start it, and run doctor again to test a login through it.",
         },
       ];
     case "stale":
       return [
         {
-          harm: "outage",
+          impact: "outage",
           message: `pgpool has crashed or was killed: pid file "${instance.pidFile}" is stale`,
-          cure: "See the pgpool log for the cause, and start it again.",
+          fix: "See the pgpool log for the cause, and start it again.",
         },
       ];
     case "unknown":
       return [
         {
-          harm: "blindness",
+          impact: "monitoring",
           message: `could not determine whether pgpool is running: ${instance.reason}`,
-          cure: "Set pid_file_name, and run doctor as the operating system user that runs pgpool.",
+          fix: "Set pid_file_name, and run doctor as the operating system user that runs pgpool.",
         },
       ];
   }
@@ -105,28 +105,28 @@ function stateAdvice(
     (node): Advice =>
       node.byOperator
         ? {
-            harm: "note",
+            impact: "note",
             message: `${backendName(node)} was detached by an operator`,
-            cure: reattachHint(node.id, config),
+            fix: reattachHint(node.id, config),
           }
         : {
-            harm: "failover",
+            impact: "failover",
             message: `${backendName(node)} is detached in the running pgpool`,
-            cure: `See the pgpool log for the cause. ${reattachHint(node.id, config)}${rejoinHint}`,
+            fix: `See the pgpool log for the cause. ${reattachHint(node.id, config)}${rejoinHint}`,
           },
   );
   if (!acceptsWrites) {
     advice.push({
-      harm: "outage",
+      impact: "outage",
       message: "the running pgpool has no backend that accepts writes",
-      cure: "Start and attach the primary, or promote a standby.",
+      fix: "Start and attach the primary, or promote a standby.",
     });
   }
   if (reloadError !== undefined) {
     advice.push({
-      harm: "configuration",
+      impact: "configuration",
       message: `the last reload failed: ${reloadError.detail}`,
-      cure: 'The previous configuration is still in effect. Fix the error, and run "pgpool reload".',
+      fix: 'The previous configuration is still in effect. Fix the error, and run "pgpool reload".',
     });
   }
   return advice;
@@ -150,9 +150,9 @@ export async function checkAsClient(
   { mustAuthenticate }: { readonly mustAuthenticate: boolean },
 ): Promise<readonly Advice[]> {
   const untested = (reason: string): Advice => ({
-    harm: "note",
+    impact: "note",
     message: `could not test a login through pgpool: ${reason}`,
-    cure: "Specify an application's user and database with -U and -d. The workload analysis also needs this login.",
+    fix: "Specify an application's user and database with -U and -d. The workload analysis also needs this login.",
   });
   if (login.user === "") return [untested("sr_check_user is not set")];
   const { port } = listen;
@@ -172,9 +172,9 @@ export async function checkAsClient(
     const reason = reasonWithDetail(error);
     if (!mustAuthenticate && isAuthenticationError(error)) return [untested(reason)];
     advice.push({
-      harm: "outage",
+      impact: "outage",
       message: `login of user "${login.user}" through pgpool (${hostname}:${port}) failed: ${reason}`,
-      cure: "See the pgpool log for the cause. After a timeout, check whether the pool is full, all client slots are in use, or the database is paused.",
+      fix: "See the pgpool log for the cause. After a timeout, check whether the pool is full, all client slots are in use, or the database is paused.",
     });
   }
   if (workload !== undefined) advice.push(...(await analyzeWorkload(workload, deps, login)));

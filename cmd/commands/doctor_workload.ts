@@ -43,7 +43,7 @@ export async function analyzeWorkload(
 ): Promise<readonly Advice[]> {
   if (workload === "other_version") {
     const message = "the workload was not analyzed: the running pgpool is another version";
-    return [{ harm: "note", message, cure: 'Run "pgpool upgrade", or restart it.' }];
+    return [{ impact: "note", message, fix: 'Run "pgpool upgrade", or restart it.' }];
   }
   const candidates = functionsToCheck(workload);
   const checked: CheckedFunction[] = [];
@@ -54,8 +54,8 @@ export async function analyzeWorkload(
       checked.push(...(await checkFunctions(functions, deps, { ...login, database })));
     } catch (error) {
       const message = `could not read pg_proc in database "${database}": ${reasonOf(error)}`;
-      const cure = "Specify a user who can connect to it with -U.";
-      failures.push({ harm: "note", message: printableLine(message), cure });
+      const fix = "Specify a user who can connect to it with -U.";
+      failures.push({ impact: "note", message: printableLine(message), fix });
     }
   }
   return [...workloadAdvice(workload, login.user, checked), ...failures];

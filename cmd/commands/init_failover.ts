@@ -16,9 +16,9 @@ import { readFailoverServers, usesBuiltInPromotion } from "./check_failover.ts";
 type FailoverSetup = { readonly sections: readonly Section[]; readonly advice: readonly Advice[] };
 
 const SYNCHRONOUS_OFFER: Advice = {
-  harm: "note",
+  impact: "note",
   message: "synchronous replication: not managed by pgpool",
-  cure: "With --synchronous=on, a failover loses no commits and a failed standby does not block them.",
+  fix: "With --synchronous=on, a failover loses no commits and a failed standby does not block them.",
 };
 
 const STARTUP: Section = {
@@ -65,12 +65,12 @@ export async function planFailover(
 }
 
 function rejectBlockers(advice: readonly Advice[]): void {
-  const blocker = advice.find(({ harm }) => harm === "failover");
+  const blocker = advice.find(({ impact }) => impact === "failover");
   if (blocker === undefined) return;
   const hint =
-    blocker.cure === SUPERUSER_HINT
+    blocker.fix === SUPERUSER_HINT
       ? "Use a superuser in the URL, or add -c recovery_user=NAME and set PGPOOL_PARAMS_RECOVERY_PASSWORD."
-      : blocker.cure;
+      : blocker.fix;
   throw new ConfigError(blocker.message, { hint });
 }
 

@@ -53,9 +53,9 @@ export function isolationAdvice(pool: Pool, user: string): readonly Advice[] {
     const sources = mainSources(counts);
     const subjects = sources.length > 0 ? sources : ["A function or statement"];
     return {
-      harm: "load",
+      impact: "load",
       message: `${name} needs ${ratesOf(counts, pool)} per 100 transactions (${reason})`,
-      cure: [
+      fix: [
         ...subjects.map((subject) => `${subject} ${description}.`),
         ...(pool.isRedacted ? [hidden] : []),
         fix,

@@ -68,8 +68,8 @@ export function workloadAdvice(
 }
 
 function missingDataAdvice(workload: Workload, user: string): readonly Advice[] {
-  const note = (message: string, fix: string): readonly Advice[] => [
-    { harm: "note", message, cure: `${fix}, run "pgpool reload", and run doctor again.` },
+  const note = (message: string, change: string): readonly Advice[] => [
+    { impact: "note", message, fix: `${change}, run "pgpool reload", and run doctor again.` },
   ];
   if (!workload.isTracking)
     return note("statements were not analyzed: track_statements is off", "Turn it on");
@@ -89,9 +89,9 @@ function functionAdvice(
     .slice(0, EXAMPLES_MAX)
     .map((signature) => `  ALTER FUNCTION ${printableLine(signature)} STABLE;`);
   return {
-    harm: "load",
+    impact: "load",
     message: `function ${name} in database "${database}" keeps ${percent(calls, reads)} of reads on the primary because it is VOLATILE`,
-    cure: [
+    fix: [
       "If it has no side effects, and its result is constant within a statement, run:",
       ...commands,
     ].join("\n"),
@@ -139,9 +139,9 @@ function reasonAdvice(
     const example = `Most frequent: ${printableLine(query, QUERY_LENGTH_MAX)}`;
     return [
       {
-        harm: isHarmless ? "note" : "load",
+        impact: isHarmless ? "note" : "load",
         message: `${percent(calls, reads)} of reads use the primary with route reason ${reason}`,
-        cure: [example, text, fix].filter(Boolean).join("\n"),
+        fix: [example, text, fix].filter(Boolean).join("\n"),
       },
     ];
   });
@@ -160,9 +160,9 @@ function prepareAdvice({ unprepared, calls: allCalls }: Workload): readonly Advi
     "For those outside transaction blocks, set auto_prepare = on. Compare mean_ms: a generic plan can also be slower.";
   return [
     {
-      harm: "note",
+      impact: "note",
       message: `${percent(total, allCalls)} of the calls are repeated unnamed statements, which PostgreSQL plans every time`,
-      cure: [fix, ...examples].join("\n"),
+      fix: [fix, ...examples].join("\n"),
     },
   ];
 }
@@ -175,7 +175,7 @@ function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly
   const clients = `user "${pool.user}" and database "${pool.database}"`;
   const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node}`}`;
   const advise = (message: string, fix: string): Advice[] => [
-    { harm: "load", message, cure: [...describeHolders(holders, user), fix].join("\n") },
+    { impact: "load", message, fix: [...describeHolders(holders, user), fix].join("\n") },
   ];
   if (pinned > 0 && pinned >= size * (congestion ? CONGESTED_PINNED_SHARE_MIN : PINNED_SHARE_MIN)) {
     const reasons = pinReasons.slice(0, EXAMPLES_MAX).join(", ");

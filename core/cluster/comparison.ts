@@ -36,24 +36,24 @@ export function describeDifferences(
     if (failure !== undefined) unreadable.push(`${object}: ${failure.error}`);
     else if (after.some((summary, at) => summary !== before[at])) {
       advice.push({
-        harm: "data",
+        impact: "data",
         message: `could not compare ${object} in database "${database}": it is being modified`,
-        cure: "Stop the writes, and compare again.",
+        fix: "Stop the writes, and compare again.",
       });
     } else {
       const values = [...second.keys()].map((id, at) => `backend ${id}: ${after[at]}`);
       advice.push({
-        harm: "data",
+        impact: "data",
         message: `${object} in database "${database}" differs (${values.join("; ")})`,
-        cure: "Detach the nodes that differ from the main node, and rebuild them with pcp_recovery_node.",
+        fix: "Detach the nodes that differ from the main node, and rebuild them with pcp_recovery_node.",
       });
     }
   }
   if (unreadable.length > 0) {
     advice.push({
-      harm: "data",
+      impact: "data",
       message: `could not read ${unreadable.length} of the relations in database "${database}", such as ${unreadable[0]}`,
-      cure: "If privileges are missing, use -U with a superuser, or with a member of pg_read_all_data that has BYPASSRLS.",
+      fix: "If privileges are missing, use -U with a superuser, or with a member of pg_read_all_data that has BYPASSRLS.",
     });
   }
   return advice;

@@ -13,16 +13,15 @@ const impacts = [
   "security",
   "configuration",
   "load",
-  "blindness",
+  "monitoring",
   "note",
 ] as const;
 export type Impact = (typeof impacts)[number];
 
 export type Advice = {
-  readonly harm: Impact;
+  readonly impact: Impact;
   readonly message: string;
-  /** The suggested fix. */
-  readonly cure: string;
+  readonly fix: string;
 };
 
 /** One server's state, queried as sr_check_user. */
@@ -68,7 +67,7 @@ export function diagnose(config: Config, servers: readonly ServerInfo[]): readon
 }
 
 export const sortBySeverity = (advice: readonly Advice[]): readonly Advice[] =>
-  advice.toSorted((a, b) => impacts.indexOf(a.harm) - impacts.indexOf(b.harm));
+  advice.toSorted((a, b) => impacts.indexOf(a.impact) - impacts.indexOf(b.impact));
 
 const isStreamingMode = ({ backend_clustering_mode: mode }: Config): boolean =>
   mode === "streaming_replication";
@@ -83,23 +82,23 @@ function rolesAdvice(config: Config, servers: readonly ServerInfo[]): readonly A
   const names = primaries.map(({ name }) => name).join(" and ");
   if (primaries.length === 0) {
     advice.push({
-      harm: "outage",
+      impact: "outage",
       message: "no reachable server is a primary, so writes fail",
-      cure: "Make sure that the primary is down, not just overloaded or unreachable. Then promote a standby, or set failover_method = promote.",
+      fix: "Make sure that the primary is down, not just overloaded or unreachable. Then promote a standby, or set failover_method = promote.",
     });
   }
   if (new Set(primaries.map(({ startedAt }) => startedAt)).size > 1) {
     advice.push({
-      harm: "data",
+      impact: "data",
       message: `split brain: ${names} are primaries`,
-      cure: 'Keep the one with the correct data. Stop the others, and run "pgpool rejoin -D DATADIR --application-name NAME URL" on their hosts.',
+      fix: 'Keep the one with the correct data. Stop the others, and run "pgpool rejoin -D DATADIR --application-name NAME URL" on their hosts.',
     });
   }
   if (new Set(servers.flatMap(({ systemId }) => systemId ?? [])).size > 1) {
     advice.push({
-      harm: "data",
+      impact: "data",
       message: "the servers have different system identifiers, so they are not one cluster",
-      cure: "Check the backend addresses, or rebuild the standbys with pg_basebackup or pcp_recovery_node.",
+      fix: "Check the backend addresses, or rebuild the standbys with pg_basebackup or pcp_recovery_node.",
     });
   }
   return advice;
@@ -127,9 +126,9 @@ function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
   const { num_init_children: maxClients, max_pool: maxPool } = config;
   if (usesSlots(config) && maxClients > available) {
     advice.push({
-      harm: "outage",
+      impact: "outage",
       message: `${name} allows ${available} connections, but pgpool accepts ${maxClients} clients`,
-      cure: `Raise max_connections above ${maxClients + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
+      fix: `Raise max_connections above ${maxClients + reservedConnections}, lower num_init_children, or set pool_mode = transaction.`,
     });
   } else if (required > available) {
     const limit =
@@ -138,55 +137,55 @@ function serverAdvice(config: Config, server: ServerInfo): readonly Advice[] {
       ? ` (num_init_children × max_pool = ${maxClients} × ${maxPool})`
       : "";
     advice.push({
-      harm: "load",
+      impact: "load",
       message: `${name} allows ${available} connections, but pgpool may open ${required}${formula}`,
-      cure: `Raise max_connections above ${required + reservedConnections}, or lower ${usesSlots(config) ? "num_init_children or max_pool" : limit}.`,
+      fix: `Raise max_connections above ${required + reservedConnections}, or lower ${usesSlots(config) ? "num_init_children or max_pool" : limit}.`,
     });
   }
   if (hasStandbys(config) && !server.inRecovery && !server.canReadStats) {
     advice.push({
-      harm: "blindness",
+      impact: "monitoring",
       message: `user "${config.sr_check_user}" cannot read pg_stat_replication on ${name}`,
-      cure: `To see replication state and time-based lag, run: GRANT pg_monitor TO "${config.sr_check_user}";`,
+      fix: `To see replication state and time-based lag, run: GRANT pg_monitor TO "${config.sr_check_user}";`,
     });
   }
   if (isStreamingMode(config) && server.inRecovery) {
     if (!server.isReceivingWal) {
       advice.push({
-        harm: "failover",
+        impact: "failover",
         message: `${name} is a standby that is not streaming WAL`,
-        cure: `Check its log, its primary_conninfo, and the primary's pg_hba.conf. If it has diverged, stop it and run "pgpool rejoin -D DATADIR --application-name NAME URL" on its host.`,
+        fix: `Check its log, its primary_conninfo, and the primary's pg_hba.conf. If it has diverged, stop it and run "pgpool rejoin -D DATADIR --application-name NAME URL" on its host.`,
       });
     } else if (server.delaySeconds > DELAY_TOLERANCE_SECONDS) {
       advice.push({
-        harm: "load",
+        impact: "load",
         message: `${name} has a replay lag of ${Math.round(server.delaySeconds)} s`,
-        cure: "Look for long queries that block WAL replay (max_standby_streaming_delay), or slow disks.",
+        fix: "Look for long queries that block WAL replay (max_standby_streaming_delay), or slow disks.",
       });
     }
   }
   if (server.inRecovery && !server.hotStandbyFeedback && receivesReads(config, server.node))
-    advice.push({ harm: "load", message: feedbackWarning(name), cure: FEEDBACK_HINT });
+    advice.push({ impact: "load", message: feedbackWarning(name), fix: FEEDBACK_HINT });
   if (Math.abs(clockAheadMs) > CLOCK_TOLERANCE_MS) {
     const seconds = Math.round(Math.abs(clockAheadMs) / 1000);
     advice.push({
-      harm: "blindness",
+      impact: "monitoring",
       message: `the clock of ${name} is ${seconds} s ${clockAheadMs > 0 ? "ahead" : "behind"}`,
-      cure: "Run chrony or another NTP client on all hosts, so that timestamps are comparable.",
+      fix: "Run chrony or another NTP client on all hosts, so that timestamps are comparable.",
     });
   }
   if (server.idleSessionTimeout > 0) {
     advice.push({
-      harm: "load",
+      impact: "load",
       message: `${name} closes pooled connections after ${server.idleSessionTimeout / 1000} s (idle_session_timeout)`,
-      cure: "Set idle_session_timeout = 0 for the users of pgpool; client_idle_limit does the same for clients.",
+      fix: "Set idle_session_timeout = 0 for the users of pgpool; client_idle_limit does the same for clients.",
     });
   }
   if (hasStandbys(config) && server.walLevel === "minimal") {
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: `${name} cannot have standbys, as its wal_level is minimal`,
-      cure: "Set wal_level = replica, and restart the server.",
+      fix: "Set wal_level = replica, and restart the server.",
     });
   }
   return advice;
@@ -198,9 +197,9 @@ function versionAdvice(servers: readonly ServerInfo[]): readonly Advice[] {
   const labels = versions.map((version) => `${Math.floor(version / 10_000)}.${version % 10_000}`);
   return [
     {
-      harm: "note",
+      impact: "note",
       message: `the servers have different versions: ${labels.join(", ")}`,
-      cure: "Upgrade them to the same minor release, standbys first.",
+      fix: "Upgrade them to the same minor release, standbys first.",
     },
   ];
 }
@@ -212,33 +211,33 @@ function failoverAdvice(config: Config): readonly Advice[] {
   const isStatic = config.cluster_source === "static";
   if (isStatic && config.failover_method === "command" && config.failover_command === "") {
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: "no standby is promoted when the primary fails: failover_command is empty",
-      cure: "Set failover_method = promote, or a failover_command. If a managed service or another tool promotes, set failover_method = external.",
+      fix: "Set failover_method = promote, or a failover_command. If a managed service or another tool promotes, set failover_method = external.",
     });
   }
   const isBuiltIn = config.failover_method === "promote" && config.failover_command === "";
   if (!config.auto_promote && !isBuiltIn) {
     advice.push({
-      harm: "configuration",
+      impact: "configuration",
       message: "auto_promote = off has no effect: it suspends only built-in promotion",
-      cure: "Clear failover_command, or pause the cluster manager.",
+      fix: "Clear failover_command, or pause the cluster manager.",
     });
   }
   const unchecked = used.filter(({ health_check_period }) => health_check_period === 0);
   if (unchecked.length > 0) {
     const ids = unchecked.map(({ id }) => id).join(", ");
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: `health checks are disabled for backends ${ids}`,
-      cure: "Set health_check_period = 10 and health_check_user.",
+      fix: "Set health_check_period = 10 and health_check_user.",
     });
   }
   if (config.sr_check_period === 0) {
     advice.push({
-      harm: "blindness",
+      impact: "monitoring",
       message: "replication lag is not measured: sr_check_period is 0",
-      cure: "Set sr_check_period = 10.",
+      fix: "Set sr_check_period = 10.",
     });
   } else if (
     config.load_balance_mode &&
@@ -247,9 +246,9 @@ function failoverAdvice(config: Config): readonly Advice[] {
     config.delay_threshold_by_time === 0
   ) {
     advice.push({
-      harm: "note",
+      impact: "note",
       message: "reads go to standbys regardless of replication lag",
-      cure: "Set delay_threshold_by_time, or delay_threshold.",
+      fix: "Set delay_threshold_by_time, or delay_threshold.",
     });
   }
   return advice;
@@ -260,9 +259,9 @@ function weightAdvice({ load_balance_mode, backends }: Config): readonly Advice[
   if (!load_balance_mode || used.length < 2 || used.some(({ weight }) => weight > 0)) return [];
   return [
     {
-      harm: "load",
+      impact: "load",
       message: "reads are not load balanced: no backend_weight is set",
-      cure: "Set backend_weight0 = 1, backend_weight1 = 1 and so on.",
+      fix: "Set backend_weight0 = 1, backend_weight1 = 1 and so on.",
     },
   ];
 }
@@ -276,9 +275,9 @@ function partitionAdvice(config: Config): readonly Advice[] {
   if (!promotes && !replicates({ mode: config.backend_clustering_mode })) return [];
   return [
     {
-      harm: "note",
+      impact: "note",
       message: "several pgpools need the watchdog or etcd to be safe in a network partition",
-      cure: "Without a quorum each one fails over independently, which can cause split brain. If another pgpool uses these servers, set use_watchdog = on, optionally with wd_store = etcd.",
+      fix: "Without a quorum each one fails over independently, which can cause split brain. If another pgpool uses these servers, set use_watchdog = on, optionally with wd_store = etcd.",
     },
   ];
 }
@@ -289,24 +288,24 @@ function watchdogAdvice(config: Config): readonly Advice[] {
   const isInEtcd = config.wd_store === "etcd";
   if (isInEtcd && config.wd_etcd_endpoints.length === 1) {
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: "only one etcd endpoint is configured: if it fails, no pgpool holds the virtual IP",
-      cure: "List all etcd members in wd_etcd_endpoints.",
+      fix: "List all etcd members in wd_etcd_endpoints.",
     });
   }
   if (!isInEtcd && config.wd_authkey === "" && !config.wd_ssl) {
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: "the watchdog port accepts unauthenticated nodes: wd_authkey is empty",
-      cure: "Set the same wd_authkey on all pgpools.",
+      fix: "Set the same wd_authkey on all pgpools.",
     });
   }
   const members = config.watchdogNodes.filter(({ wd_port }) => wd_port !== 0).length;
   if (members % 2 === 0) {
     advice.push({
-      harm: "failover",
+      impact: "failover",
       message: `a cluster of ${members} pgpools has no quorum in an even network partition`,
-      cure: "Run an odd number of pgpools.",
+      fix: "Run an odd number of pgpools.",
     });
   }
   return advice;

@@ -33,7 +33,7 @@ export function assessFailover(
     return [blocked("exactly one reachable server must be a primary", "Repair the cluster first.")];
   const unmanaged = synchronousModeBlocker(config, servers);
   const blocker = unmanaged
-    ? blocked(unmanaged.why, unmanaged.cure)
+    ? blocked(unmanaged.why, unmanaged.fix)
     : promotionBlocker(config, crash);
   if (blocker !== undefined) return [blocker, ...nameAdvice(config, crash)];
   const standbys = servers.filter(
@@ -100,16 +100,16 @@ function simulateCrash(config: Config, servers: readonly FailoverServer[]): Cras
 const configuredName = ({ backends }: Config, node: NodeId): string =>
   backends[node]?.application_name ?? "";
 
-const note = (message: string, cure = ""): Advice => ({ harm: "note", message, cure });
-const warning = (message: string, cure: string): Advice => ({
-  harm: "configuration",
+const note = (message: string, fix = ""): Advice => ({ impact: "note", message, fix });
+const warning = (message: string, fix: string): Advice => ({
+  impact: "configuration",
   message,
-  cure,
+  fix,
 });
-const blocked = (why: string, cure: string): Advice => ({
-  harm: "failover",
+const blocked = (why: string, fix: string): Advice => ({
+  impact: "failover",
   message: `no standby would be promoted: ${why}`,
-  cure,
+  fix,
 });
 
 export const SUPERUSER_HINT =
@@ -143,9 +143,9 @@ function lagAdvice(crash: Crash): readonly Advice[] {
   const message = `replication lag would prevent a promotion now: ${decision.why}`;
   return [
     {
-      harm: "load",
+      impact: "load",
       message,
-      cure: "If this persists, check the standby or raise failover_max_lag.",
+      fix: "If this persists, check the standby or raise failover_max_lag.",
     },
   ];
 }
@@ -251,7 +251,7 @@ function crashCoverage(config: Config, { lost }: Crash): Advice {
 
 function silenceCoverage(config: Config, crash: Crash): Advice {
   const subject = "primary host or network failure";
-  const uncovered = (why: string, cure: string) => note(`${subject}: not covered (${why})`, cure);
+  const uncovered = (why: string, fix: string) => note(`${subject}: not covered (${why})`, fix);
   const primary = config.backends[crash.lost];
   if (primary?.health_check_period === 0)
     return uncovered("health checks are disabled", "Set health_check_period.");

@@ -60,9 +60,9 @@ export function slotAdvice(
       faults.push(...standbys.flatMap((standby) => stallAfterFailover(standby, standbys)));
   }
   return faults.map(({ message, detail, hint }) => ({
-    harm: "configuration",
+    impact: "configuration",
     message,
-    cure: `${detail} ${hint}`,
+    fix: `${detail} ${hint}`,
   }));
 }
 

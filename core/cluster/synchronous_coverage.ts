@@ -55,18 +55,18 @@ export function withManagedSettings(config: Config, servers: Servers): Servers {
 export function synchronousModeBlocker(
   config: Config,
   servers: Servers,
-): { readonly why: string; readonly cure: string } | undefined {
+): { readonly why: string; readonly fix: string } | undefined {
   if (config.synchronous_mode === "off") return undefined;
   const fixed = servers.find(({ syncBlocker }) => syncBlocker !== undefined);
   if (fixed !== undefined)
     return {
       why: `synchronous_standby_names cannot be changed on node ${fixed.node}: ${fixed.syncBlocker}`,
-      cure: "synchronous_mode changes it with ALTER SYSTEM, as recovery_user.",
+      fix: "synchronous_mode changes it with ALTER SYSTEM, as recovery_user.",
     };
   if (eligibleNames(config, servers).length > 0) return undefined;
   return {
     why: "no standby can be synchronous",
-    cure: "synchronous_mode needs a promotable standby that streams from the primary under its backend_application_name, without a replay delay.",
+    fix: "synchronous_mode needs a promotable standby that streams from the primary under its backend_application_name, without a replay delay.",
   };
 }
 
@@ -77,26 +77,26 @@ export function synchronousModeAdvice(config: Config, servers: Servers): readonl
     mode === "strict" ? "commits wait" : "the primary commits alone and is not replaced";
   const advice: Advice[] = [
     {
-      harm: "note",
+      impact: "note",
       message: `failure of all standbys: ${alone} (synchronous_mode = ${mode})`,
-      cure: "",
+      fix: "",
     },
   ];
   const required = requiredNames(primaryOf(servers)?.syncNames ?? "");
   if (!eligibleNames(config, servers).some((name) => required.includes(name)))
     advice.push({
-      harm: "note",
+      impact: "note",
       message:
         "synchronous_mode is not in effect yet: no standby is promoted until pgpool has set synchronous_standby_names",
-      cure: "If pgpool is running, see its log.",
+      fix: "If pgpool is running, see its log.",
     });
   const watchdogNodes = config.watchdogNodes.filter(({ wd_port }) => wd_port !== 0);
   if (config.use_watchdog && config.wd_store !== "etcd" && watchdogNodes.length < 3)
     advice.push({
-      harm: "configuration",
+      impact: "configuration",
       message:
         "while either watchdog node is down, synchronous_mode can neither promote nor remove a failed standby",
-      cure: "Add a third watchdog node, or set wd_store = etcd.",
+      fix: "Add a third watchdog node, or set wd_store = etcd.",
     });
   return advice;
 }

@@ -49,7 +49,7 @@ function adviceFor(changes: Partial<Workload>): readonly string[] {
     signatures: usage.name === "price" ? ["public.price(integer)"] : [],
   }));
   return workloadAdvice(workload, "app", functions).map(
-    ({ harm, message, cure }) => `${harm}: ${message}\n${cure}`,
+    ({ impact, message, fix }) => `${impact}: ${message}\n${fix}`,
   );
 }
 
@@ -116,7 +116,7 @@ test.each<[RegExp, Partial<Workload>]>([
   expect(adviceFor(changes)).toEqual([expect.stringMatching(expected)]);
 });
 
-test("blames isolation work instead of the size of the pool that it keeps busy", () => {
+test("reports isolation work, not the pool size, as the cause of a busy pool", () => {
   const busy = isolation({ function: "f" });
   expect(adviceFor({ ...pool(waitingNow), ...busy })).toEqual([
     expect.stringContaining("Function f"),
@@ -125,7 +125,7 @@ test("blames isolation work instead of the size of the pool that it keeps busy",
   expect(adviceFor({ ...pool({ ...waitingNow, user: "bob" }), ...busy })[1]).toMatch(/too small/);
 });
 
-test("lists who fills a pool, and blames idle transactions instead of its size", () => {
+test("lists the holders of a full pool, and reports idle transactions as the cause", () => {
   const holder = (seconds: number, changes: Partial<HolderTime>): HolderTime => ({
     ...{ state: "idle_in_transaction", pinReason: "", application: "web", clientUser: "app" },
     ...{ query: "TABLE carts", pid: 7, seconds, ...changes },

@@ -37,7 +37,7 @@ const healthy = `
   backend_weight0 = 1 backend_weight1 = 1
 `;
 const output = (conf: string, ...servers: readonly ServerInfo[]) =>
-  diagnose(load(conf).config, servers).map(({ harm, message }) => `${harm}: ${message}`);
+  diagnose(load(conf).config, servers).map(({ impact, message }) => `${impact}: ${message}`);
 
 test("a healthy setup has no findings", () => {
   expect(output(healthy, server(), standby())).toEqual([]);
@@ -80,13 +80,13 @@ test("findings are sorted by severity", () => {
     "outage: backend 1 (b:5432) allows 397 connections, but pgpool accepts 500 clients",
     "data: split brain: backend 0 (a:5432) and backend 1 (b:5432) are primaries",
     "failover: health checks are disabled for backends 0, 1",
-    "blindness: the clock of backend 0 (a:5432) is 9 s behind",
-    'blindness: user "pgpool" cannot read pg_stat_replication on backend 1 (b:5432)',
+    "monitoring: the clock of backend 0 (a:5432) is 9 s behind",
+    'monitoring: user "pgpool" cannot read pg_stat_replication on backend 1 (b:5432)',
     "note: the servers have different versions: 15.2, 15.4",
   ]);
 });
 
-test("detects who is responsible for promotion", () => {
+test("detects which component promotes standbys", () => {
   const alone = `${healthy} failover_method = command`;
   const advice =
     "failover: no standby is promoted when the primary fails: failover_command is empty";
@@ -95,7 +95,7 @@ test("detects who is responsible for promotion", () => {
   expect(output(patroni, server(), standby())).toEqual([]);
 });
 
-test("a setup in which no node has read weight", () => {
+test("a setup in which no node has a read weight is reported", () => {
   const without = `${healthy} backend_weight0 = 0 backend_weight1 = 0`;
   const advice = "load: reads are not load balanced: no backend_weight is set";
   expect(output(without, server(), standby())).toEqual([advice]);
@@ -117,7 +117,7 @@ test("unrelated servers are detected", () => {
   ]);
 });
 
-test("auto_promote = off is reported where it suspends nothing", () => {
+test("auto_promote = off is reported if it has no effect", () => {
   const findings = (conf: string) => output(`${healthy} auto_promote = off ${conf}`).join("\n");
   expect(findings("")).toContain("auto_promote = off has no effect");
   expect(findings("failover_method = promote")).not.toContain("auto_promote");

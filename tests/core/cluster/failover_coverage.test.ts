@@ -58,7 +58,7 @@ function assess(scenario: Scenario): readonly string[] {
     failover_method = promote synchronous_fencing = on recovery_user = 'admin' promote_at_startup = on
     health_check_period = 1 health_check_max_retries = 7 ${scenario.conf ?? ""}`);
   return assessFailover(config, serversOf(scenario)).map(
-    ({ harm, message }) => `${harm}: ${message}`,
+    ({ impact, message }) => `${impact}: ${message}`,
   );
 }
 
@@ -84,7 +84,7 @@ test.each<[string, Scenario]>([
     { conf: "backend_failover_priority1 = 0 backend_failover_priority2 = 0" },
   ],
   ["another cluster", { standby: { systemIdentifier: "2" } }],
-])("a blocked promotion promises nothing: %s", (text, scenario) => {
+])("no coverage is reported if promotion is blocked: %s", (text, scenario) => {
   expect(assess(scenario)).toEqual([expect.stringMatching(new RegExp(`^failover: .*${text}`))]);
 });
 

@@ -13,9 +13,9 @@ const adviceOf = (primary: Given, standby: Given) =>
     slotServer(0, { slots: [member, copy], ...listing("s1"), ...primary }),
     [slotServer(1, { slots: [copy], ...standby })],
     false,
-  ).map(({ message, cure }) => `${message}: ${cure}`);
+  ).map(({ message, fix }) => `${message}: ${fix}`);
 
-test("synchronized slots need no advice, nor do settings without a failover slot", () => {
+test("no advice if the slots are synchronized or there is no failover slot", () => {
   expect(adviceOf({}, {})).toEqual([]);
   expect(adviceOf({ slots: [] }, { slots: [], slotName: "" })).toEqual([]);
 });

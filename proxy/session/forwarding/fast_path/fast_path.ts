@@ -376,8 +376,8 @@ export class FastPath {
     else {
       counter.add();
       // A newly discovered trigger or view may leave state on a pooled connection.
-      const hidden = this.#implicitCode;
-      if (hidden && (!cached.isRead || hidden.readsChangeState))
+      const implicitCode = this.#implicitCode;
+      if (implicitCode && (!cached.isRead || implicitCode.readsChangeState))
         this.#host.recordOnLease(route, request);
     }
     if (link !== this.#link || this.#mode === "both") this.#sentElsewhere = this.#sent;
