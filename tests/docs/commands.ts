@@ -1,7 +1,7 @@
-/** The commands in the manual's examples for a shell, and the tests that run them. */
+/** The shell commands in the manual, and the tests that run them. */
 import { type Found, pages } from "./manual.ts";
 
-/** One for each command line, without comments. */
+/** One entry per command line, without comments. */
 export const commands: readonly Found[] = pages
   .flatMap(({ examples }) => examples)
   .filter(({ language }) => language === "sh")
@@ -23,27 +23,27 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^npm run demo/, "tests/cluster/operations/demo.test.ts"],
   [/^npm install --global \.\//, "tests/interop/packages.test.ts"],
   [/^npm install --global --install-links git/, "it needs a repository on a server"],
-  [/^npm install|^npm run build$/, "every test of dist/pgpool comes after these two"],
+  [/^npm install|^npm run build$/, "every test of dist/pgpool depends on them"],
   [/^npm (run (ok|cluster|interop|fuzz|test:all)|test)$/, "these run the tests"],
-  [/^npm run bench/, "it measures for minutes; tests/bench/table.test.ts reads its results"],
+  [/^npm run bench/, "it takes minutes; tests/bench/table.test.ts reads its results"],
   [/^docker build/, "tests/cluster/operations/container_image.test.ts"],
   [/^podman build|^debootstrap|^tar --create/, "tests/cluster/operations/container_image.test.ts"],
   [/^tests\/cluster\/postgres_image /, "tests/cluster/operations/containers.test.ts"],
   [/pg_enc .*-p$|pgpool md5 -p/, "tests/cmd/commands/password.test.ts"], // they need a terminal
-  [/^pcp_recovery_node /, "tests/cluster/failover/recovery.test.ts"],
+  [/^pgpool pcp recovery_node /, "tests/cluster/failover/recovery.test.ts"],
   [/^pgpool init --failover /, "tests/cluster/operations/init_failover.test.ts"],
   [/^pgpool pcp promote_node --force /, "tests/cluster/failover/promotion_safety.test.ts"],
-  [/^pcp_promote_node -s /, "tests/cluster/failover/switchover.test.ts"],
+  [/^pgpool pcp promote_node -s /, "tests/cluster/failover/switchover.test.ts"],
   [/^pgpool rejoin /, "tests/cluster/failover/rejoin.test.ts"],
   [/^npm run faults/, "tests/cluster/failover/netns_faults.serial.test.ts"],
   [/^pgpool upgrade$/, "tests/cluster/operations/upgrade.test.ts"],
-  [/^pcp_watchdog_info |^pgpool watchdog info/, "tests/cluster/watchdog/watchdog.test.ts"],
+  [/^pgpool (pcp watchdog_info|watchdog info)/, "tests/cluster/watchdog/watchdog.test.ts"],
   [/ pgbouncer$/, "tests/cluster/operations/console.test.ts"],
   [/^pgpool serve -f \S*pgbouncer\.ini$/, "tests/interop/pgbouncer.test.ts"],
   [/^pgpool check -f \S*pgbouncer\.ini$/, "tests/cluster/operations/pgbouncer_mode.test.ts"],
   [/^etcdctl /, "tests/cluster/watchdog/etcd_secure.test.ts"],
   [/^(apt-get|systemctl|patronictl|ssh|sudo) /, "they change the machine, or need several"],
-  // on the machines of the example
+  // These need the hosts of the example.
   [/^export PGHOST=pgpool1|^psql -c |^psql -h db1 /, "tests/cluster/failover/patroni.test.ts"],
 ];
 

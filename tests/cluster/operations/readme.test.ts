@@ -25,7 +25,7 @@ const configurationPage = "docs/configuration.md";
 
 /** Pages that start their own pgpool, and the node roles that it must report at the end. */
 const tutorials = new Map([
-  ["README.md", ["main"]],
+  ["README.md", ["primary", "standby"]],
   ["docs/installation.md", ["main"]],
   ["docs/quick_start.md", ["primary", "standby"]],
   ["docs/managed.md", ["main"]],
@@ -79,7 +79,7 @@ async function createSandbox(scope: Scope) {
       .replace(/(?<=@|\/\/)db2\b/g, `localhost:${standby.port}`)
       .replace(/(?<=:|-p )9999\b/g, String(port))
       .replace(/^psql/, "psql -w")
-      .replace(/^(pcp_\w+|pgpool pcp [\w-]+)/, `$& -h localhost -p ${pcpPort} -w`)
+      .replace(/^pgpool pcp \w+/, `$& -h localhost -p ${pcpPort} -w`)
       .replace(/^curl/, "curl -fsS")
       .replace("-u admin ", "-u admin:admin-secret ")
       .replace(/https?:\/\/[\w.]+:9719/, `http://127.0.0.1:${httpPort}`)
@@ -197,7 +197,7 @@ manualTest(
     const failures: string[] = [];
     for (const page of new Set(remaining.map((it) => it.page))) {
       failures.push(...(await runPage(page)));
-      await run("pcp_attach_node -n 1"); // the page may have detached the standby
+      await run("pgpool pcp attach_node -n 1"); // the page may have detached the standby
     }
     expect(failures).toEqual([]);
   },
