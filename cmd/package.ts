@@ -1,10 +1,12 @@
 /**
- * `npm run package` packages dist/pgpool as a tarball, and as a Debian package that installs to
- * /opt/pgpool. Both are written to dist/.
+ * `npm run package [-- ARCHITECTURE...]` writes a tarball and a Debian package for amd64 and arm64
+ * to dist/, with their checksums in SHA256SUMS. The Debian package installs to /opt/pgpool.
  */
 import { execFileSync } from "node:child_process";
+import { createHash } from "node:crypto";
 import {
   chmodSync,
+  copyFileSync,
   mkdirSync,
   mkdtempSync,
   readFileSync,
@@ -13,18 +15,19 @@ import {
   writeFileSync,
 } from "node:fs";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { classicNames } from "./cli/classic_names.ts";
+import { type Architecture, architectures, crossBuild } from "./cross_build.ts";
 
 const root = join(fileURLToPath(import.meta.url), "../..");
 const dist = join(root, "dist");
-const binary = join(dist, "pgpool");
+const nativeExecutable = join(dist, "pgpool");
 const { version, description } = JSON.parse(readFileSync(join(root, "package.json"), "utf8")) as {
   readonly version: string;
   readonly description: string;
 };
-const architecture = process.arch === "x64" ? "amd64" : process.arch;
+const nativeArchitecture = process.arch === "x64" ? "amd64" : process.arch;
 /** Not "pgpool": Debian's pgpool2 conflicts with that name, so apt would remove Pgpool-II. */
 const debianName = "pgpool-ts";
 
@@ -37,30 +40,45 @@ fi
 if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 `;
 
+const selected = selectArchitectures(process.argv.slice(2));
 const stage = mkdtempSync(join(tmpdir(), "pgpool-package-"));
 try {
   chmodSync(stage, 0o755);
-  const prefix = join(stage, "opt/pgpool");
-  execFileSync(binary, ["install", "--prefix", prefix]);
-  const write = (path: string, text: string | Buffer, mode = 0o644): void => {
-    const file = join(stage, path);
-    mkdirSync(dirname(file), { recursive: true });
-    writeFileSync(file, text, { mode });
-  };
-  const generate = (what: string) => execFileSync(binary, ["completion", what]);
+  stageCommonFiles();
+  const files = selected.flatMap((architecture) => {
+    stageExecutable(architecture);
+    return [writeTarball(architecture), writeDebianPackage(architecture)];
+  });
+  console.log([...files, writeChecksums(files)].join("\n"));
+} finally {
+  rmSync(stage, { recursive: true, force: true });
+}
+
+function selectArchitectures(names: readonly string[]): readonly Architecture[] {
+  const unknown = names.find((name) => !architectures.some((known) => known === name));
+  if (unknown !== undefined) {
+    console.error(`unknown architecture "${unknown}": use ${architectures.join(" or ")}`);
+    process.exit(1);
+  }
+  return architectures.filter((known) => names.length === 0 || names.includes(known));
+}
+
+function write(path: string, text: string | Buffer, mode = 0o644): void {
+  const file = join(stage, path);
+  mkdirSync(dirname(file), { recursive: true });
+  writeFileSync(file, text, { mode });
+}
+
+/** Only the native executable can run here, so it generates these files for every architecture. */
+function stageCommonFiles(): void {
+  execFileSync(nativeExecutable, ["install", "--prefix", join(stage, "opt/pgpool")]);
+  const generate = (what: string) => execFileSync(nativeExecutable, ["completion", what]);
   const sample = (name: string) => readFileSync(join(root, "samples", name));
   const license = readFileSync(join(root, "LICENSE"));
   write("opt/pgpool/LICENSE", license);
   for (const file of ["pgpool.service", "grafana_dashboard.json", "prometheus_alerts.yaml"]) {
     write(`opt/pgpool/share/${file}`, sample(file));
   }
-  const name = `pgpool-${version}-linux-${architecture}`;
-  execFileSync("tar", [
-    ...["-czf", join(dist, `${name}.tar.gz`), "-C", join(stage, "opt")],
-    // The S flag leaves the targets of symbolic links unchanged.
-    ...["--owner=0", "--group=0", `--transform=s/^pgpool/${name}/S`, "pgpool"],
-  ]);
-
   write("lib/systemd/system/pgpool.service", sample("pgpool.service"));
   write("etc/logrotate.d/pgpool", sample("pgpool.logrotate"));
   write("usr/share/man/man1/pgpool.1", generate("man"));
@@ -77,6 +95,27 @@ try {
   write("usr/bin/pgpool", '#!/bin/sh\nexec /opt/pgpool/bin/pgpool "$@"\n', 0o755);
   write("DEBIAN/conffiles", "/etc/logrotate.d/pgpool\n");
   write("DEBIAN/postinst", postinst, 0o755);
+}
+
+function stageExecutable(architecture: Architecture): void {
+  const path = join(stage, "opt/pgpool/bin/pgpool");
+  if (architecture === nativeArchitecture) copyFileSync(nativeExecutable, path);
+  else crossBuild(architecture, path);
+  chmodSync(path, 0o755);
+}
+
+function writeTarball(architecture: Architecture): string {
+  const name = `pgpool-${version}-linux-${architecture}`;
+  const tarball = join(dist, `${name}.tar.gz`);
+  execFileSync("tar", [
+    ...["-czf", tarball, "-C", join(stage, "opt")],
+    // The S flag leaves the targets of symbolic links unchanged.
+    ...["--owner=0", "--group=0", `--transform=s/^pgpool/${name}/S`, "pgpool"],
+  ]);
+  return tarball;
+}
+
+function writeDebianPackage(architecture: Architecture): string {
   write(
     "DEBIAN/control",
     `Package: ${debianName}
@@ -93,7 +132,13 @@ Description: ${description}
   );
   const deb = join(dist, `${debianName}_${version}_${architecture}.deb`);
   execFileSync("dpkg-deb", ["--root-owner-group", "-Zgzip", "--build", stage, deb]);
-  console.log(`${join(dist, `${name}.tar.gz`)}\n${deb}`);
-} finally {
-  rmSync(stage, { recursive: true, force: true });
+  return deb;
+}
+
+/** In the format of `sha256sum --check`. */
+function writeChecksums(files: readonly string[]): string {
+  const sha256 = (file: string) => createHash("sha256").update(readFileSync(file)).digest("hex");
+  const path = join(dist, "SHA256SUMS");
+  writeFileSync(path, files.map((file) => `${sha256(file)}  ${basename(file)}\n`).join(""));
+  return path;
 }

@@ -1,7 +1,8 @@
-/** Installs and starts the npm and Debian packages as a user would. */
+/** Installs and starts the npm package, the Debian packages and the tarballs as a user would. */
 import { expect } from "bun:test";
 import { mkdirSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { productVersion } from "../../core/base/version.ts";
 import {
   type CommandResult,
   mustRun,
@@ -10,16 +11,27 @@ import {
   repositoryRoot,
   runCommand,
   Scope,
+  serverCertificate,
+  superuser,
   testNeeding,
 } from "../cluster/harness/harness.ts";
+import { baselineJitOnly, emulateArm64 } from "../cluster/harness/qemu.ts";
+import { workersOf } from "../cluster/harness/worker_processes.ts";
 
 const npmTest = await testNeeding("postgres", "git");
 const debianTest = await testNeeding("postgres", "dist/pgpool", "dpkg-deb");
+const arm64Test = await testNeeding(
+  "postgres",
+  "dist/pgpool",
+  "dpkg-deb",
+  "openssl",
+  "qemu-user-static and libc6-arm64-cross",
+);
 
-// Where packages come from is said in the environment, or in npm's file at home.
+// npm reads its registry from the environment or ~/.npmrc.
 const env = { ...process.env } as Record<string, string>;
 
-/** Below `dir`, as if it were the machine. Answers the folder of the programs. */
+/** Installs globally with the prefix `dir`, and returns the directory of the programs. */
 async function installByNpm(dir: string, ...what: readonly string[]): Promise<string> {
   const argv = ["npm", "install", "--global", "--silent", "--prefix", dir, ...what] as const;
   await mustRun(argv, { env, deadlineMs: 280_000 });
@@ -36,8 +48,8 @@ async function withoutBun(scope: Scope): Promise<{ readonly PATH: string }> {
   return { PATH: dir };
 }
 
-/** Starts the server and asks it something; then the classic names. */
-async function expectWhole(bin: string): Promise<void> {
+/** Runs a query through the installed server, and runs the Pgpool-II tool names. */
+async function expectWorkingInstallation(bin: string): Promise<void> {
   await using scope = new Scope();
   const bare = await withoutBun(scope);
   const program = { kind: "ours", path: join(bin, "pgpool") } as const;
@@ -67,14 +79,14 @@ async function expectWhole(bin: string): Promise<void> {
 }
 
 npmTest(
-  "npm install --global of a packed tarball gives pgpool and the classic names",
+  "npm install --global of a packed tarball installs pgpool and the Pgpool-II tool names",
   async () => {
     await using scope = new Scope();
     const dir = scope.makeDir("npm");
     await mustRun(["npm", "pack", repositoryRoot, "--silent", "--pack-destination", dir], { env });
     const tarball = readdirSync(dir).find((name) => name.endsWith(".tgz")) ?? "";
     const bin = await installByNpm(dir, join(dir, tarball));
-    await expectWhole(bin);
+    await expectWorkingInstallation(bin);
 
     // pgpool_setup needs a binary, which the package does not contain.
     const cwd = scope.makeDir("setup");
@@ -85,11 +97,11 @@ npmTest(
 );
 
 npmTest(
-  "npm install --global of a git address does, too",
+  "npm install --global of a Git URL works without install scripts",
   async () => {
     await using scope = new Scope();
-    // A checkout of CI may be shallow, which npm cannot clone: so it is of this commit's files alone.
-    const checkout = join(scope.dir, "checkout"); // git wants it to be ours
+    // npm cannot clone a shallow CI checkout, so create a repository from this commit's files.
+    const checkout = join(scope.dir, "checkout"); // git requires that we own it
     mkdirSync(checkout);
     const git = (...words: readonly string[]) =>
       mustRun(["git", "-C", checkout, "-c", "core.compression=0", ...words], { env });
@@ -103,7 +115,7 @@ npmTest(
     const address = `git+file://${checkout}`;
     // Without its install script, Bun's executable is in a different place.
     const flags = ["--install-links", "--ignore-scripts"];
-    await expectWhole(await installByNpm(scope.makeDir("npm"), ...flags, address));
+    await expectWorkingInstallation(await installByNpm(scope.makeDir("npm"), ...flags, address));
   },
   300_000,
 );
@@ -117,16 +129,51 @@ Conflicts: pgpool
 Replaces: pgpool
 `;
 
+const dist = join(repositoryRoot, "dist");
+const tarballOf = (arch: string) => `pgpool-${productVersion}-linux-${arch}.tar.gz`;
+const debOf = (arch: string) => `pgpool-ts_${productVersion}_${arch}.deb`;
+const packageScript = [process.execPath, join(repositoryRoot, "cmd/package.ts")] as const;
+
+let packaging: Promise<string> | undefined;
+
+/** Builds the packages once for all tests. */
+function buildPackages(): Promise<string> {
+  packaging ??= mustRun(packageScript, {
+    // The fastest compression level produces the same format.
+    env: { ...env, DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
+    deadlineMs: 280_000,
+  });
+  return packaging;
+}
+
+async function unpackTarball(scope: Scope, arch: string): Promise<string> {
+  const dir = scope.makeDir("release");
+  await mustRun(["tar", "-xzf", join(dist, tarballOf(arch)), "-C", dir, "--strip-components=1"]);
+  return dir;
+}
+
 debianTest(
-  "the Debian package and the release tarball hold a whole installation",
+  "SHA256SUMS covers a tarball and a Debian package for each architecture",
+  async () => {
+    await buildPackages();
+    const checked = await mustRun(["sha256sum", "--check", "SHA256SUMS"], { cwd: dist });
+    const files = ["amd64", "arm64"].flatMap((arch) => [tarballOf(arch), debOf(arch)]);
+    expect(checked).toBe(files.map((file) => `${file}: OK\n`).join(""));
+
+    const rejected = await runCommand([...packageScript, "riscv64"]);
+    expect(rejected.stderr).toContain('unknown architecture "riscv64"');
+    expect(rejected.code).toBe(1);
+  },
+  300_000,
+);
+
+debianTest(
+  "the Debian package and the tarball each contain a complete installation",
   async () => {
     await using scope = new Scope();
-    const created = await mustRun([process.execPath, join(repositoryRoot, "cmd/package.ts")], {
-      // The fastest level of compression takes a fraction of the time, and makes the same format.
-      env: { DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
-      deadlineMs: 60_000,
-    });
-    const [tarball = "", deb = ""] = created.trim().split("\n");
+    await buildPackages();
+    const arch = process.arch === "x64" ? "amd64" : process.arch;
+    const deb = join(dist, debOf(arch));
     const machine = scope.makeDir("machine");
     const database = join(machine, "var/lib/dpkg");
     mkdirSync(database, { recursive: true });
@@ -135,14 +182,67 @@ debianTest(
     await mustRun(["dpkg", ...options, "--unpack", deb], { deadlineMs: 60_000 });
     const status = await mustRun(["dpkg-query", `--admindir=${database}`, "--status", "pgpool2"]);
     expect(status).toContain("install ok installed");
-    await expectWhole(join(machine, "opt/pgpool/bin"));
+    await expectWorkingInstallation(join(machine, "opt/pgpool/bin"));
     const completion = join(machine, "usr/share/bash-completion/completions/pgpool");
     await mustRun(["bash", "-n", completion]);
-    const folder = scope.makeDir("release");
-    await mustRun(["tar", "-xzf", tarball, "-C", folder, "--strip-components=1"]);
-    await expectWhole(join(folder, "bin"));
+    const folder = await unpackTarball(scope, arch);
+    await expectWorkingInstallation(join(folder, "bin"));
     expect(readFileSync(join(folder, "LICENSE"), "utf8")).toContain("Permission to use");
     expect(readFileSync(join(folder, "share/pgpool.service"), "utf8")).toContain("ExecStart=");
   },
-  120_000,
+  300_000,
+);
+
+arm64Test(
+  "the arm64 executable serves pgbench with TLS and two workers",
+  async () => {
+    await using scope = new Scope();
+    await buildPackages();
+    const executable = join(await unpackTarball(scope, "arm64"), "bin/pgpool");
+    const deb = join(dist, debOf("arm64"));
+    const debRoot = scope.makeDir("deb");
+    await mustRun(["dpkg-deb", "--extract", deb, debRoot]);
+    await mustRun(["cmp", executable, join(debRoot, "opt/pgpool/bin/pgpool")]);
+    expect(await mustRun(["dpkg-deb", "--field", deb, "Architecture"])).toBe("arm64\n");
+
+    const { key, cert } = await serverCertificate(scope);
+    const server = await Postgres.create(scope, {
+      settings: { ssl: "on", ssl_key_file: key, ssl_cert_file: cert },
+    });
+    const pgbench = server.program("pgbench");
+    const direct = ["-h", server.host, "-p", String(server.port), "-U", superuser, "test"];
+    await mustRun([pgbench, "--initialize", ...direct]);
+    const pgpool = await Pgpool.create(scope, {
+      program: emulateArm64(scope, executable),
+      backends: [server],
+      config: {
+        workers: 2,
+        pool_mode: "transaction",
+        ssl: true,
+        ssl_key: key,
+        ssl_cert: cert,
+        backend_sslmode: "require",
+        connect_timeout: 0,
+        authentication_timeout: 0,
+      },
+      env: baselineJitOnly,
+      startLater: true,
+    });
+    // Under emulation, startup can exceed the default deadline.
+    const isServing = async () => (await pgpool.sql("SELECT 1")).length === 1;
+    await pgpool.launch().untilReady(isServing, 150_000);
+
+    const output = await mustRun([pgbench, "-n", "-M", "prepared", "-c", "4", "-t", "25"], {
+      env: { ...pgpool.env, PGSSLMODE: "require" },
+      deadlineMs: 120_000,
+    });
+    expect(output).toContain("actually processed: 100/100");
+    expect(await server.value("SELECT count(*) FROM pgbench_history")).toBe("100");
+
+    // pgpool would fall back to one process if the epoll transport failed to load.
+    const workers = workersOf(pgpool);
+    expect(workers).toHaveLength(2);
+    expect(await pgpool.stop()).toBe("exit 0");
+  },
+  600_000,
 );

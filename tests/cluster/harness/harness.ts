@@ -19,6 +19,7 @@ import {
   type PostgresInstall,
   type PostgresOptions,
 } from "./postgres.ts";
+import { canEmulateArm64 } from "./qemu.ts";
 
 export * from "./certificate.ts";
 export * from "./leak_check.ts";
@@ -109,6 +110,7 @@ const needs = {
   jq: async () => findProgram("jq") !== undefined,
   git: async () => findProgram("git") !== undefined,
   "dpkg-deb": async () => findProgram("dpkg-deb") !== undefined,
+  "qemu-user-static and libc6-arm64-cross": async () => canEmulateArm64(),
   python3: async () => findProgram("python3") !== undefined,
   ping: async () => findProgram("ping") !== undefined,
   psycopg: async () => (await findPython("psycopg")) !== undefined,
