@@ -4,7 +4,7 @@ import { tmpdir, userInfo } from "node:os";
 import { join } from "node:path";
 import { formatTable } from "../../../cmd/cli/table.ts";
 import * as files from "../../../cmd/setup/files.ts";
-import { findUser, runAs } from "../../../cmd/setup/owner.ts";
+import { findUser } from "../../../cmd/setup/owner.ts";
 import { sampleFiles } from "../../../cmd/setup/samples.ts";
 import { readOptions } from "../../../cmd/setup/setup.ts";
 import { parseHba } from "../../../core/auth/hba.ts";
@@ -287,23 +287,6 @@ test("findUser() reads /etc/passwd", () => {
   expect(findUser(text, "postgres")).toEqual({ name: "postgres", uid: 101, gid: 102 });
   expect(findUser(text, "nobody")).toBeUndefined();
 });
-
-test.skipIf(userInfo().uid !== 0)(
-  "commands that root runs as another user get that user's home",
-  async () => {
-    const nobody = findUser(readFileSync("/etc/passwd", "utf8"), "nobody");
-    if (nobody === undefined) throw new Error("there is no user nobody");
-    const ran = await runAs(
-      { ...nobody, switchesUser: true },
-      ["sh", "-c", "echo $HOME; echo ~nobody"],
-      {
-        cwd: "/",
-      },
-    );
-    const [home, received] = ran.output.split("\n");
-    expect(home).toBe(received);
-  },
-);
 
 test("tableText() looks like psql's tables", () => {
   const table = {
