@@ -85,11 +85,15 @@ export function withoutDetachedNodes(config: Config, instance: Instance): Config
   return { ...config, backends };
 }
 
-function reattachHint(id: number, config: Config): string {
-  if (config.pcp_listen_addresses.length > 0 || config.pcp_socket_dir.length > 0)
-    return `Run "pcp_attach_node -n ${id}" if its data is current, or else "pcp_recovery_node -n ${id}".`;
-  return isFailoverExternal(config)
-    ? "It is reattached automatically once it streams from the primary."
+function reattachHint(
+  { id, byOperator }: RuntimeState["detached"][number],
+  config: Config,
+): string {
+  const hasPcp = config.pcp_listen_addresses.length > 0 || config.pcp_socket_dir.length > 0;
+  if (isFailoverExternal(config) && !(byOperator && hasPcp))
+    return "It is reattached automatically once it streams from the primary.";
+  return hasPcp
+    ? `Run "pcp_attach_node -n ${id}" if its data is current, or else "pcp_recovery_node -n ${id}".`
     : "PCP is disabled. Once its data is current, restart pgpool with -D.";
 }
 
@@ -107,12 +111,12 @@ function stateAdvice(
         ? {
             impact: "note",
             message: `${backendName(node)} was detached by an operator`,
-            fix: reattachHint(node.id, config),
+            fix: reattachHint(node, config),
           }
         : {
             impact: "failover",
             message: `${backendName(node)} is detached in the running pgpool`,
-            fix: `See the pgpool log for the cause. ${reattachHint(node.id, config)}${rejoinHint}`,
+            fix: `See the pgpool log for the cause. ${reattachHint(node, config)}${rejoinHint}`,
           },
   );
   if (!acceptsWrites) {
