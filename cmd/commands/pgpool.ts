@@ -114,6 +114,7 @@ const pgpoolFlags = {
 
 const serveFlags = {
   ...serverFlags,
+  "url-file": { arg: "FILE", brief: "read URLs from FILE, one per line, before those given" },
   endpoints: { brief: "the URLs are a writer endpoint, then reader endpoints" },
   ...commonFlags,
 } as const;
@@ -245,7 +246,8 @@ ${pathsNote}`,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, operands, call) {
     maskProcessTitle();
-    if (operands.length > 0) return await serveUrls(values, operands, call);
+    if (operands.length > 0 || values["url-file"] !== undefined)
+      return await serveUrls(values, operands, call);
     if (values.endpoints) return usageError(serveCommand, call, "--endpoints requires URLs");
     const location = locateConfig(values);
     const config = loadStartupConfig(location.configFile, location.input);
@@ -269,8 +271,9 @@ async function serveUrls(
       "a URL cannot be combined with -f; set parameters with -c",
     );
   }
-  const { readUrlSetup, testLogins } = await import("./url_setup.ts");
-  const setup = readUrlSetup(urls, values.set ?? [], call, {
+  const { readUrlFile, readUrlSetup, testLogins } = await import("./url_setup.ts");
+  const fromFile = values["url-file"] === undefined ? [] : readUrlFile(values["url-file"]);
+  const setup = readUrlSetup([...fromFile, ...urls], values.set ?? [], call, {
     hasEndpoints: values.endpoints === true,
   });
   const location = locateConfig(values, setup);
@@ -466,7 +469,7 @@ function reloadedFiles(
     const hbaFile = values["hba-file"] ?? configuredAuthFile("hba_file", local);
     return { ...local, hbaFile: hbaFile && resolve(hbaFile) };
   }
-  if (parsed.operands.some(looksLikeUrl)) return undefined;
+  if (parsed.operands.some(looksLikeUrl) || parsed.values["url-file"]) return undefined;
   const overrides = parseOverrides(running.env, parsed.values.set ?? []);
   const serverFile = values["config-file"] === undefined && parsed.values["config-file"];
   const location = serverFile

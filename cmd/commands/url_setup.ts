@@ -1,4 +1,4 @@
-/** The I/O of `pgpool serve URL` and `pgpool init URL`: reading .pgpass, and a test login. */
+/** The I/O of `pgpool serve URL` and `pgpool init URL`: reading URL and password files, and a test login. */
 
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
@@ -7,6 +7,7 @@ import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/
 import type { Lineage } from "../../core/base/state.ts";
 import { supersedes } from "../../core/cluster/primary.ts";
 import { serverIdSql } from "../../core/cluster/timeline.ts";
+import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import { PASSWORD_SOURCES } from "../../core/config/password_source.ts";
@@ -27,6 +28,27 @@ import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
+
+/** @throws ConfigError, which never contains a password */
+export function readUrlFile(path: string): readonly string[] {
+  if (looksLikeUrl(path)) throw new ConfigError("--url-file expects a file name, not a URL");
+  let lines: readonly string[];
+  try {
+    lines = readFileSync(path, "utf8")
+      .split("\n")
+      .map((line) => line.trim());
+  } catch (error) {
+    const { reason, hint } = fileProblem(path, error);
+    throw new ConfigError(`could not read URL file "${path}": ${reason}`, { hint });
+  }
+  const hint = "Write one URL per line, such as postgres://user:password@host/database.";
+  const invalid = lines.findIndex((line) => line !== "" && !looksLikeUrl(line));
+  if (invalid >= 0)
+    throw new ConfigError(`line ${invalid + 1} of "${path}" is not a connection URL`, { hint });
+  const urls = lines.filter((line) => line !== "");
+  if (urls.length === 0) throw new ConfigError(`URL file "${path}" is empty`, { hint });
+  return urls;
+}
 
 /** `set` has the arguments of the -c options. */
 export function readUrlSetup(

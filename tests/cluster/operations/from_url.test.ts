@@ -189,6 +189,19 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
     "-c port=",
   );
 
+  const urlFile = join(scope.dir, "urls");
+  for (const [text, cause] of [
+    [undefined, "could not read URL file"],
+    ["\n", "is empty"],
+    [`${urlOf(primary)}\r\ns3cret\n`, `line 2 of "${urlFile}" is not a connection URL`],
+  ] as const) {
+    if (text !== undefined) writeFileSync(urlFile, text);
+    const { code, stderr } = await run(["serve", `-cport=${port}`, "--url-file", urlFile]);
+    expect(code).toBe(3);
+    expect(stderr).toContain(cause);
+    expect(stderr).not.toContain("s3cret");
+  }
+
   writeFileSync(join(scope.makeDir("conf"), "pool_passwd"), "");
   expect((await run([...init, urlOf(primary)])).stderr).toContain("already exists");
   expect(readdirSync(directory)).toEqual(["pool_passwd"]);
