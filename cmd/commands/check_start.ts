@@ -85,7 +85,7 @@ export async function checkStart(
         config.pcp_port,
         "Check pcp_port, pcp_listen_addresses and pcp_socket_dir.",
       );
-    await step(() => bindHttp(config, pathOf, (host) => sockets.bind(host, config.http_port)));
+    await step(() => bindHttp(config, pathOf, (host, port) => sockets.bind(host, config[port])));
     if (config.use_watchdog) await step(() => probeWatchdog(config, pathOf, sockets, log));
   } finally {
     await sockets.close();
@@ -99,7 +99,7 @@ function runningPorts(config: Config, pidFile: string): readonly number[] {
   const found = readPidFile(pidFile);
   if (found.kind !== "running") return [];
   const { port, pcp_port, http_port } = readRuntimeState(pidFile, found.pid)?.listen ?? config;
-  return [port, pcp_port, http_port, watchdogPort(config)];
+  return [port, pcp_port, http_port, config.http_health_port, watchdogPort(config)];
 }
 
 const watchdogPort = ({ wd_listen_port, watchdogNodes, pgpoolNodeId = 0 }: Config): number =>

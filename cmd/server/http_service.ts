@@ -1,4 +1,4 @@
-/** The HTTP listener for the dashboard, metrics and health checks. */
+/** The HTTP listeners for the dashboard, metrics and health checks. */
 
 import { readFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -8,7 +8,7 @@ import type { ServingState } from "../../core/cluster/readiness.ts";
 import type { Validity } from "../../core/config/certificate_expiry.ts";
 import { isLoopback } from "../../core/config/checks.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { type HttpDeps, handle } from "../../pcp/http/handler.ts";
+import { type HttpDeps, handle, handleHealth } from "../../pcp/http/handler.ts";
 import type { PcpServices } from "../../pcp/services.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { ServerTls } from "../../proxy/transport/conn.ts";
@@ -34,6 +34,7 @@ export class HttpService {
   readonly #options: HttpServiceOptions;
   #tls: ServerTls | undefined;
   #servers: readonly Bun.Server<undefined>[] = [];
+  #healthServers: readonly Bun.Server<undefined>[] = [];
   /** Servers with an old certificate that are still finishing requests. */
   readonly #replaced = new Set<Bun.Server<undefined>>();
 
@@ -50,20 +51,23 @@ export class HttpService {
   async open(tls: ServerTls | undefined, sharePort?: "beside another process"): Promise<void> {
     this.#tls = tls;
     const config = this.#options.config();
-    if (config.http_port === 0) return;
-    const servers: Bun.Server<undefined>[] = [];
     try {
-      await bindHttp(config, this.#options.pathOf, async (host) => {
-        if (sharePort === undefined) await requireFree(host, config.http_port);
-        servers.push(this.#listen(host));
+      await bindHttp(config, this.#options.pathOf, async (host, parameter) => {
+        if (sharePort === undefined) await requireFree(host, config[parameter]);
+        if (parameter === "http_port") this.#servers = [...this.#servers, this.#listen(host)];
+        else this.#healthServers = [...this.#healthServers, this.#listenForHealth(host)];
       });
     } catch (error) {
-      for (const server of servers) void server.stop(true);
+      void this.close();
       throw error;
     }
-    this.#servers = servers;
+    this.#announce("the dashboard, metrics and health", this.#servers);
+    this.#announce("health checks", this.#healthServers);
+  }
+
+  #announce(subject: string, servers: readonly Bun.Server<undefined>[]): void {
     const where = servers.map(({ url }) => url.origin).join(", ");
-    this.#options.log.write("LOG", `the dashboard, metrics and health are at ${where}`);
+    if (where !== "") this.#options.log.write("LOG", `${subject} are at ${where}`);
   }
 
   /** Whether other machines can reach the port. */
@@ -89,6 +93,18 @@ export class HttpService {
         log.write("ERROR", "internal error", { detail: error.stack ?? error.message });
         return new Response("internal error: see the log of pgpool\n", { status: 500 });
       },
+    });
+  }
+
+  #listenForHealth(hostname: string): Bun.Server<undefined> {
+    const deps = { phase: () => this.phase, services: () => this.services };
+    return Bun.serve({
+      hostname,
+      port: this.#options.config().http_health_port,
+      reusePort: true, // for the next process after `pgpool upgrade`
+      maxRequestBodySize: BODY_SIZE_MAX,
+      development: false, // no stack traces in responses
+      fetch: (request) => handleHealth(request, deps),
     });
   }
 
@@ -140,29 +156,37 @@ export class HttpService {
   }
 
   async close(): Promise<void> {
-    const servers = [...this.#servers, ...this.#replaced];
+    const servers = [...this.#servers, ...this.#healthServers, ...this.#replaced];
     this.#servers = [];
+    this.#healthServers = [];
     await Promise.all(servers.map((server) => server.stop(true)));
   }
 }
+
+/** The parameters of each HTTP port and of its addresses. */
+const LISTENERS = [
+  ["http_port", "http_listen_addresses"],
+  ["http_health_port", "listen_addresses"],
+] as const;
 
 /** Calls `bind` for each HTTP address. Shared by a start and `pgpool check`. @throws ConfigError */
 export async function bindHttp(
   config: Config,
   pathOf: PathResolver,
-  bind: (host: string) => Promise<void>,
+  bind: (host: string, port: (typeof LISTENERS)[number][0]) => Promise<void>,
 ): Promise<void> {
-  const { http_port: port, http_listen_addresses: hosts } = config;
-  if (port === 0) return;
-  if (typeof Bun === "undefined") throw new ConfigError("http_port requires the Bun runtime");
-  readTokens(config, pathOf);
-  try {
-    for (const host of await addressesOf(hosts)) await bind(host);
-  } catch (error) {
-    throw new ConfigError(`could not listen on http_port ${port}`, {
-      detail: error instanceof Error ? error.message : String(error),
-      hint: "Check http_port and http_listen_addresses.",
-    });
+  for (const [port, addresses] of LISTENERS) {
+    if (config[port] === 0) continue;
+    if (typeof Bun === "undefined") throw new ConfigError(`${port} requires the Bun runtime`);
+    if (port === "http_port") readTokens(config, pathOf);
+    try {
+      for (const host of await addressesOf(config[addresses])) await bind(host, port);
+    } catch (error) {
+      throw new ConfigError(`could not listen on ${port} ${config[port]}`, {
+        detail: error instanceof Error ? error.message : String(error),
+        hint: `Check ${port} and ${addresses}.`,
+      });
+    }
   }
 }
 

@@ -174,6 +174,13 @@ export const isLoopback = (host: string): boolean =>
 /** Requires TLS where passwords and statements would cross a network. */
 function httpRule(config: Config): Violation | undefined {
   const { http_port, http_listen_addresses, ssl, ssl_cert, ssl_key } = config;
+  if (http_port !== 0 && http_port === config.http_health_port) {
+    return violation(
+      "http_health_port",
+      "http_health_port must differ from http_port",
+      "http_port serves health checks too.",
+    );
+  }
   const remoteHost = http_listen_addresses.find((host) => !isLoopback(host));
   if (http_port === 0 || remoteHost === undefined) return undefined;
   if (ssl && ssl_cert !== "" && ssl_key !== "") return undefined;

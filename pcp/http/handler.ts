@@ -4,12 +4,7 @@ import type { ProcessInfo } from "../../core/admin/metrics.ts";
 import { metricsOf } from "../../core/admin/metrics.ts";
 import { metricsText, metricsType } from "../../core/admin/metrics_text.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import {
-  type HealthProbe,
-  healthProbes,
-  type ServingState,
-  unhealthyReason,
-} from "../../core/cluster/readiness.ts";
+import { healthProbes, type ServingState, unhealthyReason } from "../../core/cluster/readiness.ts";
 import {
   authenticateHttp,
   type HttpAccess,
@@ -38,6 +33,8 @@ export type HttpDeps = {
   readonly authFailureDelay: () => Promise<void>;
 };
 
+type HealthDeps = Pick<HttpDeps, "phase" | "services">;
+
 /** An HTML document, and its Content-Security-Policy. */
 export type Page = { readonly html: string; readonly policy: string };
 
@@ -47,7 +44,7 @@ export async function handle(request: Request, deps: HttpDeps): Promise<Response
   const isApi = pathname === "/api" || pathname.startsWith("/api/");
   const isRead = request.method === "GET" || request.method === "HEAD";
   if (!isRead && !(isApi && request.method === "POST")) return textResponse(405, "GET only");
-  if (pathname.startsWith("/health/")) return health(pathname.slice("/health/".length), deps);
+  if (pathname.startsWith("/health/")) return health(pathname, deps);
   const isPublic = pathname === "/metrics" && !deps.isExposed && isLocalName(request);
   const access = isPublic ? "read_only" : await authenticate(request, deps);
   if (access instanceof Response) return access;
@@ -61,6 +58,12 @@ export async function handle(request: Request, deps: HttpDeps): Promise<Response
   return isApi
     ? await handleApi(pathname.slice("/api/".length), request, services)
     : await metrics(services, deps);
+}
+
+/** Serves `http_health_port`, which has no TLS and therefore reads no credentials. */
+export function handleHealth(request: Request, deps: HealthDeps): Response {
+  if (request.method !== "GET" && request.method !== "HEAD") return textResponse(405, "GET only");
+  return health(new URL(request.url).pathname, deps);
 }
 
 async function dashboard(deps: HttpDeps): Promise<Response> {
@@ -82,8 +85,8 @@ function isLocalName({ url }: Request): boolean {
   return /^(localhost|127(\.\d+){3}|\[::1\])$/.test(new URL(url).hostname);
 }
 
-function health(name: string, deps: HttpDeps): Response {
-  const probe = healthProbes.find((each): each is HealthProbe => each === name);
+function health(pathname: string, deps: HealthDeps): Response {
+  const probe = healthProbes.find((each) => pathname === `/health/${each}`);
   if (probe === undefined) {
     return textResponse(
       404,

@@ -20,6 +20,15 @@ export const httpParams = {
     since: "0.1",
     brief: "Addresses for HTTP; non-loopback addresses require ssl = on",
   },
+  http_health_port: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    max: 65535,
+    context: "restart",
+    since: "0.5",
+    brief: "Port on listen_addresses that serves only health checks, without TLS; 0 disables it",
+  },
   http_token_file: {
     type: "string",
     initial: "",

@@ -52,6 +52,17 @@ async function withHttp(
 const login = { user: superuser, database: "test" };
 
 describe("health", () => {
+  test("http_health_port serves only health checks", async () => {
+    const port = await freePort();
+    await withHttp({ http_health_port: port }, async () => {
+      const status = async (path: string, method = "GET") =>
+        (await fetch(`http://127.0.0.1:${port}${path}`, { method, keepalive: false })).status;
+      await eventually(async () => (await status("/health/ready")) === 200);
+      for (const path of ["/", "/metrics", "/api/node_info"]) expect(await status(path)).toBe(404);
+      expect(await status("/health/ready", "POST")).toBe(405);
+    });
+  });
+
   test("fails when shutdown begins, while existing clients are still served", async () => {
     await withHttp({}, async (pgpool, port) => {
       const ask = async (word: string) => {
