@@ -271,7 +271,9 @@ function reportOmitted(): void {
   if (withoutContainers) console.log("omitted: container*.test.ts (no container engine)");
   if (withoutNetworks) console.log("omitted: netns_*.test.ts (no network namespaces)");
   if (PGPOOL_TEST_CONDA === "none")
-    console.log("omitted: the newest and oldest PostgreSQL (no conda installer)");
+    console.log(
+      "omitted: the newest and oldest PostgreSQL, and the Helm chart (no conda installer)",
+    );
 }
 
 /** Runs a command that passes or fails as a whole, and shows its output when it fails. */

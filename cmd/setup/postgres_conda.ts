@@ -38,7 +38,7 @@ export function findInstaller({ PATH = "" }: NodeJS.ProcessEnv = process.env): s
  *
  * @throws CommandFailure with the last output of the installer
  */
-export async function installCondaPostgres(
+export function installCondaPostgres(
   installer: string,
   folder: string,
   {
@@ -46,20 +46,44 @@ export async function installCondaPostgres(
     major,
   }: { readonly signal?: AbortSignal | undefined; readonly major?: number | undefined },
 ): Promise<void> {
+  const packages = [major === undefined ? "postgresql" : `postgresql=${major}`];
+  const hint = "Install PostgreSQL yourself, or set PGBIN to the directory of initdb.";
+  return installFromConda(
+    installer,
+    folder,
+    { name: "PostgreSQL", packages, program: "initdb", hint },
+    signal,
+  );
+}
+
+type CondaSoftware = {
+  readonly name: string;
+  readonly packages: readonly string[];
+  /** A program that a complete installation has. */
+  readonly program: string;
+  readonly hint?: string;
+};
+
+/** As `installCondaPostgres`, for any packages. */
+export async function installFromConda(
+  installer: string,
+  folder: string,
+  { name: software, packages, program, hint }: CondaSoftware,
+  signal?: AbortSignal,
+): Promise<void> {
   mkdirSync(dirname(folder), { recursive: true, mode: 0o755 });
   const installDir = mkdtempSync(`${folder}-`);
   try {
     chmodSync(installDir, 0o755);
     const channel = ["--override-channels", "-c", "conda-forge"];
-    const wanted = major === undefined ? "postgresql" : `postgresql=${major}`;
-    const argv = [installer, "create", "-y", "-p", installDir, ...channel, wanted] as const;
+    const argv = [installer, "create", "-y", "-p", installDir, ...channel, ...packages] as const;
     const { uid, gid, username: name } = userInfo();
     const self = { name, uid, gid, switchesUser: false };
     const { exitCode, output } = await runAs(self, argv, { cwd: "/", signal });
-    if (exitCode !== 0 || !canRun(join(installDir, "bin", "initdb"))) {
-      throw new CommandFailure(`${installer} could not install PostgreSQL from conda-forge`, {
+    if (exitCode !== 0 || !canRun(join(installDir, "bin", program))) {
+      throw new CommandFailure(`${installer} could not install ${software} from conda-forge`, {
         detail: output.trim().split("\n").slice(-5).join(" "),
-        hint: "Install PostgreSQL yourself, or set PGBIN to the directory of initdb.",
+        hint,
         exitCode: 1,
       });
     }

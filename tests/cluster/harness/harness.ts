@@ -8,6 +8,7 @@ import { userInfo } from "node:os";
 import { join } from "node:path";
 import { pamProblem } from "../../../proxy/auth/pam/library.ts";
 import { browserProgram } from "./browser.ts";
+import { findKubernetes } from "./kubernetes.ts";
 import { findProgram, isExecutable, runCommand, Scope, scaledTimeout } from "./machine.ts";
 import { canCreateNetworks } from "./netns.ts";
 import { pgbouncerProgram } from "./pgbouncer.ts";
@@ -75,6 +76,7 @@ const needs = {
   postgres: async () => (await findPostgres()) !== undefined,
   "postgres (system)": async () => (await findPostgres("system")) !== undefined,
   "postgres (conda-forge)": async () => (await findPostgres("conda-forge")) !== undefined,
+  "kubernetes (conda-forge)": async () => (await findKubernetes()) !== undefined,
   "dist/pgpool": async () => ourBinary() !== undefined,
   "container engine with the image of tests/cluster/postgres_image": async () =>
     (await findContainerPostgres()) !== undefined,
@@ -126,7 +128,7 @@ export type Need = keyof typeof needs;
 const { PGPOOL_TEST_CONDA } = process.env;
 /** The programs that CI's machine cannot have, according to its environment. The summary names them. */
 const leftOut: ReadonlySet<Need> = new Set(
-  PGPOOL_TEST_CONDA === "none" ? ["postgres (conda-forge)"] : [],
+  PGPOOL_TEST_CONDA === "none" ? ["postgres (conda-forge)", "kubernetes (conda-forge)"] : [],
 );
 
 /** Whether the system's PostgreSQL has the extension's files. */

@@ -1,0 +1,107 @@
+image:
+  # No image is published. Build samples/Containerfile and push it to your registry.
+  repository: pgpool
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+database:
+  # An existing Secret with a URL such as postgres://app:password@db/shop. Clients log in with the
+  # same user name and password.
+  secretName: pgpool-database
+  secretKey: url
+  # Standbys as HOST or HOST:PORT. They use the login and the options of the URL.
+  standbys: []
+  # Set this if the URL names a writer Service and the standbys are reader Services, which move
+  # between servers. CloudNativePG's names are recognized without it.
+  endpoints: false
+  # A Secret whose ca.crt verifies the servers. It makes verify-full the default sslmode.
+  caSecretName: ""
+
+# A rolling update needs at least 2. Each pod has its own pools.
+replicaCount: 2
+
+# Any pgpool parameter, for example default_pool_size: 50. Pass passwords through extraEnv.
+parameters: {}
+
+# A Secret whose pool_passwd key lists more users. Changes apply without a restart.
+usersSecretName: ""
+
+# pool_hba.conf. The default requires a SCRAM password, and TLS if tls.required is set.
+hba: ""
+
+# The pools file. The chart appends [peers].
+pools: |
+  [databases]
+  * =
+
+tls:
+  # A Secret with tls.crt and tls.key, which enables TLS for clients. A renewal needs no restart.
+  secretName: ""
+  # Rejects clients without TLS. With your own hba, use hostssl lines instead.
+  required: false
+
+metrics:
+  # Serves /metrics over HTTPS on port 9719. Requires tls.secretName and tokenSecretName.
+  enabled: false
+  # A Secret whose token key has a bearer token of at least 16 characters.
+  tokenSecretName: ""
+  # The next two require the Prometheus Operator. Set the labels that your Prometheus selects.
+  podMonitor:
+    enabled: false
+    labels: {}
+    interval: 30s
+    # The default expects ca.crt in the TLS Secret, and a certificate for SERVICE.NAMESPACE.svc.
+    tlsConfig: {}
+  alerts:
+    # The rules cover every pgpool that Prometheus scrapes, so enable them in one release only.
+    enabled: false
+    labels: {}
+
+shutdown:
+  # How long a terminating pod still accepts clients, while the Service stops routing to it.
+  delaySeconds: 5
+  # How long it then waits for open transactions and for sessions with state.
+  timeoutSeconds: 45
+
+service:
+  type: ClusterIP
+  port: 5432
+  annotations: {}
+
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+resources:
+  requests: { cpu: 250m, memory: 256Mi }
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 999
+  runAsGroup: 999
+  # Lets pgpool read the mounted Secrets.
+  fsGroup: 999
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: { drop: [ALL] }
+
+# The default prefers different nodes.
+topologySpreadConstraints: []
+affinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# The name of the Service and the StatefulSet. The default is RELEASE-pgpool, or RELEASE if that
+# contains "pgpool".
+fullnameOverride: ""
