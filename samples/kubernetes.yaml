@@ -5,6 +5,8 @@
 # `port`. Passwords come only from the Secret.
 #
 # kubernetes_metrics.yaml enables TLS and Prometheus metrics.
+#
+# The Helm chart in helm/pgpool needs only a URL, and also forwards cancel requests between pods.
 apiVersion: v1
 kind: Secret
 metadata:

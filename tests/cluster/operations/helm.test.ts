@@ -112,7 +112,10 @@ describe("values", () => {
 test("an API server admits the pods as restricted, with the IDs and names in [peers]", async () => {
   await using own = new Scope();
   const { kubeconfig, request } = await startControlPlane(own);
-  const labels = { "pod-security.kubernetes.io/enforce": "restricted", "pod-security.kubernetes.io/warn": "restricted" };
+  const labels = {
+    "pod-security.kubernetes.io/enforce": "restricted",
+    "pod-security.kubernetes.io/warn": "restricted",
+  };
   await request("/api/v1/namespaces", { metadata: { name: "shop", labels } });
   const get = async (path: string) => JSON.parse(await request(`/api/v1/namespaces/shop/${path}`));
   const install = async (values: object) => {
