@@ -20,11 +20,13 @@ export function truncationOf(
   if (last.trim() === "" || previousLines.includes(last)) return undefined;
   const isCut = isAuthFile
     ? parseUserlist(last).invalidLine !== undefined
-    : !splitFields(last)[1] || (!isSettled && mayBeCut(last, previousLines));
+    : lacksPassword(last) || (!isSettled && mayBeCut(last, previousLines));
   return isCut ? `line ${lines.length} is not terminated` : undefined;
 }
 
 const linesOf = (file: Uint8Array): string[] => decodeConfText(file).split(/\r?\n/);
+
+const lacksPassword = (line: string): boolean => !line.startsWith("#") && !splitFields(line)[1];
 
 /** Mounted secrets often have no final newline, so it is expected only if the file had one. */
 const mayBeCut = (line: string, previousLines: readonly string[]): boolean =>

@@ -181,6 +181,7 @@ describe("pool_passwd", () => {
 
   test.each([
     ["u:TEXTnew", "new"],
+    ["u:TEXTnew\n# rotated", "new"],
     ["u:TEXTol", "ol"],
     ["u:", "old"],
     ["", "old"],
