@@ -1,5 +1,5 @@
 /** The PCP login that `pgpool init` saves beside pgpool.conf. */
-import { existsSync, readFileSync } from "node:fs";
+import { accessSync, constants, existsSync, readFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
 import { examineConfig } from "../../core/config/load.ts";
 import { defaultConfigDir } from "../cli/default_paths.ts";
@@ -8,11 +8,23 @@ import type { ConnectionValues } from "./connect.ts";
 
 const passfileOf = (configFile: string): string => join(dirname(configFile), "pcppass");
 
-/** The pgpool.conf of the current or the default directory, if `pgpool init` wrote a login there. */
+function isReadable(path: string): boolean {
+  try {
+    accessSync(path, constants.R_OK);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * The pgpool.conf of the current or the default directory, if `pgpool init` wrote a login there.
+ * Another user's files are skipped, so that ~/.pcppass still applies.
+ */
 export const findInitConfig = (): string | undefined =>
   [".", defaultConfigDir()]
     .map((directory) => resolve(directory, "pgpool.conf"))
-    .find((file) => existsSync(file) && existsSync(passfileOf(file)));
+    .find((file) => isReadable(file) && isReadable(passfileOf(file)));
 
 /** @throws ConfigError if `configFile` is unreadable */
 export function localLogin(configFile: string): {
