@@ -25,6 +25,7 @@ import { accountName, fileProblem } from "../cli/file_problem.ts";
 import { readPidFile } from "../cli/pid_file.ts";
 import { findPgpoolOnPort } from "../cli/port_owner.ts";
 import { bindHttp } from "../server/http_service.ts";
+import { PCP_SOCKET_HINT } from "../server/pcp_service.ts";
 import { canWrite } from "../server/process/file_owner.ts";
 import { addressesOf } from "../server/process/listen_sockets.ts";
 import { logFilePath } from "../server/process/log_destination.ts";
@@ -50,13 +51,18 @@ export async function checkStart(
     }
   };
   const sockets = new SocketProbe(log);
-  const listen = async (addresses: readonly ListenAddress[], port: number, hint: string) => {
+  const listen = async (
+    addresses: readonly ListenAddress[],
+    port: number,
+    hint: string,
+    severity: "ERROR" | "WARNING" = "ERROR",
+  ) => {
     const transport = { listen: (address: ListenAddress) => sockets.listen(address, port) };
     try {
       await openListeners(transport, addresses, () => {}, log);
     } catch (error) {
       if (!(error instanceof ConfigError)) throw error;
-      log.write("ERROR", error.message, { detail: error.detail, hint: error.hint ?? hint });
+      log.write(severity, error.message, { detail: error.detail, hint: error.hint ?? hint });
     }
   };
   try {
@@ -83,7 +89,8 @@ export async function checkStart(
       await listen(
         pcp,
         config.pcp_port,
-        "Check pcp_port, pcp_listen_addresses and pcp_socket_dir.",
+        PCP_SOCKET_HINT,
+        config.pcp_required ? "ERROR" : "WARNING",
       );
     await step(() => bindHttp(config, pathOf, (host, port) => sockets.bind(host, config[port])));
     if (config.use_watchdog) await step(() => probeWatchdog(config, pathOf, sockets, log));

@@ -74,16 +74,21 @@ superuser, in the URL or as recovery_user. It writes nothing if a promotion woul
     const failover = promotes
       ? await planFailover(createProbeDeps(config, files), configWith, values.synchronous)
       : undefined;
-    const hasOwnPcp = ["pcp.conf", "pcppass"].some((name) => existsSync(join(directory, name)));
-    const sections = failover
-      ? [...failover.sections, PATHS, localPcp()]
-      : [PATHS, hasOwnPcp ? NO_SOCKETS : localPcp(config.port)];
     const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;
+    const isOverridden = (name: string) => overrides.some((setting) => setting.name === name);
+    const hasOwnPcpUsers =
+      isOverridden("pcp_file") ||
+      ["pcp.conf", "pcppass"].some((name) => existsSync(join(directory, name)));
+    const hasOwnPcp =
+      hasOwnPcpUsers || ["pcp_listen_addresses", "pcp_socket_dir"].some(isOverridden);
+    const sections = failover
+      ? [...failover.sections, PATHS, LOCAL_PCP]
+      : [PATHS, hasOwnPcp ? NO_SOCKETS : optionalPcp(config.port)];
     const contents = {
       "pgpool.conf": formatConfig([...setup.sections, ...sections], overrides),
       "pool_hba.conf": setup.hba,
       pool_passwd: setup.poolPasswd,
-      ...(failover ? pcpFiles(PCP_USER) : !hasOwnPcp && pcpFiles(PLAIN_PCP_USER)),
+      ...(failover ? pcpFiles(PCP_USER) : !hasOwnPcpUsers && pcpFiles(PLAIN_PCP_USER)),
     };
     createFiles(directory, contents);
     for (const warning of setup.warnings) call.err(`WARNING:  ${warning}\n`);
@@ -130,12 +135,17 @@ const PLAIN_PCP_USER = "pgpool";
 const PCP_PORT_OFFSET = 101;
 const PORT_MIN = 1025;
 
-const localPcp = (port = 0): Section => ({
+const LOCAL_PCP: Section = {
   comment: "Clients use only TCP, and PCP only a Unix socket.",
+  values: { unix_socket_directories: "", pcp_listen_addresses: "", pcp_socket_dir: "/tmp" },
+};
+
+/** PCP was not requested, so a read-only /tmp or another instance must not prevent the start. */
+const optionalPcp = (port: number): Section => ({
+  comment: LOCAL_PCP.comment,
   values: {
-    unix_socket_directories: "",
-    pcp_listen_addresses: "",
-    pcp_socket_dir: "/tmp",
+    ...LOCAL_PCP.values,
+    pcp_required: "off",
     ...(port - PCP_PORT_OFFSET >= PORT_MIN && { pcp_port: port - PCP_PORT_OFFSET }),
   },
 });

@@ -7,6 +7,7 @@ import { ActivityHistory } from "../../core/admin/activity.ts";
 import { ConsoleError } from "../../core/admin/console_command.ts";
 import type { ConsoleInfo } from "../../core/admin/console_show.ts";
 import { EventHistory } from "../../core/admin/events.ts";
+import { ConfigError } from "../../core/base/errors.ts";
 import type { Log, ProcessControl } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
@@ -34,6 +35,8 @@ import { errorDetails } from "./process/control.ts";
 import { connOps, ListenSockets } from "./process/listen_sockets.ts";
 import type { Watchdog } from "./watchdog/service.ts";
 
+export const PCP_SOCKET_HINT = "Check pcp_port, pcp_listen_addresses and pcp_socket_dir.";
+
 /** Opened as early as the SQL port, so that a port conflict fails startup at once. */
 export async function openPcpSockets(
   transport: Transport,
@@ -45,7 +48,15 @@ export async function openPcpSockets(
     (add) => openListeners(transport, addresses, add, log),
     connOps,
   );
-  if (addresses.length > 0) await sockets.open();
+  try {
+    if (addresses.length > 0) await sockets.open();
+  } catch (error) {
+    if (config.pcp_required || !(error instanceof ConfigError)) throw error;
+    log.write("WARNING", `PCP is disabled: ${error.message}`, {
+      detail: error.detail,
+      hint: PCP_SOCKET_HINT,
+    });
+  }
   return sockets;
 }
 

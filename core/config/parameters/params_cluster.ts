@@ -351,6 +351,13 @@ export const pcpParams = {
     context: "restart",
     brief: "Directories of the Unix sockets for PCP",
   },
+  pcp_required: {
+    type: "bool",
+    initial: true,
+    context: "restart",
+    since: "0.5",
+    brief: "Fail at startup if the PCP sockets cannot be opened; if off, start without PCP",
+  },
   pcp_node_info_layout: {
     type: "enum",
     initial: "4.3",

@@ -1,8 +1,11 @@
 /** Deploying a configuration change: check, reload, upgrade and doctor. */
 import { expect } from "bun:test";
+import { readdirSync, readFileSync } from "node:fs";
+import { join } from "node:path";
 import { pcp } from "../harness/failover_fixture.ts";
 import {
   eventually,
+  mustRun,
   ourBinary,
   Postgres,
   RawClient,
@@ -73,6 +76,19 @@ test("doctor accepts a node that an operator detached and stopped, also after a 
   expect(await doctor()).toMatchObject(accepted);
   expect(await upgrade()).toMatchObject({ code: 0 });
   expect(await doctor()).toMatchObject(accepted);
+});
+
+test("init leaves an explicit PCP configuration unchanged", async () => {
+  await using scope = new Scope();
+  const init = async (option: string) => {
+    const dir = scope.makeDir(option.replace(/=.*/, ""));
+    const args = ["init", "--no-connect", "-d", dir, "-cport=6432", `-c${option}`];
+    await mustRun([ourBinary()?.path ?? "", ...args, "postgres://app:secret@127.0.0.1/shop"]);
+    return { files: readdirSync(dir), config: readFileSync(join(dir, "pgpool.conf"), "utf8") };
+  };
+  const { config } = await init("pcp_listen_addresses=localhost");
+  expect(config).not.toMatch(/^pcp_(port|required)|'\/tmp'/m);
+  expect((await init("pcp_file=users.conf")).files).not.toContain("pcppass");
 });
 
 test("init does not need the certificate for clients", async () => {

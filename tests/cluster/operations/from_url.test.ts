@@ -221,6 +221,12 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
   });
   const url = `postgres://app@localhost:${port}/shop`;
   expect(await run(["pcp", "status", file])).toMatchObject({ code: 0, stderr: "" });
+  // A second instance with the same files finds the PCP socket in use.
+  const second = [file, `-cport=${await freePort()}`, "-cpid_file_name=second.pid"];
+  scope.defer(async () => void (await run([...second, "-mi", "stop"])));
+  expect(await run(["check", ...second])).toMatchObject({ code: 0 });
+  expect((await run([...second, "-cpcp_required=on"])).stderr).toContain("failed to bind");
+  expect(await run(second)).toMatchObject({ code: 0 });
   for (const command of ["doctor", "reload", "upgrade"]) {
     expect(await run([command, file])).toMatchObject({ code: 0 });
     expect(await sql(url, "PGPOOL SHOW default_pool_size")).toBe("7");
