@@ -136,7 +136,7 @@ spec:
         {{- range $name, $secret := $secrets }}
         - name: {{ $name }}
           secret:
-            # 0440: pgpool rejects a world-readable key.
+            # 0440: pgpool warns about a world-readable key.
             defaultMode: 288
             {{- toYaml $secret | nindent 12 }}
         {{- end }}
