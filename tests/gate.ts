@@ -389,7 +389,7 @@ async function bunTest(files: readonly string[], options: RunOptions): Promise<S
   }
 }
 
-/** Deno must accept each source file, except those that use Bun by name. */
+/** Deno must accept every source file, except the Bun-specific ones. */
 function denoCheck(): Step {
   return {
     name: "deno check",

@@ -18,9 +18,9 @@ import { noCodeRow } from "../proxy/client_state/code/no_code.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
 
-/** One end of a connection: what pgpool sends is answered, and heard as `bring` decides. */
+/** One end of a connection. It responds to what pgpool sends; `bring` schedules the delivery. */
 export class RespondingConn implements Conn {
-  /** Brings an answer in the next microtask. A bench may set another function, to do so when it wants. */
+  /** Delivers a response in the next microtask. A benchmark can replace it to control timing. */
   static bring = (
     response: () => Uint8Array | undefined,
     receive: (bytes: Uint8Array) => void,
@@ -101,13 +101,13 @@ const rowOf = (...values: readonly (string | null)[]) =>
     commandComplete("SELECT 1"),
     readyForQuery("I"),
   ]);
-/** What the server says of a role on a new connection, and before the connection's next client. */
+/** The role attributes reported on a new connection, and before its reuse by another client. */
 const changeable = ["1", "t", "1", "0", null] as const;
 const firstFacts = rowOf("10", "5", null, "0", "0", null, "1", ...changeable, null);
 const presentFacts = rowOf(...changeable);
 const done = Buffer.concat([commandComplete("DISCARD ALL"), readyForQuery("I")]);
 const row = rowOf("1");
-/** What a shared connection answers when pgpool asks what its client has left: nothing. */
+/** The response to the session state query on a shared connection: no state. */
 const nothingLeft = rowOf(
   Buffer.from(
     JSON.stringify({
@@ -119,11 +119,14 @@ const nothingLeft = rowOf(
     }),
   ).toString("hex"),
 );
-/** Its answer about the database's code: there is none. The first row is that of a setting for the query. */
+/**
+ * The response to the code scan: no user-defined code. The first row is the result of a setting for
+ * the query.
+ */
 const codeResponse = (values: string[]) =>
   Buffer.concat([row.subarray(0, -readyForQuery("I").length), rowOf(...values)]);
 
-/** What a server says to each message of the extended protocol. */
+/** The server's response to each extended protocol message. */
 const responses: { readonly [type: number]: Uint8Array } = {
   [FRONTEND.Parse]: encodeBackend({ kind: "ParseComplete" }),
   [FRONTEND.Bind]: encodeBackend({ kind: "BindComplete" }),
@@ -143,7 +146,7 @@ const responses: { readonly [type: number]: Uint8Array } = {
 const STATEMENT = "S".charCodeAt(0);
 const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes: [23] });
 
-/** The answers to the questions of the query cache, by a part of their text. */
+/** Responses to the query cache's catalog lookups, keyed by a substring of their SQL. */
 const cacheAnswers = [
   [`SELECT ${catalogAccessSql}\0`, rowOf(accessCodes.all)],
   ["pg_client_encoding", rowOf("UTF8 settings")],
@@ -154,7 +157,7 @@ const cacheAnswers = [
 ] as const;
 const READY_SIZE = readyForQuery("I").length;
 
-/** The answer to the Execute in these messages. */
+/** The response to the Execute in these messages. */
 function executed(bytes: Uint8Array): Uint8Array {
   const requested = bytes.length > catalogAccessSql.length ? Buffer.from(bytes) : undefined;
   const [, response = row] = cacheAnswers.find(([part]) => requested?.includes(part)) ?? [];
@@ -185,7 +188,7 @@ const serve = () => new RespondingConn(responseTo);
 
 const parser = await StatementParser.load();
 
-/** One server, and a pgpool with these settings in front of it. */
+/** One server behind a pgpool with these settings. */
 export function engineOf(settings: Settings, connect: () => RespondingConn = serve): Engine {
   const { config } = configOf(settings, 1);
   const log = createLog(

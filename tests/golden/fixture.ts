@@ -36,10 +36,10 @@ import { MockLeases } from "./mock_leases.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { ModelStore } from "./model/model_sql.ts";
 
-/** One for all tests: it is told nothing that another could see. */
+/** Shared by all tests, because none of them stores state in it. */
 export const parser = await StatementParser.load();
 
-/** As a transport does: when the session has returned, other bytes come into the same memory. */
+/** Reuses the buffer after the session returns, as a transport does. */
 function lend(chunk: Uint8Array, to: (chunk: Uint8Array) => void): void {
   to(chunk);
   chunk.fill(0xee);
@@ -47,7 +47,7 @@ function lend(chunk: Uint8Array, to: (chunk: Uint8Array) => void): void {
 
 export class FixtureSink implements ByteSink {
   readonly #onSend: (bytes: Uint8Array) => void;
-  /** The peer reads slowly: each send says so. */
+  /** Simulates a slow reader: each send reports backpressure. */
   full = false;
   paused = false;
   #sends = 0;
@@ -76,7 +76,7 @@ export class FixtureNode {
   readonly server: ModelPostgres;
   readonly sink: FixtureSink;
   readonly link: NodeLink;
-  /** Said by the server, not yet received by the session. */
+  /** Sent by the server, but not yet received by the session. */
   #wire: Uint8Array = new Uint8Array(0);
   gone = false;
 
@@ -95,7 +95,7 @@ export class FixtureNode {
     return this.#wire.length;
   }
 
-  /** Works off up to `messages` messages; what is said waits on the wire. */
+  /** Processes up to `messages` messages and buffers the responses. */
   work(messages?: number): void {
     for (const message of this.server.run(messages)) this.put(message);
   }
@@ -104,7 +104,7 @@ export class FixtureNode {
     this.#wire = concat([this.#wire, message]);
   }
 
-  /** Up to `size` bytes from the wire. */
+  /** Takes up to `size` buffered bytes. */
   take(size = Number.POSITIVE_INFINITY): Uint8Array {
     const taken = this.#wire.slice(0, size);
     this.#wire = this.#wire.slice(taken.length);
@@ -118,27 +118,27 @@ export type FixtureOptions = {
   /** Default: streaming_replication. */
   readonly mode?: ClusteringMode;
   readonly random?: Random;
-  /** The time for routing, in milliseconds. Default: always 0. */
+  /** The clock for routing, in milliseconds. Default: always 0. */
   readonly clock?: () => number;
-  /** Longer messages pass in pieces. */
+  /** Longer messages are streamed in chunks. */
   readonly wholeSizeMax?: number | undefined;
   readonly messageBudget?: MessageBudget | undefined;
-  /** See `ModelStore`. Servers that pgpool replicates to always do. */
+  /** See `ModelStore`. Always true for servers that pgpool replicates to. */
   readonly mindsQueries?: boolean;
-  /** With the query cache. */
+  /** Enables the query cache. */
   readonly cache?: QueryCache | undefined;
   readonly readConsistency?: CacheDeps["readConsistency"];
   /** The process that serves the session on this node. */
   readonly pidOf?: CacheDeps["pidOf"];
-  /** Which node's backend has this process id. */
+  /** Returns the node whose backend has this process id. */
   readonly nodeOfPid?: (pid: number) => NodeId | undefined;
   /** The requests that other sessions have sent. */
   readonly commonRequests?: SharedFastPathCache;
   /** Prepared statements, where clients share connections. */
   readonly statements?: SessionPorts["statements"];
-  /** The session has connections only while it needs them, as others use them, too. */
+  /** Shares connections: the session holds them only while it needs them. */
   readonly shares?: boolean;
-  /** Told of everything that leaves the session, in order. */
+  /** Called for all output of the session, in order. */
   readonly onNode?: (node: number, bytes: Uint8Array) => void;
   readonly onClient?: (bytes: Uint8Array) => void;
 };
@@ -164,18 +164,18 @@ export class Fixture {
   readonly writes: RecentWrites;
   readonly nodes: FixtureNode[];
   readonly client: FixtureSink;
-  /** What they hold together, where the standbys have what the primary has. */
+  /** The data shared by the primary and its standbys. */
   get store(): ModelStore {
     return this.stores[0] as ModelStore;
   }
-  /** What each server holds. */
+  /** The data of each server. */
   readonly stores: readonly ModelStore[];
-  /** All that the client has been sent. */
+  /** Everything sent to the client. */
   readonly #seen: Uint8Array[] = [];
   readonly dropped: string[] = [];
-  /** What else the session has told, in order. */
+  /** Other events reported by the session, in order. */
   readonly noted: string[] = [];
-  /** The statements as the log and the counters learn of them. */
+  /** The statements reported to the log and the counters. */
   readonly statements: string[] = [];
   readonly #tasks: (() => void)[] = [];
   readonly #timers: (() => void)[] = [];
@@ -184,9 +184,9 @@ export class Fixture {
   /** Undefined when the session has its own connections. */
   readonly mockLeases: MockLeases | undefined;
   ended: SessionEnd | undefined;
-  /** The session has said that it waits for a node that takes writes. */
+  /** The session has reported that it is waiting for a writable node. */
   needsPrimary = false;
-  /** Servers that have said goodbye, and it is not clear to whom. */
+  /** Nodes whose lost connection or shutdown error the session has reported. */
   readonly judging: NodeLink[] = [];
   state: ClusterState;
 
@@ -271,7 +271,7 @@ export class Fixture {
     });
   }
 
-  /** The session is given a new connection to a node that was lost, and that takes writes now. */
+  /** Gives the session a new connection to a lost node that is now writable. */
   renew(id: number): void {
     this.setStatus(id, "up");
     this.state = { ...this.state, primary: nodeId(id), ongoing: undefined };
@@ -283,27 +283,27 @@ export class Fixture {
     this.session.nodesChanged();
   }
 
-  /** What the client has been sent so far, as one stream. */
+  /** Everything sent to the client so far, as one stream. */
   get seen(): Uint8Array {
     return concat(this.#seen);
   }
 
-  /** The client says this, in pieces of `size` bytes. */
+  /** Sends this from the client, in chunks of `size` bytes. */
   send(bytes: Uint8Array, size = bytes.length): void {
     for (let at = 0; at < bytes.length; at += size) {
-      // Not slice(), which copies nothing of a Buffer.
+      // Not slice(), which does not copy a Buffer.
       const piece = new Uint8Array(bytes.subarray(at, at + size));
       lend(piece, (chunk) => this.session.fromClient(chunk));
     }
   }
 
-  /** A node works off `messages` messages and all of its words arrive, in pieces of `size` bytes. */
+  /** The node processes `messages` messages, and its output arrives in chunks of `size` bytes. */
   receive(node: FixtureNode, messages?: number, size?: number): void {
     node.work(messages);
     while (node.sendable > 0) this.arrive(node, size);
   }
 
-  /** Up to `size` bytes of what the node has said arrive. */
+  /** Delivers up to `size` bytes of the node's output. */
   arrive(node: FixtureNode, size?: number): void {
     const bytes = node.take(size);
     if (bytes.length === 0 || node.gone) return;
@@ -315,7 +315,7 @@ export class Fixture {
     this.mockLeases?.onReceived(this.session);
   }
 
-  /** Every node works and is heard, unless it is paused, until nobody has anything to say. */
+  /** Runs all nodes that are not paused and delivers their output, until none is left. */
   settle(): void {
     let busy = true;
     for (let round = 0; busy; round++) {
@@ -331,8 +331,8 @@ export class Fixture {
   }
 
   /**
-   * As `settle`, with servers that are all equally far away. Returns how often something had to go
-   * there and back, one after the other, before the client had all its answers.
+   * Like `settle`, with equal latency to all servers. Returns the number of sequential round trips
+   * until the client has all responses.
    */
   countRoundTrips(): number {
     let waited = 0;
@@ -347,12 +347,12 @@ export class Fixture {
     }
   }
 
-  /** What the session has put off until the present chunk was dealt with. */
+  /** Runs the work that the session deferred until after the current chunk. */
   runTasks(): void {
     for (let task = this.#tasks.shift(); task !== undefined; task = this.#tasks.shift()) task();
   }
 
-  /** All that the session has put off for some time becomes due. */
+  /** Fires all of the session's timers. */
   advanceTime(): void {
     for (let round = 0; this.#timers.length > 0; round++) {
       if (round > 1000) throw new Error("the session never stops setting timers");
@@ -360,13 +360,13 @@ export class Fixture {
     }
   }
 
-  /** The control plane has taken a node in or out; the session has not heard of it. */
+  /** The control plane attaches or detaches a node, without notifying the session. */
   setStatus(id: number, status: NodeStatus): void {
     const nodes = this.state.nodes.map((each) => (each.id === id ? { ...each, status } : each));
     this.state = { ...this.state, nodes };
   }
 
-  /** The control plane has noticed who is gone, and looks for a primary. */
+  /** The control plane has detected the failed nodes and is searching for a primary. */
   failOver(): void {
     this.state = { ...this.state, nodes: this.#seenNodes(), ongoing: "failover" };
     this.session.nodesChanged();
@@ -379,7 +379,7 @@ export class Fixture {
     });
   }
 
-  /** The control plane has made a node the primary; those that are gone are down. */
+  /** The control plane promotes a node and marks the failed nodes as down. */
   promote(node: FixtureNode): void {
     const nodes = this.#seenNodes();
     this.state = { ...this.state, nodes, primary: nodeId(node.id), ongoing: undefined };
@@ -387,7 +387,7 @@ export class Fixture {
     this.session.nodesChanged();
   }
 
-  /** The client begins or ends to read slowly. */
+  /** Starts or stops backpressure from the client. */
   clientFull(full: boolean): void {
     this.client.full = full;
     if (!full) this.session.clientDrained();
@@ -475,7 +475,7 @@ export class Fixture {
   }
 }
 
-/** A table of three rows, and of anything but that its text, as a tag. */
+/** A result of three rows; any other statement returns its text as the command tag. */
 const responseTo: SessionPorts["executeCommand"] = (sql) =>
   sql === "SHOW pool_version"
     ? { kind: "table", table: { columns: ["a", "b"], rows: ["1", "2", "3"].map((n) => [n, "x"]) } }

@@ -20,17 +20,17 @@ export class MockLeases {
   readonly #lost = new Set<number>();
   readonly #lent = new Map<number, ReadonlyMap<string, string>>();
   #settings: ReadonlyMap<string, string> | undefined;
-  /** The nodes that were lent since somebody asked. */
+  /** The nodes acquired since the last check. */
   readonly taken = new Set<number>();
   readonly implicitCode = { readsChangeState: false };
-  /** The statements of which the relay has told beside counting them. */
+  /** The statements that the fast path reported in addition to counting them. */
   readonly noted: unknown[] = [];
 
   constructor(servers: readonly ModelPostgres[]) {
     this.#servers = [...servers];
   }
 
-  /** Other clients take all connections, or give them back. */
+  /** Simulates other clients acquiring or releasing all connections. */
   setFull(isFull: boolean, session: Session): void {
     this.#isFull = isFull;
     if (isFull) return;
@@ -55,7 +55,7 @@ export class MockLeases {
     this.#servers[id] = server;
   }
 
-  /** `deliverSynthetic` gives the session what pgpool says in the place of a server. */
+  /** `deliverSynthetic` delivers a response that pgpool generates on behalf of a server. */
   leases(heardInstead: PooledConnections["deliverSynthetic"]): PooledConnections {
     const lent = this.#lent;
     return {
@@ -96,7 +96,7 @@ export class MockLeases {
     this.taken.add(id);
   }
 
-  /** Takes back what the session does not need any more. */
+  /** Releases the connections that the session no longer needs. */
   onReceived(session: Session): void {
     if (session.busy || fastPathOf(session)?.inTransaction === true) return;
     for (const [id, leased] of this.#lent) {
@@ -113,7 +113,7 @@ export class MockLeases {
     }
   }
 
-  /** A standby does not replace a value that the primary has told since. */
+  /** A standby does not overwrite a value that the primary reported later. */
   #learn(
     leased: ReadonlyMap<string, string>,
     now: ReadonlyMap<string, string>,
@@ -131,7 +131,7 @@ export class MockLeases {
 const isAtRest = (link: NodeLink): boolean =>
   link.status === IDLE && link.queue.size === 0 && !link.inSegment;
 
-/** Statements that stay on the connections, as `kept` knows for each node. */
+/** Statements that remain on the connections; `kept` tracks them per node. */
 export function enablePooling(kept: readonly StatementCache[]): StatementSharing {
   const known = new SharedStatements();
   // A node on which the transaction has not begun has no connection.

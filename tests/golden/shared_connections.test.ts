@@ -9,7 +9,7 @@ import {
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
-/** The servers keep nothing for the next client, but pgpool knows the texts. */
+/** No statement stays prepared for the next client, but pgpool caches the SQL. */
 function remembering(): StatementSharing {
   const known = new SharedStatements();
   return {
@@ -50,20 +50,23 @@ test.each([
 test.each([
   ["later", false],
   ["without waiting", true],
-])("a name is taken though another Parse of it was discarded after an error, %s", (_, atOnce) => {
-  const fixture = new Fixture({ nodes: 1, statements });
-  const send = (...output: readonly string[]) => {
-    fixture.send(concat(output.map(messageOf)));
-    fixture.settle();
-  };
-  send('P "s1" SELECT n FROM t', "S");
-  const discarded = ['P "" SELECT 1/0', 'B "" ""', 'E ""', 'P "s1" SELECT 1', "S"];
-  if (!atOnce) send(...discarded);
-  send(...(atOnce ? discarded : []), 'P "s1" SELECT 1', "S");
-  expect(Buffer.from(fixture.seen).toString("latin1")).toContain("42P05");
-});
+])(
+  "a name stays in use although another Parse of it was skipped after an error, %s",
+  (_, atOnce) => {
+    const fixture = new Fixture({ nodes: 1, statements });
+    const send = (...output: readonly string[]) => {
+      fixture.send(concat(output.map(messageOf)));
+      fixture.settle();
+    };
+    send('P "s1" SELECT n FROM t', "S");
+    const discarded = ['P "" SELECT 1/0', 'B "" ""', 'E ""', 'P "s1" SELECT 1', "S"];
+    if (!atOnce) send(...discarded);
+    send(...(atOnce ? discarded : []), 'P "s1" SELECT 1', "S");
+    expect(Buffer.from(fixture.seen).toString("latin1")).toContain("42P05");
+  },
+);
 
-/** What the client is told, as text, each time that it has said something. */
+/** Returns a function that sends client messages and returns the responses as text. */
 function talk(fixture: Fixture): (...output: readonly string[]) => string {
   return (...output) => {
     const from = fixture.seen.length;
@@ -74,7 +77,7 @@ function talk(fixture: Fixture): (...output: readonly string[]) => string {
 }
 const statement = (name: string, sql: string) => [`P "${name}" ${sql}`, `B "" "${name}"`, 'E ""'];
 
-test("a name is taken though a Close of it was discarded after an error", () => {
+test("a name stays in use although its Close was skipped after an error", () => {
   const send = talk(new Fixture({ nodes: 2, statements, shares: true }));
   send(...statement("s", "SELECT 1"), "S");
   send("Q SELECT 1; INSERT INTO t VALUES (2)");
@@ -82,14 +85,14 @@ test("a name is taken though a Close of it was discarded after an error", () => 
   expect(send(...discarded, "Q PREPARE s AS SELECT 2")).toContain("42P05");
 });
 
-test("a statement of SQL's PREPARE is found after a PREPARE of the same name", () => {
+test("a statement from PREPARE is found after another PREPARE with the same name", () => {
   const send = talk(new Fixture({ nodes: 2, statements, shares: true }));
   send("Q PREPARE s AS SELECT 1");
   const received = send("Q PREPARE s AS SELECT 2", 'B "" "s"', 'E ""', "S");
   expect(received.match(/42P05/g)).toHaveLength(1);
 });
 
-test("what the client sends while a read waits for a connection continues after that read", () => {
+test("messages sent while a read waits for a connection are processed after that read", () => {
   const fixture = new Fixture({ nodes: 2, shares: true });
   const { leases } = fixture.session.ports;
   if (leases === undefined) throw new Error("the session has its own connections");
@@ -124,7 +127,7 @@ test("a connection closed after a response does not affect the next statement", 
   expect(Buffer.from(fixture.seen.subarray(from)).toString("latin1")).toContain("C22012");
 });
 
-test("a statement with parameters and no columns is described in a failed transaction elsewhere", () => {
+test("a statement with parameters and no columns is described while a transaction has failed on another node", () => {
   const send = talk(new Fixture({ nodes: 2, statements: remembering(), shares: true }));
   const received = send('P "s" INSERT INTO t VALUES ($1)', 'D S "s"', "S");
   const description = received.slice(received.indexOf("t\0"), received.indexOf("Z"));
@@ -180,7 +183,7 @@ test("a statement is shared after a query string that may have prepared others",
   expect(sent.join("")).toMatch(/P\0\0\0.pgpool_\d+\0SELECT 1/);
 });
 
-test("a statement of SQL's PREPARE without columns is described in a failed transaction elsewhere", () => {
+test("a statement from PREPARE without columns is described while a transaction has failed on another node", () => {
   const send = talk(new Fixture({ nodes: 2, statements, shares: true }));
   send("Q PREPARE s AS INSERT INTO t VALUES ($1)");
   const description = send('D S "s"', "S").slice(0, -6);
@@ -206,7 +209,7 @@ test("a statement that reads a table is described before a transaction has taken
 });
 
 test.each(["EXECUTE s", "CREATE TABLE copy AS EXECUTE s"])(
-  "%s is rejected when the columns have changed since the Parse, and then only",
+  "%s is rejected only if the columns have changed since the Parse",
   (sql) => {
     const sent: string[] = [];
     const onNode = (_: number, bytes: Uint8Array) =>
@@ -243,7 +246,7 @@ test("a description is not shared with a client that sees other tables", () => {
   );
 });
 
-test("a statement is found though a Close of it was discarded after an error", () => {
+test("a statement still exists if its Close was skipped after an error", () => {
   const send = talk(new Fixture({ nodes: 2, statements, shares: true }));
   send('P "s" SELECT 1', "S");
   for (const use of ['B "" "s"', 'D S "s"']) {
@@ -261,7 +264,7 @@ test("EXECUTE right after a failed segment finds a statement that was parsed in 
   expect(send("S", "Q EXECUTE s")).toContain("SELECT 1");
 });
 
-test("a Parse whose name is taken is read where the client's temporary tables are", () => {
+test("a Parse with a duplicate name goes to the node with the client's temporary tables", () => {
   const readers: number[] = [];
   const onNode = (node: number, bytes: Uint8Array) => {
     if (Buffer.from(bytes).includes("FROM t")) readers.push(node);
@@ -272,7 +275,7 @@ test("a Parse whose name is taken is read where the client's temporary tables ar
   expect(readers).toEqual([0]);
 });
 
-test("a statement that may mean something else for this client is not described as for others", () => {
+test("a statement whose meaning may differ for this client does not use the shared description", () => {
   let isCommon = true;
   const shared = {
     ...remembering(),
@@ -351,7 +354,7 @@ test("a query string that begins with EXECUTE is rejected when the columns have 
   expect(fixture.store.executed.size).toBe(0);
 });
 
-test("a client learns that the primary was lost while its transaction began there", () => {
+test("a client is notified if the primary is lost while its transaction is starting there", () => {
   const fixture = new Fixture({ nodes: 2, shares: true });
   const [primary] = fixture.nodes as [FixtureNode];
   fixture.send(messageOf("Q BEGIN"));
@@ -364,7 +367,7 @@ test("a client learns that the primary was lost while its transaction began ther
   expect(fixture.ended).toBeUndefined();
 });
 
-test("a Parse finds a name of SQL's PREPARE taken, though that statement is not prepared again", () => {
+test("a Parse rejects a name used by PREPARE, without preparing that statement again", () => {
   const sent: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) => sent.push(Buffer.from(bytes).toString("latin1"));
   const fixture = new Fixture({ nodes: 1, shares: true, statements: remembering(), onNode });
@@ -392,7 +395,7 @@ test.each(['B "" "s" | E "" | S', 'D S "s" | S', "Q EXECUTE s"])(
   },
 );
 
-test("the primary refuses another isolation level after a standby's read and a statement of its own", () => {
+test("the primary rejects an isolation level change after a standby read and a statement on the primary", () => {
   const fixture = new Fixture({ nodes: 2, mindsQueries: true });
   const texts = ["SELECT 1", "LISTEN c", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"];
   const output = texts.flatMap((sql) => [`P "" ${sql}`, 'B "" ""', 'E ""']);
@@ -446,8 +449,11 @@ test("CREATE TABLE AS EXECUTE gets its statement only when it is executed, which
   expect(Buffer.from(fixture.seen).toString("latin1")).not.toContain("ERROR");
 });
 
-test.each(["Sa\0z", "Xa\0"])("a server gets the Close %j, which it refuses", (body) => {
-  const fixture = new Fixture({ nodes: 1, shares: true });
-  fixture.send(Buffer.from(`C\0\0\0${String.fromCharCode(4 + body.length)}${body}`));
-  expect(fixture.session.busy).toBe(true);
-});
+test.each(["Sa\0z", "Xa\0"])(
+  "the malformed Close %j is forwarded for the server to reject",
+  (body) => {
+    const fixture = new Fixture({ nodes: 1, shares: true });
+    fixture.send(Buffer.from(`C\0\0\0${String.fromCharCode(4 + body.length)}${body}`));
+    expect(fixture.session.busy).toBe(true);
+  },
+);

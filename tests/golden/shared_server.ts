@@ -33,7 +33,7 @@ export class SharedServer {
   #store = new ModelStore();
   readonly #refuses: () => boolean;
 
-  /** `refuses` decides whether a setting fails that pgpool sends in front of a request. */
+  /** `refuses` decides whether a setting that pgpool sends before a request fails. */
   constructor(standby: boolean, refuses = () => false) {
     this.#refuses = refuses;
     const store = new Proxy(this.#store, {
@@ -48,12 +48,12 @@ export class SharedServer {
     return this.#waiting.length > 0;
   }
 
-  /** `store` is that of the client who has the connection. */
+  /** `store` belongs to the client that holds the connection. */
   feed(bytes: Uint8Array, store: ModelStore): void {
     for (const frame of this.#decoder.push(bytes)) this.#waiting.push({ frame, store });
   }
 
-  /** Works off one message, and returns the answers. */
+  /** Processes one message and returns the responses. */
   work(): readonly Uint8Array[] {
     const next = this.#waiting.shift();
     if (next === undefined) return [];
@@ -85,7 +85,8 @@ export class SharedServer {
   #internalResponse(text: string): readonly Uint8Array[] | undefined {
     const { sql } = this.#model;
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
-    // The database has no code. The first row is that of a setting for the query.
+    // The database has no user-defined code. The first row is the result of a setting for the
+    // query.
     const codeRow = noCodeRow(text);
     if (codeRow !== undefined) {
       const rows = [[null], codeRow.map(encodeText)];

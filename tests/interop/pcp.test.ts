@@ -146,7 +146,7 @@ for (const server of servers) {
   describe(server, () => {
     for (const call of calls) {
       pcpTest(`answers both programs' \`${call.join(" ")}\` alike`, async () => {
-        // Counters and times move on between the two calls, now and then.
+        // Counters and timestamps sometimes change between the two calls.
         await eventually(
           async () => [await run(tools[0], server, call), await run(tools[1], server, call)],
           ([theirs, ours]) => Bun.deepEquals(theirs, ours),
@@ -221,17 +221,17 @@ for (const server of servers) {
   });
 }
 
-/** How many PCP processes the original's server has begun: it takes a new one after each failover. */
+/** The number of PCP processes that Pgpool-II has started. It restarts PCP after each failover. */
 const pcpProcesses = () =>
   pgpoolOf("the original's server")
     .log()
     .match(/PCP process: \d+ started/g)?.length ?? 0;
 
-/** It does so a second after the failover, and cuts off whom the old one is about to answer. */
+/** The restart comes a second after the failover, and drops the old process's pending requests. */
 const untilPcpProcesses = (count: number) =>
   eventually(pcpProcesses, (begun) => begun >= count, { what: "the new PCP process" });
 
-/** By the word of either program, which is told the status's number. */
+/** Waits until both tools report one of these status numbers for node 1. */
 async function untilNodeIs(server: Server, ...numbers: readonly string[]): Promise<void> {
   for (const by of tools) {
     await eventually(

@@ -25,7 +25,7 @@ type Given = {
   readonly cached?: boolean;
 };
 
-/** Node 0 is the primary; `status` is of node 1. */
+/** Node 0 is the primary; `status` is that of node 1. */
 function fixtureOf({
   mode = "streaming_replication",
   status = "up",
@@ -86,7 +86,7 @@ test("options reach the services", async () => {
 
 const range = (n: number) =>
   `ERROR | invalid failback request, node id: ${n} is out of range. node id must be between [0 and 128]`;
-/** A word must never be taken for node 0. */
+/** A non-numeric argument must never be parsed as node 0. */
 const words = [
   node("attach_node", "standby"),
   node("recovery_node", ""),
@@ -205,7 +205,7 @@ describe("information requests", () => {
     return reply;
   }
 
-  test("nodes, in the layout that is configured", async () => {
+  test("nodes, in the configured layout", async () => {
     for (const [layout, size] of [
       ["4.3", 14],
       ["4.4", 13],
@@ -234,7 +234,7 @@ describe("information requests", () => {
     expect(one?.records[3]?.at(-1)).toBe("SELECT 1");
   });
 
-  test("processes by number, counts, health checks", async () => {
+  test("process IDs, counts and health checks", async () => {
     const list = await ask(new Fixture(), { kind: "process_list" });
     expect(list?.texts).toEqual(["2", "500", "501"]);
     const health = await ask(new Fixture(), { kind: "health_check_stats", argument: "1" });
@@ -242,7 +242,7 @@ describe("information requests", () => {
     expect(health?.texts.slice(0, 5)).toEqual(["1", "127.0.0.1", "25002", "up", "standby"]);
   });
 
-  test("settings, and no secret among them", async () => {
+  test("settings, without secrets", async () => {
     const reply = await ask(new Fixture(), { kind: "pool_status" });
     expect(reply?.records.length).toBeGreaterThan(150);
     expect(reply?.records.every((record) => record.length === 3)).toBe(true);
@@ -267,12 +267,12 @@ describe("information requests", () => {
     });
   });
 
-  test("watchdog, by number", async () => {
+  test("watchdog, by node id", async () => {
     const reply = await ask(new Fixture(), { kind: "watchdog_info", argument: "-1" });
     expect(reply?.texts).toEqual(['{"id":-1}']);
   });
 
-  test("the end of recovery is accepted and not answered", async () => {
+  test("the end of recovery is accepted without a response", async () => {
     const peer = await new Fixture().logIn();
     await peer.sendRequest({ kind: "stop_recovery" }, { kind: "node_count" });
     expect(peer.responses()).toEqual(["l"]);

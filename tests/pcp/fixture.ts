@@ -24,7 +24,7 @@ export class Peer implements PcpConn {
   paused = false;
   ended = false;
   destroyed = false;
-  /** While false, no message leaves. */
+  /** While false, no message is sent. */
   reads = true;
   sends = 0;
 
@@ -47,7 +47,7 @@ export class Peer implements PcpConn {
     this.handler.onClose();
   }
 
-  /** Returns everything that has come since the last call. */
+  /** Returns everything received since the last call. */
   received(): PcpFrame[] {
     const frames: PcpFrame[] = [];
     for (let piece = this.#cutter.next(); piece !== undefined; piece = this.#cutter.next()) {
@@ -56,7 +56,7 @@ export class Peer implements PcpConn {
     return frames;
   }
 
-  /** Returns the types of the received messages, and the texts of errors. */
+  /** Returns the types of the received messages, and the error messages. */
   responses(): string[] {
     return this.received().map((frame) => {
       if (frame.typeCode !== "E" && frame.typeCode !== "N") return frame.typeCode;
@@ -84,7 +84,7 @@ export class Peer implements PcpConn {
 const spoken = ({ severity, message, detail }: PcpReport): string =>
   [severity, message, ...(detail === undefined ? [] : [detail])].join(" | ");
 
-/** Waits until all effects have happened, which need neither timers nor sockets. */
+/** Waits for all pending work that needs no timers or sockets. */
 export async function settled(): Promise<void> {
   for (let turn = 0; turn < 50; turn++) await Promise.resolve();
 }

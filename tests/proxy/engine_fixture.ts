@@ -31,7 +31,7 @@ export class MemoryConn implements Conn {
     if (!this.closed) this.#onSend(bytes.slice(), this);
     return true;
   }
-  /** The peer sends this. */
+  /** Delivers data from the peer. */
   receive(bytes: Uint8Array): void {
     queueMicrotask(() => {
       if (!this.closed) this.handler.onData(bytes);
@@ -122,7 +122,7 @@ export type EngineFixture = {
   connect(): Promise<EngineClient>;
 };
 
-/** One server, and a pgpool with these settings before it. `tls`: encrypts the connection between them. */
+/** One server behind a pgpool with these settings. `tls` encrypts the server connection. */
 export function engineFixture(
   settings: Settings = {},
   tls = false,

@@ -14,7 +14,7 @@ const LARGE_BYTES = 3 * 2 ** 20;
 const PREPARING_CLIENT_COUNT = 20;
 const PREPARED_PER_CLIENT = 1000;
 const PREPARED_BYTES = 1024;
-/** Long enough for a pooler to read all that it is willing to. */
+/** Long enough for a pooler to read as much as it will accept. */
 const BLOCKED_MS = 5000;
 
 export const READ = "SELECT abalance FROM pgbench_accounts WHERE aid = 1";

@@ -188,7 +188,7 @@ describe("a client", () => {
     });
   });
 
-  test("cannot resume a TLS session, in which it would see no certificate", async () => {
+  test("cannot resume a TLS session, which would skip the certificate", async () => {
     for (const transport of ["kernel", "node"]) {
       await withPgpool({ config: { ...tlsConfig(), transport } }, async (pgpool) => {
         for (const maxVersion of ["TLSv1.2", "TLSv1.3"] as const) {
@@ -262,7 +262,7 @@ describe("a client", () => {
   });
 });
 
-test("the statement of a client that leaves while it waits for a shared connection does not run", async () => {
+test("a statement does not run if its client disconnects while waiting for a shared connection", async () => {
   await server.sql("CREATE TABLE left_behind (n int)");
   const config = { ...tlsConfig(), pool_mode: "transaction", default_pool_size: 1 };
   await withPgpool({ config }, async (pgpool) => {
@@ -301,7 +301,7 @@ test("an unusable TLS file fails startup and is named in the error", async () =>
 });
 
 describe("a reload", () => {
-  test("presents the new certificate to new clients, and keeps it when the next is broken", async () => {
+  test("presents the new certificate to new clients, and keeps it if the next one is invalid", async () => {
     const files = { key: join(scope.dir, "live.key"), cert: join(scope.dir, "live.crt") };
     const install = ({ key, cert }: ServerCertificate) => {
       copyFileSync(key, files.key);

@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { cacheSql, parseDatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
 import { Postgres, Scope } from "../harness/harness.ts";
 
-test("a trigger in C may write anything, with and without PL/pgSQL in the database", async () => {
+test("a C trigger may write to any table, with and without PL/pgSQL in the database", async () => {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.sql(

@@ -136,7 +136,7 @@ for (const mode of [{ pool_mode: "session" }, { pool_mode: "transaction", worker
       const client = mode.pool_mode === "session" ? undefined : await connect(scope, pgpool);
       const sql = "INSERT INTO t VALUES (1) RETURNING pg_backend_pid()";
       const pidAfterIdle = async () => {
-        await Bun.sleep(4000); // server_check_delay and a late tick; nothing shows that it has passed
+        await Bun.sleep(4000); // server_check_delay plus a late tick; there is no condition to wait for
         return numberIn(await (client?.rows(sql) ?? pgpool.sql(sql)));
       };
       const pid = await pidAfterIdle();

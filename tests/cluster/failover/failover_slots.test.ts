@@ -50,7 +50,7 @@ const untilValue = (server: Postgres, sql: string, expected: string | null) =>
 const write = (primary: Postgres) => primary.sql("INSERT INTO events DEFAULT VALUES");
 const loginTo = ({ host, port }: Postgres) => `host=${host} port=${port} user=${superuser}`;
 
-/** Waits until each copy has advanced past the present WAL position, which requires traffic. */
+/** Waits until each copy has advanced past the current WAL position, which requires traffic. */
 async function untilSynchronized(primary: Postgres, standbys: readonly Postgres[]) {
   const lsn = await primary.value("SELECT pg_current_wal_lsn()");
   const sql = `SELECT synced AND NOT temporary AND invalidation_reason IS NULL AND confirmed_flush_lsn > '${lsn}'

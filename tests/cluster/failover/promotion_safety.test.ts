@@ -219,7 +219,7 @@ test("a pgpool that starts after the failure promotes the current standby, once 
   });
 }, 120_000);
 
-test("an asynchronous primary that fails while pgpool is stopped is awaited", async () => {
+test("pgpool waits for an asynchronous primary that failed while pgpool was stopped", async () => {
   const config = { failover_method: "promote", promote_at_startup: true };
   await withTestCluster(1, config, async ({ nodes: [primary, standby], pgpool }) => {
     await pgpool.logged(/a standby will be promoted/, deadlineMs);

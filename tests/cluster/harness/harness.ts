@@ -1,6 +1,6 @@
 /**
- * Exports everything for tests with real servers. `await using scope = new Scope()` (or `withCluster`) is
- * followed by `Postgres.create` and `Pgpool.create`. The scope removes all of it at its end.
+ * Exports the harness for tests with real servers. Start with `await using scope = new Scope()` (or
+ * `withCluster`), then call `Postgres.create` and `Pgpool.create`. The scope cleans up on exit.
  */
 import { test } from "bun:test";
 import { existsSync } from "node:fs";
@@ -36,10 +36,10 @@ export * from "./raw_client.ts";
 export * from "./raw_peer.ts";
 
 export type ClusterOptions = {
-  /** Streaming standbys beside the primary; default 0. */
+  /** Number of streaming standbys; default 0. */
   readonly standbys?: number;
   readonly postgres?: PostgresOptions;
-  /** The options of the pgpool. Its backends are added. */
+  /** Options for pgpool. The backends are added automatically. */
   readonly pgpool?: Omit<PgpoolOptions, "backends">;
 };
 
@@ -47,7 +47,7 @@ export type Cluster = {
   readonly scope: Scope;
   readonly primary: Postgres;
   readonly standbys: readonly Postgres[];
-  /** The index is the node number. The primary is the first. */
+  /** Indexed by node id. The primary is first. */
   readonly nodes: readonly Postgres[];
   readonly pgpool: Pgpool;
 };
@@ -126,7 +126,7 @@ const needs = {
 export type Need = keyof typeof needs;
 
 const { PGPOOL_TEST_CONDA } = process.env;
-/** The programs that CI's machine cannot have, according to its environment. The summary names them. */
+/** Programs that the environment declares unavailable in CI. The summary lists them. */
 const leftOut: ReadonlySet<Need> = new Set(
   PGPOOL_TEST_CONDA === "none" ? ["postgres (conda-forge)", "kubernetes (conda-forge)"] : [],
 );

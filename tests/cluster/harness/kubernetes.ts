@@ -9,7 +9,7 @@ import { freePort, isExecutable, runCommand, type Scope } from "./machine.ts";
 const folder = join(dirname(condaFolder()), "kubernetes");
 const program = (name: string) => join(folder, "bin", name);
 
-/** Installs the programs at the first use. Undefined without a conda installer. */
+/** Installs the programs on first use. Returns undefined without a conda installer. */
 export async function findKubernetes(): Promise<string | undefined> {
   if (isExecutable(program("helm"))) return folder;
   const installer = findInstaller();

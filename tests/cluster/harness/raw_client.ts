@@ -21,7 +21,7 @@ export type QueryResult = {
   readonly tags: readonly string[];
   readonly errors: readonly ErrorFields[];
   readonly notices: readonly ErrorFields[];
-  /** The transaction status of ReadyForQuery; undefined when the connection has ended instead. */
+  /** The transaction status of ReadyForQuery; undefined if the connection closed instead. */
   readonly status: string | undefined;
 };
 
@@ -57,7 +57,7 @@ export class RawClient extends RawPeer {
     return new RawClient(socket, deadlineMs);
   }
 
-  /** Connects and logs in. Throws an error of the login. */
+  /** Connects and logs in. Throws if the login fails. */
   static async login(target: Target, login: Login, deadlineMs = 10_000): Promise<RawClient> {
     const client = await RawClient.connect(target, deadlineMs);
     const { error } = await client.login(login);
@@ -86,7 +86,7 @@ export class RawClient extends RawPeer {
     }
   }
 
-  /** Asks for TLS. After the answer "S" the connection is encrypted. */
+  /** Requests TLS. After the response "S" the connection is encrypted. */
   async requestTls(): Promise<string> {
     this.send(sslRequest);
     const response = (await this.bytes(1)).toString("latin1");
@@ -105,7 +105,7 @@ export class RawClient extends RawPeer {
     });
   }
 
-  /** The complete dialogue from the startup packet to ReadyForQuery or an error. */
+  /** The full exchange from the startup packet to ReadyForQuery or an error. */
   async login(login: Login): Promise<LoginResult> {
     const database = login.database ?? login.user;
     this.send(startupPacket({ user: login.user, database, ...login.parameters }, login.version));
@@ -154,7 +154,7 @@ export class RawClient extends RawPeer {
     }
   }
 
-  /** Runs a simple query, and returns all its answers. */
+  /** Runs a simple query and returns all responses. */
   async query(sql: string): Promise<QueryResult> {
     this.send(frame("Q", cString(sql)));
     return gatherResult(await this.until("Z"));
@@ -234,7 +234,7 @@ const md5 = (...parts: (string | Uint8Array)[]): string => {
   return hash.digest("hex");
 };
 
-/** The answer to AuthenticationMD5Password. */
+/** The response to AuthenticationMD5Password. */
 export function md5Response(user: string, password: string, salt: Uint8Array): string {
   return `md5${md5(md5(password, user), salt)}`;
 }

@@ -93,7 +93,7 @@ describe("SHOW", () => {
     expect(servers.filter(({ user }) => user === "ann")).toMatchObject([
       { state: "active", ptr: link, link: ptr, application_name: "report" },
     ]);
-    // What it has begun may end; what comes then waits.
+    // An open transaction may finish; new statements wait.
     const paused = operator.rows("PAUSE");
     await client.rows("COMMIT");
     expect(await paused).toEqual([]);
@@ -142,7 +142,7 @@ describe("a non-admin user", () => {
     await watcher.terminate();
   });
 
-  test("needs the password of pool_passwd where pool_hba.conf is not in use", async () => {
+  test("needs the pool_passwd password when pool_hba.conf is disabled", async () => {
     await using mine = new Scope();
     const other = await Pgpool.create(mine, {
       program: ourBinary(),

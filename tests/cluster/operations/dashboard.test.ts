@@ -222,7 +222,7 @@ describe("the dashboard", () => {
     await browser.press("Escape");
     cluster.pgpool.reload({ failover_command: "" });
     await eventually(dryRun, ({ code }) => code === 1);
-    // The browser logs the status of the refusal.
+    // The browser logs the HTTP status of the rejected request.
     expect(browser.complaints.splice(0).filter((text) => !text.includes("409"))).toEqual([]);
   });
 
@@ -231,7 +231,7 @@ describe("the dashboard", () => {
     await client.rows("SELECT '<img src=x onerror=alert(1)>'");
     const browser = await openDashboard();
     await browser.until(`${node(2)}?.textContent.includes("up")`);
-    // What users write is text.
+    // User input is rendered as text, not HTML.
     await browser.until(`document.querySelector("#sessions").textContent.includes("<img src=x")`);
     expect(await browser.text("#sessions")).toContain("<b>shop</b>");
     expect(await browser.value(`document.querySelectorAll("#sessions b, img").length`)).toBe(0);
@@ -240,7 +240,7 @@ describe("the dashboard", () => {
     await browser.until(`${node(2)}.textContent.includes("down")`);
     expect(await browser.text("#events")).toMatch(/node 2 \S+ is down, was \w+cause: \w/);
 
-    // By the keyboard alone, with a question before it happens.
+    // Keyboard only, with a confirmation dialog.
     await browser.value(`${node(1)}.focus()`);
     await browser.press("Enter");
     await browser.until(`document.querySelector("dialog").open`);

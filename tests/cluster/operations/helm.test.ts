@@ -309,7 +309,7 @@ test("a rolling update fails no transaction, and cancel requests reach the right
     const { key } = await client.login(login);
     if (key === undefined) throw new Error("no cancel key");
     await client.rows(`BEGIN; INSERT INTO orders VALUES (${-ordinal}), (${-ordinal}); SAVEPOINT s`);
-    // The Service leads only to the other pod, which must forward the request.
+    // The Service routes only to the other pod, which must forward the request.
     const cancel = async () => {
       const result = client.query("SELECT pg_sleep(600)");
       const sleeping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";

@@ -1,4 +1,4 @@
-/** A trigger that pgpool must inspect is named by SHOW, metrics, the API and doctor. */
+/** SHOW, metrics, the API and doctor report a trigger that requires inspection. */
 import { expect, test } from "bun:test";
 import { join } from "node:path";
 import { overviewSchema } from "../../../pcp/http/schema.ts";

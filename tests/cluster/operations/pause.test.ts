@@ -352,7 +352,7 @@ for (const workers of [1, 2]) {
       await endPause(() => other.destroy());
       await pgpool.pcp(["pause"], (child) => void untilAll("yes").then(() => child.kill("SIGINT")));
       await untilAll("no");
-      await operator.rows("RESUME postgres"); // fails unless it is still paused
+      await operator.rows("RESUME postgres"); // fails unless still paused
     }),
   );
 }

@@ -1,4 +1,4 @@
-/** SHOW, the API and doctor name who fills a pool. */
+/** SHOW, the API and doctor report which clients hold a pool's connections. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { join } from "node:path";
 import { overviewSchema } from "../../../pcp/http/schema.ts";
@@ -47,7 +47,7 @@ async function start(scope: Scope, config: Readonly<Record<string, number>>) {
 
 const query = (sql: string) => frame("Q", cString(sql));
 
-test("each holder is reported with its state, to those who may see it", async () => {
+test("each holder is reported with its state, to authorized users only", async () => {
   await using scope = new Scope();
   const port = await freePort();
   const { pgpool, login } = await start(scope, { http_port: port });

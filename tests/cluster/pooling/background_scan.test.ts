@@ -39,7 +39,7 @@ async function scanOf(...definitions: string[]) {
   return await scanThrough(direct);
 }
 
-test("dynamic SQL costs according to what can vary in it", async () => {
+test("the cost of dynamic SQL depends on which parts can vary", async () => {
   const { effects } = await scanOf(
     plpgsql("run()", "trigger", "EXECUTE TG_ARGV[0]"),
     "CREATE TABLE notes (); CREATE TRIGGER copy AFTER INSERT ON notes EXECUTE FUNCTION run()",
@@ -97,7 +97,7 @@ test.each([
   [["CREATE TEMP TABLE w AS TABLE plain", "DROP TABLE w"]],
   [["BEGIN", "CREATE TEMP TABLE w () ON COMMIT DROP", "COMMIT"]],
   [["DO 'BEGIN DELETE FROM plain; END'", "REFRESH MATERIALIZED VIEW total"]],
-])("%j is no schema change", async (statements) => {
+])("%j is not a schema change", async (statements) => {
   await untilUninspected(server, read(a));
   const from = server.log().length;
   for (const sql of statements) await a.rows(sql);

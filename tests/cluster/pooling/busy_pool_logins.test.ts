@@ -1,4 +1,4 @@
-/** What logins cost the server, and how they proceed when the pool is busy. */
+/** The server cost of logins, and their behavior when the pool is busy. */
 import { afterAll, afterEach, beforeAll, expect, test } from "bun:test";
 import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 

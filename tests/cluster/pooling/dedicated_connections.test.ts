@@ -64,7 +64,7 @@ async function request(client: RawClient, ...messages: Parameters<RawClient["sen
   expect(gatherResult(await client.until("Z")).errors).toEqual([]);
 }
 
-/** The number of statements that the primary logs for these. */
+/** The number of statements that the primary logs for these requests. */
 async function serverStatements(client: RawClient, statements: readonly string[]) {
   const from = primary.log().length;
   for (const sql of statements) await client.rows(sql);

@@ -69,7 +69,7 @@ const statement = fc.oneof(
   { weight: 2, arbitrary: fc.constantFrom(...changes) },
   fc.constantFrom(...controls),
 );
-/** A text is a Query, and an array has the statements before one Sync. */
+/** A string is a Query; an array holds the statements before one Sync. */
 const request = fc.oneof(
   { weight: 6, arbitrary: statement },
   { weight: 2, arbitrary: fc.array(statement, { minLength: 1, maxLength: 3 }) },
@@ -105,7 +105,10 @@ const messagesOf = (output: string | readonly string[]) =>
 const logIn = (target: Target, parameters = {}, user = "postgres") =>
   RawClient.login(target, { user, database: "test", parameters });
 
-/** The rows and errors that two clients get. Each turn ends outside of a transaction, and then both look at their settings. */
+/**
+ * The rows and errors that two clients get. Each turn ends outside a transaction, and then both
+ * clients read their settings.
+ */
 async function runScenario(
   target: Target,
   user: string,
@@ -233,7 +236,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
       "* FROM mislabelled",
     ],
   ])(
-    "a statement after %s does not run as another client has prepared it",
+    "a statement after %s does not reuse the one that another client prepared",
     async (mine, theirs, columns) => {
       const rowsFrom = async (target: Target) => {
         const [a, b] = [await logIn(target), await logIn(target)];
@@ -301,7 +304,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     expect(Number(count)).toBeLessThanOrEqual(200);
   });
 
-  test("a search_path is spelled as the server does, or left to the server", async () => {
+  test("search_path is formatted as the server formats it, or left to the server", async () => {
     const client = await logIn(primary);
     const words = await client.rows(
       "SELECT word, quote_ident(word) AS quoted FROM pg_get_keywords()",

@@ -60,7 +60,7 @@ const bodies = {
   ],
 };
 
-test("the effect of a function is that of all code that it may reach", async () => {
+test("a function has the effects of all code that it can reach", async () => {
   const expected: Record<string, string> = {
     ...{ jsonb_set: "nothing", similarity: "nothing", twice: "stateless", gen_salt: "nothing" },
     upper: "stateful",

@@ -114,7 +114,7 @@ test.each([
   }),
 );
 
-test("a first read in the extended protocol makes pgpool read the code too", () =>
+test("a first read in the extended protocol also triggers the code scan", () =>
   sharing(`CREATE VIEW v AS SELECT ${sets}`, async (a, b) => {
     await a.extended("TABLE v", []);
     expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
@@ -126,7 +126,7 @@ test("a view's advisory lock pins the connection", () =>
     await pgpool.logged(/is pinned to DB node 0: advisory lock/);
   }));
 
-test("a user who may not read all catalogs keeps what a view's function sets", () =>
+test("a user without access to all catalogs keeps the settings made by a view's function", () =>
   sharing(
     `${functions}; CREATE VIEW v AS SELECT inner_one(); CREATE USER limited; GRANT ALL ON v TO limited;
      REVOKE ALL ON pg_trigger FROM public`,

@@ -1,4 +1,4 @@
-/** A dynamic query with a free fragment is followed by a probe, which finds whatever state it has left. */
+/** A dynamic query with an arbitrary SQL fragment is followed by a probe for session state. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
   defaultChecks,
@@ -35,7 +35,7 @@ afterAll(() => scope.close());
 const session = <T>(body: (client: RawClient) => Promise<T>) =>
   RawClient.session(pgpool.tcp, { user: "postgres", database: "test" }, body);
 
-/** The condition is computed, so that the client's SQL shows nothing. */
+/** The condition is computed, so that the client's SQL does not reveal it. */
 const find = (client: RawClient, condition: string) =>
   client.rows(
     `SELECT * FROM find(convert_from('\\x${Buffer.from(condition).toString("hex")}', 'UTF8'))`,
@@ -84,7 +84,7 @@ test.each([
   ["work_mem", "5MB", "grow()"],
   ["role", "guest", "set_config('role', 'guest', false) <> ''"],
   ["app.tenant", "7", "enter()"],
-])("%s set by one call follows its client alone", (name, value, condition) =>
+])("%s set by one call applies only to its client", (name, value, condition) =>
   session((client) =>
     session(async (other) => {
       const before = await setting(other, name);
@@ -126,7 +126,7 @@ test.each([
 test.each([
   ["a function in a dynamic FROM clause", "SELECT count_of('en' || 'ter()')", "app.tenant", "7"],
   ["a C function", "SELECT set_limit(0.75)", "pg_trgm.similarity_threshold", "0.75"],
-])("a setting from %s follows its client alone", (_, sql, name, value) =>
+])("a setting from %s applies only to its client", (_, sql, name, value) =>
   session((client) =>
     session(async (other) => {
       await warmUp(client);
@@ -157,7 +157,7 @@ test("a deferrable session does not wait for a serializable writer after a call"
       await writer.rows("BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO t VALUES (1)");
       await client.rows("COMMIT");
       await client.rows("BEGIN ISOLATION LEVEL READ COMMITTED");
-      // A probe that timed out would have cost the connection.
+      // A probe timeout would have closed the connection.
       expect(await client.rows("SELECT pg_backend_pid(), find('true')")).toEqual(pid);
       await client.rows("COMMIT");
     });

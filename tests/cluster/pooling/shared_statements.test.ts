@@ -16,7 +16,7 @@ import { login, oneConnection } from "../harness/one_connection.ts";
 const servers = oneConnection();
 let clients: RawClient[];
 
-/** All of them use the one connection. */
+/** All clients share one connection. */
 beforeEach(async () => {
   clients = await Promise.all(
     Array.from({ length: 4 }, () => RawClient.login(servers.pgpool.tcp, login)),
@@ -235,7 +235,7 @@ test("SQL whose meaning depends on differing settings is not shared", async () =
   expect((await run(second, "late")).rows).toEqual(["Feb"]);
 });
 
-test("a statement whose columns have changed is rejected, also where another client has parsed it again", async () => {
+test("a statement whose columns changed is rejected, even if another client has parsed it again", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await first.rows("CREATE TABLE altered (a int); INSERT INTO altered VALUES (1)");
   await prepare(first, "s", "SELECT * FROM altered");
@@ -281,7 +281,7 @@ test("a PREPARE executed through the protocol leaks no state", async () => {
   expect(await first.rows("SHOW search_path")).toEqual([{ search_path: "elsewhere" }]);
 });
 
-test("a DEALLOCATE that is not reached leaves the statement as it was", async () => {
+test("a skipped DEALLOCATE leaves the statement intact", async () => {
   const [first, second] = clients as [RawClient, RawClient];
   await prepare(first, "still", "SELECT 'here' AS it");
   expect((await first.query("SELECT 1/0; DEALLOCATE still")).errors).toHaveLength(1);
@@ -342,7 +342,7 @@ test.each([
   await second.rows("SELECT 1");
   first.send(describeStatement("e"), sync);
   expect(await described()).toBe("tTZ");
-  // A Parse whose name is taken comes first on the connection.
+  // The first message on the connection is a Parse with a duplicate name.
   first.send(parse("e", "SELECT 2"), sync, describeStatement("e"), sync);
   expect(await described()).toBe("EZ");
   expect(await described()).toBe("tTZ");

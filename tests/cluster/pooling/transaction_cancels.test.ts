@@ -1,6 +1,4 @@
-/**
- * Cancel requests and timeouts in transaction pooling: they end a statement, and never a session.
- */
+/** Cancel requests and timeouts in transaction pooling abort a statement, never a session. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
@@ -42,7 +40,10 @@ async function cancellable({ tcp } = pgpool) {
   return { client, cancel };
 }
 
-/** Runs `during` when pgpool's question has waited 300 ms for a lock on `view`, longer than any timeout. */
+/**
+ * Runs `during` once pgpool's internal query has waited 300 ms for a lock on `view`, which exceeds
+ * every timeout.
+ */
 async function whileAsked(
   view: string,
   ask: () => Promise<unknown>,
@@ -62,7 +63,7 @@ async function whileAsked(
   });
 }
 
-// A plain SET needs no question, so each stands in a text that does.
+// A plain SET needs no internal query, so each is wrapped in a query string that does.
 describe.each([
   ["all settings", "pg_cursors", (set: string) => `DO $$ BEGIN ${set}; END $$`],
   [
@@ -71,7 +72,7 @@ describe.each([
     (set: string) => `${set}; SELECT pg_advisory_lock(1), pg_advisory_unlock(1)`,
   ],
 ])("when pgpool queries %s", (_, view, textWith) => {
-  test("a setting follows its client though the internal query was cancelled", async () => {
+  test("a setting follows its client even if the internal query is cancelled", async () => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
       await whileAsked(
         view,
@@ -98,7 +99,7 @@ describe.each([
   });
 });
 
-test("a client keeps its advisory lock though the internal query for it was cancelled", async () => {
+test("a client keeps its advisory lock even if the internal query for it is cancelled", async () => {
   await RawClient.session(pgpool.tcp, login, async (client) => {
     await whileAsked(
       "pg_locks",
@@ -162,7 +163,7 @@ test("the key of an idle client does not cancel the next client on its connectio
           ),
         (type) => type === "Lock",
       );
-      // pgpool closes the connection of a cancel request when the servers have got theirs.
+      // pgpool closes a cancel request's connection after forwarding it to the servers.
       await cancel();
       await locker.rows("COMMIT");
       expect(await running).toEqual([before ?? {}]);
@@ -193,7 +194,7 @@ test("a statement cancelled in a transaction leaves the wait queue", async () =>
 
 describe.each(["session", "transaction"])("with pool_mode = %s", (pool_mode) => {
   test.each(["terminate", "destroy"] as const)(
-    "a cancel request ends the statement of a client that has left by %s()",
+    "a cancel request aborts the statement of a client that disconnected with %s()",
     async (leave) => {
       await using own = new Scope();
       const config = { pool_mode, log_disconnections: true };

@@ -87,7 +87,7 @@ test("a transaction or statement that advances the sequence gets its value", asy
   await Promise.all([client.terminate(), other.terminate()]);
 }, 120_000);
 
-test("a first call finds no other client's value after what PDO and DBD::Pg send after an INSERT", async () => {
+test("a first call sees no other client's value after the queries that PDO and DBD::Pg send after an INSERT", async () => {
   const connect = await poolOf(1);
   const other = await connect();
   for (const between of [
@@ -129,7 +129,7 @@ test("a first call finds no other client's value on a connection that is still r
   await other.terminate();
 }, 120_000);
 
-test("a client returns to its last connection, though another one became idle later", async () => {
+test("a client reuses its last connection, even if another one became idle later", async () => {
   const connect = await poolOf(2);
   const [client, other] = [await connect(), await connect()];
   await other.rows(`BEGIN; ${insert}`);

@@ -17,7 +17,7 @@ const servers = oneConnection();
 const query = (sql: string) => frame("Q", cString(sql));
 const run = (sql: string) => Buffer.concat([parse("", sql), bind(""), execute()]);
 
-/** Two clients whose settings the connection has had. The other one has used it last. */
+/** Two clients whose settings were applied to the connection. The other client used it last. */
 async function twoClients(target: Target, parameters: Record<string, string>) {
   const client = await RawClient.connect(target);
   const { key } = await client.login({ ...login, parameters });
@@ -108,7 +108,7 @@ test.each(Object.keys(inserts))("nothing runs after a role that is rejected: %s"
   ]);
 });
 
-/** The server must read an altered role again, and waits for a lock until `during` has ended. */
+/** The server must reload an altered role, and waits for a lock until `during` finishes. */
 function whileRoleWaits(
   name: string,
   send: () => void,
@@ -210,7 +210,7 @@ test("a statement before a Terminate counts toward the pool until it ends", asyn
   expect(await eventually(() => servers.primary.value("SELECT max(id) FROM waiter"))).toBe("1");
 });
 
-describe("another client's statement_timeout of 1 ms costs no session and no connection", () => {
+describe("another client's statement_timeout of 1 ms terminates no session or connection", () => {
   const pidOf = (client: RawClient) => client.rows("SELECT pg_backend_pid()");
 
   test("when the server takes longer than that to read the settings", async () => {

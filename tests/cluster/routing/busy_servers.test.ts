@@ -11,7 +11,7 @@ import {
   Scope,
 } from "../harness/harness.ts";
 
-/** One connection would not do, since a background scan can make a pool full for a moment. */
+/** One connection is not enough, because a background scan can briefly fill the pool. */
 const POOL_SIZE = 2;
 
 const scope = new Scope();
@@ -184,14 +184,17 @@ describe("load_balance_policy = adaptive", () => {
         expect(await run(client)).toStartWith(`${other.port} `);
   });
 
-  test.each(["standby", "primary"])("a waiting read moves when the %s has room", async (role) => {
-    await using own = new Scope();
-    const [client, observer] = [await login(own), await login(own)];
-    await client.rows(read);
-    const release = { standby: await fill(own, standby), primary: await fill(own, primary) };
-    client.send(query(read));
-    await untilWaiting(observer, 1);
-    await release[role]();
-    expect(await next(client)).toStartWith(`${{ primary, standby }[role].port} `);
-  });
+  test.each(["standby", "primary"])(
+    "a waiting read is rerouted when the %s has a free connection",
+    async (role) => {
+      await using own = new Scope();
+      const [client, observer] = [await login(own), await login(own)];
+      await client.rows(read);
+      const release = { standby: await fill(own, standby), primary: await fill(own, primary) };
+      client.send(query(read));
+      await untilWaiting(observer, 1);
+      await release[role]();
+      expect(await next(client)).toStartWith(`${{ primary, standby }[role].port} `);
+    },
+  );
 });

@@ -19,7 +19,7 @@ afterAll(() => scope.close());
 
 const native = { backend_clustering_mode: "native_replication" };
 
-/** Starts a pgpool, and makes a database with these objects on its servers. */
+/** Starts a pgpool and creates a database with these objects on its servers. */
 async function start(own: Scope, config: object, database: string, objects: string) {
   const isNative = "backend_clustering_mode" in config;
   for (const server of isNative ? [primary, replica] : [primary]) {
@@ -54,13 +54,13 @@ test.each([
   const costly: string[] = [];
   for (const [name, sql] of Object.entries(lookups)) {
     const plan = await primary.value(`SET ${setting} = off; EXPLAIN (FORMAT JSON) ${sql}`);
-    // The server adds 10,000,000,000 for a method that is switched off.
+    // The planner adds a cost of 10,000,000,000 for a disabled method.
     if (JSON.parse(plan ?? "")[0].Plan["Total Cost"] > 100) costly.push(name);
   }
   expect(costly).toEqual([]);
 });
 
-test("functions of a row are found without a pass over all relations for each function", async () => {
+test("functions that take a row are found without scanning all relations for each function", async () => {
   const plan = await primary.sql(`EXPLAIN ${cacheSql([{ kind: "database" }])}`);
   // The server hashes a subquery under an OR only while that fits in work_mem.
   const conditions = plan.flatMap(Object.values).filter((line) => line.includes("proargtypes"));
@@ -68,7 +68,7 @@ test("functions of a row are found without a pass over all relations for each fu
   expect(conditions.join()).not.toContain("SubPlan");
 });
 
-/** For each usual pair of types, and for some functions, there is one of a user that fails. */
+/** User-defined operators for each common pair of types, and some functions, that all fail. */
 const traps = `
   DO $$DECLARE a text; b text; sign text; types text[] := '{oid,int4,regclass,name,text,"\\"char\\"",numeric}'; BEGIN
     FOREACH a IN ARRAY types LOOP FOREACH b IN ARRAY types LOOP
@@ -118,7 +118,7 @@ test("with quote_all_identifiers all nodes get the same timestamp, also for the 
   expect(await rowsOn(replica)).toEqual(await rowsOn(primary));
 });
 
-test("with quote_all_identifiers reads follow what a function has set", async () => {
+test("with quote_all_identifiers, reads see the settings made by a function", async () => {
   await using own = new Scope();
   const setter =
     "CREATE FUNCTION setter() RETURNS text RETURN set_config('work_mem', '7MB', false)";
@@ -129,7 +129,7 @@ test("with quote_all_identifiers reads follow what a function has set", async ()
   });
 });
 
-test("a user who may not read the definitions of functions calls them", async () => {
+test("a user who cannot read function definitions can still call the functions", async () => {
   await using own = new Scope();
   const objects =
     "CREATE ROLE app LOGIN; REVOKE EXECUTE ON FUNCTION pg_get_functiondef FROM PUBLIC";

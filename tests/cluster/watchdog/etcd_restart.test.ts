@@ -73,7 +73,7 @@ clusterTest(
     await cluster.withDiagnostics(async () => {
       await cluster.start();
       await cluster.untilAgreed();
-      // With a peer, its vote would hide a missing one of the leader.
+      // A peer's vote would hide a missing vote from the leader.
       await cluster.pgpool(1).stop();
       const pgpool = cluster.pgpool(0);
       for (const id of [0, 1]) await etcd.kill(id);

@@ -20,7 +20,7 @@ import {
 import type { PcpReply } from "../../../core/pcp/reply.ts";
 import type { OutputOptions } from "../../../core/pcp/reply_records.ts";
 
-/** Where no server is, and nobody answers. */
+/** No server is reachable, and prompts return an empty string. */
 const nowhere: PcpClientDeps = {
   env: {},
   account: () => ({ name: "ann", home: "/nowhere" }),
@@ -128,7 +128,7 @@ describe("invalid arguments", () => {
     expect(await send(program, ...args)).toEqual({ out: "", err, exitCode });
   });
 
-  test("further arguments are a warning, and a server that does not run is an error", async () => {
+  test("extra arguments cause a warning, and a stopped server causes an error", async () => {
     const { err, exitCode } = await send("node_count", "-w", "-h", "/nowhere", "a", "b");
     expect(exitCode).toBe(1);
     expect(err).toBe(
@@ -144,7 +144,7 @@ test.each([
   ["node_info", ["--connect-timeout=1"], { PGCONNECT_TIMEOUT: "600" }, "timeout expired"],
   ["recovery_node", ["-n", "1"], { PGCONNECT_TIMEOUT: "1" }, "timeout expired"],
   ["node_info", ["--connect-timeout=1s"], {}, 'invalid integer value "1s"'],
-])("pcp_%s %j with %j does not wait for a silent server", async (name, args, env, output) => {
+])("pcp_%s %j with %j times out on an unresponsive server", async (name, args, env, output) => {
   using silent = Bun.listen({ hostname: "127.0.0.1", port: 0, socket: { data() {} } });
   let err = "";
   const place = ["-w", "-h", "127.0.0.1", "-p", String(silent.port)];
@@ -159,7 +159,7 @@ test.each([
   expect(exitCode).toBe(1);
 });
 
-test("a PGCONNECT_TIMEOUT that is no number does not stop a program", async () => {
+test("a non-numeric PGCONNECT_TIMEOUT is not fatal", async () => {
   let err = "";
   const machine = { ...nowhere, env: { PGCONNECT_TIMEOUT: "5s" } };
   await runCommand(pcpCommand("node_count", machine), ["-w", "-h", "/nowhere"], {
@@ -200,25 +200,25 @@ describe("nodes", () => {
   const of44 = "h 1 2 0 up 2147483647 3 standby 1 2500000 streaming sync 1795367283";
   const of42 = "h 1 2 1073741823.5 3 7 - - 1795367283";
 
-  test("have a line each", () => {
+  test("are printed one per line", () => {
     expect(nodeInfoText(array(of43, of44), plain)).toBe(
       `h 1 3 0.500000 quarantine up standby standby 7 none none ${changed}\n` +
         `h 1 2 1.000000 up up standby standby 2.500000 streaming sync ${changed}\n`,
     );
   });
-  test("of a server before 4.3 come one at a time and have fewer fields", () => {
+  test("from a server before 4.3 arrive one at a time and have fewer fields", () => {
     expect(nodeInfoText(texts(...array(of42).records.flat()), plain)).toBe(
       `h 1 2 0.500000 up standby 7   ${changed}\n`,
     );
   });
-  test("have titles when asked for, and delays their unit", () => {
+  test("have labels and delay units in verbose mode", () => {
     const text = nodeInfoText(array(of44), verbose);
     expect(text).toContain("Replication Delay      : 2.500000 seconds\n");
     expect(text).toEndWith(`Last Status Change     : ${changed}\n\n`);
     const less = nodeInfoText(array(of44.replace("2500000", "1500000")), verbose);
     expect(less).toContain(": 1.500000 second\n");
   });
-  test("without a host name show with -a", () => {
+  test("without a host name are shown with -a", () => {
     const reply = array(of43.replace("h", "-"));
     expect(nodeInfoText(reply, plain)).toBe("No node information available\n\n");
     expect(nodeInfoText(reply, all)).toStartWith(" 1 3");
@@ -234,7 +234,7 @@ describe("nodes", () => {
 
 describe("processes", () => {
   const row = "42 s 3 0 1 app ann b c d 5 3 0 9 901 1 Idle";
-  test("print in their own field order, with the fields of that release", () => {
+  test("are printed in their own field order, with the fields of that release", () => {
     const old = "app ann s 3 3 0 b c 5 d 9 901 1 42 1 Idle";
     expect(processInfoText(array(row), plain)).toBe(`${old}\n`);
     expect(processInfoText(array(`${row} 1 host 4711 SELECT`), plain)).toBe(
@@ -244,7 +244,7 @@ describe("processes", () => {
       `app ann ${changed} ${changed} 3 0 9 901 1 42 1\n`,
     );
   });
-  test("without a connection show with -a, and those that do not exist never", () => {
+  test("without a connection are shown with -a, and nonexistent ones are never shown", () => {
     const unused = row.replace("app ann", "- -");
     expect(processInfoText(array(unused), plain)).toBe("No process information available\n\n");
     expect(processInfoText(array(unused), all)).toStartWith("  s 3");
@@ -257,7 +257,7 @@ describe("processes", () => {
   });
 });
 
-test("settings print in two forms", () => {
+test("settings are printed in two formats", () => {
   const reply: PcpReply = { texts: [], records: [["port", "9999", "where clients come"]] };
   expect(poolStatusText(reply, plain)).toBe(
     "name : port\nvalue: 9999\ndesc : where clients come\n\n",
@@ -293,7 +293,7 @@ describe("the watchdog", () => {
   const of = (change: object, ...nodes: readonly object[]): PcpReply =>
     texts(JSON.stringify({ ...cluster, ...change, WatchdogNodes: nodes }));
 
-  test("prints as 4.3 does", () => {
+  test("is printed as in 4.3", () => {
     expect(watchdogText(of({}, node(0, 4, "LEADER"), node(1, 7, "STANDBY")), plain)).toBe(
       `2 2 YES 127.0.0.1:24000 Linux vm 127.0.0.1
 
@@ -302,11 +302,11 @@ describe("the watchdog", () => {
 `,
     );
   });
-  test("prints one column more for 4.8", () => {
+  test("has an extra column for 4.8", () => {
     const text = watchdogText(of({}, { ...node(0, 4, "LEADER"), LifecheckStarted: 1 }), plain);
     expect(text).toEndWith(" 0 MEMBER YES\n");
   });
-  test("has titles", () => {
+  test("has labels in verbose mode", () => {
     const titles = `Watchdog Cluster Information 
 Total Nodes              : 2
 Remote Nodes             : 1
@@ -337,12 +337,12 @@ Membership Status : MEMBER
     [-1, "QUORUM ABSENT"],
     [-2, "NO LEADER NODE"],
     [9, "UNKNOWN"],
-  ])("calls quorum state %d %s", (QuorumStatus, words) => {
+  ])("describes quorum state %d as %s", (QuorumStatus, words) => {
     expect(watchdogText(of({ QuorumStatus }), verbose)).toContain(
       `Quorum state             : ${words}\n`,
     );
   });
-  test("as JSON has names like all others", () => {
+  test("uses the same JSON key style as other commands", () => {
     expect(watchdogJson(of({}, node(0, 4, "LEADER")))).toMatchObject({
       remote_node_count: 1,
       escalated: true,

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { remove } from "../../../cmd/rejoin/files.ts";
 import { Journal } from "../../../cmd/rejoin/journal.ts";
 
-test("a restored backup is not taken for an interrupted run, whose saved files are kept", () => {
+test("a restored backup is not mistaken for an interrupted run, whose saved files are kept", () => {
   const parent = mkdtempSync(join(tmpdir(), "rejoin-"));
   try {
     const directory = join(parent, "data");

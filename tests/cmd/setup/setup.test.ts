@@ -36,7 +36,7 @@ function configOf(text: string) {
 }
 
 describe("etc/", () => {
-  test("pgpool.conf is the sample with settings appended that win", () => {
+  test("pgpool.conf is the sample with overriding settings appended", () => {
     const text = sampleFiles()["pgpool.conf.sample"] + files.pgpoolSettings(plan);
     const { config, messages } = configOf(text);
     expect(messages.filter((message) => message.message.includes("unrecognized"))).toEqual([]);
@@ -132,7 +132,7 @@ describe("etc/", () => {
     ]);
   });
 
-  test("pcp.conf, pool_passwd and pcppass name the user, whose password is the same word", () => {
+  test("pcp.conf, pool_passwd and pcppass list the user, with the user name as password", () => {
     const postgres = { ...plan, user: "postgres" };
     expect(files.pcpConf(postgres)).toBe("postgres:e8a48653851e28c69d0506508fb27fc5\n");
     expect(files.poolPasswd(postgres)).toBe("postgres:md53175bce1d3201d16594cebf9d7eb3f9d\n");
@@ -141,7 +141,7 @@ describe("etc/", () => {
 });
 
 describe("scripts", () => {
-  test("startall has one line with pgpool.conf, which stands alone and says `pgpool -D`", () => {
+  test("startall mentions pgpool.conf only on a separate line that runs `pgpool -D`", () => {
     for (const debug of [false, true]) {
       const lines = files.startAll({ ...plan, debug }).split("\n");
       const starting = lines.filter((line) => line.includes("pgpool.conf"));
@@ -151,7 +151,7 @@ describe("scripts", () => {
     }
   });
 
-  test("without the lines that contain `data`, startall still starts pgpool and only that", () => {
+  test("without the lines that contain `data`, startall starts only pgpool", () => {
     const rest = files
       .startAll(plan)
       .split("\n")
@@ -160,7 +160,7 @@ describe("scripts", () => {
     expect(rest.join("\n")).not.toContain("pg_ctl");
   });
 
-  test("shutdownall waits for the pid file to vanish", () => {
+  test("shutdownall waits until the pid file is removed", () => {
     expect(files.shutdownAll(plan)).toContain(
       "/opt/pgpool/bin/pgpool -f /x/y/etc/pgpool.conf -m f stop && while [ -f /x/y/run/pgpool.pid ]; do sleep 1; done\n",
     );
@@ -177,7 +177,7 @@ describe("scripts", () => {
     remoteStart: files.remoteStartScript(plan),
     sshHere: files.localSshScript(),
   };
-  test.each(Object.entries(scripts))("%s is a script that the shell can read", (_, text) => {
+  test.each(Object.entries(scripts))("%s has valid shell syntax", (_, text) => {
     expect(text).toStartWith("#! /bin/sh\n");
     const checked = Bun.spawnSync(["sh", "-n"], { stdin: Buffer.from(text) });
     expect([checked.exitCode, checked.stderr.toString()]).toEqual([0, ""]);
@@ -185,8 +185,8 @@ describe("scripts", () => {
 
   test("a zombie of the old server does not prevent the start of the recovered one", async () => {
     const dir = mkdtempSync(join(tmpdir(), "pgpool-"));
-    // The child of what becomes `sleep`, which waits for no child: once it is that, the child ends,
-    // and is a zombie for as long as the parent lives.
+    // The parent execs `sleep`, which never reaps children. The child then exits, and remains a
+    // zombie while the parent lives.
     const child = "until grep -qs ^sleep /proc/$PPID/comm; do :; done";
     const become = `sh -c '${child}' & echo $!; exec sleep 60`;
     const parent = Bun.spawn(["sh", "-c", become], { stdout: "pipe" });
@@ -211,7 +211,7 @@ describe("scripts", () => {
       const script = join(dir, "basebackup.sh");
       writeFileSync(script, files.baseBackupScript(here), { mode: 0o755 });
       const args = ["/main", "localhost", join(dir, "data0"), "11003", "0", "11002"];
-      Bun.spawnSync([script, ...args]); // it ends where it would copy
+      Bun.spawnSync([script, ...args]); // exits at the copy step
       expect(existsSync(own ?? "")).toBe(false);
       expect(existsSync(foreign ?? "")).toBe(true);
       expect(existsSync(join(dir, "data0"))).toBe(false);
@@ -247,7 +247,7 @@ describe("readChoice()", () => {
     });
   });
 
-  test("the environment changes them, and the command line wins", () => {
+  test("the environment overrides the defaults, and the command line overrides both", () => {
     const env = {
       ...{ BASEPORT: "12000", NUMCLUSTERS: "4", PGSOCKET_DIR: "/s" },
       ...{ ENABLE_TEST: "true", TEST_SAMPLES: "true" },

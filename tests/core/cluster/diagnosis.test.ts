@@ -65,7 +65,7 @@ test.each([
   ]);
 });
 
-test("a reader endpoint that leads to the primary is not a split brain", () => {
+test("a reader endpoint that points to the primary is not a split brain", () => {
   expect(output(healthy, server(), server({ name: "reader", systemId: undefined }))).toEqual([]);
 });
 

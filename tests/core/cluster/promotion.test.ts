@@ -55,7 +55,7 @@ const info: PromotionInput = {
   ],
 };
 
-/** `promote 1`, `return`, or why not. */
+/** Returns `promote 1`, `return`, or the reason for refusing. */
 function decided(changes: Partial<PromotionInput>): string {
   const decision = decidePromotion({ ...info, ...changes });
   switch (decision.kind) {
@@ -353,9 +353,9 @@ describe("an acknowledged commit", () => {
   });
 });
 
-describe("a standby that has left before the primary", () => {
+describe("a standby that disconnected before the primary failed", () => {
   type States = [string, string][];
-  /** The primary has answered with these states, at the positions 1000, 2000 and so on. */
+  /** The primary reported these states, at positions 1000, 2000 and so on. */
   const after = (rule: string, ...responses: States[]) =>
     responses.reduce<PromotionInput["primaryInfo"]>(
       (before, states, at) =>
@@ -421,7 +421,7 @@ describe("a standby that has left before the primary", () => {
     );
   });
 
-  test("counts again when it has returned with more WAL than it could use", () => {
+  test("counts again after it returns with more WAL than it could use", () => {
     const standbys = [standby(1, { lsn: 2000n }), standby(2, { hasTarget: true, lsn: 2001n })];
     const memory = after("ANY 1 (s1, s2)", both, first);
     expect(decided({ primaryInfo: memory, standbys })).toMatch(/"s2" has a recovery target/);
@@ -461,7 +461,7 @@ describe("a standby whose WAL does not count", () => {
     expect(beside(restarted)).toMatch(/node 2 still replays/);
   });
 
-  test("one that replays after its start may have more than the others", () => {
+  test("one that is replaying after startup may have more WAL than the others", () => {
     expect(decided({ primaryInfo: memory, standbys: [standby(1), restarted] })).toMatch(
       /"s2" still replays/,
     );

@@ -63,7 +63,7 @@ test.each([
   [writable(), behind(undefined, { isPromoting: true }), /node 1 is being promoted/],
   [writable(), writable(), /node 1 is another primary on timeline 2/],
   [writable(), behind(undefined, { timeline: 3 }), /node 1 is a standby on timeline 3/],
-])("nothing changes while the primary is in doubt (%#)", (primary, other, why) => {
+])("nothing changes while the primary is uncertain (%#)", (primary, other, why) => {
   expect(stepsOf(clusterOf(primary, other, behind(1, { role: "primary" })))).toMatch(why);
 });
 

@@ -38,7 +38,7 @@ test("the fork is the last position in both histories", () => {
   expect(forkOf(second, parseHistory(3, "1 0/500"))).toEqual({ timeline: 1, lsn: 0x500n });
 });
 
-test("a segment name gives its start", () => {
+test("the start position is derived from a segment name", () => {
   expect(segmentStart("00000002000000030000000A", 0x100_0000n)).toBe(0x3_0a00_0000n);
 });
 

@@ -59,7 +59,7 @@ test.each([
   expect(decideStart(server, peers).action).toBe(action);
 });
 
-test("a primary never starts beside another, nor is it overwritten by an older one", () => {
+test("a primary never starts while another is running, and is never overwritten by an older one", () => {
   for (const other of [primary(2), primary(1), { ...primary(1), isConfirmed: true }])
     expect(() => decideStart(wasPrimary, [other, standby(2)])).toThrow("second primary");
 });

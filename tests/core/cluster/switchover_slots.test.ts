@@ -64,7 +64,7 @@ test("the target's synchronized_standby_slots must list only its future standbys
   expect(warningsOf({ target, isManaged: true })).toEqual([]);
 });
 
-test("the target needs room for the slots of its standbys", () => {
+test("the target needs enough free slots for its standbys", () => {
   const target = withSlots(1, slot("s0"), copy);
   expect(warningsOf({ target }, 3)).toEqual([]);
   expect(warningsOf({ target }, 2)).toEqual([

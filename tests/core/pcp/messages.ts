@@ -1,4 +1,4 @@
-/** Generates random requests and replies of PCP for the tests and fuzzers. */
+/** Generates random PCP requests and responses for the tests and fuzzers. */
 
 import fc from "fast-check";
 import type { PcpRequest } from "../../../core/pcp/request.ts";
@@ -7,7 +7,7 @@ export const text = fc
   .string({ unit: "binary", maxLength: 30 })
   .map((value) => value.replaceAll("\0", ""));
 const is = <K extends string>(...kinds: readonly [K, ...K[]]) => fc.constantFrom(...kinds);
-/** A space at the end of the number separates it from the option of a promotion. */
+/** A trailing space separates the number from the promote option. */
 const argument = text.filter((value) => !value.endsWith(" "));
 const scope = is("local", "cluster");
 

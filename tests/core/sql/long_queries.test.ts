@@ -5,7 +5,7 @@ import { StatementParser } from "../../../proxy/parser/parser.ts";
 
 const many = (part: (i: number) => string, length = 50_000) =>
   Array.from({ length }, (_, i) => part(i));
-/** A search that goes wrong is given up after a second or so: a hundred of them are noticed. */
+/** The regex engine aborts backtracking after about a second, so 100 repetitions expose it. */
 const columns = (text: string) => `SELECT ${many(() => text, 100).join("\n, ")}\nFROM t`;
 const dashes = "-".repeat(100);
 
@@ -34,7 +34,7 @@ const texts: readonly [string, string][] = [
   ["blanks", `SHOW${" ".repeat(200_000)}; x`],
 ];
 
-/** In a process of its own, as nothing else can end a search by a regular expression. */
+/** Runs in a separate process, because a regular expression match cannot be interrupted. */
 const script = `
   const names = ${JSON.stringify([
     ...[

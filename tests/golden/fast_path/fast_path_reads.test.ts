@@ -32,7 +32,7 @@ const readOf = (protocol: Protocol, value: number): Uint8Array =>
     ? (mixedReads[value % mixedReads.length]?.(value) as Uint8Array)
     : reads[protocol](value);
 
-/** A read with this value, and what happens before and after its answer. */
+/** A read with this value, and the events before and after its response. */
 type Step = readonly [value: number, before: Event, after: Event];
 type Played = {
   readonly nodes: number;
@@ -97,7 +97,7 @@ test.each(setUps.filter(({ shares }) => shares))(
   },
 );
 
-/** Each kind has come often enough to be relayed. */
+/** Repeats each kind often enough to use the fast path. */
 const eachKind: Step[] = Array.from({ length: 35 }, (_, value) => [value, "nothing", "nothing"]);
 const mixedSetUps = setUps
   .filter(({ protocol }) => protocol === "simple")

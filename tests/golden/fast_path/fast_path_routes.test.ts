@@ -50,7 +50,7 @@ test.each([
     expect(runAll(round)).toEqual({ nodes: [1 + (round % 2)], isFast: true });
 });
 
-test("a read returns from another standby when its own one has caught up", () => {
+test("reads return from another standby once the session's standby has caught up", () => {
   let now = 0;
   const params = {
     ...cacheParams,
@@ -121,7 +121,7 @@ test("the pool is notified of each fast-path read once a view may change setting
   const { session, mockLeases } = fixture;
   if (mockLeases === undefined) throw new Error("the connections are not shared");
   session.ports.recorder.counterOf = () => ({ add() {} });
-  mockLeases.onReceived = () => {}; // a real lease ends without a word to the session
+  mockLeases.onReceived = () => {}; // a real lease ends without notifying the session
   const read = (count: number) => {
     for (let value = 0; value < count; value++) {
       fixture.send(query(`SELECT ${value}`));

@@ -14,14 +14,14 @@ import { type Losses, ModelPostgres } from "./model_postgres.ts";
 import { message, type Script } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
 
-// The gate asks the same questions each time; for others: FC_SEED=$RANDOM FC_RUNS=20000 bun test …
+// CI uses a fixed seed. For other cases: FC_SEED=$RANDOM FC_RUNS=20000 bun test …
 const { FC_SEED, FC_RUNS } = process.env;
 export const seed = Number(FC_SEED ?? 20_261_122);
 export const numRuns = Number(FC_RUNS ?? 300);
-/** A second each when nothing else is running. */
+/** About one second each on an idle machine. */
 export const timeoutMs = Math.max(180_000, numRuns * 60);
 
-/** What one server alone answers. */
+/** The reference: the responses of a single server. */
 export function runDirect(script: Script, losses: Losses = new Map(), mindsQueries = false) {
   const store = new ModelStore(mindsQueries);
   const server = new ModelPostgres({ store, losses });
@@ -38,7 +38,7 @@ export function runDirect(script: Script, losses: Losses = new Map(), mindsQueri
 export const traceOf = (frames: readonly Uint8Array[]) =>
   frames.map((raw) => traceBackend(frameOf(raw)));
 
-/** All that happened, for whoever must understand a failure. */
+/** A full trace, for debugging a failure. */
 export class Report {
   readonly #parts: { readonly title: string; readonly lines: readonly string[] }[] = [];
 
@@ -57,8 +57,8 @@ export class Report {
 }
 
 /**
- * Chances for who moves next and by how much, then in turn until nothing moves. Whoever is full says
- * so to each write; who is paused is not read from.
+ * Random choices of which peer runs next and how far, then round-robin until all are idle. A full
+ * peer reports backpressure on each write; a paused peer is not read.
  */
 function runScenario(fixture: Fixture, script: Script, moves: readonly number[]): void {
   const stream = concat(script);
@@ -95,7 +95,7 @@ function framesIn(stream: Uint8Array): string[] {
 
 const terminate = message({ kind: "Terminate" });
 
-/** One cluster hears the script, and what it answers is compared. */
+/** Runs the script on one cluster and compares the responses. */
 export function check(
   cluster: Cluster,
   script: Script,
@@ -105,7 +105,7 @@ export function check(
   checkScenario(cluster, script, (fixture) => runScenario(fixture, script, moves), draws);
 }
 
-/** The same of a client that waits for its answers after each turn: only so can one come from memory. */
+/** The same for a client that waits for responses after each turn, which cache hits require. */
 export function checkInTurn(
   cluster: Cluster,
   turns: readonly Script[],
@@ -191,8 +191,8 @@ function checkScenario(
 }
 
 /**
- * A message in a failed transaction may be wrong for another reason too. Which of the two the client
- * is told may differ where a statement or portal has to be sought on another node.
+ * A message in a failed transaction may have a second error. Which one the client gets may differ
+ * if a statement or portal must be looked up on another node.
  */
 export function isSame(expected: string, received: string): boolean {
   const isError = (line: string) => line.includes("ErrorResponse");

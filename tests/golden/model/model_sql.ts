@@ -1,7 +1,7 @@
 /**
- * The SQL of the model server: a dozen statements that between them touch everything a proxy can
- * get wrong. Rows that must be seen by their own transaction, settings that must be everywhere,
- * sequences that must move once, portals that end with their transaction.
+ * The model server's SQL: a dozen statements that cover what a proxy can get wrong. Rows must be
+ * visible to their own transaction, settings must reach every node, sequences must advance once,
+ * and portals must close with their transaction.
  */
 import { catalogRow } from "./model_catalog.ts";
 
@@ -14,17 +14,17 @@ export class ModelError extends Error {
   }
 }
 
-/** What all servers of one cluster hold, replicated without delay. */
+/** The data of all servers in a cluster, replicated without lag. */
 export class ModelStore {
   /**
-   * Whether a change of the isolation level is refused after a query, and DISCARD ALL after any statement. The
-   * random conversations with standbys do without these rules: what only the primary refuses in a pipeline may cost
-   * the session its standby.
+   * Whether to reject an isolation level change after a query, and DISCARD ALL after any statement.
+   * Random tests with standbys disable these rules: a pipelined statement that only the primary
+   * rejects may disconnect the session from its standby.
    */
   readonly mindsQueries: boolean;
   rows = 0;
   sequence = 0;
-  /** How often each INSERT was executed, whatever became of it. */
+  /** Executions of each INSERT, whether or not it committed. */
   readonly executed = new Map<string, number>();
 
   constructor(mindsQueries = false) {
@@ -76,7 +76,7 @@ export type Plan = {
     | "listen"
     | "catalog";
   readonly sql: string;
-  /** What the pattern found between its parentheses. */
+  /** The pattern's capture groups. */
   readonly words: readonly string[];
   readonly returnsRows: boolean;
   /** May be run in a failed transaction. */
@@ -136,7 +136,7 @@ const grammar: readonly Row[] = [
   ],
 ];
 
-/** Parse analysis: what PostgreSQL would refuse at Parse is refused here. */
+/** Parse analysis: rejects what PostgreSQL would reject at Parse. */
 export function planOf(sql: string): Plan {
   if (sql.includes("FROM missing")) {
     throw new ModelError("42P01", 'relation "missing" does not exist');
@@ -160,7 +160,7 @@ export type Portal = {
   readonly name: string;
   readonly plan: Plan;
   readonly parameters: readonly string[];
-  /** How many savepoints there were when it was made. */
+  /** The number of savepoints at its creation. */
   readonly depth: number;
   rows: readonly (readonly string[])[] | undefined;
   ran: boolean;
@@ -192,7 +192,7 @@ const blind: ReadonlySet<Plan["kind"]> = new Set([
   ...(["prepare_transaction", "set", "set_local", "set_transaction", "constraints"] as const),
   ...(["reset_all", "show", "fetch", "listen", "notify"] as const),
 ]);
-/** Statements that it parses and binds without one. */
+/** Statements that PostgreSQL parses and binds without a snapshot. */
 const parsedBlindly: ReadonlySet<Plan["kind"]> = new Set([
   ...blind,
   ...(["prepare", "execute", "deallocate", "discard_all", "copy_in", "copy_out", "close"] as const),
@@ -213,23 +213,26 @@ export class SqlSession {
   readOnly: boolean;
   readonly statements = new Map<string, Plan>();
   readonly portals = new Map<string, Portal>();
-  /** Warnings to be sent before the answer. */
+  /** Warnings to send before the response. */
   readonly warnings: ModelError[] = [];
   readonly notifications: string[] = [];
-  /** What no server of a cluster should be asked. */
+  /** Requests that no server in a cluster should receive. */
   readonly misuse: string[] = [];
   settings = new Map(defaults);
   #block: "none" | "open" | "failed" = "none";
   #started = false;
-  /** What has needed the transaction's snapshot, after which its isolation level cannot change. */
+  /** What took the transaction's snapshot. The isolation level cannot change afterwards. */
   #lookedBy: "run" | "parse" | undefined;
-  /** A level was refused outside of a block, where no statement had run. Native replication may accept it, as its manual says. */
+  /**
+   * An isolation level was rejected outside a transaction block, before any statement ran. Native
+   * replication may accept it, as documented.
+   */
   hasRefusedBehindParse = false;
-  /** How many statements the transaction has begun to run. */
+  /** The number of statements started in the transaction. */
   #statementsRun = 0;
   #rows = 0;
   #settingsBefore: ReadonlyMap<string, string> = defaults;
-  /** What the settings that SET LOCAL has made will be again. */
+  /** The values to restore when SET LOCAL expires. */
   #outside = new Map<string, string>();
   #savepoints: Savepoint[] = [];
   readonly #listening = new Set<string>();
@@ -252,21 +255,24 @@ export class SqlSession {
     return this.#savepoints.length;
   }
 
-  /** Settings that a client hears of when they change. An error undoes them at once, back to the last savepoint. */
+  /**
+   * Settings whose changes are reported to the client. An error immediately rolls them back to the
+   * last savepoint.
+   */
   *reported(): Generator<readonly [name: string, value: string]> {
     const before = this.#savepoints.at(-1)?.settings ?? this.#settingsBefore;
     const settings = this.#block === "failed" ? before : this.settings;
     for (const name of reported) yield [name, settings.get(name) ?? ""];
   }
 
-  /** A message or a statement begins to work in a transaction. */
+  /** Called when a message or statement starts running in a transaction. */
   start(): void {
     if (this.#started) return;
     this.#started = true;
     this.#settingsBefore = new Map(this.settings);
   }
 
-  /** A message or a statement with this plan looks at data or catalogs. */
+  /** Called when a message or statement with this plan reads data or catalogs. */
   looks({ kind }: Plan, step: "run" | "parse" = "run"): void {
     if ((step === "run" ? blind : parsedBlindly).has(kind)) return;
     if (this.#lookedBy !== "run") this.#lookedBy = step;
@@ -301,7 +307,7 @@ export class SqlSession {
     );
   }
 
-  /** Sync, or the end of a simple query: an implicit transaction is over. */
+  /** Ends an implicit transaction, at Sync or the end of a simple query. */
   endImplicit(): void {
     if (this.#block === "none" && this.#started) this.#end(true);
   }
@@ -505,7 +511,7 @@ export class SqlSession {
     return done(commits ? "COMMIT" : "ROLLBACK");
   }
 
-  /** Nothing in these conversations commits it later: what was written in it is never seen. */
+  /** These tests never commit it, so its writes never become visible. */
   #prepareTransaction(): Result {
     if (this.#block !== "open") return this.#finish(false, false);
     this.#rows = 0;
@@ -570,7 +576,7 @@ export class SqlSession {
     }
   }
 
-  /** An EXECUTE has the columns that its statement has now, and none when that is missing. */
+  /** EXECUTE has the current columns of its statement, or none if the statement is missing. */
   withColumns(plan: Plan): Plan {
     if (plan.kind !== "execute") return plan;
     return { ...plan, returnsRows: this.statements.get(plan.words[0] ?? "")?.returnsRows ?? false };
@@ -585,7 +591,7 @@ export class SqlSession {
     return this.run(known, []);
   }
 
-  /** The unnamed statement is not SQL's to drop. */
+  /** SQL cannot deallocate the unnamed statement. */
   #dropNamed(): void {
     for (const name of this.statements.keys()) if (name !== "") this.statements.delete(name);
   }

@@ -11,7 +11,7 @@ import { Fixture } from "../fixture.ts";
 import { check, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
 import { block, copyDone, sync } from "./model_scripts.ts";
 
-/** pgpool does not learn the name that a text prepares when it has not analysed that text. */
+/** pgpool cannot know the name that a query prepares unless it has analyzed the query. */
 const known = block.filter((script) => !script.some((raw) => /PREPARE .*;/.test(decodeText(raw))));
 
 test(

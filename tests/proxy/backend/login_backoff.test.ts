@@ -19,7 +19,7 @@ function fixture(code: string | undefined, pauseMs: number) {
   return { server, backoff, login, burst: () => Promise.all([login(), login(), login()]) };
 }
 
-test("a starting server gets one login per pause", async () => {
+test("a server that is starting gets one login attempt per backoff interval", async () => {
   const { server, login, burst } = fixture("57P03", 2000);
   await login();
   for (const logins of [1, 2, 2, 3]) {
@@ -29,7 +29,7 @@ test("a starting server gets one login per pause", async () => {
   }
 });
 
-test("a short pause fails no login once the server has started", async () => {
+test("a short backoff fails no login once the server has started", async () => {
   const { server, login, burst } = fixture("57P03", 10);
   await login();
   server.code = undefined;

@@ -93,7 +93,7 @@ test("a long idle client drops its read caches and rebuilds them", async () => {
   expect([second === first, second?.bypassesSession]).toEqual([false, true]);
 });
 
-test("an exception in the work for one client ends only its session", async () => {
+test("an exception while serving one client terminates only its session", async () => {
   const { engine, connect } = engineFixture();
   await connect();
   await connect();

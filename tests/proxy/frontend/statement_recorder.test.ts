@@ -35,7 +35,7 @@ test.each([
   expect(set.isOutdated).toBe(isOutdated);
 });
 
-test("other clients are shown the last statement in UTF-8, whatever its encoding was", () => {
+test("the last statement is shown to other clients in UTF-8, regardless of its encoding", () => {
   const notes = new StatementRecorder(
     { session: { recordLastStatements() {} } } as Arguments[0],
     { steadyClock: () => 0 } as Arguments[1],

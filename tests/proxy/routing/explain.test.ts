@@ -17,7 +17,7 @@ beforeAll(async () => {
   parser = await StatementParser.load();
 });
 
-/** What the catalog answers here: everything exists and is harmless but for these. */
+/** Mock catalog: every object exists and has no side effects, except these. */
 const responses: { readonly [name: string]: string } = {
   logs: "u",
   pg_class: "s",
@@ -101,7 +101,7 @@ function explain(setup: Setup, sql: string): Extract<RoutePreview, { kind: "prev
   return answering(router, () => router.preview(parser.analysis(sql), sql, "simple"));
 }
 
-describe("the rule that decided is named with its value", () => {
+describe("the deciding rule is reported with its value", () => {
   const rows: [sql: string, setup: Setup, reason: string, rule: string][] = [
     ["SELECT 1", {}, "load_balanced", "backend_weight, drawn for the session"],
     [
@@ -237,7 +237,7 @@ test("lists exactly the lookups and their results", () => {
   ]);
 });
 
-test("a transaction's beginning is shown for each node, with what a standby gets instead", () => {
+test("BEGIN is shown for each node, including the rewritten form for a standby", () => {
   const { route, why } = explain({}, "BEGIN ISOLATION LEVEL SERIALIZABLE");
   if (route.kind !== "nodes") throw new Error(route.kind);
   expect(route.otherNodesSql).toBe("BEGIN");
@@ -295,7 +295,7 @@ test("predicts the route without side effects", () => {
     for (const sql of texts) {
       const analysis = parser.analysis(sql);
       const stateOf = () => JSON.stringify([router.session, [...router.statements.values()]]);
-      // Its isolation level is asked for when it is wanted, here or there.
+      // The isolation level is queried on demand, in either session.
       if (router.session.isolation === "unknown" && router.session.status !== "I") {
         answering(router, () => router.decide(parser.analysis("SELECT 1"), "SELECT 1", "simple"));
       }

@@ -87,7 +87,7 @@ class Client implements Borrower {
   }
 }
 
-/** All that was opened is there. */
+/** Completes all pending connection attempts. */
 const settle = () => new Promise((resolve) => setImmediate(resolve));
 
 test("the pool respects its size and serves clients in FIFO order", async () => {
@@ -244,7 +244,7 @@ test("clients that wait for each other get one more connection", async () => {
   const a = new Client().ask(one.pool);
   const b = new Client().ask(two.pool);
   await settle();
-  // Each is two lessees of one client, as a session has a lease for each node.
+  // Each client has two lessees, because a session has one lease per node.
   const [a2, b2] = [new Client(), new Client()];
   a2.holdsOther = b2.holdsOther = true;
   a.awaitedPool = two.pool;
@@ -257,7 +257,7 @@ test("clients that wait for each other get one more connection", async () => {
   expect(b2.server).toBeDefined();
 });
 
-test("the connection that ends a deadlock goes to a client for which the others wait", async () => {
+test("the connection that resolves a deadlock goes to a client that blocks the others", async () => {
   const fixture = new Fixture({ size: 1 });
   const { pool } = fixture;
   const others = [1, 2, 3, 4].map(() => Object.assign(new Client(), { awaitsDrain: true }));

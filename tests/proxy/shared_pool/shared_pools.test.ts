@@ -39,10 +39,10 @@ const tooMany = errorResponse({
 
 class Fixture {
   now = 0;
-  /** By how much the machine's clock has been set. */
+  /** The offset by which the wall clock has been changed. */
   clockStepMs = 0;
   opened = 0;
-  /** The servers have no room for this user. */
+  /** The servers have no free connection slots for this user. */
   refusedUser: string | undefined;
   readonly meters = new Meters(() => this.now);
   readonly shared: SharedPools;
@@ -113,14 +113,14 @@ class Fixture {
     return [pools.pool(nodeId(0)), pools.pool(nodeId(1))];
   }
 
-  /** A client that runs statements of `workMs` without end, with a millisecond between them. */
+  /** A client that runs statements of `workMs` in a loop, one millisecond apart. */
   client(pool: ServerPool, workMs: number): Client {
     const client = new Client(pool, workMs);
     this.#clients.push(client);
     return client;
   }
 
-  /** Lets time pass, and returns the most connections that the first server has had meanwhile. */
+  /** Advances the clock, and returns the first server's peak connection count in that time. */
   async run(ms: number): Promise<number> {
     let most = 0;
     for (const end = this.now + ms; this.now < end; ) {
@@ -249,7 +249,7 @@ describe.each([
     expect(fixture.opened).toBe(opened);
   });
 
-  test("a reload that sets or lowers it closes connections, also busy ones", async () => {
+  test("a reload that sets or lowers the limit closes connections, including busy ones", async () => {
     const fixture = new Fixture({});
     const [pool] = await fixture.enter(first);
     for (let i = 0; i < 8; i++) fixture.client(pool, 2);
@@ -270,7 +270,7 @@ describe.each([
   test.each([
     ["one pool", first],
     ["two pools", second],
-  ])("a deadlock in %s does not exceed it: one client is rejected", async (_, name) => {
+  ])("a deadlock in %s does not exceed the limit: one client is rejected", async (_, name) => {
     const fixture = new Fixture({ [cap]: "1" });
     const { held, wanted } = await crossed(fixture, first, name);
     expect(await fixture.run(1000)).toBe(1);
@@ -283,7 +283,7 @@ describe.each([
     expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
   });
 
-  test("a deadlock gets a connection beyond default_pool_size where it has room", async () => {
+  test("a deadlock gets a connection beyond default_pool_size if the limit allows it", async () => {
     const fixture = new Fixture({ [cap]: "2", default_pool_size: "1" });
     const { wanted } = await crossed(fixture, first, first);
     await fixture.run(1000);
@@ -292,7 +292,7 @@ describe.each([
   });
 });
 
-/** Two sessions, each of which has a connection to one server and asks for one to the other. */
+/** Two sessions that each hold a connection to one server and request one to the other. */
 async function crossed(fixture: Fixture, one: string, other: string) {
   const ones = await fixture.enter(one);
   const others = other === one ? ones : await fixture.enter(other);

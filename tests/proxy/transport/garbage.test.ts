@@ -3,7 +3,7 @@ import { ChunkGarbage } from "../../../proxy/transport/garbage.ts";
 
 const MB = 2 ** 20;
 
-/** A heap in which `survivors` bytes become old with each young collection. Collecting all takes 100 ms. */
+/** A heap that promotes `survivors` bytes in each young collection. A full GC takes 100 ms. */
 function heapOf(survivors: number) {
   const heap = { young: 0, all: 0, oldBytes: 0, nowMs: 0 };
   const garbage = new ChunkGarbage({
@@ -47,7 +47,7 @@ test("only young garbage is collected while no chunk survives", async () => {
   expect(heap).toMatchObject({ young: 100, all: 0 });
 });
 
-test("chunks that have become old do not accumulate", async () => {
+test("promoted chunks do not accumulate", async () => {
   const { heap, transfer } = heapOf(MB);
   await transfer(800, 100);
   expect(heap.oldBytes).toBeLessThanOrEqual(8 * MB);

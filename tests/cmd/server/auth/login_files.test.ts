@@ -133,7 +133,7 @@ describe("pool_passwd", () => {
     expect(file.credentialOf("u")).toEqual(clear("longer"));
   });
 
-  test("that disappears is reported once, and its entries are kept until a reload", () => {
+  test("is reported once if it disappears, and its entries are kept until a reload", () => {
     const path = put("pool_passwd", "u:TEXTa\n");
     const file = new PasswordFile(() => path);
     file.open(log, undefined);
@@ -223,7 +223,7 @@ describe("pool_passwd", () => {
     expect([file.credentialOf("second_user"), output]).toEqual([clear("secret"), []]);
   });
 
-  test("that another process also read is reported when it changes", () => {
+  test("is reported when it changes, even if another process also read it", () => {
     const path = put("pool_passwd", "u:TEXTa:b\n");
     const file = new PasswordFile(() => path);
     const silent: Log = { enabled: () => false, write() {}, as: () => silent };
@@ -234,7 +234,7 @@ describe("pool_passwd", () => {
     expect(output).toHaveLength(1);
   });
 
-  test("that is unreadable is reported, as is each resulting rejection", () => {
+  test("is reported if unreadable, as is each resulting rejection", () => {
     const path = join(dir, "pool_passwd");
     mkdirSync(path);
     const file = new PasswordFile(() => path);
@@ -363,7 +363,7 @@ describe("TLS", () => {
     ]);
   });
 
-  test("runs ssl_passphrase_command at a reload only when the passphrase does not fit", () => {
+  test("runs ssl_passphrase_command on reload only if the cached passphrase is wrong", () => {
     const { server, encryptedKey, passphrase } = certificates;
     put("cert", server.cert);
     put("key", encryptedKey);
@@ -474,7 +474,7 @@ describe("TLS", () => {
     );
   });
 
-  test("is for the servers alone when there is neither key nor certificate", () => {
+  test("applies only to servers if there is no key or certificate", () => {
     const tls = read({ ssl_cert: "", ssl_key: "" });
     expect(tls).toMatchObject({ frontendTls: undefined, backendTls: {} });
     expect(tls?.messages.length).toBe(1);

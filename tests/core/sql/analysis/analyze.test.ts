@@ -159,7 +159,7 @@ describe("names referenced by a statement", () => {
   });
 });
 
-describe("several statements", () => {
+describe("multiple statements", () => {
   test.each(["INSERT INTO t VALUES (1)", "SET a.b TO 1", "BEGIN", "SELEC", "SELECT 1; COMMIT"])(
     "semicolons before %s change nothing",
     (sql) => {
@@ -195,13 +195,16 @@ describe("several statements", () => {
     ["DEALLOCATE a; DO $$execute a b$$", ["a"], [1], ["execute", "b", "execute a b"]],
     ["DO $$a$$; DEALLOCATE a", ["a"], [1], []],
     ["EXPLAIN EXECUTE a; DEALLOCATE ALL; PREPARE b AS SELECT 1; EXECUTE b", [""], [2], ["a"]],
-  ])("what several statements undo and execute: %s", (sql, deallocates, after, first) => {
-    expect(parser.analysis(sql)).toMatchObject({
-      deallocates,
-      deallocatesAfter: after,
-      executesFirst: first,
-    });
-  });
+  ])(
+    "statements deallocated and executed by a multi-statement query: %s",
+    (sql, deallocates, after, first) => {
+      expect(parser.analysis(sql)).toMatchObject({
+        deallocates,
+        deallocatesAfter: after,
+        executesFirst: first,
+      });
+    },
+  );
 
   test("each PREPARE is found, with its text", () => {
     const sql = "/* é */ PREPARE a AS SELECT 'é'; SELECT 1; PREPARE b AS SELECT 2";
@@ -380,7 +383,7 @@ describe("settings changed only on the executing server", () => {
     ["'a.b', E'\\'', false); PERFORM f(E'\\'', true", true],
     ["'a.b', c /* ' */, false); PERFORM f(c /* ' */, true", true],
     ["'a.b', $c$'$c$, false); PERFORM f($c$'$c$, true", true],
-  ])("a DO block with set_config(%s) sets something for the session: %p", (list, sets) => {
+  ])("a DO block with set_config(%s) changes a session setting: %p", (list, sets) => {
     expect(parser.analysis(`DO $$BEGIN PERFORM set_config(${list}); END$$`).setsInDoBlock).toBe(
       sets,
     );
@@ -393,7 +396,7 @@ describe("settings changed only on the executing server", () => {
     ["'SELECT set_config(''a.b'', ''' || v || ''', false)'; PERFORM f('', true)", true],
     ["'SELECT set_config(''a.b'', ''('', false)'; PERFORM f('a', true)", true],
     ["format('SELECT set_config(''a.b'', ''['', false), %L', true)", true],
-  ])("a DO block with EXECUTE %s sets something for the session: %p", (code, sets) => {
+  ])("a DO block with EXECUTE %s changes a session setting: %p", (code, sets) => {
     expect(parser.analysis(`DO $$BEGIN EXECUTE ${code}; END$$`).setsInDoBlock).toBe(sets);
   });
 });

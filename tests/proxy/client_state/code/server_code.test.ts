@@ -3,7 +3,7 @@ import { BackendRefused } from "../../../../core/auth/client.ts";
 import { ServerCode } from "../../../../proxy/client_state/code/server_code.ts";
 import { noCodeQuery } from "./no_code.ts";
 
-/** Lets a scan finish, which yields a few times. */
+/** Waits for a scan, which yields a few times. */
 async function settle() {
   for (let turn = 0; turn < 10; turn++) await new Promise((resolve) => setImmediate(resolve));
 }

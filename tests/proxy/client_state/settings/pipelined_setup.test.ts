@@ -18,7 +18,7 @@ const committed = ["BEGIN", "SET", "COMMIT"].map(complete);
 const confirmed = [...committed, encodeBackend({ kind: "CloseComplete" })];
 const OWN = "PBEPBEPBEC";
 
-/** The connection goes from UTC to CET. `sent` returns the types of the messages since its last call. */
+/** The connection changes from UTC to CET. `sent` returns the message types since its last call. */
 function fixture() {
   const parameters = new Map([["TimeZone", zone("UTC")]]);
   const rememberParameter = (frame: Uint8Array) => void parameters.set("TimeZone", frame.slice());
@@ -78,7 +78,7 @@ test("messages after the first Sync wait until the settings are confirmed", () =
   expect(sent()).toBe("QS");
 });
 
-test("a long message waits, and so does its client", () => {
+test("a long message waits and pauses its client", () => {
   const { leading, response, sent } = fixture();
   expect(leading.send(query("x".repeat(100_000)))).toBe(false);
   expect([sent(), leading.takeDrain()]).toEqual([`${OWN}H`, false]);
@@ -102,7 +102,7 @@ test.each([
   },
 );
 
-test("the session gets the error with which the server ends the connection", () => {
+test("the session gets the error with which the server terminates the connection", () => {
   const { leading, response } = fixture();
   leading.send(query("a"));
   expect(response([complete("BEGIN"), error("FATAL")], 3)).toEqual(Buffer.from(error("FATAL")));

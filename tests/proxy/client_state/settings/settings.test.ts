@@ -57,7 +57,7 @@ test("a connection is switched from one client's settings to the next one's", ()
   );
 });
 
-test("the settings in which clients mostly differ are changed without a query", () => {
+test("the settings that most often differ between clients are changed without a query", () => {
   const before = settings({ application_name: "a", timezone: "UTC" });
   const after = settings({ "app.id": "1", application_name: "b'", search_path: "t1, public" });
   expect(changeSql(before, after)).toBe(
@@ -84,7 +84,7 @@ test("a standby connection can be switched away from serializable", () => {
   expect(changeSql(settings({}), before)).toContain("CASE WHEN pg_catalog.pg_is_in_recovery()");
 });
 
-test("a value is quoted so that no encoding and no setting changes it", () => {
+test("a value is quoted safely under any encoding and settings", () => {
   expect(literal("it's \\ ä \u{1f600}")).toBe("E'it''s \\\\ \\xc3\\xa4 \\xf0\\x9f\\x98\\x80'");
   expect(literal("\udce4")).toBe("E'\\xe4'");
 });
@@ -115,7 +115,7 @@ test("clients share connections regardless of startup parameters", () => {
 });
 
 test.each(["-c=", "-c", "-c =b", "--", "--=", "-c= ".repeat(2000), "a"])(
-  "options that only a server understands, or refuses, are left to it: %j",
+  "options that only a server can accept or reject are passed to it: %j",
   (options) => {
     const { settings, packet } = startup({ options });
     expect([...settings.values]).toEqual([]);
@@ -185,7 +185,7 @@ test.each([
   "SELECT set_config(E'app.tenant'::text, '1', false), 'set no.name'",
   `DO $$BEGIN SET "app.tenant" = 1; END$$`,
 ])("the name is found in %s", (sql) => {
-  namesIn(sql.replace("tenant", "other")); // texts of one shape share their facts
+  namesIn(sql.replace("tenant", "other")); // queries with the same normalized form share their analysis
   expect(namesIn(sql)).toEqual(["app.tenant"]);
 });
 
@@ -262,7 +262,7 @@ test.each([
   ["RESET timezone; SELECT set_config('timezone', 'CET', false)", undefined],
   ["RESET ALL; SELECT set_config(name, setting, false) FROM pg_settings", undefined],
   ["RESET ALL; DELETE FROM t", undefined],
-])("what follows %s", (sql, restoring) => {
+])("the settings restored after %s", (sql, restoring) => {
   const startup = { role: "r", search_path: 'A,"B"""', timezone: "UTC" };
   expect(restorationOf(sql, startup)?.onPrimary.join("; ")).toBe(restoring);
 });

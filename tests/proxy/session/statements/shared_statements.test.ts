@@ -14,7 +14,7 @@ test.each(collisions)("queries with the same %s are distinct statements", (_, on
   expect(named(one)).toBe(named(one));
 });
 
-test("a query string under other settings, or with other types of parameters, is another statement", () => {
+test("the same query with different settings or parameter types is a distinct statement", () => {
   const statements = new SharedStatements();
   const typed = Buffer.from(parse("s", "SELECT $1"));
   const untyped = statements.of(typed, "").name;

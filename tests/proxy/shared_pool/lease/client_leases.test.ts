@@ -1,4 +1,4 @@
-/** What a client experiences when its connections are refused, inspected or lost. */
+/** Client-visible behavior when connections are refused, inspected or lost. */
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../../core/auth/client.ts";
 import type { NodeId } from "../../../../core/base/state.ts";
@@ -52,7 +52,7 @@ test.each(["pg_settings", "DEALLOCATE ALL"])(
 );
 
 test.each([0, 1])(
-  "a connection with %d unexpected ParameterStatus is inspected as often",
+  "a connection with %d unexpected ParameterStatus messages is inspected that many times",
   async (count) => {
     const fixture = new LeaseFixture();
     const lease = fixture.run(primary, "SELECT 1");
@@ -96,7 +96,7 @@ async function inspectBoth(
 }
 
 test.each(both)(
-  "a setting of the primary alone reaches the next connection (node %d first)",
+  "a setting made only on the primary reaches the next connection (node %d first)",
   async (first) => {
     expect(await inspectBoth(first, primary)).toEqual({ ofClient: changed, ofConnection: changed });
   },
@@ -182,7 +182,7 @@ test.each<[string, Inspection]>([
 });
 
 test.each(["INSERT INTO t VALUES (1)", "CREATE TABLE made (n int)", "SELECT price_of(1)"])(
-  "a client notices nothing when its connection breaks after %s",
+  "a client is unaffected when its connection breaks after %s",
   async (sql) => expect((await inspectAfter(sql, { breaksOn: primary })).errors).toEqual([]),
 );
 

@@ -24,7 +24,7 @@ export class LeaseFixture {
   readonly cleanups: Promise<void>[] = [];
   /** For each release, whether the connection was reusable. */
   readonly releases: boolean[] = [];
-  /** What the client experienced. */
+  /** The events visible to the client. */
   readonly events: string[] = [];
   resumeCount = 0;
   readonly session = {
