@@ -145,7 +145,7 @@ const calls: readonly Call[] = [
 for (const server of servers) {
   describe(server, () => {
     for (const call of calls) {
-      pcpTest(`answers both programs' \`${call.join(" ")}\` alike`, async () => {
+      pcpTest(`returns the same output for both tools' \`${call.join(" ")}\``, async () => {
         // Counters and timestamps sometimes change between the two calls.
         await eventually(
           async () => [await run(tools[0], server, call), await run(tools[1], server, call)],
@@ -195,7 +195,7 @@ for (const server of servers) {
     });
 
     for (const by of tools) {
-      pcpTest(`detaches and attaches a node by ${by}`, async () => {
+      pcpTest(`detaches and attaches a node with ${by}`, async () => {
         const done = (name: string) => ({ code: 0, stdout: `${name} -- Command Successful\n` });
         const detached = pcpProcesses();
         expect(await run(by, server, ["pcp_detach_node", "-n", "1"])).toMatchObject(

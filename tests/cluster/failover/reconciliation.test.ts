@@ -80,7 +80,7 @@ pgTest(
   },
 );
 
-pgTest("a deliberate cascade stays through a failover", async () => {
+pgTest("a deliberate cascade survives a failover", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope, { hba });
   const [next, relay, leaf] = [

@@ -75,7 +75,7 @@ rejoinTest(
 );
 
 rejoinTest(
-  "an interrupted copy keeps the old data, one of release 0.4.0 is finished, and an empty directory is filled",
+  "an interrupted copy keeps the old data, one from release 0.4.0 is completed, and an empty directory is filled",
   async () => {
     await using scope = new Scope();
     const old = await Postgres.create(scope, { hba, settings: { wal_log_hints: "on" } });

@@ -91,7 +91,7 @@ rejoinTest(
 );
 
 rejoinTest(
-  "a tablespace inside the data directory becomes a true copy, and the primary's is never touched",
+  "a tablespace inside the data directory is copied, and the primary's is never modified",
   async () => {
     await using scope = new Scope();
     const old = await Postgres.create(scope, { hba, settings: { wal_log_hints: "on" } });

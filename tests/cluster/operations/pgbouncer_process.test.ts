@@ -119,7 +119,7 @@ test.each(["kernel", "bun", "node"])(
 );
 
 pythonTest(
-  "the sockets of a socket unit are served, also after an upgrade, and a reload is reported",
+  "socket activation works, also after an upgrade, and a reload is reported",
   async () => {
     await using own = new Scope();
     const [configuredPort, port] = [await freePort(), await freePort()];

@@ -94,7 +94,7 @@ async function followGuide(scope: Scope, ports: Ports, id: 1 | 2) {
 }
 
 guideTest(
-  "the production guide leads to two instances that require TLS",
+  "the production guide produces two instances that require TLS",
   async () => {
     await using scope = new Scope();
     const { cert, key } = await serverCertificate(scope);

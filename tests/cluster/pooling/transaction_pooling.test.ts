@@ -33,14 +33,14 @@ async function startPgpool(own: Scope, config: Record<string, ConfigValue> = {})
     backends: [primary],
     pcpUsers: [pcpAdmin],
     hba: ["host all all 127.0.0.1/32 trust"],
-    // Fewer places than clients: those who share need none.
+    // Fewer slots than clients, because clients that share connections need none.
     config: { num_init_children: 1, pool_mode: "transaction", default_pool_size: 2, ...config },
   });
   await pgpool.untilServing();
   return pgpool;
 }
 
-/** The pool of these clients as SHOW pool_server_pools has it; its own client is one of them. */
+/** These clients' row in SHOW pool_server_pools. The querying client counts as one of them. */
 async function poolOf(pgpool: Pgpool) {
   const pools = await pgpool.show("pool_server_pools");
   const { in_use, waiting } = pools.find(({ database }) => database === "test") ?? {};
@@ -337,7 +337,7 @@ test("clients acquire connections in FIFO order", async () => {
   expect(order).toEqual([...clients.keys()]);
 });
 
-test("a cancel request ends the statement that it is meant for, waiting or running", async () => {
+test("a cancel request aborts its target statement, waiting or running", async () => {
   await using own = new Scope();
   const pgpool = await startPgpool(own, { default_pool_size: 1 });
   const cancel = async (key: { pid: number; secret: Buffer } | undefined) => {
@@ -365,14 +365,14 @@ test("a cancel request ends the statement that it is meant for, waiting or runni
   const waiting = second.query("SELECT 1");
   await cancel(secondKey);
   expect((await waiting).errors[0]?.C).toBe("57014");
-  // A client that still waited would be ended by query_wait_timeout.
+  // A client that was still waiting would hit query_wait_timeout.
   expect(await second.rows("SHOW pool_server_pools")).toMatchObject([{ waiting: "0" }]);
   await cancel(firstKey);
   expect((await running).errors[0]?.C).toBe("57014");
   expect(await second.rows("SELECT 2 AS two")).toEqual([{ two: "2" }]);
 });
 
-test("the server restarts: an idle client notices nothing, a transaction fails", async () => {
+test("a server restart does not affect an idle client, but fails a transaction", async () => {
   await using own = new Scope();
   const server = await Postgres.create(own);
   const pgpool = await Pgpool.create(own, {
@@ -423,7 +423,7 @@ test("pool_mode = statement rejects transactions, and the mode can be set per us
     expect(received.map(({ type }) => type)).not.toContain("Z");
   }
   expect(await inserted()).toBe(0);
-  // A block within one request holds the connection no longer than that request does.
+  // A transaction block within one request holds the connection only for that request.
   const whole = await RawClient.login(pgpool.tcp, login);
   const block = [run("BEGIN"), run(insert), run("COMMIT"), sync];
   whole.send(Buffer.concat([query(`BEGIN; ${insert}; COMMIT`), ...block, frame("X")]));

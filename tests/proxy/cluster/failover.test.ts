@@ -11,16 +11,16 @@ import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
 
-/** Every promise that can go on has gone on. */
+/** Waits until all pending promise callbacks have run. */
 const settled = (): Promise<void> => new Promise((resolve) => setImmediate(resolve));
 
-/** A queue over three nodes whose commands end, and whose searches succeed, when the test says so. */
+/** A queue for three nodes. The test controls when commands finish and searches succeed. */
 class FailoverQueueFixture {
   readonly output: string[] = [];
   readonly runs: { readonly text: string; end(): void }[] = [];
   readonly pauses: (() => void)[] = [];
   primary: number | undefined = 0;
-  /** Whether a detached primary answers again. */
+  /** Whether a detached primary responds again. */
   isBack = false;
   searches = 0;
   now = 0;
@@ -194,7 +194,7 @@ describe("the failover of a primary among several pgpools", () => {
     return fixture;
   }
 
-  test("the next leader runs no command beside a former primary that answers again", async () => {
+  test("the next leader runs no command if the former primary responds again", async () => {
     const fixture = new FailoverQueueFixture({ failover_command: "%d" });
     fixture.isBack = true;
     await resumed(fixture, undefined);
@@ -207,7 +207,7 @@ describe("the failover of a primary among several pgpools", () => {
     expect<unknown>([primary, nodes[0]?.isAwaited]).toEqual([2, true]);
   });
 
-  test("the next leader does not take a subscriber for a promoted standby", async () => {
+  test("the next leader does not mistake a subscriber for a promoted standby", async () => {
     const fixture = new FailoverQueueFixture({
       backend_clustering_mode: "logical_replication",
       failover_command: "%d",
@@ -319,7 +319,7 @@ describe("the queue of transitions", () => {
     fixture.controller.setPrimary(undefined);
     expect(await fixture.detach(1)).toEqual({ kind: "done" });
     expect(fixture.statuses).toBe("waiting down waiting");
-    expect(fixture.failover.busy).toBe(true); // the search goes on
+    expect(fixture.failover.busy).toBe(true); // the search continues
   });
 
   test("the last node may return as the primary if it is monitored", async () => {
@@ -413,7 +413,7 @@ describe("the queue of transitions", () => {
     expect(fixture.statuses).toBe("waiting down down");
   });
 
-  test("a backend in quarantine that is voted on again stays so, or is detached", async () => {
+  test("another vote on a quarantined backend keeps it in quarantine or detaches it", async () => {
     const fixture = new FailoverQueueFixture();
     fixture.verdict = "quarantine";
     await fixture.detach(1);
@@ -446,7 +446,7 @@ describe("the queue of transitions", () => {
     expect(fixture.searches).toBe(0);
   });
 
-  test("a follow_primary_command that has waited is not run for a former primary, nor in a stop", async () => {
+  test("a queued follow_primary_command does not run for a former primary or during shutdown", async () => {
     const fixture = new FailoverQueueFixture({ follow_primary_command: "%d follows %m" });
     fixture.primary = 1;
     await fixture.detach(0);
