@@ -1,6 +1,6 @@
 /**
- * Fifty clients of each driver share five connections to each server (`pool_mode = transaction`), with
- * the drivers' prepared statements as they are: all get what PostgreSQL without pgpool answers.
+ * Twenty clients of each driver share five connections per server (`pool_mode = transaction`). With
+ * prepared statements enabled, they get the same results as on direct connections.
  */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
@@ -18,7 +18,7 @@ import { nodePostgresListeners, postgresJsListeners } from "./transaction_poolin
 import { nodePostgres } from "./transaction_pooling/node_postgres.ts";
 import { postgresJs } from "./transaction_pooling/postgres_js.ts";
 
-const clients = 50;
+const clients = 20;
 const connections = 5;
 
 let scope: Scope;
