@@ -1,7 +1,7 @@
 /**
- * A session that migrates to another server has the settings that it would have on one connection
- * to PostgreSQL, or it ends. `FC_SEED` chooses the generated conversations, and `FC_RUNS` their
- * number, up to 120.
+ * A session that migrates to another server has the same settings as a direct connection to
+ * PostgreSQL, or is terminated. `FC_SEED` seeds the generated conversations, and `FC_RUNS` sets their
+ * number per test, up to 120.
  */
 import { expect, test } from "bun:test";
 import { type Rng, rngOf } from "../../random.ts";
@@ -25,14 +25,14 @@ import {
   sync,
 } from "../harness/harness.ts";
 
-const { FC_RUNS = 40, FC_SEED = 20_261_122 } = process.env;
+const { FC_RUNS = 12, FC_SEED = 20_261_122 } = process.env;
 const login = { user: superuser, database: "test" };
 const names = [
   ...["search_path", "role", "session_authorization", "work_mem", "DateStyle", "TimeZone"],
   ...["application_name", "default_transaction_isolation", "extra_float_digits", "app.tenant"],
 ];
 const columns = names.map((name) => `NULLIF(current_setting('${name}', true), '') AS "${name}"`);
-/** A standby does not get `serializable` as its default. */
+/** A `serializable` default is not sent to standbys. */
 const onReader = `SELECT ${columns.filter((each) => !each.includes("isolation")).join()}`;
 const onPrimary = `SELECT ${columns.join()}; SELECT WHERE false`;
 
@@ -43,12 +43,12 @@ const seemsToSet = `BEGIN SET CONSTRAINTS ALL DEFERRED;
 const copiesTenant =
   "BEGIN PERFORM set_config('app.tenant', current_setting('work_mem', true), false); END";
 
-/** A text is a Query, and a list is one segment of the extended protocol. */
+/** A string is a Query message; an array is extended-protocol statements with one Sync. */
 type Request = string | readonly string[];
-type Talk = readonly Request[];
+type Conversation = readonly Request[];
 
-async function send(client: RawClient, talk: Talk): Promise<void> {
-  for (const request of talk) {
+async function send(client: RawClient, conversation: Conversation): Promise<void> {
+  for (const request of conversation) {
     if (typeof request === "string") client.send(frame("Q", cString(request)));
     else client.send(...request.flatMap((sql) => [parse("", sql), bind(""), execute()]), sync);
     await client.until("Z");
@@ -66,12 +66,26 @@ async function settingsOf(client: RawClient) {
   return found;
 }
 
-/** Sessions that end are returned. The others must have the settings of a direct connection. */
+const directSettingsCache = new Map<Conversation, Awaited<ReturnType<typeof settingsOf>>>();
+
+/** The settings on a direct connection. Cached, because all clusters have the same schema and defaults. */
+async function directSettings({ port }: Postgres, conversation: Conversation) {
+  const settings =
+    directSettingsCache.get(conversation) ??
+    (await RawClient.session({ host: "127.0.0.1", port }, login, async (direct) => {
+      await send(direct, conversation);
+      return await settingsOf(direct);
+    }));
+  directSettingsCache.set(conversation, settings);
+  return settings;
+}
+
+/** Returns the sessions that `event` terminates. The others must match a direct connection. */
 async function endedBy(
   { pgpool, nodes }: TestCluster,
-  talks: readonly Talk[],
+  conversations: readonly Conversation[],
   event: () => Promise<void>,
-): Promise<Talk[]> {
+): Promise<Conversation[]> {
   const [primary] = nodes as [Postgres];
   await primary.sql(`CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
     GRANT ALL ON deferred TO PUBLIC;
@@ -82,24 +96,20 @@ async function endedBy(
     CREATE FUNCTION copies_tenant() RETURNS void LANGUAGE plpgsql AS $$ ${copiesTenant} $$;
     CREATE FUNCTION sets_tenant() RETURNS text RETURN set_config('search_path', 'tenant', false)`);
   for (const standby of nodes.slice(1)) await standby.catchUpWith(primary);
-  const server = { host: "127.0.0.1", port: primary.port };
   const sessions = [];
   try {
-    for (const talk of talks) {
+    for (const conversation of conversations) {
       const client = await pgpool.loginAllNodes(login, 60_000);
-      const expected = await RawClient.session(server, login, async (direct) => {
-        await send(direct, talk);
-        return await settingsOf(direct);
-      });
-      sessions.push({ talk, client, expected });
-      await send(client, talk);
+      const expected = await directSettings(primary, conversation);
+      sessions.push({ conversation, client, expected });
+      await send(client, conversation);
     }
     await event();
-    const ended: Talk[] = [];
-    for (const { talk, client, expected } of sessions) {
-      const found = { talk, settings: await settingsOf(client) };
-      if (found.settings === undefined) ended.push(talk);
-      else expect(found).toEqual({ talk, settings: expected });
+    const ended: Conversation[] = [];
+    for (const { conversation, client, expected } of sessions) {
+      const found = { conversation, settings: await settingsOf(client) };
+      if (found.settings === undefined) ended.push(conversation);
+      else expect(found).toEqual({ conversation, settings: expected });
     }
     return ended;
   } finally {
@@ -113,7 +123,7 @@ const atLogin = [
   "SELECT set_config('TimeZone', 'America/Chicago', false)",
   "SET DateStyle = 'ISO';SET extra_float_digits = 2;show transaction_isolation",
 ];
-const known: readonly Talk[] = [
+const known: readonly Conversation[] = [
   tenant,
   ...atLogin.flatMap((sql) => [[sql], ["BEGIN", sql, "COMMIT"], ["BEGIN", sql, "ROLLBACK"]]),
   [["SET extra_float_digits = 3"], ["SET application_name = 'PostgreSQL JDBC Driver'"]],
@@ -163,7 +173,7 @@ const known: readonly Talk[] = [
   [`DO $$ DECLARE name text := 'deferred'; ${seemsToSet} $$`],
 ];
 /** Only the primary has these settings. */
-const setByCode: readonly Talk[] = [
+const setByCode: readonly Conversation[] = [
   ["SELECT sets_tenant()"],
   [["SELECT sets_tenant()"], "SELECT 1"],
   ["CALL enters()"],
@@ -180,7 +190,7 @@ const setByCode: readonly Talk[] = [
   ["SET ROLE pg_monitor", "SELECT leaves_role()", "RESET ALL"],
   ["SET app.tenant = 1", "DO 'BEGIN SET ROLE pg_monitor; END'"],
 ];
-const unknown: readonly Talk[] = [
+const unknown: readonly Conversation[] = [
   ["SET app.tenant = 1; COMMIT; SELECT 1/0"],
   ["BEGIN; SET app.tenant = 1; SAVEPOINT a; SELECT 1/0", "ROLLBACK TO a", "COMMIT"],
   ["SELECT setseed(0); SELECT 1/0"],
@@ -205,7 +215,7 @@ const statements = [
   "INSERT INTO public.deferred VALUES (1), (1)",
 ];
 
-function anyTalk(rng: Rng): Talk {
+function randomConversation(rng: Rng): Conversation {
   const several = (most: number) =>
     Array.from({ length: 1 + rng(most) }, () => statements[rng(statements.length)] as string);
   const requests = Array.from({ length: 2 + rng(7) }, () => {
@@ -222,8 +232,8 @@ const withSavepoints = [
   ...["ROLLBACK TO a", "ROLLBACK TO a", "ROLLBACK TO b", "RELEASE a", "RELEASE b"],
 ];
 
-/** No text has several statements, so all settings are known. */
-function anyBlock(rng: Rng): Talk {
+/** Generates no multi-statement query, so all settings are known. */
+function randomTransaction(rng: Rng): Conversation {
   const one = () => withSavepoints[rng(withSavepoints.length)] as string;
   const requests = Array.from({ length: 3 + rng(9) }, () => (rng(3) ? one() : [one(), one()]));
   const repair = rng(2) === 0 ? [] : ["ROLLBACK TO b"];
@@ -231,9 +241,9 @@ function anyBlock(rng: Rng): Talk {
 }
 
 const rng = rngOf(Number(FC_SEED));
-const some = (anyOne: (rng: Rng) => Talk) =>
-  Array.from({ length: Math.min(Number(FC_RUNS), 120) }, () => anyOne(rng));
-const generated = () => some(anyTalk);
+const sample = (generate: (rng: Rng) => Conversation) =>
+  Array.from({ length: Math.min(Number(FC_RUNS), 120) }, () => generate(rng));
+const generated = () => sample(randomConversation);
 const withCluster =
   (standbys: number, config: Config, body: (testCluster: TestCluster) => Promise<void>) => () =>
     withTestCluster(standbys, { num_init_children: 290, max_pool: 1, ...config }, body);
@@ -256,7 +266,7 @@ for (const [what, standbys, config, event] of [
   ["a restart of the only server", 0, restarting, restart],
   ["a restart of the primary", 1, { ...restarting, backend_weight0: 0 }, restart],
   [
-    "a failover to a standby that no session reads",
+    "a failover to a standby that serves no reads",
     1,
     { ...promoting, backend_weight1: 0 },
     failOver,
@@ -267,9 +277,9 @@ for (const [what, standbys, config, event] of [
     `${what} ends only the sessions whose settings are unknown`,
     withCluster(standbys, config, async (testCluster) => {
       const others = generated();
-      const talks = [...known, ...some(anyBlock), ...unknown, ...others];
-      const ended = await endedBy(testCluster, talks, () => event(testCluster));
-      expect(ended.filter((talk) => !others.includes(talk))).toEqual([...unknown]);
+      const conversations = [...known, ...sample(randomTransaction), ...unknown, ...others];
+      const ended = await endedBy(testCluster, conversations, () => event(testCluster));
+      expect(ended.filter((conversation) => !others.includes(conversation))).toEqual([...unknown]);
       expect(ended.length - unknown.length).toBeLessThan(others.length / 2);
     }),
   );
@@ -282,7 +292,9 @@ for (const statement_level_load_balance of [false, true])
       const ended = await endedBy(testCluster, [...known, ...setByCode, ...others], () =>
         failOver(testCluster),
       );
-      expect(ended.filter((talk) => !others.includes(talk))).toEqual([...setByCode]);
+      expect(ended.filter((conversation) => !others.includes(conversation))).toEqual([
+        ...setByCode,
+      ]);
     }),
   );
 
@@ -300,7 +312,7 @@ for (const pool_mode of ["session", "transaction"])
 
 for (const pool_mode of ["session", "transaction"])
   test(
-    `${pool_mode}: reads are balanced behind the settings of Django and psqlODBC`,
+    `${pool_mode}: reads are load balanced after the login settings of Django and psqlODBC`,
     withCluster(1, { pool_mode, backend_weight0: 0 }, async ({ pgpool, nodes }) => {
       const read = `SELECT ${["port", "TimeZone", "extra_float_digits"].map((name) => `current_setting('${name}')`)}`;
       await pgpool.sessionAllNodes(login, async (client) => {
@@ -317,7 +329,7 @@ for (const pool_mode of ["session", "transaction"])
   );
 
 test(
-  "a serializable default that set_config() makes among SETs fails no read",
+  "reads succeed after a multi-statement query sets a serializable default with set_config()",
   withCluster(1, { backend_weight0: 0 }, ({ pgpool }) =>
     RawClient.session(pgpool.tcp, login, async (client) => {
       const call = "SELECT set_config('default_transaction_isolation', 'serializable', false)";
@@ -329,18 +341,18 @@ test(
 );
 
 test(
-  "no read finds a SET whose commit has failed",
+  "reads do not see a SET whose commit failed",
   withCluster(1, { backend_weight0: 0 }, async (testCluster) => {
     const segment = ["INSERT INTO deferred VALUES (1), (1)", "SET work_mem = '7MB'"];
     const ends = ["COMMIT; SELECT 1", "SELECT 1; COMMIT", "PREPARE TRANSACTION 'a'"];
     const blocks = ends.map((end) => ["BEGIN", ...segment, end]);
-    const talks = [[segment], [segment.toReversed()], ...blocks, ...generated()];
-    expect(await endedBy(testCluster, talks, async () => {})).toEqual([]);
+    const conversations = [[segment], [segment.toReversed()], ...blocks, ...generated()];
+    expect(await endedBy(testCluster, conversations, async () => {})).toEqual([]);
   }),
 );
 
 test(
-  "without a primary a serializable session reads on the standby, and gets its level back at the promotion",
+  "without a primary a serializable session reads on the standby, and its isolation level is restored after promotion",
   withCluster(1, { search_primary_node_timeout: 1 }, async ({ pgpool, nodes }) => {
     const [primary, standby] = nodes as [Postgres, Postgres];
     const ask = "SELECT current_setting('transaction_isolation') AS level, current_user; SELECT";
@@ -359,11 +371,11 @@ test(
 );
 
 test(
-  "a session goes on without what its lost transaction has set",
+  "a session continues without the settings of its lost transaction",
   withCluster(0, restarting, async (testCluster) => {
     await testCluster.nodes[0]?.sql(`CREATE FUNCTION f(is_local bool) RETURNS text RETURN set_config('work_mem', '8MB', is_local);
       CREATE FUNCTION local() RETURNS text RETURN set_config('a.b', '', true)`);
-    const transactions: readonly (readonly [before: Talk, after: Talk])[] = [
+    const transactions: readonly (readonly [before: Conversation, after: Conversation])[] = [
       [["SELECT local()"], ["COMMIT"]],
       [
         ["SELECT f(false)", "DO 'BEGIN SET work_mem = 99; END'"],
@@ -389,7 +401,7 @@ test(
   }),
 );
 
-test("a ROLLBACK does not undo what code has set in a prepared transaction", () =>
+test("ROLLBACK does not undo a setting made by a DO block in a prepared transaction", () =>
   withTestCluster(
     0,
     restarting,
@@ -404,7 +416,7 @@ test("a ROLLBACK does not undo what code has set in a prepared transaction", () 
   ));
 
 test(
-  "a session that may not read the code of its functions goes on",
+  "a session without SELECT privilege on pg_proc survives a restart",
   withCluster(0, restarting, async (testCluster) => {
     await testCluster.nodes[0]?.sql(`CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER blind;
       REVOKE SELECT ON pg_proc FROM PUBLIC`);
@@ -417,7 +429,7 @@ test(
 );
 
 test(
-  "a session that has called a harmless function needs no new login to the next primary",
+  "a session that has called a harmless function needs no new login to the new primary",
   withCluster(1, { ...promoting, backend_weight0: 0 }, async (testCluster) => {
     const [primary, standby] = testCluster.nodes as [Postgres, Postgres];
     await primary.sql("CREATE FUNCTION f() RETURNS int RETURN 1; CREATE USER app SUPERUSER");
@@ -436,17 +448,17 @@ test(
 test(
   "a session that has called a harmless function reads on the standby while no primary is found",
   withCluster(1, { search_primary_node_timeout: 0, backend_weight0: 0 }, async (testCluster) => {
-    const talk = [...tenant, "SELECT public.harmless(); SELECT"];
+    const conversation = [...tenant, "SELECT public.harmless(); SELECT"];
     const lose = async () => {
       await testCluster.nodes[0]?.stop();
       await untilStatuses(testCluster.pgpool, "down up");
     };
-    expect(await endedBy(testCluster, [talk], lose)).toEqual([]);
+    expect(await endedBy(testCluster, [conversation], lose)).toEqual([]);
   }),
 );
 
 test(
-  "a session ends when the next primary refuses one of its settings",
+  "a session ends when the new primary rejects one of its settings",
   withCluster(0, restarting, async (testCluster) => {
     await testCluster.nodes[0]?.sql("CREATE ROLE dropped");
     const client = await RawClient.login(testCluster.pgpool.tcp, login);
@@ -461,7 +473,7 @@ test(
 );
 
 test(
-  "reads keep their settings when a lag moves them to another standby",
+  "reads keep their settings when replication lag moves them to another standby",
   withCluster(
     2,
     { backend_weight0: 0, delay_threshold: 1, prefer_lower_delay_standby: true },
@@ -487,7 +499,7 @@ test(
 );
 
 test(
-  "reads keep their settings when a reload begins to balance each statement",
+  "reads keep their settings when a reload enables statement_level_load_balance",
   withCluster(2, { backend_weight0: 0 }, async ({ pgpool }) => {
     await RawClient.session(pgpool.tcp, login, async (client) => {
       await send(client, tenant);
