@@ -1,7 +1,7 @@
 /**
  * The routing cases (tests/proxy/routing/case_table.ts) with the built binary and real servers,
- * whose logs show what they received. Each case runs four times: as it is written, and in three
- * variants of the extended protocol, which must change nothing but what `whenExtended` says.
+ * whose logs show what they received. Each case runs as written, and in up to three variants of the
+ * extended protocol, which must route identically except as listed in `whenExtended`.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
@@ -24,19 +24,28 @@ import {
 } from "../harness/harness.ts";
 import { type Outcome, RoutingFixture, type Variant } from "../harness/routing_fixture.ts";
 
-const count = (groups: readonly CaseGroup[]) =>
-  groups.reduce((sum, { cases }) => sum + cases.length, 0);
+const allCases = caseGroups.flatMap(({ cases }) => cases);
 
-const everyWay: readonly Variant[] = ["as written", "extended", "pipelined", "prepared"];
+/**
+ * A case without setup statements has nothing to pipeline: "extended" sends the same bytes.
+ * COMMIT PREPARED must still run, to release the locks of the preceding PREPARE TRANSACTION.
+ */
+const needsPipelinedRun = ({ before = [], sql }: RoutingCase) =>
+  before.length > 0 || sql.startsWith("COMMIT PREPARED");
+
+const casesFor = (variant: Variant, cases: readonly RoutingCase[]) =>
+  variant === "pipelined" ? cases.filter(needsPipelinedRun) : cases;
+
+const allVariants: readonly Variant[] = ["as written", "extended", "pipelined", "prepared"];
 
 for (const [i, install] of (await everyPostgres()).entries()) {
-  const variants = i === 0 ? everyWay : everyWay.slice(0, 1);
-  describe(`PostgreSQL ${install.major}`, () => playAll(install, variants));
+  const variants = i === 0 ? allVariants : allVariants.slice(0, 1);
+  describe(`PostgreSQL ${install.major}`, () => defineTests(install, variants));
 }
 
-function playAll(install: PostgresInstall, variants: readonly Variant[]): void {
+function defineTests(install: PostgresInstall, variants: readonly Variant[]): void {
   const refused: string[] = [];
-  const arrived = new Map<Variant, number>(variants.map((variant) => [variant, 0]));
+  const passed = new Map<Variant, number>(variants.map((variant) => [variant, 0]));
   let scope: Scope;
   let streaming: RoutingFixture;
   let replicated: RoutingFixture;
@@ -70,8 +79,10 @@ function playAll(install: PostgresInstall, variants: readonly Variant[]): void {
         });
       }
 
-      const plays = variants.flatMap((variant) => group.cases.map((row) => ({ variant, row })));
-      for (const { variant, row } of plays) {
+      const runs = variants.flatMap((variant) =>
+        casesFor(variant, group.cases).map((row) => ({ variant, row })),
+      );
+      for (const { variant, row } of runs) {
         test(`${variant}: ${titleOfCase(row)}`, async () => {
           const ours = withOurDifferences(row);
           const read = variant === "as written" ? ours : whenExtended(ours, variant);
@@ -82,22 +93,24 @@ function playAll(install: PostgresInstall, variants: readonly Variant[]): void {
           }
           expect(outcome.reached).toEqual(expectedTexts(read, group));
           expectResponse(read, outcome);
-          arrived.set(variant, (arrived.get(variant) ?? 0) + 1);
+          passed.set(variant, (passed.get(variant) ?? 0) + 1);
         });
       }
     },
   );
 
   test("every case ran and reached its expected nodes", () => {
-    const all = count(caseGroups);
-    const sums = [...arrived].map(([variant, sum]) => `${sum} ${variant}`).join(", ");
+    const sums = [...passed].map(([variant, sum]) => `${sum} ${variant}`).join(", ");
     console.log(`routing cases on PostgreSQL ${install.major}: ${sums}`);
     if (refused.length > 0) console.log(`not prepared by PostgreSQL: ${refused.join(" ")}`);
-    expect(all).toBe(532);
-    expect([...arrived]).toEqual(
-      variants.map((variant) => [variant, variant === "prepared" ? all - refused.length : all]),
+    expect(allCases).toHaveLength(532);
+    expect([...passed]).toEqual(
+      variants.map((variant) => [
+        variant,
+        casesFor(variant, allCases).length - (variant === "prepared" ? refused.length : 0),
+      ]),
     );
-    // What it cannot read, several statements at once, and what is there only later.
+    // Parse fails for syntax errors, multiple statements, and objects that are created later.
     expect(refused.length).toBeLessThan(40);
   });
 
@@ -118,14 +131,14 @@ function playAll(install: PostgresInstall, variants: readonly Variant[]): void {
 /** These reads fail on the standby, which lacks their objects, and are retried on the primary. */
 const retriedCases = ["A066", "A101", "M1002", "M1003", "M1004", "M2000"];
 
-/** Per node the texts that its server should have seen. */
+/** The statements that each node should have received. */
 function expectedTexts(row: RoutingCase, { mode }: CaseGroup): string[][] {
   const nodes = [...expectedNodes(row, mode), ...(retriedCases.includes(row.id) ? [0] : [])];
   const text = (node: number) => (node === 0 ? row.sql : (row.otherNodesSql ?? row.sql));
   return weightsOf(mode).map((_, node) => (nodes.includes(node) ? [text(node)] : []));
 }
 
-/** Exactly one answer per statement, and from the proxy itself what it is known to say. */
+/** Every statement gets one response. Those that pgpool generates are checked in detail. */
 function expectResponse(row: RoutingCase, { response }: Outcome): void {
   const failed = row.before?.some((sql) => sql.includes("1/0")) === true;
   if (row.expected !== "answered-by-proxy") {
@@ -137,19 +150,19 @@ function expectResponse(row: RoutingCase, { response }: Outcome): void {
   if (!failed) expect(response.tags).toHaveLength(1);
 }
 
-/** What is different in the extended protocol. */
+/** The cases that are routed differently in the extended protocol. */
 function whenExtended(row: RoutingCase, variant: Variant): RoutingCase {
   const { id } = row;
-  // Sent before the error is known, a read follows the one that fails, to be refused on that node.
+  // The read is sent before the error arrives, so it goes to the same node, which rejects it.
   if (variant === "pipelined" && id === "A252") return { ...row, expected: "load-balanced" };
-  // A failed transaction refuses them itself: only what is pgpool's own is answered by it.
+  // In a failed transaction the server rejects the statement. pgpool handles only its own commands.
   if (row.expected === "answered-by-proxy" && !/^(?:SHOW pool_|PGPOOL )/.test(row.sql)) {
     return { ...row, expected: "primary" };
   }
-  // 2.2: a COMMIT goes to both nodes even where there is nothing to end.
+  // COMMIT goes to both nodes even if no transaction is open.
   if (id === "A196") return { ...row, expected: "primary+load-balance-node" };
-  // A transaction begun in a text of several statements is the primary's alone. A simple read runs
-  // outside of it; a portal would end there with its segment, so it stays.
+  // A transaction started by a multi-statement query is open only on the primary. A simple read can
+  // run outside it, but a portal on a standby would be closed at Sync, so it uses the primary.
   if (id === "A259") return { ...row, expected: "primary" };
   return row;
 }
