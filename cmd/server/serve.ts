@@ -287,7 +287,7 @@ class Server {
       },
       onReloadResult: (error) => {
         this.#runtimeState.recordReload(error);
-        if (http.phase === "serving") void sdNotifyReloaded(log);
+        if (http.phase === "serving" && !upgrades.isReplaced) void sdNotifyReloaded(log);
       },
       rotateLog: () => destination.rotate(),
     });

@@ -75,6 +75,11 @@ export class UpgradeRequests {
     process.on("SIGUSR2", () => void this.#begin());
   }
 
+  /** Whether the new process has taken over. */
+  get isReplaced(): boolean {
+    return this.#inProgress && this.#starting === undefined;
+  }
+
   /** @throws ConsoleError if an admin command would not reach the new process's clients */
   requireNewest(): void {
     if (!this.#inProgress) return;
@@ -85,7 +90,7 @@ export class UpgradeRequests {
 
   /** @throws ConsoleError when a reload would not reach the new process, as that has taken over */
   requireReloadable(): void {
-    if (this.#starting === undefined) this.requireNewest();
+    if (this.isReplaced) this.requireNewest();
   }
 
   /**
