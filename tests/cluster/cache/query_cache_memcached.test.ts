@@ -63,6 +63,7 @@ const startPgpool = (args: readonly string[] = []) =>
     args,
     config: {
       num_init_children: 16,
+      log_disconnections: true,
       memory_cache_enabled: true,
       memqcache_method: "memcached",
       memqcache_memcached_host: "127.0.0.1",
@@ -297,10 +298,7 @@ test("a pgpool whose clients only write notices the end of a lost writer", async
       (count) => count === "1",
     );
     writer.destroy();
-    await eventually(
-      () => pgpools[0].show("pool_processes"),
-      (rows) => rows.every(({ username }) => username !== "leaving"),
-    );
+    await pgpools[0].logged(/disconnection: .*user=leaving/);
     await write(pgpools[0], "INSERT INTO written VALUES (1)");
     await reader.expectSameThrice("TABLE lost");
   });
