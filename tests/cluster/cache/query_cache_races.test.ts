@@ -30,7 +30,7 @@ beforeAll(async () => {
   server = await Postgres.create(scope);
   pgpool = await Pgpool.create(scope, {
     backends: [server],
-    config: { memory_cache_enabled: true },
+    config: { memory_cache_enabled: true, log_disconnections: true },
   });
   await pgpool.untilServing();
 }, 300_000);
@@ -56,21 +56,17 @@ const untilValue = (sql: string, wanted: string) =>
 const untilBlocked = () => untilValue("SELECT count(*) FROM pg_locks WHERE NOT granted", "1");
 
 test("a lost writer is awaited, although it is newer than a transaction's view of pg_stat_activity", async () => {
+  await server.sql("CREATE ROLE leaving LOGIN SUPERUSER");
   await pgpool.sql("CREATE TABLE lost AS SELECT 1 AS i");
   const reader = await SessionPair.login(pgpool, server);
   await reader.proxied.rows("BEGIN");
   await reader.proxied.rows("SELECT pid FROM pg_stat_activity");
   const holder = await locking("SELECT FROM lost FOR UPDATE");
-  const parameters = { application_name: "leaving" };
-  const writer = await RawClient.login(pgpool.tcp, { ...login, parameters });
+  const writer = await RawClient.login(pgpool.tcp, { ...login, user: "leaving" });
   writer.send(query("UPDATE lost SET i = 2"));
   await untilBlocked();
   writer.destroy();
-  await eventually(
-    () => reader.proxied.rows("SHOW pool_processes"),
-    (rows) => rows.filter(({ database }) => database === "test").length === 1,
-    { what: "the writer's session to end" },
-  );
+  await pgpool.logged(/disconnection: .*user=leaving/);
   await reader.proxied.rows("TABLE lost");
   await holder.terminate();
   await untilValue("TABLE lost", "2");
