@@ -41,6 +41,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/ pgbouncer$/, "tests/cluster/operations/console.test.ts"],
   [/^pgpool serve -f \S*pgbouncer\.ini$/, "tests/interop/pgbouncer.test.ts"],
   [/^pgpool check -f \S*pgbouncer\.ini$/, "tests/cluster/operations/pgbouncer_mode.test.ts"],
+  [/^(helm|kubectl) /, "tests/cluster/operations/helm.test.ts"],
   [/^etcdctl /, "tests/cluster/watchdog/etcd_secure.test.ts"],
   [/^(apt-get|systemctl|patronictl|ssh|sudo) /, "they change the machine, or need several"],
   // These need the hosts of the example.
