@@ -3,6 +3,7 @@ import { execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { fileURLToPath } from "node:url";
 
 /** By Debian's name, which container platforms also use. */
 const targets = {
@@ -15,7 +16,7 @@ export const architectures = Object.keys(targets) as readonly Architecture[];
 
 type PackageVersion = { readonly version: string; readonly integrity: string };
 
-const root = join(import.meta.dirname, "..");
+const root = join(fileURLToPath(import.meta.url), "../..");
 
 export function crossBuild(architecture: Architecture, outfile: string): void {
   const { target, runtime } = targets[architecture];
