@@ -54,7 +54,10 @@ try {
   rmSync(stage, { recursive: true, force: true });
 }
 
-function selectArchitectures(names: readonly string[]): readonly Architecture[] {
+/** Without names, `--all` selects every architecture. Otherwise only the existing build is packaged. */
+function selectArchitectures(args: readonly string[]): readonly Architecture[] {
+  const names = args.filter((arg) => arg !== "--all");
+  if (args.length === 0) names.push(nativeArchitecture);
   const unknown = names.find((name) => !architectures.some((known) => known === name));
   if (unknown !== undefined) {
     console.error(`unknown architecture "${unknown}": use ${architectures.join(" or ")}`);

@@ -138,7 +138,7 @@ let packaging: Promise<string> | undefined;
 
 /** Builds the packages once for all tests. */
 function buildPackages(): Promise<string> {
-  packaging ??= mustRun(packageScript, {
+  packaging ??= mustRun([...packageScript, "--all"], {
     // The fastest compression level produces the same format.
     env: { ...env, DPKG_DEB_COMPRESSOR_LEVEL: "1", GZIP: "-1" },
     deadlineMs: 280_000,
