@@ -155,16 +155,20 @@ export class ClientState implements PooledState {
     const hasCalls = analysis.userFunctions.length > 0;
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
-    if (runsNow && (hasCalls || mayUseTables(analysis))) {
-      const { implicitCode } = this.pool;
-      connection?.codeUse.onUse(implicitCode);
-      if (hasCalls && implicitCode.changesCode(node, analysis))
-        connection?.codeUse.onChange(implicitCode);
-    }
+    if (runsNow && connection !== undefined) this.#recordCodeUse(node, connection, analysis);
     if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.ensureTracker();
     this.tracker?.record(node, label, sql, analysis, effect);
     const hasUntracked = this.localSettings.hasChanges || this.tracker?.isDirty === true;
     if (connection !== undefined) recordPlannedStatement(connection, analysis, hasUntracked);
+  }
+
+  #recordCodeUse(node: NodeId, connection: ConnectionState, analysis: StatementAnalysis): void {
+    const { implicitCode } = this.pool;
+    const hasCalls = analysis.userFunctions.length > 0;
+    const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
+    if (hasCalls || mayUseTables(analysis)) connection.codeUse.onUse(implicitCode);
+    if (callsDdl) connection.codeUse.onChange(implicitCode);
+    connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }
 
   ranUnknown(node: NodeId): void {
@@ -214,8 +218,13 @@ export class ClientState implements PooledState {
   }
 
   #onIdle(node: NodeId, connection: ConnectionState): void {
-    if (connection.codeUse.onTransactionEnd(this.pool.implicitCode))
+    const { implicitCode } = this.pool;
+    connection.ddl.reset(implicitCode.pendingDdl);
+    if (connection.codeUse.onTransactionEnd(implicitCode)) {
+      // The catalogs may have been checked before the commit.
+      if (implicitCode.pendingDdl.isCommitting) implicitCode.codeOn(node).requestCheck();
       this.ensureTracker().requireInspection(node, unscanned.cause);
+    }
     this.deferredInspection?.onIdle(node, connection);
   }
 

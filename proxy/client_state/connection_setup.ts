@@ -6,6 +6,7 @@
 import type { NodeId } from "../../core/base/state.ts";
 import { skipUntilSync } from "../backend/backend_query.ts";
 import type { ClientState } from "./client_state.ts";
+import { unscanned } from "./code/code_effects.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { QUERY_TIMEOUT_MS } from "./internal_query.ts";
 import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";
@@ -43,6 +44,8 @@ export class ConnectionSetup {
   /** Called on acquire. `start` or `run` must follow. */
   plan(connection: ConnectionState, isOtherClient: boolean): void {
     const { pool, settings, pendingInspection } = this.#client;
+    if (connection.codeUse.onAcquire(pool.implicitCode) && connection.requireReset())
+      pool.isolation.record("reset", unscanned.cause);
     const isFinal = pendingInspection === undefined;
     const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
     this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
@@ -97,6 +100,7 @@ export class ConnectionSetup {
   }
 
   onRelease(connection: ConnectionState): void {
+    connection.ddl.reset(this.#client.pool.implicitCode.pendingDdl);
     if (connection.onRelease()) this.#client.countReset(this.#node);
   }
 

@@ -6,6 +6,7 @@ import { queryRows } from "../backend/backend_query.ts";
 import { RepeatedQuery } from "../backend/repeated_query.ts";
 import { StatementCache } from "../session/statements/shared_statements.ts";
 import { CodeUse } from "./code/code_use.ts";
+import { DdlTracker } from "./code/pending_ddl.ts";
 import type { Probe } from "./inspection/probe.ts";
 import type { SessionObjects } from "./inspection/session_objects.ts";
 import type { SessionState } from "./inspection/session_state.ts";
@@ -70,6 +71,7 @@ export class ConnectionState {
   readonly statements = new StatementCache();
   readonly planOrigin = new PlanOrigin();
   readonly codeUse = new CodeUse();
+  readonly ddl: DdlTracker;
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
   hasProbeStatement = false;
@@ -86,6 +88,7 @@ export class ConnectionState {
 
   constructor(backend: Backend, cache = new SettingsCache()) {
     this.backend = backend;
+    this.ddl = new DdlTracker(backend);
     this.#cache = cache;
     this.#baseline = this.reported;
     cache.reported.set(noSettings, this.#baseline);
@@ -151,7 +154,12 @@ export class ConnectionState {
 
   /** Returns whether this makes a RESET ALL necessary. */
   onRelease(): boolean {
-    if (this.#unlisted !== "own") return false;
+    return this.#unlisted === "own" && this.requireReset();
+  }
+
+  /** Makes the next setup start with RESET ALL. Returns false if it would anyway. */
+  requireReset(): boolean {
+    if (this.#unlisted === "foreign") return false;
     this.#unlisted = "foreign";
     return true;
   }

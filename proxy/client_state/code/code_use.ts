@@ -1,5 +1,5 @@
 /**
- * Relates one transaction to changes of stored code. A statement's effect is decided when it is
+ * Relates one connection to changes of stored code. A statement's effect is decided when it is
  * sent, but it may then wait for a migration's lock and run the new code.
  */
 import type { ImplicitCode } from "./implicit_code.ts";
@@ -9,8 +9,17 @@ const UNUSED = -1;
 export class CodeUse {
   /** The code's generation at the transaction's first statement that may reach it. */
   #generation = UNUSED;
+  /** The code's generation when the connection was last acquired. */
+  #acquiredGeneration = UNUSED;
   /** Whether the transaction may change code in a way that the catalog caches do not see. */
   #changesCode = false;
+
+  /** Returns whether the previous client may have run code that pgpool did not know at the time. */
+  onAcquire({ generation, pendingDdl }: ImplicitCode): boolean {
+    const previous = this.#acquiredGeneration;
+    this.#acquiredGeneration = generation;
+    return previous !== UNUSED && (previous !== generation || !pendingDdl.isEmpty);
+  }
 
   onUse({ generation }: ImplicitCode): void {
     if (this.#generation === UNUSED) this.#generation = generation;
@@ -25,7 +34,9 @@ export class CodeUse {
   /** Returns whether the code may have changed while the transaction used it. */
   onTransactionEnd(code: ImplicitCode): boolean {
     if (this.#changesCode) code.invalidate();
-    const hasChanged = this.#generation !== UNUSED && this.#generation !== code.generation;
+    const hasChanged =
+      this.#generation !== UNUSED &&
+      (this.#generation !== code.generation || code.pendingDdl.isCommitting);
     this.#generation = UNUSED;
     this.#changesCode = false;
     return hasChanged;

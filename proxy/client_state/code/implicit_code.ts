@@ -10,6 +10,7 @@ import { settingClass } from "../plans/setting_classes.ts";
 import type { Row } from "./catalog_filters.ts";
 import { type CodeEffect, unscanned, worseOf } from "./code_effects.ts";
 import type { CodeScan } from "./code_scan.ts";
+import { PendingDdl } from "./pending_ddl.ts";
 import type { PlanRisk } from "./plan_risk.ts";
 import { ServerCode } from "./server_code.ts";
 import { effectOfStatement, isDoBlock, mayUseTables } from "./statement_reach.ts";
@@ -46,6 +47,7 @@ export class ImplicitCode {
   settings: readonly string[] = [];
   /** Incremented on possible DDL. */
   generation = 0;
+  readonly pendingDdl = new PendingDdl();
   #loggedRisk: string | undefined;
 
   constructor(deps: ImplicitCodeDeps) {

@@ -1,6 +1,6 @@
 /** A setting from a trigger that another client has just created must not leak. */
 import { beforeAll, expect, test } from "bun:test";
-import { eventually, RawClient } from "../harness/harness.ts";
+import { bind, eventually, execute, parse, RawClient, sync } from "../harness/harness.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
 
 const servers = oneConnection({ default_pool_size: 2 });
@@ -25,35 +25,113 @@ async function untilUninspected(client: RawClient): Promise<void> {
   });
 }
 
-test.each([
-  ["DO $$BEGIN PERFORM install('?'); END$$", false],
-  ["SELECT install('?')", false],
-  ["CREATE TRIGGER t BEFORE INSERT ON ? FOR EACH ROW EXECUTE FUNCTION enter()", true],
-])("after %s (the write waits for the lock: %p)", (ddl, waits) =>
+const createTrigger = "CREATE TRIGGER t BEFORE INSERT ON ? FOR EACH ROW EXECUTE FUNCTION enter()";
+const tenant = "SELECT coalesce(current_setting('app.tenant', true), '') AS tenant";
+
+type Fixture = {
+  migration: RawClient;
+  writer: RawClient;
+  table: string;
+  write(): Promise<unknown>;
+};
+
+const withTable = (body: (fixture: Fixture) => Promise<void>) =>
   session((migration) =>
     session(async (writer) => {
       const table = `t${++tables}`;
       await migration.rows(`CREATE TABLE ${table} (n int)`);
       await untilUninspected(writer);
-      await migration.rows("BEGIN");
-      await migration.rows(ddl.replace("?", table));
-      await untilUninspected(writer);
       const write = () => writer.rows(`INSERT INTO ${table} VALUES (1)`);
-      const blocked = waits ? write() : undefined;
-      if (waits)
-        await eventually(
-          async () => (await migration.rows("SELECT FROM pg_locks WHERE NOT granted")).length > 0,
-        );
-      await migration.rows("COMMIT");
-      await (blocked ?? write());
-      const tenant = "SELECT coalesce(current_setting('app.tenant', true), '') AS tenant";
-      await session(async (other) => {
-        // Both connections are checked, since each client holds one.
-        for (const client of [migration, other])
-          expect(await client.rows(`BEGIN; ${tenant}`)).toEqual([{ tenant: "" }]);
-        for (const client of [migration, other]) await client.rows("COMMIT");
-      });
-      expect(await writer.rows(tenant)).toEqual([{ tenant: "7" }]);
+      await body({ migration, writer, table, write });
     }),
-  ),
+  );
+
+const untilLockWait = () =>
+  eventually(
+    async () => (await servers.primary.sql("SELECT FROM pg_locks WHERE NOT granted")).length > 0,
+  );
+
+/** Uses the writer's last connection, if the migration holds the other one. */
+const tenantOfOtherClient = () => session((other) => other.rows(tenant));
+
+test.each([
+  ["DO $$BEGIN PERFORM install('?'); END$$", false],
+  ["SELECT install('?')", false],
+  [createTrigger, true],
+])("after %s (the write waits for the lock: %p)", (ddl, waits) =>
+  withTable(async ({ migration, writer, table, write }) => {
+    await migration.rows("BEGIN");
+    await migration.rows(ddl.replace("?", table));
+    await untilUninspected(writer);
+    const blocked = waits ? write() : undefined;
+    if (waits) await untilLockWait();
+    await migration.rows("COMMIT");
+    await (blocked ?? write());
+    expect(await migration.rows(`BEGIN; ${tenant}`)).toEqual([{ tenant: "" }]);
+    expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+    await migration.rows("COMMIT");
+    expect(await writer.rows(tenant)).toEqual([{ tenant: "7" }]);
+  }),
 );
+
+test("a blocked write completes before the response to COMMIT arrives", () =>
+  withTable(async ({ migration, writer, table, write }) => {
+    await migration.rows("BEGIN");
+    await migration.rows(createTrigger.replace("?", table));
+    await untilUninspected(writer);
+    const blocked = write();
+    await untilLockWait();
+    // The server commits at Execute, but buffers its response until Sync.
+    migration.send(parse("", "COMMIT"), bind("", []), execute());
+    await blocked;
+    expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+    migration.send(sync);
+    await migration.until("Z");
+    expect(await writer.rows(tenant)).toEqual([{ tenant: "7" }]);
+  }));
+
+test("a migration script commits the trigger and keeps running", () =>
+  withTable(({ migration, table, write }) =>
+    RawClient.session(servers.primary, login, async (direct) => {
+      await direct.rows("SELECT pg_advisory_lock(1)");
+      const script = migration.rows(
+        `BEGIN; ${createTrigger.replace("?", table)}; COMMIT; SELECT pg_advisory_xact_lock(1)`,
+      );
+      await untilLockWait();
+      await write();
+      expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+      await direct.rows("SELECT pg_advisory_unlock(1)");
+      await script;
+    }),
+  ));
+
+test("the setting of a trigger created directly on the server is reset once DDL is noticed", () =>
+  withTable(async ({ migration, table, write }) => {
+    await migration.rows("BEGIN");
+    await servers.primary.sql(createTrigger.replace("?", table));
+    await write();
+    await migration.rows(`CREATE TABLE after_${table} (n int)`);
+    await migration.rows("COMMIT");
+    expect(await migration.rows(`BEGIN; ${tenant}`)).toEqual([{ tenant: "" }]);
+    expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+    await migration.rows("COMMIT");
+  }));
+
+test("a migration that loses its connection causes no further work", () =>
+  withTable(({ writer, table }) =>
+    RawClient.session(servers.primary, login, async (direct) => {
+      await direct.rows(`BEGIN; LOCK ${table}`);
+      const lost = await RawClient.login(servers.pgpool.tcp, login);
+      try {
+        lost.send(parse("", createTrigger.replace("?", table)), bind("", []), execute(), sync);
+        await untilLockWait();
+        await direct.rows("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted");
+        await untilUninspected(writer);
+      } finally {
+        lost.destroy();
+      }
+      expect(
+        await direct.rows(`SELECT FROM pg_trigger WHERE tgrelid = '${table}'::regclass`),
+      ).toEqual([]);
+    }),
+  ));
