@@ -9,9 +9,13 @@ import {
   transactionEndOf,
 } from "../../../core/sql/analysis/transaction_end.ts";
 
-/** Dropping a table only removes code, and many applications drop temporary ones. */
-const mayAddCode = ({ ddlScope, statement, multiStatement }: StatementAnalysis): boolean =>
-  ddlScope === "catalog" && (multiStatement || statement.kind !== "drop_table");
+/** Applications routinely copy and drop tables, which adds no code. */
+function mayAddCode({ ddlScope, statement, multiStatement }: StatementAnalysis): boolean {
+  if (ddlScope !== "catalog") return false;
+  if (multiStatement) return true;
+  if (statement.kind === "other") return statement.tag !== "CreateTableAsStmt";
+  return statement.kind !== "drop_table" && statement.kind !== "select";
+}
 
 const mayEndTransaction = (analysis: StatementAnalysis): boolean =>
   transactionEndOf(analysis.statement) !== "none" ||

@@ -135,3 +135,15 @@ test("a migration that loses its connection causes no further work", () =>
       ).toEqual([]);
     }),
   ));
+
+test("a running CREATE TABLE AS causes no work for other clients", () =>
+  withTable(({ migration, writer, table }) =>
+    RawClient.session(servers.primary, login, async (direct) => {
+      await direct.rows(`BEGIN; LOCK ${table}`);
+      const copy = migration.query(`CREATE TABLE copy_${table} AS TABLE ${table}`);
+      await untilLockWait();
+      await untilUninspected(writer);
+      await direct.rows("COMMIT");
+      expect((await copy).errors).toEqual([]);
+    }),
+  ));
