@@ -6,7 +6,7 @@
 import type { Clock } from "../../core/base/ports.ts";
 import { emptyMap, writableMap } from "../../core/base/shared_empty.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { isRollbackTo } from "../../core/sql/analysis/transaction_end.ts";
+import { isRollbackTo, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import {
   type ColumnsInfo,
   noTable,
@@ -491,6 +491,11 @@ export class SessionCatalog implements CatalogLookups {
   endDecision(): void {
     this.#decision = undefined;
     if (this.#transaction?.settings === "changed") this.#transaction = undefined;
+  }
+
+  /** The server releases locks before it responds to COMMIT, so blocked statements can complete first. */
+  onSent({ statement }: StatementAnalysis): void {
+    if (this.#ranDdl && transactionEndOf(statement) === "commit") this.invalidate();
   }
 
   /** The statement may have run DDL or ended the transaction. */

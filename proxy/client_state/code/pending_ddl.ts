@@ -27,7 +27,7 @@ const isPlainCommit = ({ statement, multiStatement }: StatementAnalysis): boolea
 
 type Connection = { readonly closed: boolean };
 
-/** The pending DDL of one database. */
+/** The pending DDL of one database, in the shared pools of this process. */
 export class PendingDdl {
   /** Whether the last statement on each connection was a plain COMMIT. */
   readonly #connections = new Map<Connection, boolean>();
@@ -39,7 +39,7 @@ export class PendingDdl {
     return this.#connections.size === 0;
   }
 
-  /** This is brief, whereas a script or a statement in autocommit mode may run for hours. */
+  /** Whether a plain COMMIT is running. That is usually brief, whereas a script may run for hours. */
   get isCommitting(): boolean {
     return !this.isEmpty && [...this.#connections.values()].includes(true);
   }
@@ -53,7 +53,7 @@ export class PendingDdl {
   }
 }
 
-/** Enters one connection in `PendingDdl` according to the statements sent to it. */
+/** Adds a connection to `PendingDdl` while its DDL may commit. */
 export class DdlTracker {
   readonly #connection: Connection;
   #isInBlock = false;

@@ -97,7 +97,7 @@ function isShort(timeout: string | undefined): boolean {
 
 /**
  * The statements that change a connection's settings, which must run in one transaction. If
- * `resetsAll`, they also remove settings that `from` does not list.
+ * `resetsAll`, they also remove settings and a role that `from` does not list.
  */
 export function changeStatements(
   from: SessionSettings,
@@ -106,7 +106,7 @@ export function changeStatements(
 ): readonly string[] {
   if (from.key === to.key && !resetsAll) return [];
   const values = resetsAll
-    ? ["RESET ALL", ...changeValues(noSettings, to)]
+    ? [...(hasRole(from) ? [] : ["RESET ROLE"]), "RESET ALL", ...changeValues(noSettings, to)]
     : changeValues(from, to);
   return [...resetRole(from), ...values, ...setRole(to)];
 }

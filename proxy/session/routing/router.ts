@@ -423,6 +423,7 @@ export class SessionRouter extends SqlDecoder {
       this.stateless.invalidate();
     if (mayCreate) this.catalog.recordTempChange("created");
     else if (discardsAll(analysis.statement)) this.catalog.recordTempChange("discarded");
+    this.catalog.onSent(analysis);
     this.lookups.onSent(analysis, this.statements);
     if (isAllowedWhenAborted(analysis)) this.catalog.recheckTemporaries();
     this.session.serializable.onSent(analysis, this.session.hasBegun);

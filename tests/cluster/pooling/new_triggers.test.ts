@@ -3,11 +3,14 @@ import { beforeAll, expect, test } from "bun:test";
 import { bind, eventually, execute, parse, RawClient, sync } from "../harness/harness.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
 
-const servers = oneConnection({ default_pool_size: 2 });
+const servers = oneConnection({ default_pool_size: 2, user_pool_mode_list: "migrator:session" });
 let tables = 0;
 
 beforeAll(async () => {
-  await servers.primary.sql(`CREATE FUNCTION enter() RETURNS trigger LANGUAGE plpgsql AS
+  await servers.primary.sql(`CREATE ROLE migrator LOGIN SUPERUSER;
+    CREATE FUNCTION switch_role() RETURNS trigger LANGUAGE plpgsql AS
+      $$BEGIN SET ROLE postgres; RETURN NEW; END$$;
+    CREATE FUNCTION enter() RETURNS trigger LANGUAGE plpgsql AS
       $$BEGIN PERFORM set_config('app.tenant', '7', false); RETURN NEW; END$$;
     CREATE FUNCTION install(name) RETURNS void LANGUAGE plpgsql AS
       $$BEGIN EXECUTE format('CREATE TRIGGER t BEFORE INSERT ON %I FOR EACH ROW EXECUTE FUNCTION enter()', $1); END$$`);
@@ -74,38 +77,47 @@ test.each([
   }),
 );
 
-test("a blocked write completes before the response to COMMIT arrives", () =>
-  withTable(async ({ migration, writer, table, write }) => {
-    await migration.rows("BEGIN");
-    await migration.rows(createTrigger.replace("?", table));
-    await untilUninspected(writer);
-    const blocked = write();
-    await untilLockWait();
-    // The server commits at Execute, but buffers its response until Sync.
-    migration.send(parse("", "COMMIT"), bind("", []), execute());
-    await blocked;
-    expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
-    migration.send(sync);
-    await migration.until("Z");
-    expect(await writer.rows(tenant)).toEqual([{ tenant: "7" }]);
-  }));
+test.each([
+  ["transaction", "postgres"],
+  ["session", "migrator"],
+])("a blocked write completes before the response to a COMMIT in %s mode", (_, user) =>
+  withTable(({ writer, table, write }) =>
+    RawClient.session(servers.pgpool.tcp, { ...login, user }, async (migration) => {
+      await migration.rows("BEGIN");
+      await migration.rows(createTrigger.replace("?", table));
+      await untilUninspected(writer);
+      const blocked = write();
+      await untilLockWait();
+      // The server commits at Execute, but buffers its response until Sync.
+      migration.send(parse("", "COMMIT"), bind("", []), execute());
+      await blocked;
+      expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+      migration.send(sync);
+      await migration.until("Z");
+      expect(await writer.rows(tenant)).toEqual([{ tenant: "7" }]);
+    }),
+  ),
+);
 
-test("a migration script commits the trigger and keeps running", () =>
+test.each([
+  ["enter", tenant, { tenant: "" }],
+  ["switch_role", "SELECT current_setting('role') AS role", { role: "none" }],
+])("a migration script commits a trigger that calls %s(), and keeps running", (name, sql, row) =>
   withTable(({ migration, table, write }) =>
     RawClient.session(servers.primary, login, async (direct) => {
       await direct.rows("SELECT pg_advisory_lock(1)");
-      const script = migration.rows(
-        `BEGIN; ${createTrigger.replace("?", table)}; COMMIT; SELECT pg_advisory_xact_lock(1)`,
-      );
+      const ddl = createTrigger.replace("?", table).replace("enter", name);
+      const script = migration.rows(`BEGIN; ${ddl}; COMMIT; SELECT pg_advisory_xact_lock(1)`);
       await untilLockWait();
       await write();
-      expect(await tenantOfOtherClient()).toEqual([{ tenant: "" }]);
+      expect(await session((other) => other.rows(sql))).toEqual([row]);
       await direct.rows("SELECT pg_advisory_unlock(1)");
       await script;
     }),
-  ));
+  ),
+);
 
-test("the setting of a trigger created directly on the server is reset once DDL is noticed", () =>
+test("the setting of a trigger created directly on the server is reset after the next DDL", () =>
   withTable(async ({ migration, table, write }) => {
     await migration.rows("BEGIN");
     await servers.primary.sql(createTrigger.replace("?", table));
