@@ -78,6 +78,7 @@ export class SharedServer {
   }
 
   #toModelSql(text: string): string | undefined {
+    if (text === "RESET ROLE") return "RESET ALL"; // the model has no roles, and RESET ALL follows
     const [[, name, value] = []] = [...text.matchAll(setName), ...text.matchAll(setConfig)];
     return name && `SET ${name} = '${value ?? this.#defaults.get(name)}'`;
   }
@@ -94,13 +95,15 @@ export class SharedServer {
     }
     const calls = [...text.matchAll(setName), ...text.matchAll(setConfig)];
     const queriesSessionState = text.includes("pg_listening_channels");
-    if (calls.length === 0 && !queriesSessionState && text !== "RESET ALL") return undefined;
+    const resetsAll = /^(?:RESET ROLE; )?RESET ALL/.test(text);
+    const onlyResets = /^(?:RESET ROLE; )?RESET ALL$/.test(text);
+    if (calls.length === 0 && !queriesSessionState && !onlyResets) return undefined;
     if (sql.status !== "I") throw new Error(`pgpool says within a transaction: ${text}`);
     if (queriesSessionState) {
       const hex = Buffer.from(JSON.stringify(this.#sessionState())).toString("hex");
       return [encodeBackend({ kind: "DataRow", values: [encodeText(hex)] }), done];
     }
-    if (text.startsWith("RESET ALL")) sql.settings = new Map(this.#defaults);
+    if (resetsAll) sql.settings = new Map(this.#defaults);
     for (const [, name = "", value] of calls)
       sql.settings.set(name, value ?? this.#defaults.get(name) ?? "");
     return [done];
