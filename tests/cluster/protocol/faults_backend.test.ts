@@ -516,17 +516,16 @@ describe("PostgreSQL out of connections", () => {
       if ((await client.login(alice)).error !== undefined) break;
       taken.push(client);
     }
-    // One connection may still lie in pgpool's pool: the second client certainly finds none.
-    const errors: (ErrorFields | undefined)[] = [];
+    // Some logins succeed: pgpool caches connections, and exiting server processes free their slots late.
+    let error: ErrorFields | undefined;
     const held: RawClient[] = [];
-    for (let i = 0; i < 2; i++) {
+    while (error === undefined && held.length < 5) {
       const client = await RawClient.connect(pgpool.tcp);
-      errors.push((await client.login(alice)).error);
+      ({ error } = await client.login(alice));
       held.push(client);
     }
-    expect(errors.at(-1)).toMatchObject({ S: "FATAL", C: "53300" });
+    expect(error).toMatchObject({ S: "FATAL", C: "53300" });
     for (const client of [...taken, ...held]) client.destroy();
-    // The bystander and whoever took the pool's last connection are the server's only ones again.
     await leakCheck.expectNoLeaks();
   }, 300_000);
 });
