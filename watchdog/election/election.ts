@@ -188,6 +188,7 @@ function tick(step: ElectionStep): void {
   }
   watchRemotes(step);
   if (node.state === "STANDBY") watchLeader(step);
+  if (isFirstWithoutCandidate(step)) step.transition("no candidate left, first in rank");
   respondWhenQuiesced(step);
   watchRecovery(step);
   dropOldVotes(step);
@@ -221,6 +222,21 @@ function electionCondition(step: ElectionStep) {
   if (active.length === 0) return "no peers";
   const isContested = active.some(({ state }) => state === "STANDING FOR LEADER");
   return isContested ? "candidate known" : "no candidate";
+}
+
+/**
+ * Uptimes are sent in whole seconds, so candidates that started together can reject each other as
+ * younger. They would time out together and repeat that. The node id breaks the tie.
+ */
+function isFirstWithoutCandidate(step: ElectionStep): boolean {
+  const { priority } = step.node;
+  const ranksLower = (remote: Remote) =>
+    remote.priority === priority ? remote.id > step.self : remote.priority < priority;
+  const peers = step.active();
+  return (
+    peers.length > 0 &&
+    peers.every((remote) => remote.state === "PARTICIPATING IN ELECTION" && ranksLower(remote))
+  );
 }
 
 /** Polls an unresponsive leader and eventually marks it lost, as Pgpool-II 4.3.17 does. */

@@ -53,6 +53,8 @@ export type SimulatorOptions = {
   readonly drift: number;
   /** Messages go by way of their bytes, with wd_authkey; else as they are, which is three times faster. */
   readonly asBytes: boolean;
+  /** The wd_priority of all nodes. By default they have one of three. */
+  readonly priority?: number;
 };
 
 type Host = {
@@ -165,7 +167,7 @@ export class Simulator {
           ...settings(id),
           nodeName: `10.0.0.${id}:9999 Linux sim`,
           delegateIp: "10.0.0.100",
-          priority: 1 + (id % 3),
+          priority: this.options.priority ?? 1 + (id % 3),
           pgpoolVersion: "4.6.0",
         },
         remotes: others.map(settings),
