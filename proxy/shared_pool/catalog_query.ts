@@ -11,6 +11,8 @@ import type { UserPools } from "./user_pools.ts";
 const STATEMENT_TIMEOUT_MS = 60_000;
 const POLL_INTERVAL_MS = 5;
 const POLLS_MAX = 200;
+/** The limit for polls that find the connections released and acquired again. */
+const BUSY_POLLS_MAX = 2;
 /** A longer wait would keep a drained pool from closing. The next statement restarts the scan. */
 const ACQUIRE_TIMEOUT_MS = 5000;
 
@@ -34,12 +36,15 @@ export async function queryCatalog(
 
 /**
  * Avoids opening a connection for the scan: it would enlarge the pool, and could block a DROP DATABASE
- * for which the pool was drained.
+ * for which the pool was drained. But clients that send statements back to back leave none idle, and
+ * they are slow until the scan ends.
  */
 async function choosePools(
   users: () => readonly UserPools[],
   node: NodeId,
 ): Promise<UserPools | undefined> {
+  let busyPolls = 0;
+  let acquireId: number | undefined;
   for (let polls = 0; ; polls++) {
     const open = users().filter(({ pools, engine, name }) => {
       const isStopping = engine.isClosing || engine.gate.isPaused(name);
@@ -50,9 +55,19 @@ async function choosePools(
       // In session mode a release may take hours.
       open.find((each) => each.pool(node).isExhausted && each.settings.mode !== "session");
     if (ready !== undefined || open.length === 0) return ready;
-    if (polls === POLLS_MAX) return open.find((each) => !each.pool(node).isExhausted);
+    const previousId = acquireId;
+    acquireId = lastAcquireId(open, node);
+    if (previousId !== undefined && acquireId > previousId) busyPolls++;
+    const withRoom = open.find((each) => !each.pool(node).isExhausted);
+    if (polls === POLLS_MAX || (busyPolls >= BUSY_POLLS_MAX && withRoom !== undefined))
+      return withRoom;
     await sleep(POLL_INTERVAL_MS, undefined, { ref: false });
   }
+}
+
+function lastAcquireId(users: readonly UserPools[], node: NodeId): number {
+  const servers = users.flatMap((each) => [...each.pool(node).connections()]);
+  return servers.reduce((last, { acquireId }) => Math.max(last, acquireId), 0);
 }
 
 /** Returns a server error instead of throwing it, since that would close the connection. */
