@@ -162,7 +162,11 @@ export class ServerCode {
     this.#version = version;
     this.#versionGeneration = generation;
     this.wasRefused = false;
-    if (generation !== this.#generation) return;
+    if (generation !== this.#generation) {
+      // A check against this scan may find few changes, long before the next scan ends.
+      if (this.#changes === "all") this.#changes = "unknown";
+      return;
+    }
     this.#refreshedAt = startedAt;
     this.#setChanges("none");
   }

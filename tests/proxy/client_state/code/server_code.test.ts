@@ -65,6 +65,26 @@ test("DDL during a refresh leaves the changes unknown", async () => {
   expect(code.changes).toBe("unknown");
 });
 
+test("DDL during the first scan is checked against that scan, without waiting for the next", async () => {
+  const version = Promise.withResolvers<string[][]>();
+  const code = new ServerCode({
+    clock: () => 0,
+    query: (sql) => (sql.includes("AS code_version") ? version.promise : noCodeQuery(sql)),
+    onExternalDdl() {},
+    onSettingsChanged() {},
+    onScanned() {},
+    onRefused() {},
+  });
+  await code.checkChanges(noCodeQuery);
+  code.invalidate();
+  await code.checkChanges(noCodeQuery);
+  expect(code.changes).toBe("all");
+  version.resolve([["1", "1"]]);
+  await settle();
+  await code.checkChanges(noCodeQuery);
+  expect(code.changes).toBe("none");
+});
+
 test("concurrent inspections share a check, unless it fails", async () => {
   const { code } = await scanned();
   let checks = 0;
