@@ -188,7 +188,7 @@ function tick(step: ElectionStep): void {
   }
   watchRemotes(step);
   if (node.state === "STANDBY") watchLeader(step);
-  if (isFirstWithoutCandidate(step)) step.transition("no candidate left, first in rank");
+  if (winsTiebreak(step)) step.transition("no candidate left, wins tiebreak");
   respondWhenQuiesced(step);
   watchRecovery(step);
   dropOldVotes(step);
@@ -226,13 +226,16 @@ function electionCondition(step: ElectionStep) {
 
 /**
  * Uptimes are sent in whole seconds, so candidates that started together can reject each other as
- * younger. They would time out together and repeat that. The node id breaks the tie.
+ * younger. They would time out together and repeat the election. The node id breaks the tie. Silent
+ * peers are ignored, because nothing marks a hung peer as lost before the lifecheck starts.
  */
-function isFirstWithoutCandidate(step: ElectionStep): boolean {
+function winsTiebreak(step: ElectionStep): boolean {
   const { priority } = step.node;
   const ranksLower = (remote: Remote) =>
     remote.priority === priority ? remote.id > step.self : remote.priority < priority;
-  const peers = step.active();
+  const peers = step
+    .active()
+    .filter((remote) => step.since(remote.receivedAt) < TIMES.elect * 1000);
   return (
     peers.length > 0 &&
     peers.every((remote) => remote.state === "PARTICIPATING IN ELECTION" && ranksLower(remote))

@@ -45,7 +45,7 @@ export const TRANSITIONS = [
 
   ["PARTICIPATING IN ELECTION", "timeout", "JOINING"],
   ["PARTICIPATING IN ELECTION", "beacon received", "JOINING"],
-  ["PARTICIPATING IN ELECTION", "no candidate left, first in rank", "STANDING FOR LEADER"],
+  ["PARTICIPATING IN ELECTION", "no candidate left, wins tiebreak", "STANDING FOR LEADER"],
   ["PARTICIPATING IN ELECTION", "higher-ranked candidate", "stays", "accept"],
   ["PARTICIPATING IN ELECTION", "lower-ranked candidate", "STANDING FOR LEADER", "reject"],
   ["PARTICIPATING IN ELECTION", "higher-ranked leader", "INITIALIZING", "accept"],

@@ -28,6 +28,18 @@ describe("a leader is elected", () => {
     }
   });
 
+  test.each([3, 5])("if one of %d nodes hangs during its start", (nodes) => {
+    for (let seed = 1; seed <= SEEDS; seed++) {
+      const sim = startTogether(nodes, seed);
+      const hung = seed % nodes;
+      run(sim, 1);
+      sim.pause(hung);
+      run(sim, 20);
+      const running = sim.hosts.filter(({ id }) => id !== hung);
+      expect(running.map(({ node }) => node?.state).sort()).toEqual(oneLeader(nodes - 1));
+    }
+  });
+
   test.each([3, 5])("without a timeout after the leader of %d nodes stops", (nodes) => {
     for (let seed = 1; seed <= SEEDS; seed++) {
       const sim = startTogether(nodes, seed);

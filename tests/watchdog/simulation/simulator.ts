@@ -53,7 +53,7 @@ export type SimulatorOptions = {
   readonly drift: number;
   /** Messages go by way of their bytes, with wd_authkey; else as they are, which is three times faster. */
   readonly asBytes: boolean;
-  /** The wd_priority of all nodes. By default they have one of three. */
+  /** The wd_priority of all nodes. The default is 1 + id % 3. */
   readonly priority?: number;
 };
 
