@@ -11,7 +11,7 @@ import type { UserPools } from "./user_pools.ts";
 const STATEMENT_TIMEOUT_MS = 60_000;
 const POLL_INTERVAL_MS = 5;
 const POLLS_MAX = 200;
-/** The limit for polls that find the connections released and acquired again. */
+/** Open a connection after this many polls that saw a new acquire. */
 const BUSY_POLLS_MAX = 2;
 /** A longer wait would keep a drained pool from closing. The next statement restarts the scan. */
 const ACQUIRE_TIMEOUT_MS = 5000;
@@ -36,8 +36,8 @@ export async function queryCatalog(
 
 /**
  * Avoids opening a connection for the scan: it would enlarge the pool, and could block a DROP DATABASE
- * for which the pool was drained. But clients that send statements back to back leave none idle, and
- * they are slow until the scan ends.
+ * for which the pool was drained. A busy pool with room is the exception: it may never have an idle
+ * connection, and after DDL its clients are probed until the scan ends.
  */
 async function choosePools(
   users: () => readonly UserPools[],

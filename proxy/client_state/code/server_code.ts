@@ -163,7 +163,7 @@ export class ServerCode {
     this.#versionGeneration = generation;
     this.wasRefused = false;
     if (generation !== this.#generation) {
-      // A check against this scan may find few changes, long before the next scan ends.
+      // Check again against this scan, so that only affected statements are probed.
       if (this.#changes === "all") this.#changes = "unknown";
       return;
     }
