@@ -16,7 +16,7 @@ interface PausedClient {
   readonly conn: Pick<Conn, "pause" | "resume">;
   readonly request: { readonly pool: { readonly name: string }; readonly replication: boolean };
   readonly session: Session;
-  readonly leases: { readonly isAwaited: boolean; readonly mode: PoolMode } | undefined;
+  readonly leases: { readonly blocksStatements: boolean; readonly mode: PoolMode } | undefined;
   /** Passes bytes on to the session. */
   readonly meter: { fromClient(chunk: Uint8Array): void };
 }
@@ -73,7 +73,7 @@ export class PausedMessages {
     if (this.awaitsMove?.()) return isUnfinished(session);
     if (request.replication || !this.#gate.isPaused(request.pool.name)) return true;
     if (this.#gate.exemptsSessions && (leases?.mode ?? "session") === "session") return true;
-    return isUnfinished(session) || (!session.busy && leases?.isAwaited === true);
+    return isUnfinished(session) || (!session.busy && leases?.blocksStatements === true);
   }
 
   /**

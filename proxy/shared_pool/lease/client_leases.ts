@@ -334,9 +334,11 @@ export class ClientLeases
     return this.listener.onIdle(server) ? this.listener : undefined;
   }
 
-  /** Whether other clients wait for a connection that this one has. */
-  get isAwaited(): boolean {
-    return this.#leases.some((lease) => lease?.isAwaited);
+  /** Whether statements wait for a connection that this client has. PAUSE waits for those only. */
+  get blocksStatements(): boolean {
+    return this.#leases.some(
+      (lease) => lease?.isAwaited && lease.pool.waitingCount > lease.pool.waitingInternalCount,
+    );
   }
 
   /** The nodes to which the client has a connection now. */
