@@ -1,7 +1,7 @@
 /** Clients share the plans of prepared statements, without outdated results or early generic plans. */
 
 import { afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
-import { RawClient } from "../harness/harness.ts";
+import { eventually, RawClient } from "../harness/harness.ts";
 import { type BoundValue, bind, execute, parse, sync } from "../harness/messages.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
 
@@ -13,6 +13,18 @@ beforeAll(async () => {
   await servers.primary.sql(`CREATE FUNCTION folded_clock(int) RETURNS timestamptz IMMUTABLE COST 1
     LANGUAGE plpgsql AS 'BEGIN RETURN clock_timestamp(); END';
     CREATE TABLE events (at timestamptz, id bigint); CREATE SEQUENCE event_ids`);
+  // Until the code scan ends, plans are discarded, and it may hold the connection that has them.
+  await RawClient.session(servers.pgpool.tcp, login, (first) =>
+    eventually(
+      async () => {
+        const before = await first.rows("SHOW pool_isolation");
+        for (let i = 0; i < 2; i++) await first.rows("SELECT folded_clock(1)");
+        return Bun.deepEquals(await first.rows("SHOW pool_isolation"), before);
+      },
+      (isUnchanged) => isUnchanged,
+      { what: "statements without probes" },
+    ),
+  );
 });
 beforeEach(async () => {
   client = await RawClient.login(servers.pgpool.tcp, login);
