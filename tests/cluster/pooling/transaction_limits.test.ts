@@ -34,6 +34,8 @@ beforeEach(async () => {
   pgpool = await Pgpool.create(own, {
     backends: [primary],
     config: { pool_mode: "transaction", default_pool_size: 2 },
+    // Collect garbage promptly, so that the peak shows retained memory and not the collector's timing.
+    env: { BUN_JSC_forceRAMSize: String(64 * 2 ** 20), BUN_JSC_useConcurrentGC: "0" },
   });
   await pgpool.untilServing();
 }, 300_000);
@@ -66,8 +68,7 @@ test("fifty thousand statements before one Sync are answered, and others are ser
   const rows = (await client.until("Z")).filter(({ type }) => type === "D");
   expect(rows).toHaveLength(count);
   expect(rows.at(-1)?.body.subarray(6).toString()).toBe(String(count - 1));
-  // The peak depends on when the garbage collector runs: usually 100 MB, sometimes 175 MB.
-  expect(peakMb() - before).toBeLessThan(250);
+  expect(peakMb() - before).toBeLessThan(150);
   await Promise.all([client.terminate(), other.terminate()]);
   await allGivenBack();
 }, 180_000);
