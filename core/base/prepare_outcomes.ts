@@ -1,0 +1,27 @@
+/** Whether `auto_prepare` lets a call reuse a plan, or why not, as statement statistics show it. */
+
+/** Reasons that hold for every execution of a statement. */
+const statementReasons = {
+  unsupported: "It is not one plain SELECT, INSERT, UPDATE or DELETE on a table.",
+  too_long: "Its text or its values are too long.",
+  relative_time: "It has a literal such as 'now', which PostgreSQL evaluates when it parses.",
+  user_function:
+    "It calls a function that is not built in, or its plan could embed the result of one.",
+  literal_required: "A parameter could change the meaning of one of its literals.",
+  search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
+  plan_not_bounded: "Its generic plan could read many rows for some values.",
+  check_failed: "The server did not prepare or explain it without an error or a notice.",
+} as const;
+
+export const prepareOutcomes = {
+  prepared: "It runs as a shared prepared statement.",
+  ...statementReasons,
+  not_repeated: "It has not repeated often enough, or its plan is being checked.",
+  session_state: "The client has a custom setting, a temporary object or uncommitted DDL.",
+  pipelined: "It was sent together with other statements, or in parts.",
+  cache_full: "max_prepared_statements is reached.",
+  disabled: "auto_prepare is off, or the client uses session pooling.",
+} as const;
+
+export type PrepareOutcome = keyof typeof prepareOutcomes;
+export type NotPreparable = keyof typeof statementReasons;
