@@ -29,7 +29,18 @@ function sumOf(a: StatementView, b: StatementView): StatementView {
     waitMs: a.waitMs + b.waitMs,
     standbyCalls: a.standbyCalls + b.standbyCalls,
     cachedCalls: a.cachedCalls + b.cachedCalls,
-    unpreparedCalls: a.unpreparedCalls + b.unpreparedCalls,
+    preparedCalls: a.preparedCalls + b.preparedCalls,
+    cacheFullCalls: a.cacheFullCalls + b.cacheFullCalls,
+    prepareReason: prepareReasonOf(a, b),
     primaryReasons,
   };
+}
+
+/** Workers have no common order of calls, so the one with more unprepared calls decides. */
+function prepareReasonOf(a: StatementView, b: StatementView): StatementView["prepareReason"] {
+  // Each worker counts repetitions itself, so one may lag behind the verdict of another.
+  if (a.prepareReason === "not_repeated") return b.prepareReason;
+  if (b.prepareReason === "not_repeated") return a.prepareReason;
+  const [more, fewer] = a.calls - a.preparedCalls >= b.calls - b.preparedCalls ? [a, b] : [b, a];
+  return more.prepareReason ?? fewer.prepareReason;
 }

@@ -20,6 +20,9 @@ const columns: readonly TypedColumn<StatementRow>[] = [
   ["primary_reason", (row) => row.primary_reason ?? "", TEXT],
   ["query_id", (row) => row.query_id, TEXT],
   ["query", (row) => row.query, TEXT],
+  ["prepared_calls", (row) => row.prepared_calls, INT8],
+  ["prepared_share", (row) => row.prepared_share.toFixed(3), NUMERIC],
+  ["prepare_reason", (row) => row.prepare_reason ?? "", TEXT],
 ];
 
 export const statementTable = (rows: readonly StatementRow[]): Table => typedTableOf(columns, rows);

@@ -1,6 +1,7 @@
 /** Statement statistics as SHOW, the HTTP API and `pgpool pcp` present them. */
 
 import { z } from "zod";
+import { prepareOutcomes } from "../base/prepare_outcomes.ts";
 import type { Config } from "../config/schema.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import type { StatementView } from "./view.ts";
@@ -22,6 +23,10 @@ const statementSchema = z.object({
   cache_share: share,
   primary_reason: z.string().nullable().describe("most frequent reason for using the primary"),
   primary_reason_text: z.string().nullable(),
+  prepared_calls: z.number().describe("prepared by auto_prepare or by the client"),
+  prepared_share: share,
+  prepare_reason: z.string().nullable().describe("why auto_prepare last left a call unchanged"),
+  prepare_reason_text: z.string().nullable(),
 });
 export type StatementRow = z.infer<typeof statementSchema>;
 
@@ -35,7 +40,7 @@ export type Statements = z.infer<typeof statementsSchema>;
 
 export const STATEMENT_SORT_KEYS = [
   ...["total_ms", "mean_ms", "max_ms", "wait_ms", "calls", "errors"],
-  ...["standby_share", "cache_share"],
+  ...["standby_share", "cache_share", "prepared_share"],
 ] as const;
 export type StatementSort = (typeof STATEMENT_SORT_KEYS)[number];
 
@@ -74,6 +79,7 @@ const rounded = (value: number): number => Math.round(value * 1000) / 1000;
 function rowOf(statement: StatementView): StatementRow {
   const perCall = (total: number) => rounded(total / Math.max(1, statement.calls));
   const reason = primaryCallsOf(statement).sort(([, a], [, b]) => b - a)[0]?.[0];
+  const { prepareReason } = statement;
   return {
     database: statement.database,
     user: statement.user,
@@ -90,5 +96,9 @@ function rowOf(statement: StatementView): StatementRow {
     cache_share: perCall(statement.cachedCalls),
     primary_reason: reason ?? null,
     primary_reason_text: reason === undefined ? null : primaryReasonText(reason),
+    prepared_calls: statement.preparedCalls,
+    prepared_share: perCall(statement.preparedCalls),
+    prepare_reason: prepareReason ?? null,
+    prepare_reason_text: prepareReason === undefined ? null : prepareOutcomes[prepareReason],
   };
 }

@@ -3,6 +3,7 @@
  * since each command needs only some of them.
  */
 
+import type { PrepareOutcome } from "../base/prepare_outcomes.ts";
 import type { ClusterState, NodeId } from "../base/state.ts";
 import type { HealthCheckView } from "../cluster/health.ts";
 import type { Config } from "../config/schema.ts";
@@ -202,10 +203,15 @@ export type StatementView = {
   readonly waitMs: number;
   readonly standbyCalls: number;
   readonly cachedCalls: number;
-  /** Calls with their own unnamed Parse, which auto_prepare could serve in autocommit. */
-  readonly unpreparedCalls: number;
-  /** By syntax alone. */
+  /** Calls of a statement that auto_prepare or the client prepared. */
+  readonly preparedCalls: number;
+  /** Calls that were not prepared because max_prepared_statements was reached. */
+  readonly cacheFullCalls: number;
+  /** Of the latest call that auto_prepare did not prepare. */
+  readonly prepareReason: Exclude<PrepareOutcome, "prepared"> | undefined;
+  /** Both by syntax alone. */
   readonly isRead: boolean;
+  readonly isPreparable: boolean;
   /** Calls on the primary. */
   readonly primaryReasons: Partial<Record<RouteReason, number>>;
   /** The functions that it calls. */

@@ -46,8 +46,10 @@ export const workloadSchema = z.object({
   reasons: z.array(z.object({ reason: text, calls: count, query: text })),
   /** Functions in the reads with the reason `writing_function`. `database` is the server's name. */
   functions: z.array(z.object({ database: text, name: text, calls: count })),
-  /** Reads that auto_prepare would apply to. Empty if it is on. */
+  /** Statements that auto_prepare would apply to. Empty if it is on. */
   unprepared: z.array(z.object({ query: text, calls: count, meanMs: count })),
+  /** Calls with the prepare reason `cache_full`. Version 0.5.0 omits it. */
+  cacheFullCalls: count.default(0),
   pools: z.array(
     z.object({
       ...{ server: text.optional(), node: count.optional(), database: text, user: text },
@@ -105,7 +107,8 @@ export function workloadOf(view: AdminView, now: number): Workload {
     calls: totalCalls(statements),
     hiddenCalls: view.hiddenCalls?.() ?? 0,
     ...routesOf(view, reads),
-    unprepared: unpreparedOf(view, reads),
+    unprepared: unpreparedOf(view, statements),
+    cacheFullCalls: statements.reduce((sum, { cacheFullCalls }) => sum + cacheFullCalls, 0),
     pools: poolsOf(view, now),
     isolation: costliestPools(view.isolation()).slice(0, LIST_LENGTH_MAX),
   };
@@ -137,13 +140,14 @@ function routesOf({ base, cluster }: AdminView, all: readonly StatementView[]) {
   };
 }
 
-function unpreparedOf({ base }: AdminView, reads: readonly StatementView[]) {
+function unpreparedOf({ base }: AdminView, statements: readonly StatementView[]) {
   if (base.auto_prepare || base.memory_cache_enabled) return [];
   return mostCalled(
-    reads
-      .filter((read) => read.unpreparedCalls > 0 && resolvePool(base, read)?.mode !== "session")
-      .map(({ query, unpreparedCalls, totalMs, waitMs, calls }) => {
-        return { query, calls: unpreparedCalls, meanMs: (totalMs - waitMs) / Math.max(1, calls) };
+    statements
+      .filter((each) => each.isPreparable && each.calls > each.preparedCalls)
+      .filter((each) => resolvePool(base, each)?.mode !== "session")
+      .map(({ query, calls, preparedCalls, totalMs, waitMs }) => {
+        return { query, calls: calls - preparedCalls, meanMs: (totalMs - waitMs) / calls };
       }),
   );
 }

@@ -19,6 +19,7 @@ const UNPREPARED_SHARE_MIN = 0.25;
 const UNPREPARED_CALLS_MIN = 100;
 /** Planning is a small part of slower statements. */
 const UNPREPARED_MEAN_MS_MAX = 50;
+const CACHE_FULL_SHARE_MIN = 0.1;
 const WAITS_MIN = 100;
 const WAIT_SECONDS_MIN = 10;
 /** Relative to query time, so that an old burst stops counting. */
@@ -61,6 +62,7 @@ export function workloadAdvice(
       ...volatile.map((each) => functionAdvice(each, workload)),
       ...reasonAdvice(workload, totalCalls(volatile)),
       ...prepareAdvice(workload),
+      ...cacheFullAdvice(workload),
       ...missingDataAdvice(workload, user),
     );
   }
@@ -157,12 +159,23 @@ function prepareAdvice({ unprepared, calls: allCalls }: Workload): readonly Advi
     .slice(0, EXAMPLES_MAX)
     .map(({ calls, query }) => `  ${calls} calls: ${printableLine(query, QUERY_LENGTH_MAX)}`);
   const fix =
-    "For those outside transaction blocks, set auto_prepare = on. Compare mean_ms: a generic plan can also be slower.";
+    "Set auto_prepare = on. It prepares simple queries and unnamed statements, including writes and those in transaction blocks, if their generic plan has a bounded cost.";
   return [
     {
       impact: "note",
-      message: `${percent(total, allCalls)} of the calls are repeated unnamed statements, which PostgreSQL plans every time`,
+      message: `${percent(total, allCalls)} of the calls are repeated statements that PostgreSQL parses and plans every time`,
       fix: [fix, ...examples].join("\n"),
+    },
+  ];
+}
+
+function cacheFullAdvice({ cacheFullCalls, calls }: Workload): readonly Advice[] {
+  if (cacheFullCalls < Math.max(CALLS_MIN, calls * CACHE_FULL_SHARE_MIN)) return [];
+  return [
+    {
+      impact: "load",
+      message: `${percent(cacheFullCalls, calls)} of the calls were not prepared because the statement cache is full`,
+      fix: "Raise max_prepared_statements, then reset the statement statistics. Each prepared statement uses memory in every server connection.",
     },
   ];
 }

@@ -15,6 +15,7 @@ const statementReasons = {
 
 export const prepareOutcomes = {
   prepared: "It runs as a shared prepared statement.",
+  prepared_by_client: "The client executes it as its own named statement.",
   ...statementReasons,
   not_repeated: "It has not repeated often enough, or its plan is being checked.",
   session_state: "The client has a custom setting, a temporary object or uncommitted DDL.",

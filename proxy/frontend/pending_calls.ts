@@ -2,6 +2,7 @@
  * Pairs a client's messages with the responses that it receives. Internal queries, retries and
  * additional nodes are invisible at this boundary, so each call is seen once in every mode.
  */
+import type { PrepareOutcome } from "../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -13,6 +14,9 @@ import type { SessionRouter } from "../session/routing/router.ts";
 import type { CompletedCall } from "../stats/statement_stats.ts";
 
 type Statement = { readonly sql: string; readonly analysis: StatementAnalysis | undefined };
+
+/** `named` is the statement of a request that starts with a Bind. */
+type FastPathCall = RepeatedRequest & { readonly named?: { readonly name: string } | undefined };
 
 /** The type of a fast path request, which stands for all its messages up to ReadyForQuery. */
 const REQUEST = 0;
@@ -41,7 +45,9 @@ export class Call implements CompletedCall {
   stored: { readonly request: Uint8Array } | undefined;
   hasFailed = false;
   isContinuation = false;
-  isUnprepared = false;
+  /** It binds or executes a named statement. */
+  isNamed = false;
+  prepareOutcome: PrepareOutcome | undefined;
   servedBy: CompletedCall["servedBy"];
   node: NodeId | undefined;
   reason: RouteReason | undefined;
@@ -99,6 +105,8 @@ export class PendingCalls {
   #tail: Call | undefined;
   /** The last pending call whose route is known. */
   lastRouted: Call | undefined;
+  /** The pending call that was last passed to a server. */
+  lastSent: Call | undefined;
   #batch: Call[] | undefined;
   #batchTextLength = 0;
   /** The server ignores everything up to Sync after an error, and ignores Sync during COPY FROM. */
@@ -106,7 +114,6 @@ export class PendingCalls {
   /** Named statements whose Parse is pending. The session knows the others. */
   #parsing: Map<string, Statement> | undefined;
   #unnamed: Statement | undefined;
-  #isUnnamedNew = false;
   /** The last Bind or Execute of each portal. */
   #portal: Call | undefined;
   #portals: Map<string, Call> | undefined;
@@ -133,11 +140,10 @@ export class PendingCalls {
 
   // ---------------------------------------------------------------- requests
 
-  addRepeated(request: RepeatedRequest): Call {
+  addRepeated(request: FastPathCall): Call {
     const call = this.#push(REQUEST, request);
-    call.isUnprepared = request.parse !== undefined;
-    if (call.isUnprepared) this.#unnamed = request;
-    this.#isUnnamedNew = false;
+    call.isNamed = request.named !== undefined && request.named.name !== "";
+    if (request.parse !== undefined) this.#unnamed = request;
     this.#executed = undefined;
     this.#portal = call;
     return call;
@@ -169,7 +175,6 @@ export class PendingCalls {
         if (this.#state === "copying") break;
         this.#push(type, this.#executed).isContinuation = true;
         this.#executed = undefined;
-        this.#isUnnamedNew = false;
         break;
       case FRONTEND.FunctionCall:
         this.#push(type, undefined);
@@ -197,17 +202,14 @@ export class PendingCalls {
 
   #parse(name: string, statement: Statement): void {
     this.#push(FRONTEND.Parse, statement).name = name;
-    if (name === "") {
-      this.#unnamed = statement;
-      this.#isUnnamedNew = true;
-    } else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
+    if (name === "") this.#unnamed = statement;
+    else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
   }
 
   #bind(portal: string, name: string): void {
     const known = name === "" ? this.#unnamed : this.#parsing?.get(name);
     const call = this.#push(FRONTEND.Bind, known ?? this.#listener.router.statements.parsed(name));
-    call.isUnprepared = name === "" && this.#isUnnamedNew;
-    this.#isUnnamedNew = false;
+    call.isNamed = name !== "";
     this.#setPortal(portal, call);
   }
 
@@ -217,7 +219,7 @@ export class PendingCalls {
     this.#executed = call.statement;
     if (previous === undefined) return;
     call.isContinuation = previous.executes;
-    call.isUnprepared = previous.isUnprepared;
+    call.isNamed = previous.isNamed;
     this.#setPortal(portal, call);
   }
 
@@ -346,6 +348,7 @@ export class PendingCalls {
     head.next = undefined;
     if (this.#head === undefined) this.#tail = undefined;
     if (this.lastRouted === head) this.lastRouted = undefined;
+    if (this.lastSent === head) this.lastSent = undefined;
     if (head.name !== "" && this.#parsing?.get(head.name) === head.statement)
       this.#parsing?.delete(head.name);
   }

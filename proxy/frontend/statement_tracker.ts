@@ -2,6 +2,7 @@
  * Times a client's statements for track_statements and log_min_duration_statement. It sits between
  * the session and the socket, and exists only while one of them is on.
  */
+import type { PrepareOutcome } from "../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
@@ -14,7 +15,7 @@ import { beginsTransaction } from "../session/protocol/effects.ts";
 import { type ByteSink, IDLE } from "../session/protocol/pending_response.ts";
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { Session } from "../session/session.ts";
-import { ownerKey } from "../stats/statement_stats.ts";
+import { isPreparable, ownerKey } from "../stats/statement_stats.ts";
 import type { ClientSource } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { type Call, type CallListener, PendingCalls, requestPrefixSize } from "./pending_calls.ts";
@@ -78,6 +79,7 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
     const call = this.#calls.addRepeated(request);
     this.#calls.lastRouted = call;
     if (route === undefined) return;
+    this.#calls.lastSent = call;
     if (request.sql === "") call.stored = route;
     this.#setRoute(call, route.link.id, route.reason);
   }
@@ -94,8 +96,15 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
       // A retry or a rewritten query. A deferred BEGIN has already completed.
       call = this.#calls.running;
     }
-    if (call !== undefined && (isFinal || call.node === undefined))
-      this.#setRoute(call, node, reason);
+    if (call === undefined) return;
+    this.#calls.lastSent = call;
+    if (isFinal || call.node === undefined) this.#setRoute(call, node, reason);
+  }
+
+  /** Applies to the call that `onFastPath` or `onSent` reported last. */
+  onPrepareOutcome(outcome: PrepareOutcome): void {
+    const call = this.#calls.lastSent;
+    if (call !== undefined) call.prepareOutcome = outcome;
   }
 
   onPrepareSent(node: NodeId): void {
@@ -177,8 +186,19 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
       const isPrepended = at === 0 && sharing > 1 && beginsTransaction(analysis);
       if (isPrepended) sharing--;
       const share = isPrepended ? 0 : 1 / sharing;
+      call.prepareOutcome ??= this.#defaultOutcome(call, analysis);
       statements.record(this.#owner, analysis, call, elapsedMs * share, waitMs * share);
     }
+  }
+
+  /** For a call that did not reach the statement cache. */
+  #defaultOutcome(call: Call, analysis: StatementAnalysis): PrepareOutcome | undefined {
+    if (call.servedBy === "cache") return undefined;
+    // Transaction control has no plan to reuse.
+    if (call.isNamed && analysis.statement.kind !== "transaction") return "prepared_by_client";
+    if (!this.#engine.config.auto_prepare || this.#client.request.pool.mode === "session")
+      return "disabled";
+    return isPreparable(analysis) ? "pipelined" : "unsupported";
   }
 
   #log(calls: readonly Call[], elapsedMs: number, waitMs: number): void {

@@ -1,5 +1,6 @@
 /** The bounded store of statistics per normalized statement, user and database. */
 import type { StatementView } from "../../core/admin/view.ts";
+import type { PrepareOutcome } from "../../core/base/prepare_outcomes.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { fingerprintOf, unparsableFingerprint } from "../../core/sql/syntax/fingerprint.ts";
@@ -12,7 +13,7 @@ const EVICTED_COUNT = 500;
 const USAGE_DECAY = 0.95;
 const FUNCTIONS_MAX = 16;
 
-type Normalized = Pick<StatementView, "id" | "query" | "isRead" | "functions">;
+type Normalized = Pick<StatementView, "id" | "query" | "isRead" | "isPreparable" | "functions">;
 
 export type CompletedCall = {
   /** Read only for a new analysis, since it may have to be decoded. */
@@ -22,12 +23,21 @@ export type CompletedCall = {
   readonly isContinuation: boolean;
   /** A Parse, Bind or Describe without an Execute. It adds a call only if it fails. */
   readonly prepares: boolean;
-  readonly isUnprepared: boolean;
+  /** Undefined for a query cache hit. */
+  readonly prepareOutcome: PrepareOutcome | undefined;
   readonly servedBy: "primary" | "standby" | "cache" | undefined;
   readonly reason: RouteReason | undefined;
 };
 
 export const ownerKey = (database: string, user: string): string => [database, user].join("\0");
+
+/** Whether `auto_prepare` considers this kind of statement. */
+export function isPreparable(analysis: StatementAnalysis): boolean {
+  const { statement, multiStatement, readTables } = analysis;
+  if (multiStatement) return false;
+  if (statement.kind === "write") return statement.verb !== "merge";
+  return statement.kind === "select" && readTables.length > 0;
+}
 
 class Entry {
   readonly owner: string;
@@ -40,7 +50,9 @@ class Entry {
   waitMs = 0;
   standbyCalls = 0;
   cachedCalls = 0;
-  unpreparedCalls = 0;
+  preparedCalls = 0;
+  cacheFullCalls = 0;
+  prepareReason: StatementView["prepareReason"];
   readonly primaryReasons: StatementView["primaryReasons"] = {};
 
   constructor(owner: string, normalized: Normalized) {
@@ -58,12 +70,20 @@ class Entry {
     if (call.isContinuation && this.calls > 0) return;
     this.calls++;
     this.usage++;
-    if (call.isUnprepared) this.unpreparedCalls++;
-    const { servedBy, reason } = call;
+    const { prepareOutcome, servedBy, reason } = call;
+    if (prepareOutcome !== undefined) this.#addOutcome(prepareOutcome);
     if (servedBy === "cache") this.cachedCalls++;
     else if (servedBy === "standby") this.standbyCalls++;
     else if (reason !== undefined)
       this.primaryReasons[reason] = (this.primaryReasons[reason] ?? 0) + 1;
+  }
+
+  #addOutcome(outcome: PrepareOutcome): void {
+    if (outcome === "prepared" || outcome === "prepared_by_client") this.preparedCalls++;
+    else if (outcome === "cache_full") this.cacheFullCalls++;
+    if (outcome !== "prepared") this.prepareReason = outcome;
+    // Every prepared statement starts with this reason.
+    else if (this.prepareReason === "not_repeated") this.prepareReason = undefined;
   }
 }
 
@@ -106,7 +126,8 @@ export class StatementStats {
       forDisplay(schema === undefined ? name : `${schema}.${name}`),
     );
     const functions = [...new Set(names)].slice(0, FUNCTIONS_MAX);
-    const normalized = { id, query, isRead: readBits !== 0 && !laterWrites, functions };
+    const isRead = readBits !== 0 && !laterWrites;
+    const normalized = { id, query, isRead, isPreparable: isPreparable(analysis), functions };
     if (isAnalysed) this.#normalized.set(analysis, normalized);
     return normalized;
   }

@@ -11,6 +11,7 @@ import { helpText } from "../../cmd/cli/options.ts";
 import { describeCommands } from "../../cmd/main.ts";
 import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
 import { executeAdmin, type PoolShowName } from "../../core/admin/response.ts";
+import { prepareOutcomes } from "../../core/base/prepare_outcomes.ts";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
 import type { NumberParam, ParamDef, Unit } from "../../core/config/parameters/param.ts";
 import { chapters, type ParamName } from "../../core/config/parameters/params.ts";
@@ -39,6 +40,7 @@ export const sections: readonly Section[] = [
   { page: "docs/reference/commands.md", name: "commands", text: commands },
   { page: "docs/reference/show.md", name: "show", text: showCommands },
   { page: "docs/reference/isolation_work.md", name: "isolation reasons", text: isolationCauses },
+  { page: "docs/reference/statement_statistics.md", name: "prepare reasons", text: prepareReasons },
   { page: "docs/reference/metrics.md", name: "metrics", text: () => metrics(/^(?!pgpool2_)/) },
   { page: "docs/reference/metrics.md", name: "exporter metrics", text: () => metrics(/^pgpool2_/) },
   { page: "docs/developing/watchdog.md", name: "states", text: () => states(TRANSITIONS) },
@@ -133,6 +135,12 @@ function oldNames(): string {
 
 function reasons(): string {
   const rows = Object.entries(REASON_TEXTS).map(([word, sentence]) => [`\`${word}\``, sentence]);
+  return table(["reason", "explanation"], rows);
+}
+
+function prepareReasons(): string {
+  const { prepared: _, ...texts } = prepareOutcomes;
+  const rows = Object.entries(texts).map(([reason, text]) => [code(reason), text]);
   return table(["reason", "explanation"], rows);
 }
 

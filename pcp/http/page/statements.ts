@@ -20,6 +20,7 @@ const measures: readonly (readonly [string, StatementSort, (value: number) => st
   ["Errors", "errors", formatCount],
   ["Standby", "standby_share", percent],
   ["Cache", "cache_share", percent],
+  ["Prepared", "prepared_share", percent],
 ];
 
 const reset: Confirmation = {
@@ -95,6 +96,12 @@ const columnsOf = (
     cell: (row) =>
       h("span", { title: row.primary_reason_text ?? undefined }, row.primary_reason ?? "–"),
   },
+  {
+    title: "Prepare reason",
+    kind: "wide",
+    cell: (row) =>
+      h("span", { title: row.prepare_reason_text ?? undefined }, row.prepare_reason ?? "–"),
+  },
 ];
 
 function statementButton(row: StatementRow): HTMLElement {
@@ -105,6 +112,7 @@ function statementButton(row: StatementRow): HTMLElement {
       ["Pool", `${user}@${database}`],
       ...measures.map(([title, key, format]) => [title, format(row[key])] as const),
       ["Primary reason", row.primary_reason_text ?? "–"],
+      ["Prepare reason", row.prepare_reason_text ?? "–"],
     ]);
   return h(
     "button",

@@ -166,6 +166,7 @@ describe("the dashboard", () => {
 
     await browser.value(click("#statements td button"));
     expect(await browser.text("dialog")).toContain(markup);
+    expect(await browser.text("dialog")).toContain("auto_prepare is off");
     expect(await browser.value("document.images.length")).toBe(0);
     await browser.press("Escape");
 

@@ -147,6 +147,18 @@ test.each([
     ["x_last", 1, 0],
   ] as const)
     expect([part, await rowsOf(part)]).toMatchObject([part, [{ calls, errors }]]);
+  const isOn = mode === "auto_prepare";
+  const [named] = await rowsOf("x_named");
+  expect(named?.prepare_reason).toBe("prepared_by_client");
+  expect(named?.prepared_calls).toBe(ROUNDS - Math.round((named?.cache_share ?? 0) * ROUNDS));
+  for (const [part, reason] of [
+    ["COMMIT", "unsupported"],
+    ["x_fetched", "pipelined"],
+  ] as const)
+    expect([part, await rowsOf(part)]).toMatchObject([
+      part,
+      [{ prepared_calls: 0, prepare_reason: isOn ? reason : "disabled" }],
+    ]);
   expect(await rowsOf("x_skipped")).toEqual([]);
   expect(await rowsOf("pg_catalog")).toEqual([]);
 });

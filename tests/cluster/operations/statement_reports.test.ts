@@ -76,7 +76,10 @@ test.each([1, 2])("statistics are shown and reset with %d workers", async (worke
   for (const client of [monitor, await login("monitor"), await login("admin")])
     await expectCalls(client, all);
 
-  const top = { enabled: true, statements: [{ user: "app", calls: 200 }] };
+  const top = {
+    enabled: true,
+    statements: [{ user: "app", calls: 200, prepared_calls: 0, prepare_reason: "disabled" }],
+  };
   expect(await (await api("statements?sort=calls&limit=1")).json()).toMatchObject(top);
   expect((await api("statements?sort=size")).status).toBe(400);
   const pcp = (...args: string[]) => pgpool.pcp(["statements", ...args]);
@@ -99,6 +102,7 @@ test.each([1, 2])("statistics are shown and reset with %d workers", async (worke
 test("doctor advises an unprivileged user of init", async () => {
   await using scope = new Scope();
   await primary.sql("CREATE FUNCTION price(int) RETURNS int LANGUAGE sql AS 'SELECT $1'");
+  await primary.sql("CREATE TABLE items (id int); GRANT SELECT ON items TO app");
   const servers = [primary, await primary.createStandby({ hot_standby_feedback: "on" })];
   const urls = servers.map(({ port }) => `postgres://app:secret@127.0.0.1:${port}/test`);
   const [binary, port] = [ourBinary()?.path ?? "", await freePort()];
@@ -109,6 +113,7 @@ test("doctor advises an unprivileged user of init", async () => {
     scope.dir,
     `-cport=${port}`,
     "-cdefault_pool_size=5",
+    "-cauto_prepare=off",
     ...urls,
   ]);
   const file = `-f${join(scope.dir, "pgpool.conf")}`;
@@ -123,8 +128,10 @@ test("doctor advises an unprivileged user of init", async () => {
   };
 
   const client = await login();
-  for (let n = 0; n < 1200; n++)
-    await client.extended(n % 5 < 2 ? "SELECT abs(price($1))" : "SELECT $1::int", [`${n}`]);
+  for (let n = 0; n < 1700; n++)
+    await client.extended(n % 5 < 2 ? "SELECT abs(price($1))" : "SELECT $1::int FROM items", [
+      `${n}`,
+    ]);
   for (let n = 0; n < 4; n++) await (await login()).rows("CREATE TEMP TABLE t ()");
   const advice = await mustRun([binary, "doctor", file]);
   expect(advice).toContain('price in database "test" keeps 40% of reads on the primary');

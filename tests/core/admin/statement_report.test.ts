@@ -3,6 +3,7 @@ import { mergeStatements } from "../../../core/admin/merged_statements.ts";
 import { visibleStatements } from "../../../core/admin/privacy.ts";
 import { STATEMENT_ROWS_MAX, sortedRows } from "../../../core/admin/statement_report.ts";
 import type { StatementView } from "../../../core/admin/view.ts";
+import { workloadOf } from "../../../core/admin/workload.ts";
 import { resolvePool } from "../../../core/config/pools/resolve.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { view } from "./views.ts";
@@ -10,7 +11,8 @@ import { view } from "./views.ts";
 const statement = (changes: Partial<StatementView>): StatementView => ({
   ...{ database: "shop", user: "app", id: "1", query: "SELECT $1", isRead: true, functions: [] },
   ...{ calls: 8, errors: 1, totalMs: 16, maxMs: 5, waitMs: 3, primaryReasons: {} },
-  ...{ standbyCalls: 2, cachedCalls: 1, unpreparedCalls: 0, ...changes },
+  ...{ standbyCalls: 2, cachedCalls: 1, preparedCalls: 0, cacheFullCalls: 0 },
+  ...{ isPreparable: true, prepareReason: undefined, ...changes },
 });
 
 test("workers are merged by statement, user and database", () => {
@@ -26,6 +28,39 @@ test("workers are merged by statement, user and database", () => {
     },
     { user: "bob", calls: 8, primary_reason: null },
   ]);
+});
+
+test.each<[Partial<StatementView>, Partial<StatementView>, string | null]>([
+  [{ preparedCalls: 6 }, { prepareReason: "not_repeated" }, null],
+  [{ prepareReason: "not_repeated" }, { prepareReason: "not_repeated" }, "not_repeated"],
+  [{ prepareReason: "plan_not_bounded" }, { prepareReason: "not_repeated" }, "plan_not_bounded"],
+  [{ preparedCalls: 2 }, { preparedCalls: 7, prepareReason: "pipelined" }, "pipelined"],
+  [{ prepareReason: "cache_full" }, { preparedCalls: 7, prepareReason: "pipelined" }, "cache_full"],
+])("workers with %j and %j have the prepare reason %p", (one, other, prepare_reason) => {
+  const workers = [statement(one), statement(other)];
+  const prepared_calls = (one.preparedCalls ?? 0) + (other.preparedCalls ?? 0);
+  for (const order of [workers, workers.toReversed()])
+    expect(sortedRows(mergeStatements(order), "calls")).toMatchObject([
+      { prepared_calls, prepare_reason },
+    ]);
+});
+
+test("the workload lists the calls that auto_prepare could prepare, including writes", () => {
+  const statements = () => [
+    statement({ query: "UPDATE t", isRead: false, preparedCalls: 2, cacheFullCalls: 3 }),
+    statement({ query: "TABLE named", preparedCalls: 8 }),
+    statement({ query: "COMMIT", isPreparable: false }),
+  ];
+  const workloadWith = (changes: Partial<Config>) => {
+    const base = { ...view.base, pool_mode: "transaction", memory_cache_enabled: false } as const;
+    return workloadOf({ ...view, statements, base: { ...base, ...changes } }, 0);
+  };
+  expect(workloadWith({})).toMatchObject({
+    unprepared: [{ query: "UPDATE t", calls: 6 }],
+    cacheFullCalls: 3,
+  });
+  expect(workloadWith({ auto_prepare: true }).unprepared).toEqual([]);
+  expect(workloadWith({ pool_mode: "session" }).unprepared).toEqual([]);
 });
 
 test("max_ms is not below mean_ms for calls with several round trips", () => {

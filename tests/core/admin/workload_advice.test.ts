@@ -8,6 +8,7 @@ const healthy: Workload = {
   ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
   ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
   isolation: [],
+  cacheFullCalls: 0,
   reasons: [{ reason: "load_balanced", calls: 5000, query: "SELECT $1" }],
 };
 
@@ -60,8 +61,9 @@ test.each<[string, Partial<Workload>]>([
   ["an idle system without tracking", { isTracking: false, queries: 20 }],
   ["a rarely called function", calling("price", 999)],
   ["a minor reason", reason("not_a_read", 2499)],
-  ["few unnamed statements", unprepared(2999)],
-  ["slow unnamed statements", unprepared(9000, 500)],
+  ["few unprepared statements", unprepared(2999)],
+  ["slow unprepared statements", unprepared(9000, 500)],
+  ["a statement cache that is rarely full", { cacheFullCalls: 1199 }],
   ["short waits", pool({ waits: 9000, waitSeconds: 9, waiting: 3, longestWaitSeconds: 0.1 })],
   ["an old burst", pool({ waits: 900, waitSeconds: 60, timeouts: 1, querySeconds: 9000 })],
   ["waits for a pool that is not full", pool({ ...waitingNow, inUse: 0 })],
@@ -86,6 +88,7 @@ test.each<[RegExp, Partial<Workload>]>([
   [/^load: 90% .*raise wal_fence_timeout.*consider strict/s, reason("not_replayed", 9000)],
   [/^note: 90% .*higher latency.*backend_weight to 0/s, reason("faster_on_primary", 9000)],
   [/50% .*auto_prepare.*6000 calls: SELECT " \[2J"/s, unprepared(6000, 1, 'SELECT\n"\x1b[2J"')],
+  [/^load: 25% .*cache is full\nRaise max_prepared_statements/, { cacheFullCalls: 3000 }],
   [/too small \(size 10\): clients waited 30 s/, pool({ waits: 100, waitSeconds: 30 })],
   [/timeouts: 1/, pool({ waits: 1, waitSeconds: 120, timeouts: 1 })],
   [/too small .* 3 waiting now/, pool(waitingNow)],

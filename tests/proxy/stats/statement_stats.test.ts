@@ -1,4 +1,5 @@
 import { expect, test } from "bun:test";
+import type { PrepareOutcome } from "../../../core/base/prepare_outcomes.ts";
 import { QUERY_LENGTH_MAX } from "../../../core/sql/syntax/fingerprint.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { ownerKey, STATEMENTS_MAX, StatementStats } from "../../../proxy/stats/statement_stats.ts";
@@ -8,7 +9,7 @@ const call = {
   hasFailed: false,
   isContinuation: false,
   prepares: false,
-  isUnprepared: false,
+  prepareOutcome: "disabled",
   servedBy: "primary",
   reason: "write",
 } as const;
@@ -82,4 +83,27 @@ test("evicts rare entries and keeps a frequent one until the reset", () => {
   ]);
   stats.reset();
   expect(record(stats, "SELECT s.f(1)").view()).toMatchObject([{ calls: 1 }]);
+});
+
+test.each<[(PrepareOutcome | undefined)[], number, number, string | undefined]>([
+  [["not_repeated", "not_repeated"], 0, 0, "not_repeated"],
+  [["not_repeated", "prepared", "prepared"], 2, 0, undefined],
+  [["prepared", "session_state", "prepared"], 2, 0, "session_state"],
+  [["cache_full", "plan_not_bounded", undefined], 0, 1, "plan_not_bounded"],
+  [["prepared_by_client"], 1, 0, "prepared_by_client"],
+])("counts the outcomes %j", (outcomes, preparedCalls, cacheFullCalls, prepareReason) => {
+  const [stats, sql] = [new StatementStats(), "TABLE t"];
+  for (const prepareOutcome of outcomes)
+    stats.record(ownerKey("a", "b"), parser.analysis(sql), { ...call, sql, prepareOutcome }, 1, 0);
+  expect(stats.view()).toMatchObject([{ preparedCalls, cacheFullCalls, prepareReason }]);
+});
+
+test.each([
+  ["SELECT a FROM t FOR UPDATE", true],
+  ["DELETE FROM t", true],
+  ["SELECT 1", false],
+  ["TABLE t; TABLE u", false],
+  ["COMMIT", false],
+])("%j is preparable: %p", (sql, isPreparable) => {
+  expect(entryOf(sql)).toMatchObject({ isPreparable });
 });
