@@ -5,11 +5,13 @@
  * since clients could craft hash collisions.
  */
 
+import type { NotPreparable } from "../../core/base/prepare_outcomes.ts";
 import {
   analyzeSql,
   type ParseOutcome,
   type StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
+import { analyzePreparable, type Preparable } from "../../core/sql/analysis/preparable.ts";
 import type { RewriteContext, Rewriting } from "../../core/sql/rewrite/rewrite.ts";
 import { RewritingPattern, translateEdits } from "../../core/sql/rewrite/rewrite_pattern.ts";
 import { planRewriting } from "../../core/sql/rewrite/rewrite_plan.ts";
@@ -151,6 +153,12 @@ export class StatementParser {
    */
   analyzePrefix(prefix: string): StatementAnalysis {
     return analyzeSql(prefix, notAnalysed);
+  }
+
+  /** Not cached. "check_failed" means that the parser is reloading, so a retry may succeed. */
+  preparable(sql: string, declaredTypes: readonly number[]): Preparable | NotPreparable {
+    const outcome = this.#parse(sql, false);
+    return outcome === undefined ? "check_failed" : analyzePreparable(sql, outcome, declaredTypes);
   }
 
   #analyzeUncached(sql: string, standardStrings: boolean): StatementAnalysis {

@@ -330,7 +330,7 @@ const builtinTypes: ReadonlySet<string> = new Set([
 ]);
 
 /** Parts of a type's name as the parse tree has them: `int` is pg_catalog.int4 there. */
-function isBuiltinType(parts: readonly string[]): boolean {
+export function isBuiltinType(parts: readonly string[]): boolean {
   const name = parts.at(-1) ?? "";
   const schema = parts.at(-2);
   return (schema === undefined || schema === "pg_catalog") && builtinTypes.has(name);

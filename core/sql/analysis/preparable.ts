@@ -1,0 +1,138 @@
+/** Decides from its parse tree whether a statement can run as a shared prepared statement. */
+
+import type { NotPreparable } from "../../base/prepare_outcomes.ts";
+import { isAscii } from "../../wire/encodings.ts";
+import { mayDependOnParseTime } from "../syntax/parse_time.ts";
+import {
+  anyField,
+  childList,
+  childNode,
+  emptyNode,
+  type FunctionName,
+  flagField,
+  functionOf,
+  isNode,
+  numberField,
+  type RelationName,
+  relationOf,
+  statementsOf,
+  type TreeNode,
+  textField,
+  unwrap,
+  walkTree,
+} from "../syntax/parse_tree.ts";
+import type { ParseOutcome } from "./analyze.ts";
+import { pureFunctions } from "./cache_analysis.ts";
+import {
+  type Clause,
+  castTypeOf,
+  clausesOf,
+  findNodes,
+  hasColumn,
+  queryTags,
+  visitNodes,
+} from "./clauses.ts";
+import { guardOf } from "./guard.ts";
+import { isReadOnlyBuiltin } from "./session_objects.ts";
+import { isBuiltinType } from "./tree_scan.ts";
+import { valuePositionsOf } from "./value_positions.ts";
+
+export type Preparable = {
+  /** Each relation that it names, once and as written. CTE names are not relations. */
+  readonly tables: readonly RelationName[];
+  /** ASCII SQL; see guard.ts. */
+  readonly guard: string | undefined;
+  /** UTF-8 byte offsets of the constants and parameters where a literal may become a parameter. */
+  readonly valuePositions: ReadonlySet<number>;
+  /** Whether every parameter is in such a position. */
+  readonly hasOnlyValueParameters: boolean;
+};
+
+const unsupportedNodes: ReadonlySet<string> = new Set(["intoClause", "CurrentOfExpr", "MergeStmt"]);
+/** The search for value positions is quadratic in the depth of nested operators. */
+const OPERATORS_MAX = 500;
+
+/** `declaredTypes` are the type OIDs of the Parse message. */
+export function analyzePreparable(
+  sql: string,
+  outcome: ParseOutcome,
+  declaredTypes: readonly number[],
+): Preparable | NotPreparable {
+  if (outcome.kind === "not_analysed") return "too_long";
+  // The parser stops at a zero byte, and its offsets do not apply to text that is not UTF-8.
+  if (outcome.kind === "error" || sql.includes("\0") || !sql.isWellFormed()) return "unsupported";
+  const [statement, ...others] = statementsOf(outcome.tree);
+  if (statement === undefined || others.length > 0 || !queryTags.has(statement.tag)) {
+    return "unsupported";
+  }
+  const { isSupported, operators, callsUserFunction, parameters } = scan(statement.node);
+  if (!isSupported) return "unsupported";
+  if (operators > OPERATORS_MAX) return "too_long";
+  const tables = [...new Map(tablesOf(statement.node, []).map((t) => [t.key, t])).values()];
+  if (tables.length === 0 || !tables.every(({ key }) => isAscii(key))) return "unsupported";
+
+  const clauses = clausesOf(statement);
+  if (callsUserFunction || clauses.some(hasUnguardedCast)) return "user_function";
+  if (mayDependOnParseTime(sql)) return "relative_time";
+  const guard = guardOf(statement, clauses, tables, declaredTypes);
+  if (guard !== undefined && !isAscii(guard)) return "unsupported";
+  const valuePositions = valuePositionsOf(clauses);
+  const hasOnlyValueParameters = parameters.every((position) => valuePositions.has(position));
+  return { tables, guard, valuePositions, hasOnlyValueParameters };
+}
+
+function scan(statement: TreeNode) {
+  const found = { isSupported: true, operators: 0, callsUserFunction: false };
+  const parameters: number[] = [];
+  visitNodes(statement, (tag, node) => {
+    // `RelationName` has no database name.
+    if (unsupportedNodes.has(tag) || "catalogname" in node) found.isSupported = false;
+    else if (tag === "A_Expr") found.operators++;
+    else if (tag === "ParamRef") parameters.push(numberField(node, "location"));
+    else if (tag === "FuncCall") found.callsUserFunction ||= !isBuiltinFunction(functionOf(node));
+  });
+  return { ...found, parameters };
+}
+
+function isBuiltinFunction(called: FunctionName | undefined): boolean {
+  if (called === undefined) return false;
+  if (called.schema !== undefined) return called.schema === "pg_catalog";
+  return (
+    isReadOnlyBuiltin(called) || pureFunctions.has(called.name) || isBuiltinType([called.name])
+  );
+}
+
+/** The guard detects a replaced type only through a column of that type. */
+function hasUnguardedCast({ kind, expression }: Clause): boolean {
+  if (kind === "assignment" || hasColumn(expression)) return false;
+  return findNodes(expression, "TypeCast").some(
+    (cast) =>
+      !isBuiltinType(castTypeOf(cast)) && findNodes(anyField(cast, "arg"), "ParamRef").length > 0,
+  );
+}
+
+/** `outerCtes` are the CTE names that are visible to the query. */
+function tablesOf(query: TreeNode, outerCtes: readonly string[]): RelationName[] {
+  const withClause = childNode(query, "withClause") ?? emptyNode;
+  const ctes = childList(withClause, "ctes").map((c) => unwrap(c, "CommonTableExpr") ?? emptyNode);
+  const visible = [...outerCtes, ...ctes.map((cte) => textField(cte, "ctename"))];
+  const isRecursive = flagField(withClause, "recursive");
+  const tables = ctes.flatMap((cte, index) =>
+    tablesOf(cte, isRecursive ? visible : visible.slice(0, outerCtes.length + index)),
+  );
+  walkTree({ tag: "", node: query }, (field, child) => {
+    // FOR UPDATE OF lists aliases.
+    if (field === "withClause" || field === "lockedRels") return false;
+    if (child !== query && isNode(child) && "withClause" in child) {
+      tables.push(...tablesOf(child, visible));
+      return false;
+    }
+    const table = relationOf(child);
+    // The target of a write, in the field "relation", is never a CTE.
+    if (table !== undefined && (field === "relation" || !visible.includes(table.key))) {
+      tables.push(table);
+    }
+    return true;
+  });
+  return tables;
+}
