@@ -64,6 +64,48 @@ export function queryPrepared(
   return exchange(backend, encodeAll([...preparation, ...executionOf(name, values)]), timeoutMs);
 }
 
+/** The messages that run one statement in a pipeline. */
+export const pipelined = (sql: string, values: readonly string[] = []): Uint8Array =>
+  encodeAll([parseOf("", sql), ...executionOf("", values).slice(0, -1)]);
+
+export type PipelineResponse = {
+  /** The rows of each statement. */
+  readonly results: readonly (readonly Row[])[];
+  /** From the last Describe of a prepared statement. */
+  readonly parameterTypes: readonly number[];
+  readonly hasNotice: boolean;
+};
+
+/** Sends extended query messages and a Sync in one round trip. Fails like `queryRows`. */
+export async function queryPipeline(
+  backend: Backend,
+  messages: readonly Uint8Array[],
+  timeoutMs: number,
+): Promise<PipelineResponse> {
+  const results: Row[][] = [];
+  let rows: Row[] = [];
+  let parameterTypes: readonly number[] = [];
+  let hasNotice = false;
+  const onFrame = (frame: Frame): void => {
+    if (frame.type === BACKEND.NoticeResponse) hasNotice = true;
+    else if (frame.type === BACKEND.DataRow) rows.push(rowOf(frame));
+    else if (frame.type === BACKEND.CommandComplete) {
+      results.push(rows);
+      rows = [];
+    } else if (frame.type === BACKEND.ParameterDescription) {
+      const message = decodeBackend(frame);
+      if (message.kind === "ParameterDescription") parameterTypes = message.parameterTypes;
+    }
+  };
+  const request = Buffer.concat([...messages, encodeFrontend({ kind: "Sync" })]);
+  await new Promise((resolve, reject) => {
+    const reader = new RowReader(backend, resolve, reject);
+    reader.onFrame = onFrame;
+    reader.send(request, timeoutMs);
+  });
+  return { results, parameterTypes, hasNotice };
+}
+
 const exchange = (backend: Backend, messages: Uint8Array, timeoutMs: number | undefined) =>
   new Promise<readonly Row[]>((resolve, reject) => {
     new RowReader(backend, resolve, reject).send(messages, timeoutMs);
@@ -114,6 +156,8 @@ class RowReader implements ConnHandler {
   readonly #rows: Row[] = [];
   #failure: BackendRefused | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
+  /** If set, gets the rows and the other messages that the reader does not handle. */
+  onFrame: ((frame: Frame) => void) | undefined;
 
   constructor(
     backend: Backend,
@@ -168,9 +212,10 @@ class RowReader implements ConnHandler {
     if (frame.type === BACKEND.ParameterStatus) this.#backend.recordParameter(frame.raw);
     else if (frame.type === BACKEND.ErrorResponse)
       this.#failure = refused(frame, "internal query failed");
-    else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
     else if (frame.type === BACKEND.NotificationResponse)
       this.#backend.unsolicited?.push(frame.raw);
+    else if (this.onFrame !== undefined) this.onFrame(frame);
+    else if (frame.type === BACKEND.DataRow) this.#rows.push(rowOf(frame));
   }
 
   onDrain(): void {}

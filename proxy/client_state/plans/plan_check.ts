@@ -1,0 +1,184 @@
+/** Asks the server whether a statement's generic plan is safe to share, without executing it. */
+import { BackendRefused } from "../../../core/auth/client.ts";
+import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
+import { planBound, SCANS_MAX } from "../../../core/sql/analysis/plan_bound.ts";
+import { largestLimit } from "../../../core/sql/analysis/plan_limits.ts";
+import { UNBOUNDED } from "../../../core/sql/analysis/plan_scans.ts";
+import {
+  isWriteNode,
+  type PlanNode,
+  parsePlan,
+  planKey,
+  planNodes,
+  scannedTables,
+} from "../../../core/sql/analysis/plan_tree.ts";
+import { qualifiedName, type RelationName } from "../../../core/sql/syntax/parse_tree.ts";
+import { frameOf } from "../../../core/wire/frame.ts";
+import { decodeFrontend } from "../../../core/wire/frontend.ts";
+import type { Backend } from "../../backend/backend.ts";
+import {
+  type CodeFinding,
+  codeFindings,
+  currentQueryUse,
+  FIRST_USER_OID,
+  INTERVAL_OIDS,
+  intervalTypes,
+  tableFacts,
+} from "./catalog_facts.ts";
+import { FactsCache } from "./facts_cache.ts";
+import { type ParseMessage, PlanTransaction, type ResolvedRelation } from "./plan_transaction.ts";
+
+export type PlanRequest = {
+  /** A complete Parse message for the unnamed statement, in the client's encoding. */
+  readonly parse: Uint8Array;
+  /** Every relation that the SQL names, as written. ASCII names only. */
+  readonly tables: readonly RelationName[];
+};
+
+export type PlanVerdict =
+  | {
+      readonly kind: "bounded";
+      /** Identifies the plan's node types, relations and indexes. */
+      readonly plan: string;
+      /** The plan is bounded only while a table stays small. */
+      readonly dependsOnSize: boolean;
+      /** Replacing literals with parameters could have a visible effect. */
+      readonly needsLiterals: boolean;
+    }
+  | { readonly kind: "refused"; readonly reason: NotPreparable };
+
+/** The first version with plan_cache_mode. */
+const SERVER_MAJOR_MIN = 12;
+
+const refused = (reason: NotPreparable): PlanVerdict => ({ kind: "refused", reason });
+
+/** One per pool. */
+export class PlanChecker {
+  readonly #clock: () => number;
+  #caches: Caches;
+
+  constructor(clock: () => number) {
+    this.#clock = clock;
+    this.#caches = createCaches(clock);
+  }
+
+  /**
+   * `backend` is idle and has the client's role and settings, and is left that way. Rejects only if
+   * the connection has become unusable.
+   */
+  async check(backend: Backend, request: PlanRequest): Promise<PlanVerdict> {
+    const parse = decodeFrontend(frameOf(request.parse));
+    if (parse.kind !== "Parse" || !(backend.major >= SERVER_MAJOR_MIN))
+      return refused("unsupported");
+    const transaction = new PlanTransaction(backend);
+    const check = { transaction, caches: this.#caches, standardStrings: backend.standardStrings };
+    const verdict = await judge(check, parse, request.tables).catch((error: unknown) => {
+      if (error instanceof BackendRefused) return refused("check_failed");
+      throw error;
+    });
+    await transaction.end();
+    return transaction.hasNotice ? refused("check_failed") : verdict;
+  }
+
+  /** Replaces the caches, so that a check in progress cannot store outdated facts. */
+  clear(): void {
+    this.#caches = createCaches(this.#clock);
+  }
+}
+
+const createCaches = (clock: () => number) => ({
+  tables: new FactsCache(tableFacts, clock),
+  code: new FactsCache(codeFindings, clock),
+  intervalTypes: new FactsCache(intervalTypes, clock),
+  currentQueryUse: new FactsCache(currentQueryUse, clock),
+});
+type Caches = ReturnType<typeof createCaches>;
+
+type Check = {
+  readonly transaction: PlanTransaction;
+  readonly caches: Caches;
+  readonly standardStrings: boolean;
+};
+type Findings = ReadonlySet<CodeFinding["kind"]>;
+
+async function judge(
+  check: Check,
+  parse: ParseMessage,
+  tables: readonly RelationName[],
+): Promise<PlanVerdict> {
+  const { parameterTypes, relations } = await check.transaction.prepare(parse, tables);
+  if (relations.some(isUnsupportedRelation)) return refused("unsupported");
+  if (relations.some(({ mayBeHidden }) => mayBeHidden)) return refused("search_path");
+
+  const plan = parsePlan(await check.transaction.explain(parameterTypes.length));
+  if (plan === undefined || planNodes(plan).some(isUnsupportedNode)) return refused("unsupported");
+
+  const findings = await reachedCode(check, parse.sql, plan, relations);
+  if (findings.has("foldable_function")) return refused("user_function");
+
+  // The count of a LIMIT in a view is not in the statement's text.
+  const limit = findings.has("limit") ? UNBOUNDED : largestLimit(parse.sql, check.standardStrings);
+  const bound = await boundOf(check, plan, limit);
+  if (bound === "unbounded") return refused("plan_not_bounded");
+
+  const needsLiterals =
+    (await hasInterval(check, parameterTypes)) || (await mayReadQueryText(check, findings));
+  const dependsOnSize = bound === "bounded_while_small";
+  return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals };
+}
+
+/** The prefix is reserved, and includes temporary schemas. */
+const isSystemSchema = (schema = ""): boolean =>
+  /^"?pg_/.test(schema) || schema === "information_schema";
+
+const isUnsupportedRelation = ({ type, schema }: ResolvedRelation): boolean =>
+  !["table", "view", "materialized view"].includes(type) || isSystemSchema(schema);
+
+const isUnsupportedNode = (node: PlanNode): boolean =>
+  node["Node Type"] === "Foreign Scan" ||
+  (node["Relation Name"] !== undefined && isSystemSchema(node.Schema));
+
+/** A write is assumed to modify every relation that it names. */
+async function reachedCode(
+  { transaction, caches }: Check,
+  sql: string,
+  plan: PlanNode,
+  relations: readonly ResolvedRelation[],
+): Promise<Findings> {
+  const writes = planNodes(plan).filter(isWriteNode);
+  const isWrite = writes.length > 0;
+  const usesDefaults =
+    writes.some(({ Operation }) => Operation !== "Update" && Operation !== "Delete") ||
+    (isWrite && /\bdefault\b/i.test(sql));
+  const oids = relations
+    .filter(({ type, hasRowSecurity }) => isWrite || type === "view" || hasRowSecurity)
+    .map(({ oid }) => oid);
+  const findings = [...(await caches.code.get(transaction, oids)).values()].flat();
+  const applies = ({ kind, isInDefault }: CodeFinding) =>
+    isInDefault ? usesDefaults : isWrite || kind !== "trigger";
+  return new Set(findings.filter(applies).map(({ kind }) => kind));
+}
+
+async function boundOf({ transaction, caches }: Check, plan: PlanNode, limit: number) {
+  const keys = scannedTables(plan).map(({ schema, name }) => JSON.stringify([schema, name]));
+  if (keys.length > SCANS_MAX) return "unbounded";
+  const tables = [...(await caches.tables.get(transaction, keys))].map(([key, facts]) => {
+    const [schema, name]: [string, string] = JSON.parse(key);
+    return [qualifiedName(schema, name).key, facts] as const;
+  });
+  return planBound(plan, new Map(tables), limit);
+}
+
+/** An interval literal is read with its column's fields, such as `interval day`; a parameter is not. */
+async function hasInterval({ transaction, caches }: Check, types: readonly number[]) {
+  if (types.some((oid) => INTERVAL_OIDS.includes(oid))) return true;
+  const userTypes = types.filter((oid) => oid >= FIRST_USER_OID).map(String);
+  return [...(await caches.intervalTypes.get(transaction, userTypes)).values()].includes(true);
+}
+
+/** Audit triggers store current_query(), which would show parameters in place of the values. */
+async function mayReadQueryText({ transaction, caches }: Check, findings: Findings) {
+  if (findings.has("current_query")) return true;
+  if (!findings.has("trigger") && !findings.has("user_function")) return false;
+  return (await caches.currentQueryUse.get(transaction, [""])).get("") !== false;
+}
