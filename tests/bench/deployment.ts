@@ -90,7 +90,7 @@ export async function startPgpool(
     "ssl=on",
     `ssl_cert=${certificate.cert}`,
     `ssl_key=${certificate.key}`,
-    ...conf.map((line) => line.replace(/\s*=\s*('?)(.*)\1$/, "=$2")),
+    ...conf.map(settingOf),
   ];
   const { port, server } = await serveUrls(scope, {
     program,
@@ -99,6 +99,9 @@ export async function startPgpool(
   });
   return { program, port, pid: server.pid };
 }
+
+/** Converts a line of pgpool.conf to an argument of `-c`. */
+export const settingOf = (line: string): string => line.replace(/\s*=\s*('?)(.*)\1$/, "=$2");
 
 export function requirePgbouncer(): string {
   const program = findPgbouncer();

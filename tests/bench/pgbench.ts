@@ -1,8 +1,8 @@
 /** Runs pgbench and reads its transaction log. */
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { pause, Scope } from "../cluster/harness/machine.ts";
-import type { DeployedWorkload, Workload } from "./workloads.ts";
+import { mustRun, pause, Scope } from "../cluster/harness/machine.ts";
+import { CLIENTS, type DeployedWorkload, type Workload } from "./workloads.ts";
 
 /** Writes the scripts to `dir` and returns the arguments that run them. */
 export function scriptArguments(dir: string, { protocol, scripts }: Workload): string[] {
@@ -14,10 +14,10 @@ export function scriptArguments(dir: string, { protocol, scripts }: Workload): s
   return ["-n", "-M", protocol, ...files];
 }
 
-type Command = {
+type Command<W extends Workload> = {
   readonly program: string;
   readonly url: string;
-  readonly workload: DeployedWorkload;
+  readonly workload: W;
   readonly seconds: number;
 };
 
@@ -26,7 +26,7 @@ type Command = {
  * SCRAM would otherwise dominate the CPU time of a short run.
  */
 export async function sampleSteadyState<T>(
-  { program, url, workload, seconds }: Command,
+  { program, url, workload, seconds }: Command<DeployedWorkload>,
   sample: () => T,
 ): Promise<{ before: T; after: T; transactions: LoggedTransaction[] }> {
   await using scope = new Scope();
@@ -51,9 +51,35 @@ export async function sampleSteadyState<T>(
   const after = sample();
   // pgbench implements -T with SIGALRM, so this ends the run normally.
   if ((await pgbench.stop("SIGALRM")) !== "exit 0") throw new Error(pgbench.log());
-  const logs = readdirSync(logDir).map((file) => readFileSync(join(logDir, file), "utf8"));
-  return { before, after, transactions: logs.flatMap(parseTransactionLog) };
+  return { before, after, transactions: readTransactionLogs(logDir) };
 }
+
+/** Measures a whole run, including each client's first executions. */
+export async function runLogged({
+  program,
+  url,
+  workload,
+  seconds,
+}: Command<Workload>): Promise<{ rate: number; transactions: LoggedTransaction[] }> {
+  await using scope = new Scope();
+  const logDir = scope.makeDir("transactions");
+  // A thread per client, because preparing a statement blocks it until the pool has a connection.
+  const args = [
+    `-c${CLIENTS}`,
+    `-j${CLIENTS}`,
+    `-T${seconds}`,
+    ...scriptArguments(scope.dir, workload),
+  ];
+  const logging = ["--log", `--log-prefix=${join(logDir, "log")}`];
+  const output = await mustRun([program, ...args, ...logging, url], {
+    deadlineMs: (seconds + 60) * 1000,
+  });
+  const rate = Number(/^tps = ([\d.]+)/m.exec(output)?.[1]);
+  return { rate, transactions: readTransactionLogs(logDir) };
+}
+
+const readTransactionLogs = (dir: string): LoggedTransaction[] =>
+  readdirSync(dir).flatMap((file) => parseTransactionLog(readFileSync(join(dir, file), "utf8")));
 
 export type LoggedTransaction = {
   readonly script: number;

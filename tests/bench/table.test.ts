@@ -3,6 +3,7 @@ import {
   cell,
   percentile,
   ratios,
+  renderCapacityReport,
   renderDeployedReport,
   renderReport,
   spread,
@@ -93,4 +94,19 @@ test("renderDeployedReport() pairs CPU ratios and added latency by round", () =>
     "| orm | split | 4.50 (2.00–7.00) | 9.00 (4.00–14.00) | 2.00 (1.00–3.00) | 4.00 (2.00–6.00) |",
   );
   expect(report).toContain("* orm failed with Pgpool-II: exit 1");
+});
+
+test("renderCapacityReport() has a row of ratios for each pooler except the peer", () => {
+  const sample = (rate: number) => [
+    { rate, medianMs: 1000 / rate, p99Ms: 50, cpuUs: 10, standbyPercent: 0 },
+  ];
+  const rounds = new Map([
+    ["pgpool", sample(200)],
+    ["baseline", sample(50)],
+    ["PgBouncer", sample(100)],
+  ]);
+  const report = renderCapacityReport([{ ...result, name: "named", rounds }], "PgBouncer");
+  expect(report).toContain("| named | pgpool | 2.00 (2.00–2.00) | 0.50 (0.50–0.50) | 1.00 ");
+  expect(report).toContain("| named | baseline | 0.50 (0.50–0.50) | 2.00 (2.00–2.00) | 1.00 ");
+  expect(report).not.toContain("| PgBouncer |");
 });

@@ -31,6 +31,9 @@ export type Sample = {
   /** Latency of autocommit reads. */
   readonly readMedianMs?: number;
   readonly readP95Ms?: number;
+  /** Latency of all transactions. */
+  readonly medianMs?: number;
+  readonly p99Ms?: number;
 };
 
 export type Metric = keyof Sample;
@@ -96,6 +99,37 @@ export function renderReport(
   return [markdown(header, rows), legend, ...failureLines(results)].join("\n\n");
 }
 
+/** A row per workload and pooler, except `peer`. */
+function poolerTable(
+  results: readonly WorkloadResult[],
+  peer: string,
+  header: readonly string[],
+  cells: (result: WorkloadResult, pooler: string) => string[],
+): string {
+  return markdown(
+    ["Workload", "Pooler", ...header],
+    results.flatMap((result) =>
+      [...result.rounds.keys()]
+        .filter((pooler) => pooler !== peer)
+        .map((pooler) => [result.name, pooler, ...cells(result, pooler)]),
+    ),
+  );
+}
+
+export function renderCapacityReport(results: readonly WorkloadResult[], peer: string): string {
+  const header = ["Throughput", "Median", "p99", "Pooler CPU", "Standby reads, %", "tps"];
+  const metrics = ["rate", "medianMs", "p99Ms", "cpuUs"] as const;
+  return [
+    poolerTable(results, peer, header, (result, pooler) => [
+      ...metrics.map((metric) => cell(ratios(result, metric, pooler, peer))),
+      cell(absolute(result, "standbyPercent", pooler), 0),
+      cell(absolute(result, "rate", pooler), 0),
+    ]),
+    `Throughput, latency and CPU per transaction are ratios to ${peer}: median (min–max) over rounds.`,
+    ...failureLines(results),
+  ].join("\n\n");
+}
+
 /** Two tables with a row per workload and pooler: ratios to `peer`, and latency added to `control`. */
 export function renderDeployedReport(
   results: readonly WorkloadResult[],
@@ -103,14 +137,7 @@ export function renderDeployedReport(
   control: string,
 ): string {
   const table = (header: string[], cells: (result: WorkloadResult, pooler: string) => string[]) =>
-    markdown(
-      ["Workload", "Pooler", ...header],
-      results.flatMap((result) =>
-        [...result.rounds.keys()]
-          .filter((pooler) => pooler !== peer)
-          .map((pooler) => [result.name, pooler, ...cells(result, pooler)]),
-      ),
-    );
+    poolerTable(results, peer, header, cells);
   const costs = ["rate", "cpuUs", "primaryCpuUs"] as const;
   const latencies = ["readMedianMs", "readP95Ms"] as const;
   return [

@@ -21,8 +21,8 @@ const write = "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :
 export const createFunction = `CREATE FUNCTION deposit(id int) RETURNS void LANGUAGE plpgsql
   AS $$BEGIN ${write.replace(":id", "id")} END$$`;
 
-const range = (length: number) => Array.from({ length }, (_, n) => n);
-const transaction = (...statements: string[]) => `BEGIN;\n${statements.join("")}COMMIT;\n`;
+export const range = (length: number) => Array.from({ length }, (_, n) => n);
+export const transaction = (...statements: string[]) => `BEGIN;\n${statements.join("")}COMMIT;\n`;
 
 /** The aliases make each `n` a distinct query. */
 function ormSelect(n: number, comment = ""): string {
