@@ -1,4 +1,5 @@
 /** Decides whether a generic plan reads few rows for all parameter values. */
+import { quoteName } from "../syntax/quoting.ts";
 import { filterConditions, indexConditions } from "./plan_conditions.ts";
 import {
   indexRows,
@@ -28,7 +29,7 @@ export function planBound(
 ): PlanBound {
   const fits = (boundsOf: (table: TableFacts) => TableBounds): boolean => {
     const bounds = new Map([...tables].map(([key, table]) => [key, boundsOf(table)]));
-    return costOf(plan, { plan, tables: bounds, limit }).read <= ROW_BUDGET;
+    return costOf(plan, { plan, tables: bounds, limit, ctes: new Map() }).read <= ROW_BUDGET;
   };
   if (fits(boundsAfterGrowth)) return "bounded";
   return fits(tableBounds) ? "bounded_while_small" : "unbounded";
@@ -45,6 +46,8 @@ type Context = {
   readonly plan: PlanNode;
   readonly tables: ReadonlyMap<string, TableBounds>;
   readonly limit: number;
+  /** Cached by name, as a chain of CTEs would otherwise take exponential time. */
+  readonly ctes: Map<string, Cost>;
 };
 
 /** The worst case of one execution of a node. All counts are at least 1. */
@@ -143,10 +146,12 @@ function scanCost(node: PlanNode, context: Context, demand: number): Cost {
 
 function scannedRows(node: PlanNode, table: TableBounds, demand: number): number {
   if (node["Node Type"] === "Seq Scan") return Math.min(table.rows, demand);
+  const indexName = node["Index Name"];
   // A bitmap is complete before its first row is returned.
-  if (node["Index Name"] === undefined)
+  if (indexName === undefined)
     return sum(inputsOf(node).map((bitmap) => scannedRows(bitmap, table, UNBOUNDED)));
-  const index = table.indexes.find(({ name }) => name === node["Index Name"]);
+  // Early releases of PostgreSQL 12 quote the name.
+  const index = table.indexes.find(({ name }) => [name, quoteName(name)].includes(indexName));
   if (index === undefined) return UNBOUNDED;
   const conditions = indexConditions(node["Index Cond"]);
   const rows = indexRows(table, index, conditions);
@@ -156,11 +161,15 @@ function scannedRows(node: PlanNode, table: TableBounds, demand: number): number
 /** The query of the CTE is an InitPlan, and its cost is counted there. */
 function cteCost(node: PlanNode, context: Context): Cost {
   const name = `CTE ${node["CTE Name"]}`;
+  const cached = context.ctes.get(name);
+  if (cached !== undefined) return cached;
   const [query, ...others] = planNodes(context.plan).filter(
     (each) => each["Subplan Name"] === name,
   );
   if (query === undefined || others.length > 0) return unbounded;
-  return uniform(costOf(query, context).returned);
+  const cost = uniform(costOf(query, context).returned);
+  context.ctes.set(name, cost);
+  return cost;
 }
 
 function joinCost(node: PlanNode, context: Context, demand: number): Cost {

@@ -92,8 +92,9 @@ function equality(left: Terms, right: Terms): Condition {
 function indexCondition(terms: Terms): Condition {
   const comparison = comparisonOf(terms);
   if (comparison === undefined) {
-    const keys = keysOf(terms.slice(0, terms.indexOf("IS")));
-    return { ...keys, kind: terms.includes("NOT") ? "range" : "null" };
+    const [operand = terms, test] = split(terms, "IS");
+    const kind = test === undefined ? "other" : test[0] === "NOT" ? "range" : "null";
+    return { ...keysOf(operand), kind };
   }
   const { left, operator, right } = comparison;
   if (operator === "=") return equality(left, right);

@@ -16,7 +16,6 @@ export function largestLimit(sql: string, standardStrings: boolean): number {
     return isComplete && /^\d+$/.test(text) ? Number(text) : Number.POSITIVE_INFINITY;
   };
   let [limit, offset] = [1, 0];
-  let unpairedOffsets = 0;
   for (let at = 0; at < tokens.tokens.length; at++) {
     const word = tokens.word(at);
     if (word === "ties") return Number.POSITIVE_INFINITY;
@@ -24,11 +23,11 @@ export function largestLimit(sql: string, standardStrings: boolean): number {
     else if (word === "fetch" && !tokens.word(at + 2).startsWith("row"))
       limit = Math.max(limit, constantAt(at + 2));
     else if (word === "offset") {
-      offset = Math.max(offset, constantAt(at + 1));
-      const neighbors = [at - 2, at + 2, at + 3].map((index) => tokens.word(index));
-      if (!neighbors.includes("limit") && !neighbors.includes("fetch")) unpairedOffsets++;
+      const next = tokens.word(at + 2).startsWith("row") ? at + 3 : at + 2;
+      const hasLimit = [at - 2, next].some((each) => /^(limit|fetch)$/.test(tokens.word(each)));
+      // An OFFSET alone also produces a Limit node, which reads all rows.
+      offset = Math.max(offset, hasLimit ? constantAt(at + 1) : Number.POSITIVE_INFINITY);
     }
   }
-  // An OFFSET alone also produces a Limit node, which reads all rows.
-  return unpairedOffsets > 0 ? Number.POSITIVE_INFINITY : limit + offset;
+  return limit + offset;
 }

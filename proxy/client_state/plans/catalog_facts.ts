@@ -12,7 +12,7 @@ export type FactsQuery<Value> = {
 export const FIRST_USER_OID = 16384;
 const KEYS = "json_array_elements_text($1::json) AS keys (key)";
 
-/** The key is a JSON array of the schema and the name. */
+/** The key is a JSON array of the schema and the name. OFFSET 0 forces an index lookup per key. */
 export const tableFacts: FactsQuery<TableFacts> = {
   lifetimeMs: 2000,
   sql: () => `
@@ -56,19 +56,20 @@ export const tableFacts: FactsQuery<TableFacts> = {
 export type CodeFinding = {
   /** It applies only to statements that evaluate column defaults. */
   readonly isInDefault: boolean;
-  readonly kind: /** A function that the planner may evaluate or inline. */
-    | "foldable_function"
-    | "user_function"
-    | "current_query"
-    | "limit"
-    /** Includes the triggers of foreign keys, and partitions, which may lead to other triggers. */
-    | "trigger";
+  /**
+   * The planner may evaluate or inline a `foldable_function`. `trigger` includes foreign keys and
+   * partitions, which may lead to the triggers of other tables.
+   */
+  readonly kind: "foldable_function" | "user_function" | "current_query" | "limit" | "trigger";
 };
 
 const CURRENT_QUERY_OID = 817;
 const catalog = (name: string): string => `'${name}'::regclass`;
 
-/** The key is the relation's OID. */
+/**
+ * The key is the relation's OID. pg_depend has no entries for built-in functions, so stored
+ * expression trees are searched as text, which also takes no locks.
+ */
 export const codeFindings: FactsQuery<readonly CodeFinding[]> = {
   lifetimeMs: 10_000,
   sql: () => `

@@ -98,6 +98,8 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
   bounded: [
     "SELECT u.id AS c0, u.email, u.tenant FROM users u WHERE u.id = $1 LIMIT 1",
     "SELECT o.id, o.total FROM orders o WHERE o.owner = $1 ORDER BY o.created DESC LIMIT 20",
+    `SELECT o.id, o.total, u.email, t.name FROM orders o JOIN users u ON u.id = o.owner
+     LEFT JOIN tenants t ON t.id = u.tenant WHERE o.id = $1`,
     'SELECT "users".* FROM "users" WHERE "users"."id" = $1 LIMIT $2',
     "SELECT * FROM users WHERE email = $1 LIMIT 21",
     "SELECT * FROM users WHERE email = $1::varchar",
@@ -108,7 +110,9 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM users WHERE id IN (1, 2, 3)",
     "SELECT * FROM users WHERE email IN ($1, $2, $3)",
     "SELECT * FROM users WHERE id = ANY ($1)",
+    "SELECT * FROM users WHERE email = ANY ($1::varchar[])",
     "SELECT * FROM users WHERE inviter = $1",
+    "SELECT * FROM users u WHERE id = $1 AND EXISTS (SELECT FROM events WHERE actor = u.id)",
     "SELECT * FROM users WHERE id = $1 FOR UPDATE",
     "SELECT * FROM members WHERE team = $1 AND member = $2",
     "SELECT * FROM orders WHERE owner IN ($1, $2) AND total > $3 ORDER BY id",
@@ -139,9 +143,7 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "WITH gone AS (DELETE FROM orders WHERE id = $1 RETURNING *) SELECT * FROM gone",
   ],
   small: [
-    `SELECT o.id, o.total, u.email, t.name FROM orders o JOIN users u ON u.id = o.owner
-     LEFT JOIN tenants t ON t.id = u.tenant WHERE o.id = $1 AND coalesce(t.name, '') <> $2
-     AND EXISTS (SELECT FROM tenants s WHERE s.name LIKE $3)`,
+    "SELECT * FROM users WHERE id = $1 AND EXISTS (SELECT FROM tenants WHERE name LIKE $2)",
     "SELECT * FROM tenants WHERE name LIKE $1",
     "SELECT * FROM tenants a JOIN tenants b ON b.id = $1 WHERE a.id = $2",
     "SELECT * FROM books b JOIN shelves s ON s.id = b.shelf WHERE s.name = $1",
@@ -164,6 +166,8 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM orders ORDER BY id OFFSET 1",
     "SELECT * FROM orders ORDER BY id LIMIT 5000",
     "SELECT * FROM orders ORDER BY total LIMIT 1",
+    "SELECT DISTINCT tenant FROM events ORDER BY tenant LIMIT 10",
+    "SELECT count(*) OVER () FROM orders WHERE id > $1 ORDER BY id LIMIT 10",
     "SELECT * FROM orders WHERE created = $1 ORDER BY owner, created LIMIT 1",
     "SELECT * FROM orders WHERE owner = ANY ($1)",
     "SELECT * FROM orders o JOIN users u ON u.id = o.owner WHERE u.tenant = $1 ORDER BY o.id LIMIT 5",
