@@ -27,6 +27,7 @@ import { lexesSlowly } from "../../core/sql/syntax/slow_lexing.ts";
 import { PatternCache } from "../../core/sql/syntax/text_pattern.ts";
 import { TokenizedSql, tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { isLongerThan } from "../../core/wire/encodings.ts";
+import { countGarbage } from "../transport/garbage.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
 
@@ -44,13 +45,11 @@ const CACHE_BYTES_MAX = 8 * 1024 * 1024;
 const ANALYSIS_BYTES = 500;
 
 /**
- * Parse trees are short-lived, but the runtime lets hundreds of megabytes accumulate. Forced GC
- * keeps that under 100 MB and is faster.
+ * Approximate bytes of garbage per character of a new text, and in addition if it is parsed. Unless
+ * it is counted, the runtime lets hundreds of megabytes accumulate.
  */
-const PARSES_PER_COLLECTION = 4096;
-const collectGarbage = (): void => {
-  if (typeof Bun !== "undefined") Bun.gc(false);
-};
+const TEXT_GARBAGE = 8;
+const PARSE_GARBAGE = 32;
 
 type ParserOptions = {
   /** Where libpg-query.wasm is; by default in the installed package. */
@@ -169,6 +168,7 @@ export class StatementParser {
     // The parser reads a C string, which ends here.
     if (sql.includes("\0")) return unreadable;
     if (isLongerThan(sql, TEXT_LENGTH_MAX)) return this.#analyzeLong(sql);
+    countGarbage(TEXT_GARBAGE * sql.length);
     const normalized = normalizeQuery(sql);
     if (isLongerThan(normalized.text, PARSE_LENGTH_MAX)) return this.#analyzeLong(sql);
     if (!normalized.shareable) return this.#cache(sql, this.#analyze(sql, normalized));
@@ -269,7 +269,8 @@ export class StatementParser {
       this.#reload();
       return undefined;
     }
-    if (++this.#parses % PARSES_PER_COLLECTION === 0) collectGarbage();
+    this.#parses++;
+    countGarbage(PARSE_GARBAGE * text.length);
     try {
       return this.#grammar.parse(text);
     } catch {
@@ -286,7 +287,7 @@ export class StatementParser {
       .then((grammar) => {
         this.#grammar = grammar;
         // The old instance uses tens of megabytes.
-        collectGarbage();
+        if (typeof Bun !== "undefined") Bun.gc(false);
       })
       // Out of memory. The next statement retries; until then uncached statements go to the
       // primary.
