@@ -6,6 +6,7 @@ import { cString, frame } from "../../cluster/harness/raw_peer.ts";
 import { settledMemoryMb } from "../measure.ts";
 import { percentile } from "../table.ts";
 import { inParallel, type Load, scaled } from "./load.ts";
+import { newStatements } from "./new_statements.ts";
 import { retries } from "./retries.ts";
 
 export const CLIENT_COUNT = 2000;
@@ -54,6 +55,12 @@ const largeRequests = waitWith((value) => [
   sync,
 ]);
 const largeQueries = waitWith((value) => [frame("Q", cString(`SELECT length('${value}')`))]);
+const largeUnnamed = waitWith((value) => [
+  parse("", `SELECT length('${value}')`),
+  bind("", []),
+  execute(),
+  sync,
+]);
 
 const preparedStatements: Load = async ({ scale }, clients) => {
   const padding = "x".repeat(PREPARED_BYTES);
@@ -97,7 +104,9 @@ export const overloads: Readonly<Record<string, Load>> = {
   logins,
   "large-requests": largeRequests,
   "large-queries": largeQueries,
+  "large-unnamed": largeUnnamed,
   "prepared-statements": preparedStatements,
+  "new-statements": newStatements,
   "idle-clients": idleClients,
   retries,
 };
