@@ -7,7 +7,6 @@ import { adminShutdown, Client } from "../frontend/client.ts";
 import { ClientCounts } from "../frontend/client_counts.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
 import type { TimeoutWatch } from "../frontend/timeout_watch.ts";
-import { IdleStatements } from "../session/statements/idle_statements.ts";
 import { areHeldIndefinitely, type Slot, type SlotRecord } from "../slot_pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
@@ -306,12 +305,11 @@ export class Clients {
     const { config, slots, state, coarseNow: now } = this.#engine;
     this.#growth.tick(this.count);
     const live = state.mode === "raw" ? [] : state.nodes.filter(isLive).map(({ id }) => id);
-    const retained = new IdleStatements();
     this.each((client) => {
       const isManaged = client.cluster.server === undefined;
       this.#checkSessionTimeouts(client, now, isQuiescing);
       if (client.isPaused && client.slot !== undefined) this.#pausedAt = now;
-      client.tick(isManaged ? live : [], retained);
+      client.tick(isManaged ? live : []);
     });
     if (slots.waitingCount > 0 && !slots.isBlocked) void this.#rejectStarvedWaiters();
     else this.#starvedTicks = 0;

@@ -51,6 +51,7 @@ import { type RoutingRules, routingRules } from "../routing/rules.ts";
 import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_cache.ts";
 import type { MessageBudget } from "../session/handler/message_budget.ts";
 import { SnapshotGate } from "../session/handler/snapshots.ts";
+import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import { SharedRouteCaches } from "../session/routing/route_cache.ts";
 import { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
@@ -97,6 +98,7 @@ export interface ProcessServices {
   readonly gate: Gate;
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
+  readonly unnamedBudget: UnnamedBudget;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -176,6 +178,7 @@ export class ClusterEngine implements LoginEngine {
   readonly gate: Gate;
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
+  readonly unnamedBudget: UnnamedBudget;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -198,6 +201,7 @@ export class ClusterEngine implements LoginEngine {
     this.gate = process.gate;
     this.meters = process.meters;
     this.messageBudget = process.messageBudget;
+    this.unnamedBudget = process.unnamedBudget;
     this.loginDelays = process.loginDelays;
     this.cancelKeys = process.cancelKeys;
     this.console = process.console;

@@ -30,6 +30,7 @@ import { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { MessageBudget } from "../session/handler/message_budget.ts";
+import { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import { Gate } from "../slot_pool/gate.ts";
 import { type BackendSet, Pool } from "../slot_pool/pool.ts";
 import { type SlotRecord, Slots } from "../slot_pool/slots.ts";
@@ -126,6 +127,7 @@ export class Engine implements ProcessServices {
   readonly loginFailures = new Map<string, number>();
   readonly meters: Meters;
   readonly messageBudget = new MessageBudget();
+  readonly unnamedBudget = new UnnamedBudget();
   readonly gate = new Gate();
   readonly clients: Clients;
   readonly clusters: Clusters;
@@ -321,6 +323,7 @@ export class Engine implements ProcessServices {
     for (const { sharedPools } of this.clusters) sharedPools.checkTimeouts();
     this.clients.checkTimeouts(now, this.cluster.draining.isQuiescing);
     this.#ageIdleSets(now);
+    this.unnamedBudget.tick(TIMEOUT_CHECK_MS);
   }
 
   *#poolsInUse(): Generator<PoolId> {

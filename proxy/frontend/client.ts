@@ -33,7 +33,6 @@ import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
-import type { IdleStatements } from "../session/statements/idle_statements.ts";
 import type { StatementSharing } from "../session/statements/shared_statements.ts";
 import {
   ClientLeases,
@@ -349,7 +348,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   // ---------------------------------------------------------------- session tasks
 
   /** Called once a second. */
-  tick(live: readonly NodeId[], retained: IdleStatements): void {
+  tick(live: readonly NodeId[]): void {
     const { session } = this;
     session.tick();
     session.adjustIdleTimers(this.lastReceivedAt !== this.#receivedAtLastTick);
@@ -357,7 +356,6 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     const isLongIdle =
       this.#engine.coarseNow - this.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
-    if (isLongIdle && this.sharesConnections) session.requests.limitUnnamed?.(retained);
     this.leases?.tick(this.request.standby === undefined ? live : []);
     if (this.#engine.isClosing) this.#disconnectIfIdle();
     this.#release?.tick(this.#engine.coarseNow);

@@ -13,6 +13,7 @@ import type { ForwardingOptions } from "../session/forwarding/forwarded_requests
 import type { MessageBudget } from "../session/handler/message_budget.ts";
 import type { ChunkCount } from "../session/handler/other_sessions.ts";
 import type { SnapshotGate } from "../session/handler/snapshots.ts";
+import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import type { RoutingEngine } from "../session/routing/router.ts";
 import type { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { PoolingEngine } from "../shared_pool/user_pools.ts";
@@ -48,6 +49,7 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly counters: Counters;
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
+  readonly unnamedBudget: UnnamedBudget;
   readonly servers: ServerProbes;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;

@@ -49,6 +49,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   const isReplicated = replicates(state);
   if (isReplicated && backends.length < state.nodes.filter(isLive).length)
     throw nodeAttachedError();
+  const releasesConnections = owner.leases !== undefined && owner.leases.mode !== "session";
   const router = new SessionRouter({
     engine: routingEngineFor(request, engine),
     user: request.user,
@@ -59,7 +60,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     startsSerializable:
       owner.leases?.login.isSerializable ?? backends.some(({ refusesReads }) => refusesReads),
     balanceSeed: owner.leases && engine.random(),
-    releasesConnections: owner.leases !== undefined && owner.leases.mode !== "session",
+    releasesConnections,
     log: owner.log,
   });
   router.standardStrings = main.standardStrings;
@@ -75,6 +76,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
     primary: main.node,
     transparent,
     messageBudget: owner.leases && engine.messageBudget,
+    unnamedBudget: releasesConnections ? engine.unnamedBudget : undefined,
     cache: isUntracked ? undefined : cacheDepsOf(owner, engine),
     fence: transparent ? undefined : fenceDepsOf(owner, engine),
     replication:

@@ -26,6 +26,7 @@ import type {
   SessionPorts,
 } from "../../proxy/session/handler/ports.ts";
 import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
+import type { UnnamedBudget } from "../../proxy/session/handler/unnamed_budget.ts";
 import type { ByteSink, NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
@@ -123,6 +124,7 @@ export type FixtureOptions = {
   /** Longer messages are streamed in chunks. */
   readonly wholeSizeMax?: number | undefined;
   readonly messageBudget?: MessageBudget | undefined;
+  readonly unnamedBudget?: UnnamedBudget | undefined;
   /** See `ModelStore`. Always true for servers that pgpool replicates to. */
   readonly mindsQueries?: boolean;
   /** Enables the query cache. */
@@ -250,6 +252,7 @@ export class Fixture {
       replication: ours ? this.#replicationPorts(settings, nodes, mode) : undefined,
       parameters,
       messageBudget: options.messageBudget,
+      unnamedBudget: options.unnamedBudget,
       bufferedSizeMax: options.wholeSizeMax,
     });
     this.nodes = ids.map((id) => {

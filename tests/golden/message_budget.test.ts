@@ -1,7 +1,6 @@
-/** Memory for large messages of waiting and idle clients. */
+/** Memory for large messages of waiting clients. */
 import { expect, test } from "bun:test";
 import { MessageBudget } from "../../proxy/session/handler/message_budget.ts";
-import { IdleStatements } from "../../proxy/session/statements/idle_statements.ts";
 import { bind, execute, parse, sync } from "../cluster/harness/messages.ts";
 import { cString, frame } from "../cluster/harness/raw_peer.ts";
 import { Fixture } from "./fixture.ts";
@@ -88,20 +87,3 @@ test.each(kinds.flatMap((kind) => [0, BUDGET].map((bytes) => [kind, bytes] as co
     expect(client.output.includes(digits)).toBe(false);
   },
 );
-
-test("an idle client keeps a large unnamed statement only within the limit", () => {
-  const retained = new IdleStatements();
-  const bindAfterIdle = (sql: string) => {
-    const fixture = new Fixture({ nodes: 1, shares: true });
-    fixture.send(Buffer.concat([parse("", sql), sync]));
-    fixture.settle();
-    fixture.session.requests.limitUnnamed?.(retained);
-    fixture.send(Buffer.concat([bind(""), execute(), sync]));
-    fixture.settle();
-    return Buffer.from(fixture.seen).includes("C26000") ? "discarded" : "kept";
-  };
-  expect(bindAfterIdle(`SELECT ${digits}`)).toBe("kept");
-  expect(retained.tryRetain(7.5 * 2 ** 20)).toBe(true);
-  expect(bindAfterIdle(`SELECT ${digits}`)).toBe("discarded");
-  expect(bindAfterIdle("SELECT 1")).toBe("kept");
-});

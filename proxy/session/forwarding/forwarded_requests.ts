@@ -12,7 +12,7 @@ import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/ana
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { countReleased } from "../../transport/garbage.ts";
+import { countGarbage } from "../../transport/garbage.ts";
 import { type CacheDeps, SessionCache } from "../cache/session_cache.ts";
 import type { ClientStream, Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
@@ -24,10 +24,11 @@ import type {
   SegmentState,
   SessionOptions,
 } from "../handler/request_handler.ts";
+import type { UnnamedBudget } from "../handler/unnamed_budget.ts";
+import { LARGE_MESSAGE_SIZE } from "../protocol/messages.ts";
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
-import type { IdleStatements } from "../statements/idle_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
@@ -46,6 +47,7 @@ import type { FastPath } from "./fast_path/fast_path.ts";
 import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
 import { FencedReads, type FencedReadsDeps } from "./fenced_reads.ts";
 import { sendSync } from "./internal_sends.ts";
+import { LargeUnnamed } from "./large_unnamed.ts";
 import type { NodeSettings } from "./node_settings.ts";
 import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
@@ -97,6 +99,9 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   cache: SessionCache | undefined;
   readonly #transparent: boolean;
   #streamed: StreamedSql | undefined;
+  readonly #unnamedBudget: UnnamedBudget | undefined;
+  /** Created for the first large unnamed statement. */
+  #largeUnnamed: LargeUnnamed | undefined;
 
   constructor(session: HandledSession, options: ForwardingOptions) {
     const { ports, router } = session;
@@ -104,6 +109,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.ports = ports;
     this.router = router;
     this.commonRequests = options.commonRequests;
+    this.#unnamedBudget = options.unnamedBudget;
     this.transaction = router.transaction;
     this.responses = new Responses(ports.client, this, this.transaction);
     this.out = new Outbound(session);
@@ -171,6 +177,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       statements.set(statement.name, movedStatement(statement, this.ports.statements));
       if (statement instanceof InternalStatement) this.#extended.internal.ensureStatements();
     }
+    this.#onUnnamedParse(statements.parsed("")?.message.length ?? 0);
     session.mayHaveDefaults = previous.session.mayHaveDefaults;
     session.hasSetRole = previous.session.hasSetRole;
   }
@@ -314,13 +321,15 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.responses.clearSpares();
   }
 
-  limitUnnamed(retained: IdleStatements): void {
-    const { statements } = this.router;
-    const unnamed = statements.parsed("");
-    if (unnamed === undefined || this.transaction.isOpen || this.segment.isOpen) return;
-    if (retained.tryRetain(unnamed.message.length)) return;
-    statements.delete("");
-    countReleased(unnamed.message.length + unnamed.sql.length);
+  delaysRelease(): boolean {
+    return this.#largeUnnamed?.delaysRelease() === true;
+  }
+
+  #onUnnamedParse(size: number): void {
+    if (size <= LARGE_MESSAGE_SIZE || this.#unnamedBudget === undefined) return;
+    countGarbage(2 * size); // the statement stores the message and the text
+    this.#largeUnnamed ??= new LargeUnnamed(this, this.#unnamedBudget);
+    this.#largeUnnamed.onParse();
   }
 
   // ---------------------------------------------------------------- the client's bytes
@@ -333,7 +342,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.router.fence?.onClientData();
     if (this.router.isAdaptive && !this.isClientWaiting)
       balanceReads(this, this.#extended.stateless.learner);
-    if (this.fastPath?.fromClient(chunk) === true) return;
+    if (this.fastPath?.fromClient(chunk) === true) {
+      this.#largeUnnamed?.onMessages(chunk, 0, chunk.length);
+      return;
+    }
     this.catchUp();
     this.stream.receive(chunk);
   }
@@ -453,10 +465,14 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   parse(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
     const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
-    return sent ?? this.#extended.parses.parse(bytes, at, end, isComplete);
+    if (sent !== undefined) return sent;
+    if (!this.#extended.parses.parse(bytes, at, end, isComplete)) return false;
+    if (bytes[at + 5] === 0) this.#onUnnamedParse(end - at);
+    return true;
   }
 
   bind(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+    this.#largeUnnamed?.onMessages(bytes, at, end);
     const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
     return sent ?? this.#extended.bind(bytes, at, end);
   }
@@ -720,6 +736,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   released(link: NodeLink): boolean {
     this.catchUp();
     link.markClean();
+    this.#largeUnnamed?.onReleased();
     if (link.fatal) this.#losses.released(link);
     return this.#extended.released(link);
   }
@@ -750,6 +767,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   finished(): void {
+    this.#largeUnnamed?.end();
     if (this.cache !== undefined) this.cache.onClosed();
     else if (this.primaryLink.queue.size > 0) this.ports.abandoned?.(this.primaryLink);
     this.out.flush();

@@ -124,6 +124,8 @@ export interface PooledConnections {
    * that no response is pending.
    */
   inspectNow(): void;
+  /** Releases the connections that are idle. */
+  onResponse?(): void;
   /** Delivers a synthetic response as if this node had sent it. */
   deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */

@@ -10,11 +10,11 @@ import type { SessionStateFlags } from "../../../core/sql/analysis/session_state
 import type { CacheDeps } from "../cache/session_cache.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
-import type { IdleStatements } from "../statements/idle_statements.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";
 import type { MessageBudget } from "./message_budget.ts";
 import type { Observer, ReplicationPorts, SessionEnd, SessionPorts } from "./ports.ts";
+import type { UnnamedBudget } from "./unnamed_budget.ts";
 
 export type SessionOptions = {
   readonly ports: SessionPorts;
@@ -31,6 +31,8 @@ export type SessionOptions = {
   readonly parameters?: ReadonlyMap<string, Uint8Array> | undefined;
   /** Undefined in the slot pool, where the number of slots bounds memory. */
   readonly messageBudget?: MessageBudget | undefined;
+  /** Undefined in session mode, where the number of connections bounds memory. */
+  readonly unnamedBudget?: UnnamedBudget | undefined;
   /** In bytes. Overridden by tests. */
   readonly bufferedSizeMax?: number | undefined;
 };
@@ -139,6 +141,8 @@ interface ServerEvents {
   connectionAcquired(node: ByteSink): boolean;
   /** Chooses the read node again for a request that waits for a connection. */
   rebalanceWaiting?(): void;
+  /** Whether the client must keep an idle connection for now, to limit memory. */
+  delaysRelease?(): boolean;
   released(link: NodeLink): boolean;
   onInternalQuery(link: NodeLink): void;
 }
@@ -154,8 +158,6 @@ interface HandlerLifecycle {
   recordLastStatements(): void;
   /** Frees the cached requests of a client that has long been idle. */
   clearRequestCache(): void;
-  /** Discards the unnamed statement of such a client if it exceeds the limit. */
-  limitUnnamed?(retained: IdleStatements): void;
   /** `ports.client` has changed. Returns whether the next output starts at a message boundary. */
   refreshClientSink(): boolean;
   /** Enables `read_consistency` in a session that started without a standby. */

@@ -17,7 +17,12 @@ export function release(
 ): void {
   const { server } = lease;
   if (server === undefined) return;
-  if (link.fatal) server.markOutdated(); // the server is closing this connection
+  if (link.fatal)
+    server.markOutdated(); // the server is closing this connection
+  else if (!client.state.isPinned(lease.node) && session.requests.delaysRelease?.()) {
+    // Keeping it while a message waits for another server could deadlock.
+    if (!isMessageWaiting) return;
+  }
   const isPrimary = session.primaryLink === link;
   const change = lease.awaitsFirstResponse
     ? "none"
