@@ -11,6 +11,7 @@ import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analys
 import { changedParameters } from "../backend/backend.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
+import type { GuardingLease, PreparingClient } from "./auto_prepare/auto_preparer.ts";
 import { unscanned } from "./code/code_effects.ts";
 import { mayUseTables } from "./code/statement_reach.ts";
 import type { ConnectionState } from "./connection_state.ts";
@@ -36,12 +37,12 @@ export interface ClientHost {
   /** Undefined after the session has ended. */
   readonly activeSession: Session | undefined;
   readonly awaitsMove?: boolean;
+  readonly tracker?: PreparingClient["host"]["tracker"];
   terminate(error: PgpoolError): void;
 }
 
 /** The client's claim to a connection to one server. */
-export interface ClientLease {
-  readonly connection: ConnectionState | undefined;
+export interface ClientLease extends GuardingLease {
   /** Whether it is open, and neither holds nor awaits a connection. */
   readonly isFree: boolean;
   /** Whether internal queries are using the connection. */
@@ -115,6 +116,10 @@ export class ClientState implements PooledState {
     return this.#connections.retains(node);
   }
 
+  leaseOf(node: NodeId): ClientLease | undefined {
+    return this.#connections.leaseOf(node);
+  }
+
   connectionOf(node: NodeId): ConnectionState | undefined {
     return this.#connections.leaseOf(node)?.connection;
   }
@@ -134,6 +139,13 @@ export class ClientState implements PooledState {
 
   get implicitCode(): PooledState["implicitCode"] {
     return this.pool.implicitCode;
+  }
+
+  mayParseDifferently(node: NodeId): boolean {
+    const { localSettings, tracker } = this;
+    if (localSettings.affectsParsingOn(node)) return true;
+    if (tracker?.hasUnnamedChanges(node) || tracker?.mayBePinnedByTemporaries(node)) return true;
+    return this.connectionOf(node)?.driftAffectsParsing === true;
   }
 
   recordStatement(

@@ -4,7 +4,7 @@ import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { RepeatedQuery } from "../backend/repeated_query.ts";
-import { StatementCache } from "../session/statements/shared_statements.ts";
+import { StatementCache } from "../session/statements/statement_cache.ts";
 import { CodeUse } from "./code/code_use.ts";
 import { DdlTracker } from "./code/pending_ddl.ts";
 import type { Probe } from "./inspection/probe.ts";
@@ -276,6 +276,9 @@ export class ConnectionState {
 
   /** Records the result of a full inspection. */
   onInspected(found: SessionState): void {
+    // A reload changed a default such as TimeZone, and prepared statements retain their literals.
+    if (found.settings.key === this.settings.key && this.driftAffectsParsing)
+      this.needsDeallocate = true;
     this.settings = found.settings;
     this.#mayHaveDefaultRole = found.hasDefaultRole;
     this.#recordObjects(found, found.hasTemporarySchema);

@@ -33,7 +33,7 @@ import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
-import type { StatementSharing } from "../session/statements/shared_statements.ts";
+import type { StatementSharing } from "../session/statements/statement_sharing.ts";
 import {
   ClientLeases,
   type PoolClient,

@@ -251,8 +251,7 @@ export class Session implements HandledSession {
 
   fromNode(link: NodeLink, chunk: Uint8Array): void {
     try {
-      const bytes = link.rewriter === undefined ? chunk : link.rewriter.receive(link, chunk);
-      if (bytes !== undefined) this.requests.fromNode(link, bytes);
+      this.requests.fromNode(link, chunk);
     } catch (error) {
       this.fail(error);
     }

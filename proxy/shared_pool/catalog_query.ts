@@ -1,11 +1,13 @@
-/** Runs the queries of a background scan on the pooled connections of a database. */
+/** Runs background queries on the pooled connections of a database. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { catalogPreamble, type Row } from "../client_state/code/catalog_filters.ts";
 import { isPermissionDenied } from "../client_state/internal_query.ts";
+import type { SessionSettings } from "../client_state/settings/session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 const STATEMENT_TIMEOUT_MS = 60_000;
@@ -32,6 +34,18 @@ export async function queryCatalog(
     if (!isPermissionDenied(result)) throw result;
     denied.set(pools, result);
   }
+}
+
+/** Runs `work` on a connection of these pools, with a client's settings. */
+export async function withBackgroundConnection(
+  pools: UserPools,
+  node: NodeId,
+  settings: SessionSettings,
+  work: (backend: Backend) => Promise<void>,
+): Promise<void> {
+  if ((await choosePools(() => [pools], node)) === undefined)
+    throw new BackendUnavailable("no connection for a background query");
+  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, settings);
 }
 
 /**

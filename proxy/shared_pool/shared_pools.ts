@@ -9,7 +9,7 @@ import { cancelOn } from "../backend/cancel_keys.ts";
 import { backendViewOf } from "../backend/process_view.ts";
 import { ImplicitCode } from "../client_state/code/implicit_code.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
-import { queryCatalog } from "./catalog_query.ts";
+import { queryCatalog, withBackgroundConnection } from "./catalog_query.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import { LoginCapacity } from "./login/login_capacity.ts";
 import type { SharedStartup } from "./login/startup_settings.ts";
@@ -62,6 +62,7 @@ export class SharedPools {
           caps: this.#caps,
           loginCapacity: this.#loginCapacity,
           isServing: (node) => this.#isServing(node, client.pool.name),
+          withBackgroundConnection,
           cancel: (backend) => this.#cancel(backend),
         },
       });

@@ -11,6 +11,7 @@ import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Limits } from "../../core/config/workers.ts";
+import { QueryShapes } from "../../core/sql/analysis/query_shapes.ts";
 import { configuredSecret } from "../auth/forced_user.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
@@ -18,6 +19,7 @@ import { checkIdle } from "../backend/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { RelationCache } from "../cache/relcache.ts";
+import { PlanChecks, type PlanChecksDeps } from "../client_state/auto_prepare/plan_checks.ts";
 import type { ImplicitCode } from "../client_state/code/implicit_code.ts";
 import { inspect } from "../client_state/inspection/full_inspection.ts";
 import type { PoolContext } from "../client_state/pool_context.ts";
@@ -29,8 +31,8 @@ import {
   type SessionSettings,
   settingsOf,
 } from "../client_state/settings/session_settings.ts";
-import { AutoStatements } from "../session/statements/auto_statements.ts";
-import { SharedStatements } from "../session/statements/shared_statements.ts";
+import type { StatementParser } from "../parser/parser.ts";
+import { StatementTable } from "../session/statements/statement_table.ts";
 import {
   isSameAccess,
   type LoginInfo,
@@ -62,6 +64,7 @@ export interface PoolingEngine extends OpeningEngine {
   readonly clock: Clock;
   readonly timeOfDay: Clock;
   readonly relcache: RelationCache;
+  readonly parser: StatementParser;
   terminateClientsOf(pools: UserPools, error: PgpoolError): void;
 }
 
@@ -73,6 +76,10 @@ type UserPoolsDeps = {
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
   cancel(backend: Backend): void;
+  withBackgroundConnection(
+    pools: UserPools,
+    ...args: Parameters<PlanChecksDeps["withConnection"]>
+  ): Promise<void>;
 };
 
 /** The password or key that opens connections. The next client is checked against it. */
@@ -114,8 +121,9 @@ type Attempt = {
 };
 
 export class UserPools implements PoolContext {
-  readonly statements = new SharedStatements();
-  readonly autoStatements = new AutoStatements();
+  readonly statements = new StatementTable();
+  readonly queryShapes: QueryShapes;
+  readonly planChecks: PlanChecks;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
   /** The database name that clients use. `user` and `database` are the server's names. */
@@ -169,6 +177,15 @@ export class UserPools implements PoolContext {
     this.#isTemplate = this.database === "template1";
     this.implicitCode = options.implicitCode;
     this.isolation = deps.engine.meters.isolationOf({ database: this.name, user });
+    const { parser, steadyClock } = deps.engine;
+    this.queryShapes = new QueryShapes((sql) => parser.preparable(sql, []));
+    this.planChecks = new PlanChecks({
+      statements: this.statements,
+      parser,
+      clock: steadyClock,
+      withConnection: (node, settings, work) =>
+        deps.withBackgroundConnection(this, node, settings, work),
+    });
   }
 
   get engine(): PoolingEngine {
@@ -318,10 +335,12 @@ export class UserPools implements PoolContext {
     node: NodeId,
     signal: AbortSignal,
     query: (backend: Backend) => Promise<T>,
+    settings?: SessionSettings,
   ): Promise<T> {
-    const server = await this.lease(node, noSettings, signal);
+    const server = await this.lease(node, settings ?? noSettings, signal);
     try {
       await server.state.clearShortTimeout();
+      if (settings !== undefined) await server.state.applySettings(settings);
       return await query(server.backend);
     } catch (error) {
       server.markOutdated();

@@ -4,20 +4,20 @@
  * list.
  */
 
-export class GenerationalCache<V> {
+export class GenerationalCache<V, K = string> {
   readonly #countMax: number;
   readonly #weightMax: number;
-  #young = new Map<string, V>();
-  #old = new Map<string, V>();
+  #young = new Map<K, V>();
+  #old = new Map<K, V>();
   #youngWeight = 0;
   #oldWeight = 0;
-  readonly #weigh: (key: string, value: V) => number;
+  readonly #weigh: (key: K, value: V) => number;
 
   /** Both bounds hold for the two generations together. */
   constructor(options: {
     readonly countMax: number;
     readonly weightMax?: number;
-    readonly weigh?: (key: string, value: V) => number;
+    readonly weigh?: (key: K, value: V) => number;
   }) {
     this.#countMax = Math.max(1, Math.floor(options.countMax / 2));
     this.#weightMax = (options.weightMax ?? Number.POSITIVE_INFINITY) / 2;
@@ -33,7 +33,7 @@ export class GenerationalCache<V> {
     return this.#youngWeight + this.#oldWeight;
   }
 
-  get(key: string): V | undefined {
+  get(key: K): V | undefined {
     const young = this.#young.get(key);
     if (young !== undefined) return young;
     const old = this.#old.get(key);
@@ -41,7 +41,7 @@ export class GenerationalCache<V> {
     return old;
   }
 
-  set(key: string, value: V): void {
+  set(key: K, value: V): void {
     this.delete(key);
     const weight = this.#weigh(key, value);
     if (weight > this.#weightMax) return;
@@ -56,7 +56,7 @@ export class GenerationalCache<V> {
     this.#youngWeight += weight;
   }
 
-  delete(key: string): void {
+  delete(key: K): void {
     const young = this.#young.get(key);
     if (young !== undefined) {
       this.#young.delete(key);

@@ -7,11 +7,9 @@ import { DeferredBegin } from "../../proxy/session/forwarding/deferred_begin.ts"
 import type { PooledConnections } from "../../proxy/session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import type { Session } from "../../proxy/session/session.ts";
-import {
-  SharedStatements,
-  type StatementCache,
-  type StatementSharing,
-} from "../../proxy/session/statements/shared_statements.ts";
+import type { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
+import type { StatementSharing } from "../../proxy/session/statements/statement_sharing.ts";
+import { StatementTable } from "../../proxy/session/statements/statement_table.ts";
 import { fastPathOf } from "./fast_path/fast_path_of.ts";
 import type { ModelPostgres } from "./model/model_postgres.ts";
 
@@ -133,25 +131,23 @@ const isAtRest = (link: NodeLink): boolean =>
 
 /** Statements that remain on the connections; `kept` tracks them per node. */
 export function enablePooling(kept: readonly StatementCache[]): StatementSharing {
-  const known = new SharedStatements();
+  const known = new StatementTable();
   // A node on which the transaction has not begun has no connection.
   const on = ({ id, sink }: NodeLink) => (sink instanceof DeferredBegin ? undefined : kept[id]);
   return {
     of: (parse) => known.of(parse, ""),
-    lastingOf(parse, columns, description) {
-      const statement = known.lastingOf(parse, "", columns);
-      if (description === undefined) statement.expire();
-      else statement.validate(description, 0);
-      return statement;
-    },
     find: (link, statement) => on(link)?.find(statement),
-    usageOf: (link, statement) => on(link)?.usageOf(statement),
-    reprepare: (link, statement) => on(link)?.reprepare(statement, 200) ?? [],
+    peek: (link, statement) => on(link)?.peek(statement),
+    reprepare(link, statement, signature) {
+      const cache = on(link);
+      if (cache !== undefined) cache.reprepare(statement).signature = signature;
+      return cache?.evict(200) ?? [];
+    },
     parsed(link, statement, hasFailed) {
       on(link)?.parsed(statement, !hasFailed);
       return !hasFailed;
     },
-    describe: (link, statement, columns) => on(link)?.describe(statement, columns),
+    describe: (link, ...described) => on(link)?.describe(...described),
     invalidate: (link, statement) => on(link)?.invalidate(statement),
   };
 }

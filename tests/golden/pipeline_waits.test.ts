@@ -5,7 +5,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache.ts";
-import { StatementCache } from "../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureOptions } from "./fixture.ts";

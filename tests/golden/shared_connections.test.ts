@@ -2,21 +2,19 @@
 import { expect, spyOn, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import {
-  SharedStatements,
-  type StatementSharing,
-} from "../../proxy/session/statements/shared_statements.ts";
+import { StatementCopy } from "../../proxy/session/statements/statement_cache.ts";
+import type { StatementSharing } from "../../proxy/session/statements/statement_sharing.ts";
+import { StatementTable } from "../../proxy/session/statements/statement_table.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 
 /** No statement stays prepared for the next client, but pgpool caches the SQL. */
 function remembering(): StatementSharing {
-  const known = new SharedStatements();
+  const known = new StatementTable();
   return {
     of: (parse) => known.of(parse, ""),
-    lastingOf: (parse, columns) => known.lastingOf(parse, "", columns),
     find: () => undefined,
-    usageOf: () => undefined,
+    peek: () => undefined,
     reprepare: () => [],
     parsed: () => true,
     describe() {},
@@ -162,7 +160,7 @@ test("an isolation level is accepted in a transaction that has only described a 
 });
 
 test("a transaction's uncommitted DDL is not visible to others", () => {
-  const kept = { ...remembering(), find: () => ({ columns: undefined, description: undefined }) };
+  const kept = { ...remembering(), find: () => new StatementCopy(0, 0, 0) };
   const requested: string[] = [];
   const onNode = (_: number, bytes: Uint8Array) =>
     requested.push(Buffer.from(bytes).toString("latin1"));

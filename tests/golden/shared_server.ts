@@ -22,6 +22,8 @@ export const greeting = Buffer.concat([
   encodeBackend({ kind: "ReadyForQuery", status: "I" }),
 ]);
 
+export const GUARD_SQL = "SELECT n FROM t";
+
 const setConfig = /pg_catalog\.set_config\(E'(\w+)', (?:NULL|E'(\w*)'), false\)/g;
 const setName = /\b(?:RE)?SET (application_name)(?: TO E'(\w*)'|;|$)/g;
 
@@ -33,7 +35,7 @@ export class SharedServer {
   #store = new ModelStore();
   readonly #refuses: () => boolean;
 
-  /** `refuses` decides whether a setting that pgpool sends before a request fails. */
+  /** `refuses` decides whether a setting or guard that pgpool sends before a request fails. */
   constructor(standby: boolean, refuses = () => false) {
     this.#refuses = refuses;
     const store = new Proxy(this.#store, {
@@ -62,6 +64,10 @@ export class SharedServer {
     const setting = message.kind === "Parse" ? this.#toModelSql(message.sql) : undefined;
     if (setting !== undefined) {
       this.#model.feed(parseOf("", this.#refuses() ? "SELECT FROM missing" : setting));
+      return this.#model.run();
+    }
+    if (message.kind === "Describe" && message.name === "pgpool_0" && this.#refuses()) {
+      this.#model.feed(parseOf("pgpool_refused", "SELECT FROM missing"));
       return this.#model.run();
     }
     // The model has no notifications for a LISTEN handover. After this error the listener stays pinned.

@@ -92,7 +92,7 @@ const relations: Catalog = {
 };
 
 export type CodeVersion = {
-  /** Changes with any permanent object that a scan reads. */
+  /** Changes with any permanent object that a scan reads, or that outdates prepared statements. */
   readonly checksum: string;
   /** All transactions before this one had ended. */
   readonly xmin: number;
@@ -105,6 +105,10 @@ const checksums = [
   ),
   // The xmin of pg_class would also change with each TRUNCATE.
   `(SELECT sum(hashtext(concat(oid, relname))) FROM pg_class WHERE ${relations.filter})`,
+  // PostgreSQL does not parse a prepared statement again when a table hides another, or for a new enum label.
+  `(SELECT sum(oids) FROM (SELECT sum(oid::int8) FROM pg_class WHERE ${isUserObject} AND relpersistence <> 't'
+    AND relkind <> ALL ('{i,I,t}') GROUP BY relname HAVING count(*) > 1) AS homonyms (oids))`,
+  "(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM pg_enum)",
 ];
 const versionSql = `SELECT concat(${checksums.join(", ")}) AS code_version,
   txid_snapshot_xmin(txid_current_snapshot()) % 4294967296`;

@@ -5,8 +5,9 @@
 
 import { isAdminStatement } from "../../../core/admin/multi_statement.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import { otherNodesSql } from "../../routing/route.ts";
-import { isFetch, mayPrepare, mayUseNames } from "../protocol/effects.ts";
+import { hasPlan, isFetch, mayPrepare, mayUseNames } from "../protocol/effects.ts";
 import { parseOf } from "../protocol/internal_messages.ts";
 import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
@@ -16,6 +17,7 @@ import type { ClientNames } from "../statements/client_names.ts";
 import { mayChangeColumns } from "../statements/columns.ts";
 import { alreadyPrepared } from "../statements/internal_statements.ts";
 import { int16, isBoundAsText } from "../statements/parameters.ts";
+import type { StatementEntry } from "../statements/statement_table.ts";
 import { Prepared } from "../statements/statements.ts";
 import type { SessionContext } from "./context.ts";
 import { deferBegin } from "./deferred_begins.ts";
@@ -165,11 +167,19 @@ export class ClientParses {
       return true;
     }
     const otherMessage = standbyParse(name, analysis);
+    // The Parse is fully buffered and needs no rewriting for standbys.
+    const isSameForAll = isComplete && otherMessage === undefined;
+    // SQL may have defined this name, or the statement may use it when it is executed.
+    const keepsName = bySql !== undefined || this.#mayDefineNames || mayUseNames(analysis, sql);
+    const sharing =
+      isSameForAll && !keepsName ? this.#share(name, analysis, links, bytes, at, end) : undefined;
     const statement = new Prepared({
       name,
       sql,
       analysis,
       message: bytes.slice(at, end),
+      entry: sharing?.entry,
+      isGuarded: sharing?.isGuarded === true,
       standbyMessage: otherMessage,
       links,
       why: reason,
@@ -181,19 +191,13 @@ export class ClientParses {
     session.cache?.onParse(statement);
     statement.generation = session.router.catalog.generation;
     if (!isComplete) statement.origin = "long_parse";
-    // SQL may have defined this name, or the statement may use it when it is executed.
-    const keepsName = bySql !== undefined || this.#mayDefineNames || mayUseNames(analysis, sql);
-    // The Parse is fully buffered and needs no rewriting for standbys.
-    const isSameForAll = isComplete && otherMessage === undefined;
-    // The same FETCH of another client has the columns of another cursor.
-    const isShareable = name !== "" && !keepsName && isSameForAll && !isFetch(analysis);
-    if (isShareable && session.ports.leases?.isDedicated?.(analysis) !== true)
-      statement.shareAs(session.ports.statements?.of(statement.message));
-    if (name === "" && isSameForAll) stateless.parsed(statement);
+    if (name === "" && isSameForAll && sharing === undefined) stateless.parsed(statement);
     if (!this.#mayDefineNames && !names.mayReopen) descriptions.onParse(statement);
     names.parse(statement);
-    if (statement.shared !== undefined)
-      for (const link of links) repreparer.makeRoom(link, statement.shared, statement);
+    const { shared } = statement;
+    if (shared !== undefined && sharing?.isGuarded) repreparer.expectClose(main, shared, statement);
+    else if (shared !== undefined)
+      for (const link of links) repreparer.makeRoom(link, shared, statement);
     session.responses.expect("Parse", main, links, statement);
     if (isSameForAll && this.#needsDescribe(statement, bytes, at, end)) {
       session.out.substitute(links, descriptions.messagesFor(statement, links), end);
@@ -210,6 +214,33 @@ export class ClientParses {
     return true;
   }
 
+  /** Undefined if the servers get the statement under the client's name. */
+  #share(
+    name: string,
+    analysis: StatementAnalysis,
+    links: readonly NodeLink[],
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): { readonly entry: StatementEntry; readonly isGuarded: boolean } | undefined {
+    const { out, ports } = this.#session;
+    const { statements, leases } = ports;
+    // The same FETCH of another client has the columns of another cursor.
+    if (statements === undefined || isFetch(analysis) || leases?.isDedicated?.(analysis) === true)
+      return undefined;
+    const parse = bytes.subarray(at, end);
+    const [link] = links;
+    const auto = links.length === 1 && hasPlan(analysis) ? statements.auto : undefined;
+    if (link === undefined || auto === undefined)
+      return name === "" ? undefined : { entry: statements.of(parse), isGuarded: false };
+    // Some drivers describe even an unnamed statement first, and so never send a whole request.
+    if (name === "" && bytes[end] !== FRONTEND.Describe) return undefined;
+    const entry = name === "" ? auto.entryOfUnnamed(link, parse) : statements.of(parse);
+    if (entry === undefined) return undefined;
+    const isGuarded = auto.guardParse(link, entry, out.requestStartOn(link));
+    return isGuarded || name !== "" ? { entry, isGuarded } : undefined;
+  }
+
   /**
    * Whether the statement may be re-prepared on another connection, which requires its description.
    * Stateless requests are exempt: a client that sends Parse with its Bind is assumed to do so
@@ -222,6 +253,7 @@ export class ClientParses {
       const { analysis, links, name } = statement;
       return name !== "" && mayChangeColumns(analysis) && nodes.replaysLocks(nodes.mainOf(links));
     }
+    if (statement.shared !== undefined) return true;
     return statement.name !== "" || (!isBoundAsText(bytes, at, end) && hasUnstableTypes(statement));
   }
 

@@ -332,7 +332,10 @@ export class DeferredBegins {
     for (const onSent of deferred.sendCallbacks) onSent(link);
     const { bytes, isOpen } = replay;
     // Without Flush the server would buffer responses that a message may be waiting for.
-    this.#session.out.send(link, isOpen ? Buffer.concat([bytes, flushMessage]) : bytes);
+    const messages = isOpen ? Buffer.concat([bytes, flushMessage]) : bytes;
+    const { out } = this.#session;
+    if (isFollowed && replay.last?.kind === "Execute") out.sendBegin(link, messages);
+    else out.send(link, messages);
     return isFollowed;
   }
 

@@ -108,9 +108,9 @@ export class FailedBegin {
     if (router.statements.isTaken(name)) return undefined;
     const message = new Uint8Array(bytes);
     const why = "prepared_statement";
-    const statement = new Prepared({ name, sql, analysis, message, links: [nullLink], why });
+    const entry = name === "" ? undefined : ports.statements?.of(message);
+    const statement = new Prepared({ name, sql, analysis, message, entry, links: [nullLink], why });
     statement.confirm();
-    if (name !== "") statement.shareAs(ports.statements?.of(message));
     router.statements.set(name, statement);
     return parseComplete;
   }

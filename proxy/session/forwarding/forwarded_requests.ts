@@ -373,7 +373,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     const { responses } = this;
     responses.leaveSteadyState();
     this.fastPath = undefined;
-    this.out.open(bytes);
+    this.out.open(bytes, responses.empty && !this.segment.isOpen && !this.stream.isMidMessage);
     responses.splitBatch(); // these bytes may use the portal of the request before them
     this.#markRetryStart(0);
   }

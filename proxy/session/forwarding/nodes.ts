@@ -166,8 +166,6 @@ export class SessionNodes {
       if (this.deferred !== undefined) return this.deferred.maySend(links, main, need);
       return this.#ports.leases?.acquire(links) ?? true;
     }
-    // A retry must not run after a later request.
-    if (main.rewriter !== undefined) return false;
     if (this.#blocked === "all" || this.deferred?.mayRunOutside(links, need) === true) return false;
     const isAdmitted = typeof need === "object" && responses.pipeline?.admits(need, links) === true;
     if (isAdmitted && this.deferred?.needNotBegin(links, main, need) !== false) return true;

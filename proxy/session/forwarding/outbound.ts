@@ -3,9 +3,15 @@
  * same node are sent in one write, without a copy.
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
+import type { SessionPorts } from "../handler/ports.ts";
 import { type NodeLink, noLinks } from "../protocol/pending_response.ts";
+import type { StatementRegistry } from "../statements/statement_registry.ts";
+import type { RequestStart } from "../statements/statement_sharing.ts";
+import { autoPrepare, requestStartOn } from "./prepared/auto_prepare.ts";
 
 interface Client {
+  readonly ports: SessionPorts;
+  readonly router: { readonly statements: Pick<StatementRegistry, "parsed"> };
   readonly stream: {
     /** Applies backpressure from a slow node. */
     pauseForNodes(): void;
@@ -21,14 +27,20 @@ export class Outbound {
   #to = 0;
   /** Bytes for the same node that must be sent before those of the chunk. */
   #before: Uint8Array[] | undefined;
+  /** What was sent since no request was open: nothing, only the BEGIN for this node, or more. */
+  #sent: "nothing" | NodeLink | "more" = "more";
   readonly #client: Client;
 
   constructor(client: Client) {
     this.#client = client;
   }
 
-  /** Sets the chunk that offsets in `forward` refer to. */
-  open(chunk: Uint8Array): void {
+  /**
+   * Sets the chunk that offsets in `forward` refer to. `startsRequest`: no response is pending, and
+   * no node awaits a Sync.
+   */
+  open(chunk: Uint8Array, startsRequest = false): void {
+    this.#sent = startsRequest ? "nothing" : "more";
     this.#chunk = chunk;
     this.#link = undefined;
     this.#broadcastEnd = 0;
@@ -38,6 +50,21 @@ export class Outbound {
   close(): void {
     this.flush();
     this.#chunk = noChunk;
+    this.#sent = "more";
+  }
+
+  /** Undefined unless the next bytes for this node start a request. */
+  requestStartOn(link: NodeLink): RequestStart | undefined {
+    if (this.#link !== undefined) return undefined;
+    if (this.#sent === link) return "after_begin";
+    return this.#sent === "nothing" ? requestStartOn(link) : undefined;
+  }
+
+  /** Like `send`, for messages whose response ends with the CommandComplete of a BEGIN. */
+  sendBegin(link: NodeLink, bytes: Uint8Array): void {
+    const isFirst = this.#sent === "nothing" && this.#link === undefined;
+    this.send(link, bytes);
+    if (isFirst) this.#sent = link;
   }
 
   /**
@@ -139,6 +166,9 @@ export class Outbound {
     const bytes = whole ? this.#chunk : this.#chunk.subarray(this.#from, this.#to);
     const before = this.#before;
     if (before === undefined) {
+      const { ports, router } = this.#client;
+      if (autoPrepare(ports, link, bytes, this.requestStartOn(link)))
+        router.statements.parsed("")?.evictFrom(link);
       this.#write(link, bytes);
       return;
     }
@@ -148,6 +178,7 @@ export class Outbound {
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {
+    this.#sent = "more";
     link.markDirty();
     if (!link.sink.send(bytes)) this.#client.stream.pauseForNodes();
   }

@@ -8,7 +8,7 @@ import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import type { PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import type { StatementSharing } from "../statements/shared_statements.ts";
+import type { StatementSharing } from "../statements/statement_sharing.ts";
 import type { ChunkCount } from "./other_sessions.ts";
 import type { GateMode, GateTicket } from "./snapshots.ts";
 

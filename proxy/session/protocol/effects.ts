@@ -303,3 +303,7 @@ const harmlessKinds: ReadonlySet<StatementAnalysis["statement"]["kind"]> = new S
   ...(["empty", "pgpool", "show", "transaction", "set", "discard"] as const),
   ...(["deallocate", "listen"] as const),
 ]);
+
+/** Whether the server caches a plan for the statement. */
+export const hasPlan = ({ statement: { kind } }: StatementAnalysis): boolean =>
+  kind === "select" || kind === "write";

@@ -85,14 +85,18 @@ export const cancelled = errorResponse({
 
 const POSITION_FIELD = 0x50; // P
 
-/** Returns the ErrorResponse with a changed position (field P), if it has one. Works in every encoding. */
-export function withPosition(error: Uint8Array, mapPosition: PositionMap): Uint8Array {
+/** Returns the ErrorResponse with a changed or removed position (field P), if it has one. Works in every encoding. */
+export function withPosition(
+  error: Uint8Array,
+  mapPosition: (position: number) => number | undefined,
+): Uint8Array {
   for (let at = 5; error[at] !== 0 && at < error.length; ) {
     const end = error.indexOf(0, at);
     if (end < 0) break;
     if (error[at] === POSITION_FIELD) {
-      const position = Buffer.from(String(mapPosition(Number(text(error, at + 1, end)))));
-      const moved = Buffer.concat([error.subarray(0, at + 1), position, error.subarray(end)]);
+      const position = mapPosition(Number(text(error, at + 1, end)));
+      const field = Buffer.from(position === undefined ? "" : `P${position}\0`);
+      const moved = Buffer.concat([error.subarray(0, at), field, error.subarray(end + 1)]);
       moved.writeInt32BE(moved.length - 1, 1);
       return moved;
     }

@@ -179,12 +179,6 @@ export const IDLE = 0x49; // 'I'
 export const IN_TRANSACTION = 0x54; // 'T'
 export const FAILED = 0x45; // 'E'
 
-/** Restores the response to a rewritten request. Removes itself from the link when done. */
-export interface ResponseRewriter {
-  /** Returns the bytes for the session, if there are any yet. */
-  receive(link: NodeLink, chunk: Uint8Array): Uint8Array | undefined;
-}
-
 type ConnectionState = "open" | "terminating" | "lost";
 
 /** The connection to one node as the session sees it. */
@@ -230,8 +224,6 @@ export class NodeLink {
   bodyForward = false;
   /** Intercepts server output until it returns replacement bytes for the session. */
   filter: { receive(chunk: Uint8Array): Uint8Array | undefined } | undefined;
-  /** Set while an auto-prepared request may still be retried. */
-  rewriter: ResponseRewriter | undefined;
   /** Whether `auto_prepare` was ever used, so that the server may lack the unnamed statement. */
   hasAutoPrepared = false;
   /**
@@ -320,7 +312,6 @@ export class NodeLink {
 
   markDisconnected(): void {
     this.#connection = "lost";
-    this.rewriter = undefined;
   }
 
   /** A terminating pooled connection was released, so the link can acquire another. */

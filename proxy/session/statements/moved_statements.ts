@@ -7,7 +7,7 @@ import { nullLink } from "../protocol/pending_response.ts";
 import { FIRST_NORMAL_OID } from "./columns.ts";
 import { SqlStatement } from "./confirmed_statements.ts";
 import { typedParse } from "./parameters.ts";
-import type { StatementSharing } from "./shared_statements.ts";
+import type { StatementSharing } from "./statement_sharing.ts";
 import { type NamedStatement, Prepared } from "./statements.ts";
 
 /** The old session must not use the statement afterwards. */
@@ -27,10 +27,10 @@ function movedParse(statement: Prepared, sharing: StatementSharing | undefined):
   const { name, sql, analysis, standbyMessage, why, columns } = statement;
   const message = typedParse(statement, false);
   const links = [nullLink];
-  const moved = new Prepared({ name, sql, analysis, message, standbyMessage, links, why });
+  const entry = statement.entry && sharing?.of(message);
+  const moved = new Prepared({ name, sql, analysis, message, standbyMessage, entry, links, why });
   moved.confirm();
   moved.origin = statement.origin;
-  moved.shareAs(statement.shared && sharing?.of(message));
   if (columns?.every(({ typeId }) => typeId < FIRST_NORMAL_OID)) moved.columns = columns;
   return moved;
 }

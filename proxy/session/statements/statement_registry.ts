@@ -79,11 +79,14 @@ export class StatementRegistry<S extends Prepared = Prepared>
     if (this.#sqlCount > 0 && this.get(name) instanceof SqlStatement) this.#sqlCount--;
   }
 
-  /** The approximate memory of the statements, which store their SQL as text and as a message. */
+  /** The approximate memory of the statements, which store their SQL as text and as a message unless the pool does. */
   estimateBytes(): number {
     let bytes = 0;
-    for (const each of this.values())
-      bytes += STATEMENT_BYTES + (each instanceof InternalStatement ? 0 : 2 * each.sql.length);
+    for (const each of this.values()) {
+      const isPooled = each instanceof Prepared && each.entry?.parse !== undefined;
+      const hasText = !isPooled && !(each instanceof InternalStatement);
+      bytes += STATEMENT_BYTES + (hasText ? 2 * each.sql.length : 0);
+    }
     return bytes;
   }
 

@@ -10,8 +10,8 @@ import { latin1Text } from "../protocol/messages.ts";
 import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
 import type { Description } from "./columns.ts";
 import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
-import type { LastingStatement, SharedStatement } from "./shared_statements.ts";
-import type { StatementUsage } from "./statement_usage.ts";
+import { renamed, type SharedStatement, type StatementUsage } from "./shared_statements.ts";
+import type { StatementEntry } from "./statement_table.ts";
 
 /** Marks the Execute of a portal whose statement pgpool does not know. */
 export const UNKNOWN = "unknown";
@@ -37,8 +37,8 @@ export class Prepared {
   readonly name: string;
   readonly sql: string;
   readonly analysis: StatementAnalysis;
-  /** The Parse message as the client sent it. */
-  readonly message: Uint8Array;
+  /** The client's Parse, or the entry's, which has no name. */
+  readonly #parse: Uint8Array;
   /** The Parse message without the options that standbys reject. */
   readonly standbyMessage: Uint8Array | undefined;
   readonly #on: NodeLink[] = [];
@@ -47,6 +47,8 @@ export class Prepared {
    * on one.
    */
   namesOnServers: Set<string> | undefined;
+  /** Set in transaction pooling, unless the servers use the client's name. */
+  readonly entry: StatementEntry | undefined;
   #shared: SharedStatement | undefined;
   #usage: StatementUsage | undefined;
   /** Nodes that have a shared statement also under the client's name, for SQL's EXECUTE. */
@@ -102,24 +104,36 @@ export class Prepared {
     readonly analysis: StatementAnalysis;
     readonly message: Uint8Array;
     readonly standbyMessage?: Uint8Array | undefined;
+    readonly entry?: StatementEntry | undefined;
+    /** `AutoPreparing.guardParse` has accepted the Parse. */
+    readonly isGuarded?: boolean;
     readonly serial?: number;
     readonly segment?: number;
     readonly links: readonly NodeLink[];
     readonly why: RouteReason;
   }) {
     this.name = options.name;
-    this.sql = options.sql;
+    const { entry } = options;
+    this.entry = entry;
+    this.sql = entry?.intern(options.sql) ?? options.sql;
     this.analysis = options.analysis;
-    this.message = options.message;
+    this.#parse = entry?.parse ?? options.message;
     this.standbyMessage = options.standbyMessage;
     this.serial = options.serial ?? 0;
     this.parsedIn = this.segment = options.segment ?? 0;
     this.links = options.links;
     this.why = options.why;
+    if (options.isGuarded === true) this.promote(undefined);
+    else if (entry !== undefined) this.#useFirst(entry);
     for (const link of options.links) this.#on.push(link);
   }
 
-  /** Set in transaction pooling; undefined if the server uses the client's name. */
+  /** The Parse message as the client sent it. */
+  get message(): Uint8Array {
+    return this.entry?.parse === undefined ? this.#parse : renamed(this.#parse, 5, this.name);
+  }
+
+  /** The server-side statement of `entry` that the next Bind uses. */
   get shared(): SharedStatement | undefined {
     return this.#shared;
   }
@@ -130,23 +144,24 @@ export class Prepared {
   }
 
   /** Only copies from now on qualify: an older one may miss DDL that bypassed pgpool. */
-  shareAs(shared: SharedStatement | undefined): void {
+  #useFirst({ first }: StatementEntry): void {
+    this.#shared = first;
+    if (this.analysis.statement.kind === "transaction") return;
+    first.expire();
+    this.#usage = { version: first.version, signature: undefined, binds: 0 };
+  }
+
+  /** Whether a later Bind will promote it. */
+  get usesFirst(): boolean {
+    return this.#usage !== undefined && this.#shared?.successor !== undefined;
+  }
+
+  /** Later Binds use the copies that keep their plans. */
+  promote(signature: string | undefined): void {
+    const shared = this.entry?.shared;
+    if (shared === undefined) return;
     this.#shared = shared;
-    if (shared === undefined || this.analysis.statement.kind === "transaction") return;
-    shared.expire();
-    this.#usage = { version: shared.version, binds: 0 };
-  }
-
-  /** Whether a later Bind will move it to a lasting statement. */
-  get isInitial(): boolean {
-    return this.#usage !== undefined && this.#shared?.kind === "initial";
-  }
-
-  /** Later Binds use the copies of `lasting`. */
-  promote(lasting: LastingStatement): void {
-    if (this.#shared !== undefined) this.#shared.lasting = lasting;
-    this.#shared = lasting;
-    this.#usage = { version: lasting.version, binds: 1 };
+    this.#usage = { version: shared.version, signature, binds: 1 };
     for (const link of this.#on.filter(isRealLink)) this.markMissingOn(link);
   }
 
@@ -232,9 +247,9 @@ export class Prepared {
   /** The parameter types of the Parse, as text to compare. */
   get parameterTypes(): string {
     if (this.#parameterTypes === undefined) {
-      const sqlAt = this.message.indexOf(0, 5) + 1;
-      const typesAt = this.message.indexOf(0, sqlAt) + 1;
-      this.#parameterTypes = latin1Text(this.message, typesAt, this.message.length);
+      const parse = this.#parse;
+      const typesAt = parse.indexOf(0, parse.indexOf(0, 5) + 1) + 1;
+      this.#parameterTypes = latin1Text(parse, typesAt, parse.length);
     }
     return this.#parameterTypes;
   }

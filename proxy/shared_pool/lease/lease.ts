@@ -9,6 +9,10 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import {
+  GuardedRequest,
+  type Substitution,
+} from "../../client_state/auto_prepare/guarded_request.ts";
 import type { ClientHost, ClientLease, ClientState } from "../../client_state/client_state.ts";
 import { ConnectionSetup } from "../../client_state/connection_setup.ts";
 import type { ConnectionState } from "../../client_state/connection_state.ts";
@@ -17,6 +21,7 @@ import type { SessionSettings } from "../../client_state/settings/session_settin
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { flushMessage } from "../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../session/protocol/messages.ts";
+import type { RequestStart } from "../../session/statements/statement_sharing.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../transport/conn.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import type { Borrower, ServerPool } from "../server_pool.ts";
@@ -33,7 +38,7 @@ interface LeaseListener {
 export interface LeaseHost extends ClientHost {
   readonly conn: { readonly buffered: number };
   /** Measures the time that a statement waits for a connection. */
-  readonly tracker?: { beginWait(): void; endWait(): void } | undefined;
+  readonly tracker?: (ClientHost["tracker"] & { beginWait(): void; endWait(): void }) | undefined;
   readonly meter?: { recordAssignment(): void } | undefined;
   readonly awaitsDrain?: boolean;
   readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
@@ -79,6 +84,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   #state: LeaseState = "idle";
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
+  /** Carries all traffic while the last request may still be retried, or its response differs. */
+  #guarded: GuardedRequest | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -291,7 +298,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     else backend.conn.resume();
     const unsent = this.#unsent;
     this.#unsent = undefined;
-    if (unsent !== undefined) for (const bytes of unsent) this.send(bytes);
+    if (unsent !== undefined) for (const bytes of unsent) this.transmit(bytes);
     if (unsolicited !== undefined) for (const bytes of unsolicited) this.handler.onData(bytes);
     if (backend.closed) this.onClose(undefined);
   }
@@ -340,7 +347,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   /** Detaches and returns the connection. */
   #detachServer(): ServerConnection | undefined {
     const { server } = this;
-    this.server = undefined;
+    this.server = this.#guarded = undefined;
     if (server === undefined) return undefined;
     this.setup.onRelease(server.state);
     if (this.setup.pipelined === undefined) return server;
@@ -358,7 +365,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
 
   onData(chunk: Uint8Array): void {
     const { pipelined } = this.setup;
-    if (pipelined === undefined) this.#forward(chunk);
+    if (pipelined === undefined) this.#receive(chunk);
     else this.#readAfterSetup(pipelined, this.server as ServerConnection, chunk);
   }
 
@@ -371,12 +378,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
         return;
       }
     }
-    if (this.#closed) {
-      this.end();
-      return;
-    }
     if (setup.takeDrain()) this.onDrain();
-    if (responses.length > 0) this.#forward(responses);
+    this.#receive(responses);
   }
 
   /**
@@ -389,9 +392,17 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
       this.setup.skipIfCancelled(server.state, skipped),
     );
     this.#beginAfter(server, work, (isSkipped) => {
-      if (isSkipped) this.#forward(cancelled);
+      if (isSkipped) this.#receive(cancelled);
       this.onDrain();
     });
+  }
+
+  #receive(chunk: Uint8Array): void {
+    const guarded = this.#guarded;
+    const responses = guarded === undefined ? chunk : guarded.read(chunk);
+    if (guarded?.isFinished === true) this.#guarded = undefined;
+    if (this.#closed) this.end();
+    else if (responses.length > 0) this.#forward(responses);
   }
 
   #forward(chunk: Uint8Array): void {
@@ -425,7 +436,19 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
 
   // ---------------------------------------------------------------- Conn interface
 
+  get canGuard(): boolean {
+    return this.server !== undefined && !this.isBusy && this.#guarded === undefined;
+  }
+
+  guard(substitution: Substitution, start: RequestStart): void {
+    this.#guarded = new GuardedRequest(substitution, start, this);
+  }
+
   send(bytes: Uint8Array): boolean {
+    return this.#guarded === undefined ? this.transmit(bytes) : this.#guarded.send(bytes);
+  }
+
+  transmit(bytes: Uint8Array): boolean {
     if (this.setup.pipelined !== undefined) return this.setup.pipelined.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
     const isNoop = bytes[0] === FRONTEND.Flush && !this.hasUnsent;
@@ -454,7 +477,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = this.setup.pipelined = undefined;
+    this.server = this.setup.pipelined = this.#guarded = undefined;
     this.pool.abandon(server);
   }
 
@@ -472,15 +495,16 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     const { session, timeouts } = this.#owner.host;
     const { hasSentTerminate } = session;
     const disconnect = { hasSentTerminate, queryTimeoutMs: timeouts?.settings.queryTimeoutMs ?? 0 };
-    if (this.setup.pipelined?.isUnconfirmed === true && hasSentTerminate) {
-      // Requests sent before Terminate must run, so stay connected until the setup is confirmed.
+    const isUnconfirmed = this.setup.pipelined?.isUnconfirmed || this.#guarded?.isUnconfirmed;
+    if (isUnconfirmed === true && hasSentTerminate) {
+      // Requests sent before Terminate must run, so stay connected until no retry can be needed.
       // The server buffers the confirmation until it reads a Flush or the statement ends.
       this.pool.markAbandoned(server, disconnect);
-      this.send(flushMessage);
+      this.transmit(flushMessage);
       this.resume();
       return;
     }
-    this.server = this.setup.pipelined = undefined;
+    this.server = this.setup.pipelined = this.#guarded = undefined;
     const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
     if (link?.busy && !link.lost) this.pool.abandon(server, disconnect);
     else this.pool.drop(server);

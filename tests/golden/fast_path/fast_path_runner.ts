@@ -4,10 +4,8 @@ import { encodeBackend, errorResponse, noticeResponse } from "../../../core/wire
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import { executionAt } from "../../../proxy/session/protocol/statement_request.ts";
-import {
-  StatementCache,
-  type StatementSharing,
-} from "../../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";
+import type { StatementSharing } from "../../../proxy/session/statements/statement_sharing.ts";
 import { rulesOf } from "../../proxy/routing/rules.ts";
 import { concat, Fixture, type FixtureNode, type FixtureOptions } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";

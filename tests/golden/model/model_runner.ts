@@ -6,7 +6,7 @@
 import fc from "fast-check";
 import { replicates } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
-import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { concat, Fixture, type FixtureOptions } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";

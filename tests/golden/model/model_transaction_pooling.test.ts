@@ -2,17 +2,21 @@
  * In transaction pooling, each client sees a dedicated PostgreSQL session for any input, chunking
  * and interleaving. Runs the whole engine with a seeded scheduler.
  */
-import { afterEach, beforeEach, expect, jest, test } from "bun:test";
+import { afterEach, beforeEach, expect, jest, spyOn, test } from "bun:test";
 import fc from "fast-check";
 import { createLog } from "../../../core/log/log.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
+import { PlanChecks } from "../../../proxy/client_state/auto_prepare/plan_checks.ts";
 import type { Engine } from "../../../proxy/engine/engine.ts";
+import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
+import { PlanApproval } from "../../../proxy/session/statements/plan_approval.ts";
+import { SharedStatement } from "../../../proxy/session/statements/shared_statements.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { MemoryConn, startup } from "../../proxy/engine_fixture.ts";
 import { memoryEngine } from "../../proxy/memory_engine.ts";
 import { configOf } from "../../proxy/routing/rules.ts";
 import { concat, parser } from "../fixture.ts";
-import { greeting, SharedServer } from "../shared_server.ts";
+import { GUARD_SQL, greeting, SharedServer } from "../shared_server.ts";
 import { isSame, numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model_runner.ts";
 import { block, copyDone, message, query, reading, type Script, sync } from "./model_scripts.ts";
 import { ModelStore } from "./model_sql.ts";
@@ -60,19 +64,41 @@ test.each([
 
 /** Enough repeats to be prepared, then anything. */
 const repeating = fc
-  .tuple(reading, turn)
-  .map(([read, other]) => [...Array<Script>(6).fill(read), other]);
+  .tuple(fc.oneof(reading, block), turn)
+  .map(([repeated, other]) => [...Array<Script>(4).fill(repeated), other]);
 const repeatingTalk = fc.record({
   turns: fc
     .tuple(naming, fc.array(repeating, { minLength: 1, maxLength: 4 }))
     .map(([names, rest]) => [...names, ...rest.flat()]),
-  waits: fc.boolean(),
+  waits: fc.oneof({ weight: 3, arbitrary: fc.constant(true) }, fc.boolean()),
 });
 
-test.each([1, 2])(
-  "auto_prepare and a small statement cache change no response, with %d nodes",
-  async (nodes) => {
-    let prepared = 0;
+/** The model has no planner, so every plain statement is approved at once. Its guard often fails. */
+function approveAll() {
+  const guard = { statement: new SharedStatement("pgpool_0", ""), parse: parseOf("", GUARD_SQL) };
+  const plan = { guard, acceptsLiterals: true, plan: "", dependsOnSize: false };
+  const due = spyOn(PlanApproval.prototype, "beginCheck").mockReturnValue(true);
+  const checks = spyOn(PlanChecks.prototype, "add").mockImplementation((check) => {
+    const sql = Buffer.from(check.parse).toString("latin1", 6, check.parse.indexOf(0, 6));
+    const refusal = parser.preparable(sql, []);
+    check.entry.approval.endCheck(
+      typeof refusal === "string" ? refusal : plan,
+      check.generation,
+      0,
+    );
+  });
+  return { [Symbol.dispose]: () => [due, checks].forEach((spy) => void spy.mockRestore()) };
+}
+
+test.each([
+  [1, 2],
+  [1, 200],
+  [2, 4],
+])(
+  "auto_prepare changes no response, with %d nodes and %d cached statements",
+  async (nodes, limit) => {
+    using _ = approveAll();
+    let guarded = 0;
     await fc.assert(
       fc.asyncProperty(
         fc.array(repeatingTalk, { minLength: 2, maxLength: 3 }),
@@ -80,15 +106,15 @@ test.each([1, 2])(
         async (talks, luck) => {
           const play = new Play(nodes, 1, luck, true, {
             auto_prepare: "on",
-            max_prepared_statements: "2",
+            max_prepared_statements: `${limit}`,
           });
           await play.check(talks);
-          prepared += play.autoPreparedBinds;
+          guarded += play.guardChecks;
         },
       ),
       { seed, numRuns: Math.ceil(numRuns / 5), includeErrorInReport: true },
     );
-    expect(prepared).toBeGreaterThan(0);
+    expect(guarded).toBeGreaterThan(0);
   },
   timeoutMs,
 );
@@ -189,8 +215,8 @@ class Play {
     return this.#happened.filter((line) => /^ +to server .*\t(Query|Sync|Flush)/.test(line)).length;
   }
 
-  get autoPreparedBinds(): number {
-    return this.#happened.filter((line) => /Bind.*pgpool_auto/.test(line)).length;
+  get guardChecks(): number {
+    return this.#happened.filter((line) => /Describe.*pgpool_0/.test(line)).length;
   }
 
   async #enter(): Promise<void> {

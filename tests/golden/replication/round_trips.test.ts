@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import type { ClusteringMode } from "../../../core/base/state.ts";
-import { StatementCache } from "../../../proxy/session/statements/shared_statements.ts";
+import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";
 import { messageOf } from "../conversation.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { enablePooling } from "../mock_leases.ts";

@@ -18,6 +18,7 @@ import {
 } from "../../protocol/pending_response.ts";
 import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_response.ts";
 import { areCurrent } from "../../routing/route_cache.ts";
+import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { DeliveryMode } from "./delivery.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
@@ -343,19 +344,25 @@ export class FastPath {
       this.#sendBegin(pendingBegin, route);
     this.#onSent(route, request);
     const { cached } = route;
-    const mayAutoPrepare =
-      this.#implicitCode !== undefined &&
-      cached.parse !== undefined &&
-      route.mode === "alone" &&
-      pendingBegin === undefined;
-    const bytes =
-      (mayAutoPrepare ? this.#host.autoPrepare(route, request) : cached.renaming?.of(request)) ??
-      request;
+    const bytes = cached.renaming?.of(request) ?? request;
     const isWritable =
-      route.mode === "alone" ? route.node.send(bytes) : this.#deliver(route, request, bytes);
+      route.mode === "alone"
+        ? this.#sendStatement(route, bytes, pendingBegin?.responses.requestStart)
+        : this.#deliver(route, request, bytes);
     if (isWritable && isBeginWritable) return;
     this.catchUp();
     this.#host.applyBackpressure("node");
+  }
+
+  /** `start` is given if a BEGIN was just sent. Returns false on backpressure. */
+  #sendStatement(
+    route: FastPathRoute,
+    bytes: Uint8Array,
+    start: RequestStart | undefined,
+  ): boolean {
+    if (this.#implicitCode !== undefined && route.cached.mayAutoPrepare)
+      this.#host.autoPrepare(route, bytes, start);
+    return route.node.send(bytes);
   }
 
   /** Sends the BEGIN that precedes the route's last request. Returns false on backpressure. */
@@ -400,7 +407,7 @@ export class FastPath {
     const { cached, node, other, role, mode } = route;
     const begin = mode === "after_begin" ? this.#transaction?.deferredBegin : undefined;
     let isWritable = begin === undefined || node.send(begin.withoutSync(role));
-    if (!node.send(bytes)) isWritable = false;
+    if (!this.#sendStatement(route, bytes, begin && "after_begin")) isWritable = false;
     if (other === undefined) return isWritable;
     return other.sink.send(cached.boundaryOf(request)?.forStandby ?? bytes) && isWritable;
   }

@@ -6,7 +6,9 @@
 import { hash } from "node:crypto";
 import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
+import { hasPlan } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { requestKey } from "../../protocol/request_keys.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
@@ -33,6 +35,8 @@ export class FastPathRequest extends RequestPattern {
   readonly analysis: StatementAnalysis;
   /** Copied from the analysis to save a memory load on the fast path. */
   readonly isRead: boolean;
+  /** Whether it has the SQL of a statement with a plan. */
+  readonly mayAutoPrepare: boolean;
   /** Requests with the same key share their routes. */
   routeKey: FastPathRequest = this;
   /** Whether the Query's literals are function arguments, which may name prepared statements. */
@@ -64,6 +68,7 @@ export class FastPathRequest extends RequestPattern {
     super(bytes, form instanceof Uint8Array ? form : form.request);
     this.analysis = analysis;
     this.isRead = analysis.isStatelessRead;
+    this.mayAutoPrepare = bytes[0] !== FRONTEND.Bind && hasPlan(analysis);
     this.mayNameStatements = form instanceof Uint8Array && analysis.userFunctions.length > 0;
     if (form instanceof Uint8Array) return;
     const { request, statement } = form;

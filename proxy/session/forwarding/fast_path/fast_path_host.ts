@@ -2,6 +2,7 @@
 import type { Stage } from "../../../routing/stage.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
+import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathRoute } from "./fast_path_routes.ts";
 import type { FastPathTransaction } from "./fast_path_transaction.ts";
@@ -26,8 +27,8 @@ export interface FastPathHost {
   acquire(route: FastPathRoute): boolean;
   /** Whether the current connection has the shared statement, with the same columns. */
   hasShared(cached: FastPathRequest, link: NodeLink): boolean;
-  /** The messages that replace a request with a Parse under `auto_prepare`, if any. */
-  autoPrepare(route: FastPathRoute, request: Uint8Array): Uint8Array | undefined;
+  /** Offers the request to `auto_prepare`. `start` is given if a BEGIN was just sent. */
+  autoPrepare(route: FastPathRoute, request: Uint8Array, start: RequestStart | undefined): void;
   mayDeferBegin(route: FastPathRoute): boolean;
   /** Records a deferred BEGIN. `isFollowed`: its first statement is sent immediately. */
   onDeferredBegin(begin: TransactionBoundary, isFollowed: boolean): void;

@@ -5,9 +5,10 @@ import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.t
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
+import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
 import { deferredBeginsOf } from "../deferred_begins.ts";
-import { autoPrepare } from "../prepared/auto_prepare.ts";
+import { autoPrepare, requestStartOn } from "../prepared/auto_prepare.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
@@ -118,11 +119,8 @@ export class FastPathSession implements FastPathHost {
     return named !== undefined && hasVerifiedCopy(this.#session, named, link);
   }
 
-  autoPrepare({ cached, link }: FastPathRoute, request: Uint8Array): Uint8Array | undefined {
-    const { sql, analysis, parse: message } = cached;
-    if (message === undefined || this.#session.ports.statements?.autoPrepares !== true)
-      return undefined;
-    return autoPrepare(this.#session, link, { sql, analysis, message }, request);
+  autoPrepare({ link }: FastPathRoute, request: Uint8Array, start: RequestStart | undefined): void {
+    autoPrepare(this.#session.ports, link, request, start ?? requestStartOn(link));
   }
 
   mayDeferBegin({ links }: FastPathRoute): boolean {

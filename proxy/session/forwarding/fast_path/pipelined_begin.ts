@@ -10,6 +10,7 @@ import {
   READY_SIZE,
   stripDeferredBegin,
 } from "../../protocol/success_response.ts";
+import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { TransactionBoundary } from "./transaction_boundary.ts";
 
@@ -73,6 +74,12 @@ export class PipelinedBeginResponses {
     this.#link = link;
     this.other = links[0] === link ? links[1] : links[0];
     this.isDeferred = links.length === 0;
+  }
+
+  /** The server's state when it reads the statement. */
+  get requestStart(): RequestStart {
+    const isQuery = !this.isDeferred && this.pipelined.cached.messages === undefined;
+    return isQuery ? "after_begin_query" : "after_begin";
   }
 
   /**

@@ -1,9 +1,9 @@
 /** Records a whole request's effects and pending responses in the session. */
 
+import { hasPlan } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
-import { hasPlan } from "../../statements/shared_statements.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { StatelessRequest } from "./stateless_request.ts";

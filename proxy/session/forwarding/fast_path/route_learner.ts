@@ -242,8 +242,8 @@ export class RouteLearner {
     if (batch === undefined || batch.request.parse || bytes.length > CACHED_REQUEST_SIZE_MAX)
       return undefined;
     const { statement } = batch;
-    // The server-side name of an initial statement is about to change.
-    if (statement.isInitial || this.#mayBeLost(statement)) return undefined;
+    // The server-side name for a first execution is about to change.
+    if (statement.usesFirst || this.#mayBeLost(statement)) return undefined;
     const { routes } = this.#lazyFastPath;
     const found = routes.find(bytes);
     if (found?.named === statement) return found;
@@ -262,8 +262,8 @@ export class RouteLearner {
    * shared statements.
    */
   #mayBeLost({ name, shared, analysis }: Prepared): boolean {
-    if (shared !== undefined) return false;
     const { leases } = this.#session.ports;
-    return name === "" || (leases !== undefined && leases.isDedicated?.(analysis) !== true);
+    if (name === "") return true;
+    return shared === undefined && leases !== undefined && leases.isDedicated?.(analysis) !== true;
   }
 }

@@ -31,7 +31,6 @@ import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { InternalQueries } from "../internal_queries.ts";
-import { autoPrepare } from "../prepared/auto_prepare.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
@@ -268,12 +267,6 @@ export class StatelessRequests implements RequestSender {
     if (end < bytes.length && endsTransaction(analysis)) return "fallback"; // more may follow it at once (`Pipeline`)
     if (cache?.maySend(analysis) === false) return "lookup";
     if (!nodes.mayFollow(link.asList, link)) return this.#wait(request, bytes, at, end);
-    // Later requests would have to wait for a possible retry, which defeats pipelining.
-    const isAlone = at === 0 && end === bytes.length;
-    const prepared =
-      isAlone && batch?.request.parse
-        ? autoPrepare(this.session, link, batch.statement, bytes)
-        : undefined;
     replaceUnnamed(this, request);
     cache?.onSent(analysis, link.asList);
     ports.recorder.statement(sql);
@@ -281,15 +274,14 @@ export class StatelessRequests implements RequestSender {
     if (batch !== undefined) ports.recorder.sent(link, "Bind", sql, analysis, reason);
     ports.recorder.sent(link, batch === undefined ? "" : "Execute", sql, analysis, reason);
     this.expect(request);
-    if (prepared !== undefined) out.substitute(link.asList, prepared, end);
-    else if (batch?.statement.shared === undefined) out.forward(link, at, end);
+    if (batch?.statement.shared === undefined) out.forward(link, at, end);
     else {
       const { nameAt } = batch.request;
       const { serverName } = batch.statement;
       countBind(this.session, batch.statement, link);
       out.substitute(link.asList, renamed(bytes.subarray(at, end), nameAt - at, serverName), end);
     }
-    if (isAlone) this.learner.sent(request, bytes);
+    if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
     return "sent";
   }
 

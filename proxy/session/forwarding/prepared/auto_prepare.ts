@@ -1,24 +1,25 @@
-/** Applies `auto_prepare` to requests that are sent as a whole. */
+/** Offers a request that is sent as a whole to `auto_prepare`. */
 
-import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
-import type { UnnamedParse } from "../../statements/shared_statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionPorts } from "../../handler/ports.ts";
+import { IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/pending_response.ts";
+import type { RequestStart } from "../../statements/statement_sharing.ts";
 
-/**
- * Returns the messages to send instead of `request`, if any. The connection must be acquired, with
- * no response pending.
- */
+/** For a link with no pending response. Undefined if its state is unknown, or it would fail. */
+export function requestStartOn(link: NodeLink): RequestStart | undefined {
+  if (!link.hasReadAll || link.connection !== "open" || link.skipping) return undefined;
+  if (link.status === IDLE) return "idle";
+  return link.status === IN_TRANSACTION ? "block" : undefined;
+}
+
+/** Call directly before sending `request`. Returns whether it runs as a shared statement. */
 export function autoPrepare(
-  { ports, router }: SessionContext,
+  { statements }: SessionPorts,
   link: NodeLink,
-  parse: UnnamedParse,
   request: Uint8Array,
-): Uint8Array | undefined {
-  const { statements } = ports;
-  if (statements?.autoPrepares !== true) return undefined;
-  // Concurrent DDL can fail a prepared statement, and an aborted transaction allows no retry.
-  if (link.status !== IDLE) return undefined;
-  const { ranDdl, generation } = router.catalog;
-  if (ranDdl || !link.hasReadAll || link.connection !== "open") return undefined;
-  return statements.autoPrepare?.(link, parse, request, generation);
+  start: RequestStart | undefined,
+): boolean {
+  if (start === undefined || statements?.auto?.prepareRequest(link, request, start) !== true)
+    return false;
+  link.hasAutoPrepared = true;
+  return true;
 }

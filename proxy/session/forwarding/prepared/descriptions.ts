@@ -4,7 +4,6 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { areEqual } from "../../../../core/wire/compare.ts";
 import { isFetch, mayReturnRows } from "../../protocol/effects.ts";
 import { describeOf } from "../../protocol/internal_messages.ts";
 import { noData } from "../../protocol/messages.ts";
@@ -16,9 +15,8 @@ import {
   descriptionReader,
   hasColumns,
   mayChangeColumns,
-  parametersIn,
 } from "../../statements/columns.ts";
-import { infersTypes, parametersOf, typedParse } from "../../statements/parameters.ts";
+import { infersTypes, parametersOf } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { DescribedParse } from "../subjects.ts";
@@ -54,25 +52,19 @@ export class Descriptions {
 
   /** Called when the Parse and Describe have completed. */
   onComplete({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
-    const { ports, router } = this.#session;
-    const { shared } = statement;
-    if (description !== undefined) {
-      statement.description = description;
-      statement.isDescriptionValid = true;
-    }
-    if (shared === undefined || link === undefined) return;
+    const { statements } = this.#session.ports;
+    const { entry, shared, usage } = statement;
     if (description === undefined) {
-      ports.statements?.invalidate(link, shared);
+      if (shared !== undefined && link !== undefined) statements?.invalidate(link, shared);
       return;
     }
-    const parameters = parametersIn(description.response);
-    shared.parameters ??= parameters;
-    if (!areEqual(shared.parameters, parameters)) {
-      // Earlier clients send values of other types under this name, so this statement needs another one.
-      ports.statements?.invalidate(link, shared);
-      router.statements.evictShared(link, shared);
-      statement.shareAs(ports.statements?.of(typedParse(statement, router.replaysWal)));
-    }
+    const type = entry?.typeOf(description.response);
+    statement.description = type ? { ...description, response: type.response } : description;
+    statement.isDescriptionValid = true;
+    if (type === undefined || shared === undefined || usage === undefined) return;
+    usage.signature = type.signature;
+    if (!statement.usesFirst) statement.columns ??= type.columns;
+    if (link !== undefined) statements?.describe(link, shared, type.columns, type.signature);
   }
 
   /** The cached Describe response; undefined if a server is required. */
@@ -132,8 +124,9 @@ export class Descriptions {
  * Whether a Describe after the Parse is useful and cannot fail. EXECUTE and FETCH take their
  * columns from another statement.
  */
-function mayDescribe({ analysis, isBare }: Prepared): boolean {
+function mayDescribe({ analysis, isBare, entry, shared }: Prepared): boolean {
   const { kind } = analysis.statement;
+  if (entry !== undefined && shared === entry.shared) return true; // the guard expects it
   return !isBare && kind !== "execute" && kind !== "unparsable" && !isFetch(analysis);
 }
 

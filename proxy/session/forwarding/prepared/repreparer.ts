@@ -91,14 +91,20 @@ export class Repreparer {
 
   /** Call before sending the Close and Parse of a shared statement. May evict others. */
   makeRoom(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
-    const { ports, responses } = this.#session;
-    this.#pendingParses ??= new Map();
-    this.#pendingParses.set(shared, statement);
-    for (const evicted of ports.statements?.reprepare(link, shared) ?? []) {
+    const { ports } = this.#session;
+    for (const evicted of ports.statements?.reprepare(link, shared, statement.usage?.signature) ??
+      []) {
       this.#names.statements.evictShared(link, evicted);
       sendClose(this.#session, link, evicted.name);
     }
-    responses.expectInternal("Close", link);
+    this.expectClose(link, shared, statement);
+  }
+
+  /** Like `makeRoom`, if the connection's cache already awaits the Parse. */
+  expectClose(link: NodeLink, shared: SharedStatement, statement: Prepared): void {
+    this.#pendingParses ??= new Map();
+    this.#pendingParses.set(shared, statement);
+    this.#session.responses.expectInternal("Close", link);
   }
 
   /**

@@ -1,25 +1,24 @@
 /** Chooses the copy of a shared statement that a client's Bind uses. */
 
+import { mayDependOnParseTime } from "../../../../core/sql/syntax/parse_time.ts";
 import { emptyDescription } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import { areSameColumns, columnsIn } from "../../statements/columns.ts";
-import { typedParse } from "../../statements/parameters.ts";
-import type { CachedStatement } from "../../statements/shared_statements.ts";
-import { canUseCopy, mayDependOnParseTime } from "../../statements/statement_usage.ts";
+import { areSameColumns } from "../../statements/columns.ts";
+import { canUseCopy } from "../../statements/shared_statements.ts";
+import type { StatementCopy } from "../../statements/statement_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 
 /** Undefined if the statement must be prepared on this connection. */
 export function findUsableCopy(
-  session: SessionContext,
-  statement: Prepared,
+  { ports, router }: SessionContext,
+  { shared, usage, columns }: Prepared,
   link: NodeLink,
-): CachedStatement | undefined {
-  const { shared, columns } = statement;
-  if (shared === undefined || hasUnusableCopy(session, statement, link)) return undefined;
-  const copy = session.ports.statements?.find(link, shared);
+): StatementCopy | undefined {
+  const copy = shared && ports.statements?.find(link, shared);
+  if (copy === undefined || (usage !== undefined && !canUseCopy(usage, copy))) return undefined;
   // Other columns are no error yet: the copy may have been prepared with another search_path.
-  return areSameColumns(columns, copy?.columns, session.router.replaysWal) ? copy : undefined;
+  return areSameColumns(columns, copy.columns, router.replaysWal) ? copy : undefined;
 }
 
 /** Call before each Bind, since a copy can become unusable within a transaction. */
@@ -29,10 +28,10 @@ export function recheckCopy(session: SessionContext, statement: Prepared, link: 
 }
 
 export function countBind({ ports }: SessionContext, statement: Prepared, link: NodeLink): void {
-  const { shared, usage, isInitial } = statement;
-  if (shared === undefined || usage === undefined || !isInitial) return;
+  const { shared, usage, usesFirst } = statement;
+  if (shared === undefined || usage === undefined || !usesFirst) return;
   usage.binds++;
-  const copy = ports.statements?.usageOf(link, shared);
+  const copy = ports.statements?.peek(link, shared);
   if (copy !== undefined) copy.binds++;
 }
 
@@ -42,14 +41,19 @@ function hasUnusableCopy(
   link: NodeLink,
 ): boolean {
   if (shared === undefined || usage === undefined) return false;
-  const copy = ports.statements?.usageOf(link, shared);
+  const copy = ports.statements?.peek(link, shared);
   return copy !== undefined && !canUseCopy(usage, copy);
 }
 
-/** Whether the statement has run, and neither its Parse nor its description is pending. */
-function isPromotable({ responses }: SessionContext, statement: Prepared, link: NodeLink): boolean {
-  if (!statement.isInitial || statement.usage?.binds === 0) return false;
-  if (statement.state !== "confirmed") return false;
+/** Whether the statement may get a generic plan, and neither its Parse nor its description is pending. */
+function isPromotable(
+  { ports, responses }: SessionContext,
+  statement: Prepared,
+  link: NodeLink,
+): boolean {
+  const { entry, usage } = statement;
+  if (!statement.usesFirst || entry === undefined || statement.state !== "confirmed") return false;
+  if (usage?.binds === 0 && ports.statements?.auto?.isApproved(link, entry) !== true) return false;
   // Within a pipeline, leaving a usable copy could add a round trip.
   return (
     responses.empty || (descriptionOf(statement) !== undefined && !statement.on.includes(link))
@@ -60,15 +64,14 @@ function isPromotable({ responses }: SessionContext, statement: Prepared, link: 
 const descriptionOf = ({ isBare, description }: Prepared): Uint8Array | undefined =>
   isBare ? emptyDescription : description?.response;
 
-function promote({ ports, router }: SessionContext, statement: Prepared): void {
+function promote({ router }: SessionContext, statement: Prepared): void {
+  const { entry, sql } = statement;
+  if (entry === undefined) return;
   const response = descriptionOf(statement);
+  const type = response && entry.typeOf(response);
   // A copy must have the columns of the client's own Parse, even if it never asked for them.
-  if (response !== undefined && !statement.isBare) statement.columns ??= columnsIn(response);
-  const acceptsOlderCopies = response !== undefined && !mayDependOnParseTime(statement.sql);
-  const lasting = ports.statements?.lastingOf(
-    typedParse(statement, router.replaysWal),
-    statement.columns,
-    acceptsOlderCopies ? { response, generation: router.catalog.generation } : undefined,
-  );
-  if (lasting !== undefined) statement.promote(lasting);
+  if (!statement.isBare) statement.columns ??= type?.columns;
+  entry.onGeneration(router.catalog.generation);
+  entry.validate(mayDependOnParseTime(sql) ? undefined : type?.response);
+  statement.promote(type?.signature);
 }

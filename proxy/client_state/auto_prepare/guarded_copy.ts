@@ -1,0 +1,191 @@
+/**
+ * Builds the checks that make a connection's copy of a statement as good as a new Parse, and
+ * records their outcome. PostgreSQL parses a copy again after DDL and compares its result columns,
+ * but keeps its parameter types. The guard fails if the columns that they came from have changed.
+ */
+
+import { BACKEND } from "../../../core/wire/codes.ts";
+import { closeOf, describeOf } from "../../session/protocol/internal_messages.ts";
+import {
+  bindComplete,
+  closeComplete,
+  parseComplete,
+  withPosition,
+} from "../../session/protocol/messages.ts";
+import { concatenated } from "../../session/protocol/partial_frame.ts";
+import { fieldOf } from "../../session/protocol/server_frames.ts";
+import type { Guard } from "../../session/statements/plan_approval.ts";
+import type { SharedStatement } from "../../session/statements/shared_statements.ts";
+import type { StatementCache, StatementCopy } from "../../session/statements/statement_cache.ts";
+import type { StatementEntry } from "../../session/statements/statement_table.ts";
+import type { Substitution } from "./guarded_request.ts";
+import { prepareSavepoint, releaseSavepoint, type Step, setSavepoint } from "./savepoint.ts";
+
+/** What the client has sent, and what takes its place. */
+export type Use = {
+  readonly replacedSize: number;
+  readonly isInBlock: boolean;
+} & (
+  | /** The session's Close, Parse and Describe of the shared statement. */
+  { readonly kind: "parse" }
+  /** The Parse and Bind of the unnamed statement. */
+  | { readonly kind: "unnamed"; readonly bind: Uint8Array }
+  /** A Query. `execution` follows the checks. */
+  | { readonly kind: "query"; readonly bind: Uint8Array; readonly execution: Uint8Array }
+);
+
+export type Target = {
+  readonly entry: StatementEntry;
+  readonly parse: Uint8Array;
+  readonly guard: Guard | undefined;
+  readonly cache: StatementCache;
+  /** max_prepared_statements. */
+  readonly limit: number;
+  /** Called for each statement that the connection loses or gets again. */
+  onClosed(statement: SharedStatement): void;
+  /** A check has shown that a table changed on the server. */
+  onTableChanged(): void;
+};
+
+const RESULT_TYPE_CHANGED = "0A000";
+const closedAndParsed = concatenated([closeComplete, parseComplete]);
+const parsedAndBound = concatenated([parseComplete, bindComplete]);
+const noBytes: Uint8Array = new Uint8Array();
+
+/** Undefined if the connection has no room for the statement and its guard. */
+export function substitutionFor(target: Target, use: Use): Substitution | undefined {
+  const { entry, guard, cache, limit } = target;
+  const guardCopy = guard && currentCopy(cache, guard.statement);
+  const copy = currentCopy(cache, entry.shared);
+  const isCached = copy?.guard !== undefined && copy.guard === (guard ? guardCopy : "not_needed");
+  if (!isCached && !cache.admits(guard ? [entry.shared, guard.statement] : [entry.shared], limit))
+    return undefined;
+  return new GuardedCopy(target, use, isCached ? copy : undefined, guardCopy);
+}
+
+function currentCopy(cache: StatementCache, statement: SharedStatement): StatementCopy | undefined {
+  const copy = cache.find(statement);
+  return copy?.version === statement.version ? copy : undefined;
+}
+
+class GuardedCopy implements Substitution {
+  readonly messages: Uint8Array;
+  readonly replacedSize: number;
+  responses = 0;
+  readonly retryableAfter: number;
+  readonly #target: Target;
+  readonly #use: Use;
+  readonly #pieces: Uint8Array[] = [];
+  /** Set if a Parse, or the session's record of one, has replaced the connection's copy. */
+  readonly #newCopy: StatementCopy | undefined;
+  readonly #guardCopy: StatementCopy | undefined;
+  readonly #preparesGuard: boolean;
+  /** Positions in the response. The statement's description directly precedes the Bind. */
+  readonly #bindAt: number;
+  readonly #guardAt: number;
+  readonly #releaseAt: number;
+  #description: Uint8Array | undefined;
+
+  constructor(
+    target: Target,
+    use: Use,
+    copy: StatementCopy | undefined,
+    guardCopy: StatementCopy | undefined,
+  ) {
+    const { entry, guard, cache } = target;
+    this.#target = target;
+    this.#use = use;
+    this.replacedSize = use.replacedSize;
+    this.#preparesGuard = guard !== undefined && guardCopy === undefined;
+    this.#guardCopy = guardCopy ?? (guard && cache.reprepare(guard.statement));
+    const isDescribed = copy === undefined || use.kind === "parse";
+    this.#newCopy = isDescribed ? cache.reprepare(entry.shared) : undefined;
+
+    if (use.isInBlock && !cache.hasSavepoint) this.#addStep(prepareSavepoint);
+    if (use.isInBlock) this.#addStep(setSavepoint);
+    this.retryableAfter = this.responses;
+    if (copy === undefined) this.#addParse();
+    if (isDescribed) this.#add(describeOf(entry.shared.name), 2);
+    this.#bindAt = this.responses;
+    // The Bind precedes the guard, so that pg_stat_activity shows it during a wait for a lock.
+    if (use.kind !== "parse") this.#add(use.bind, 1);
+    this.#guardAt = this.responses;
+    if (guard !== undefined && this.#preparesGuard)
+      this.#add(guard.statement.messagesOf(guard.parse), 2);
+    else if (guard !== undefined) this.#add(guard.statement.describe, 2);
+    this.#releaseAt = this.responses;
+    if (use.isInBlock) this.#addStep(releaseSavepoint);
+    if (use.kind === "query") this.#pieces.push(use.execution);
+    this.messages = concatenated(this.#pieces);
+  }
+
+  #add(messages: Uint8Array, responses: number): void {
+    this.#pieces.push(messages);
+    this.responses += responses;
+  }
+
+  #addStep({ messages, responses }: Step): void {
+    this.#add(messages, responses);
+  }
+
+  #addParse(): void {
+    const { entry, parse, cache, limit, onClosed } = this.#target;
+    for (const evicted of cache.evict(limit)) {
+      onClosed(evicted);
+      this.#add(closeOf(evicted.name), 1);
+    }
+    onClosed(entry.shared);
+    this.#add(entry.shared.messagesOf(parse), 2);
+  }
+
+  onDescription(position: number, frame: Uint8Array): void {
+    if (position >= this.#bindAt) return;
+    const isFirst = frame[0] === BACKEND.ParameterDescription;
+    this.#description = concatenated([isFirst ? noBytes : (this.#description ?? noBytes), frame]);
+  }
+
+  onSuccess(): Uint8Array {
+    const { entry, cache } = this.#target;
+    const { kind, isInBlock } = this.#use;
+    if (isInBlock) cache.hasSavepoint = true;
+    this.#endParses(true);
+    if (this.#newCopy !== undefined && this.#description !== undefined) {
+      const { columns, signature } = entry.typeOf(this.#description);
+      this.#newCopy.guard = this.#guardCopy ?? "not_needed";
+      if (kind === "parse") return concatenated([closedAndParsed, this.#description]);
+      cache.describe(entry.shared, columns, signature);
+    }
+    return kind === "unnamed" ? parsedAndBound : noBytes;
+  }
+
+  onFailure(position: number, error: Uint8Array, isRetried: boolean): Uint8Array {
+    const { entry, guard, cache } = this.#target;
+    this.#endParses(false);
+    if (position < this.retryableAfter) cache.hasSavepoint = false;
+    if (isRetried) {
+      cache.invalidate(entry.shared);
+      // A Bind also fails for an invalid value, which says nothing about other connections.
+      const isBind = position >= this.#bindAt && position < this.#guardAt;
+      const hasChanged = isBind
+        ? fieldOf(error, "C") === RESULT_TYPE_CHANGED
+        : position < this.#releaseAt;
+      if (hasChanged) {
+        entry.approval.revoke();
+        entry.shared.expire();
+        guard?.statement.expire();
+        this.#target.onTableChanged();
+      }
+    }
+    // A position would refer to text that the client did not send.
+    const shown = withPosition(error, () => undefined);
+    return this.#use.kind === "parse" ? concatenated([closeComplete, shown]) : shown;
+  }
+
+  /** The session reports the outcome of its own Parse. */
+  #endParses(isSuccess: boolean): void {
+    const { entry, guard, cache } = this.#target;
+    if (guard !== undefined && this.#preparesGuard) cache.parsed(guard.statement, isSuccess);
+    if (this.#newCopy !== undefined && this.#use.kind !== "parse")
+      cache.parsed(entry.shared, isSuccess);
+  }
+}
