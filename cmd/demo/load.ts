@@ -96,6 +96,7 @@ async function createDatabase(context: DemoContext): Promise<void> {
 async function configure(context: DemoContext): Promise<void> {
   const streaming = [
     `database_pool_mode_list = '${DATABASE}:transaction'`,
+    "auto_prepare = on",
     "default_pool_size = 4", // so that clients sometimes wait
     "statement_level_load_balance = on", // so few sessions could all miss a standby
   ];

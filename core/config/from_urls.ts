@@ -157,6 +157,10 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
         ? [SINGLE_SERVER]
         : [...replicationSections(context.hasQueryCache), ...failover]),
       {
+        comment: "Repeated statements reuse their plans. Server logs show $1 for some literals.",
+        values: { auto_prepare: "on" },
+      },
+      {
         comment: "Statistics for SHOW pool_statements and pgpool doctor.",
         values: { track_statements: "on" },
       },

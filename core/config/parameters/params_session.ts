@@ -791,7 +791,8 @@ export const poolingParams = {
     initial: false,
     context: "reload",
     since: "0.3",
-    brief: "Run repeated unnamed statements as prepared statements in transaction pooling",
+    brief:
+      "Prepare repeated simple and unnamed statements in transaction pooling; on if started from URLs",
   },
   max_prepared_statements: {
     type: "int",

@@ -105,6 +105,7 @@ test("keyword/value and JDBC endpoints of one server, with hostaddr and root.crt
   );
   expect(await init(writer, reader)).toMatchObject({ code: 0 });
   expect(readFileSync(`${scope.dir}/conf/pgpool.conf`, "utf8")).toContain("ALWAYS_PRIMARY");
+  expect(readFileSync(`${scope.dir}/conf/pgpool.conf`, "utf8")).toMatch(/^auto_prepare = '?on/m);
 
   const pidFile = `-cpid_file_name=${scope.dir}/pid`;
   scope.defer(async () => void (await run([pidFile, "-mi", "stop"])));

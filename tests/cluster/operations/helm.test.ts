@@ -378,6 +378,7 @@ test("a pod serves a standby, more users, TLS, metrics and any parameter", async
       expect(await show("log_line_prefix")).toBe("$(HOME) $$ ");
       expect(await show("disable_load_balance_on_write")).toBe("off");
       expect(await show("backend_sslmode")).toBe("verify-full");
+      expect(await show("auto_prepare")).toBe("on");
       expect(await client.rows("SHOW pool_nodes")).toMatchObject([
         { role: "primary" },
         { role: "standby", port: String(standby.port) },

@@ -50,7 +50,7 @@ describe("settings", () => {
       { log_connections: true, log_disconnections: false },
     ],
     ["admin_users = a, b c", { admin_users: ["a", "b", "c"] }],
-    ["pool_mode = Transaction", { pool_mode: "transaction" }],
+    ["pool_mode = Transaction", { pool_mode: "transaction", auto_prepare: false }],
     ["default_pool_size = 0", { default_pool_size: 2 ** 31 - 1 }],
     ["reserve_pool_size = 5\nreserve_pool_timeout = 0.0", { reserve_pool_size: 0 }],
     ["server_connect_timeout = 1.1", { backends: [{ connect_timeout: 1100 }] }],

@@ -2,6 +2,7 @@ import { expect, test } from "bun:test";
 import { maskUrlPassword } from "../../../core/config/connection_url.ts";
 import { clientUrl, settingsOf, setupFromUrls } from "../../../core/config/from_urls.ts";
 import { loadConfig } from "../../../core/config/load.ts";
+import { load as loadFile } from "./files.ts";
 
 function load(urls: string, env = {}, pgpass = "") {
   const context = { env, osUser: "me", directory: "/cwd", readPgpass: () => pgpass };
@@ -29,7 +30,7 @@ test.each([
 });
 
 test.each([
-  ["", {}, { backend_sslmode: "prefer", pool_mode: "transaction" }],
+  ["", {}, { backend_sslmode: "prefer", pool_mode: "transaction", auto_prepare: true }],
   ["", { PGSSLMODE: "require" }, { backend_sslmode: "require" }],
   ["", { PGREQUIRESSL: "1" }, { backend_sslmode: "require" }],
   ["", { PGSSLMINPROTOCOLVERSION: "tlsv1.3" }, { backend_ssl_min_protocol_version: "TLSv1.3" }],
@@ -124,4 +125,8 @@ test("one URL's sslmode does not weaken PGSSLMODE for another", () => {
   );
   const { config } = load("postgres://a?sslmode=verify-full&sslrootcert=ca postgres://b", env);
   expect(config.backend_sslmode).toBe("verify-full");
+});
+
+test("auto_prepare stays off in a configuration file that does not set it", () => {
+  expect(loadFile("pool_mode = transaction").config.auto_prepare).toBe(false);
 });

@@ -23,6 +23,11 @@ test.each([undefined, "", "[databases]\napp = host=db"])(
   },
 );
 
+test("auto_prepare stays off in transaction pooling", () => {
+  const { config } = loadConfig(pgbouncerSource(source(`${INI}pool_mode = transaction`)));
+  expect(config).toMatchObject({ pool_mode: "transaction", auto_prepare: false });
+});
+
 test("an error is reported once, and the pid file is still found", () => {
   const text = `${INI}listen_port = 99999\npidfile = /run/a.pid`;
   const { config, configErrors } = examineConfig(pgbouncerSource(source(text)));
