@@ -15,6 +15,7 @@ export const quickFiles: readonly string[] = [
     "failover/recovery",
     "operations/from_url",
     "operations/pcp",
+    "pooling/auto_prepare",
     "pooling/pooling",
     "pooling/transaction_settings",
     "protocol/pipelines",

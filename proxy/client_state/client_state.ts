@@ -11,7 +11,7 @@ import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analys
 import { changedParameters } from "../backend/backend.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
-import type { GuardingLease, PreparingClient } from "./auto_prepare/auto_preparer.ts";
+import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
 import { unscanned } from "./code/code_effects.ts";
 import { mayUseTables } from "./code/statement_reach.ts";
 import type { ConnectionState } from "./connection_state.ts";
@@ -37,7 +37,7 @@ export interface ClientHost {
   /** Undefined after the session has ended. */
   readonly activeSession: Session | undefined;
   readonly awaitsMove?: boolean;
-  readonly tracker?: PreparingClient["host"]["tracker"];
+  readonly tracker?: OutcomeTracker | undefined;
   terminate(error: PgpoolError): void;
 }
 

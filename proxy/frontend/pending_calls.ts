@@ -138,6 +138,9 @@ export class PendingCalls {
     return call?.executes ? call : undefined;
   }
 
+  /** For the unnamed statement, if its Parse was sent before its Bind arrived. */
+  unnamedOutcome: PrepareOutcome | undefined;
+
   // ---------------------------------------------------------------- requests
 
   addRepeated(request: FastPathCall): Call {
@@ -202,14 +205,17 @@ export class PendingCalls {
 
   #parse(name: string, statement: Statement): void {
     this.#push(FRONTEND.Parse, statement).name = name;
-    if (name === "") this.#unnamed = statement;
-    else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
+    if (name === "") {
+      this.#unnamed = statement;
+      this.unnamedOutcome = undefined;
+    } else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
   }
 
   #bind(portal: string, name: string): void {
     const known = name === "" ? this.#unnamed : this.#parsing?.get(name);
     const call = this.#push(FRONTEND.Bind, known ?? this.#listener.router.statements.parsed(name));
     call.isNamed = name !== "";
+    if (name === "") call.prepareOutcome = this.unnamedOutcome;
     this.#setPortal(portal, call);
   }
 

@@ -107,6 +107,11 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
     if (call !== undefined) call.prepareOutcome = outcome;
   }
 
+  /** Applies to later Binds of the unnamed statement. */
+  onUnnamedParseOutcome(outcome: PrepareOutcome): void {
+    this.#calls.unnamedOutcome = outcome;
+  }
+
   onPrepareSent(node: NodeId): void {
     const { head } = this.#calls;
     if (head?.prepares) head.node ??= node;

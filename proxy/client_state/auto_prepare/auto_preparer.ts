@@ -28,13 +28,19 @@ import {
 import { substitutionFor, type Use } from "./guarded_copy.ts";
 import type { Substitution } from "./guarded_request.ts";
 
+/** Records outcomes for the statement statistics. */
+export interface OutcomeTracker {
+  onPrepareOutcome(outcome: PrepareOutcome): void;
+  onUnnamedParseOutcome(outcome: PrepareOutcome): void;
+}
+
 export interface PreparingClient {
   readonly pool: PoolContext;
   readonly settings: SessionSettings;
   readonly localSettings: LocalSettings;
   readonly host: {
     readonly session: Pick<Session, "router">;
-    readonly tracker?: { onPrepareOutcome(outcome: PrepareOutcome): void } | undefined;
+    readonly tracker?: OutcomeTracker | undefined;
   };
   /** Whether the client may have temporary objects, or settings that its parse key lacks. */
   mayParseDifferently(node: NodeId): boolean;
@@ -125,9 +131,15 @@ export class AutoPreparer implements AutoPreparing {
     });
   }
 
-  entryOfUnnamed(link: NodeLink, parse: Uint8Array): StatementEntry | undefined {
+  guardUnnamedParse(
+    link: NodeLink,
+    parse: Uint8Array,
+    start: RequestStart | undefined,
+  ): StatementEntry | undefined {
     const entry = this.#entryOf(link, parse);
-    return typeof entry === "string" ? undefined : entry;
+    const outcome = typeof entry === "string" ? entry : this.#guardParse(link, entry, start);
+    this.#client.host.tracker?.onUnnamedParseOutcome(outcome);
+    return outcome === "prepared" && typeof entry !== "string" ? entry : undefined;
   }
 
   /** For a statement that the client expects to be planned each time. */
@@ -140,12 +152,21 @@ export class AutoPreparer implements AutoPreparing {
   }
 
   guardParse(link: NodeLink, entry: StatementEntry, start: RequestStart | undefined): boolean {
+    return this.#guardParse(link, entry, start) === "prepared";
+  }
+
+  #guardParse(
+    link: NodeLink,
+    entry: StatementEntry,
+    start: RequestStart | undefined,
+  ): PrepareOutcome {
     const plan = this.#use(link, entry);
-    if (typeof plan === "string" || start === undefined || entry.parse === undefined) return false;
+    if (typeof plan === "string") return plan;
+    if (start === undefined || entry.parse === undefined) return "pipelined";
     const { shared } = entry;
     const replacedSize = shared.messagesOf(entry.parse).length + shared.describe.length;
-    const use = { kind: "parse", replacedSize, isInBlock: start !== "idle" } as const;
-    return this.#guard(link, entry, plan, start, use) === "prepared";
+    const isInBlock = start !== "idle";
+    return this.#guard(link, entry, plan, start, { kind: "parse", replacedSize, isInBlock });
   }
 
   isApproved({ id }: NodeLink, { approval }: StatementEntry): boolean {

@@ -231,14 +231,18 @@ export class ClientParses {
     const parse = bytes.subarray(at, end);
     const [link] = links;
     const auto = links.length === 1 && hasPlan(analysis) ? statements.auto : undefined;
-    if (link === undefined || auto === undefined)
-      return name === "" ? undefined : { entry: statements.of(parse), isGuarded: false };
+    const start = link && out.requestStartOn(link);
+    if (name !== "") {
+      const entry = statements.of(parse);
+      return {
+        entry,
+        isGuarded: link !== undefined && auto?.guardParse(link, entry, start) === true,
+      };
+    }
     // Some drivers describe even an unnamed statement first, and so never send a whole request.
-    if (name === "" && bytes[end] !== FRONTEND.Describe) return undefined;
-    const entry = name === "" ? auto.entryOfUnnamed(link, parse) : statements.of(parse);
-    if (entry === undefined) return undefined;
-    const isGuarded = auto.guardParse(link, entry, out.requestStartOn(link));
-    return isGuarded || name !== "" ? { entry, isGuarded } : undefined;
+    if (link === undefined || bytes[end] !== FRONTEND.Describe) return undefined;
+    const entry = auto?.guardUnnamedParse(link, parse, start);
+    return entry && { entry, isGuarded: true };
   }
 
   /**

@@ -47,13 +47,17 @@ export interface AutoPreparing {
    * a shared statement, which leaves the server without the client's unnamed one.
    */
   prepareRequest(link: NodeLink, request: Uint8Array, start: RequestStart): boolean;
-  /** The entry for an unnamed Parse that is described before its Bind, if it has repeated. */
-  entryOfUnnamed(link: NodeLink, parse: Uint8Array): StatementEntry | undefined;
   /**
    * Call for a client's Parse. If it returns true, it has done the work of `reprepare`, and the
    * next messages must be Close, Parse and Describe of `entry.shared`. The copy keeps its plan.
    */
   guardParse(link: NodeLink, entry: StatementEntry, start: RequestStart | undefined): boolean;
+  /** The same for an unnamed Parse that is described before its Bind. Returns its entry if so. */
+  guardUnnamedParse(
+    link: NodeLink,
+    parse: Uint8Array,
+    start: RequestStart | undefined,
+  ): StatementEntry | undefined;
   /** Whether even a first execution may get the generic plan. */
   isApproved(link: NodeLink, entry: StatementEntry): boolean;
 }

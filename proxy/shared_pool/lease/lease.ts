@@ -9,6 +9,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
+import type { OutcomeTracker } from "../../client_state/auto_prepare/auto_preparer.ts";
 import {
   GuardedRequest,
   type Substitution,
@@ -38,7 +39,7 @@ interface LeaseListener {
 export interface LeaseHost extends ClientHost {
   readonly conn: { readonly buffered: number };
   /** Measures the time that a statement waits for a connection. */
-  readonly tracker?: (ClientHost["tracker"] & { beginWait(): void; endWait(): void }) | undefined;
+  readonly tracker?: (OutcomeTracker & { beginWait(): void; endWait(): void }) | undefined;
   readonly meter?: { recordAssignment(): void } | undefined;
   readonly awaitsDrain?: boolean;
   readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;

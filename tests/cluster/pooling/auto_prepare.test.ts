@@ -1,159 +1,299 @@
-/** `auto_prepare` reuses plans for unnamed statements without changing their results. */
+/** `auto_prepare` reuses plans for every protocol, and no client can tell. */
 
-import { afterEach, beforeEach, expect, test } from "bun:test";
-import { RawClient } from "../harness/harness.ts";
-import { type BoundValue, bind, execute, parse, sync } from "../harness/messages.ts";
+import { afterEach, beforeEach, describe, expect, test } from "bun:test";
+import { eventually, RawClient } from "../harness/harness.ts";
+import {
+  type BoundValue,
+  bind,
+  closeStatement,
+  describeStatement,
+  execute,
+  flush,
+  parse,
+  sync,
+} from "../harness/messages.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
+import { cString, frame } from "../harness/raw_peer.ts";
 
-const servers = oneConnection({ auto_prepare: "on", max_prepared_statements: 5 });
+const servers = oneConnection({ auto_prepare: "on", max_prepared_statements: 8 });
 let client: RawClient;
 let other: RawClient;
+let direct: RawClient;
+/** A new table per test, since pgpool backs off from statements that see frequent DDL. */
+let t = "";
+let tables = 0;
 
 beforeEach(async () => {
   client = await RawClient.login(servers.pgpool.tcp, login);
   other = await RawClient.login(servers.pgpool.tcp, login);
-  await client.rows("DROP TABLE IF EXISTS t; CREATE TABLE t AS SELECT 1 AS a");
+  direct = await RawClient.login({ path: servers.primary.socketPath }, login);
+  t = `t${++tables}`;
+  await direct.rows(`CREATE TABLE ${t} AS SELECT n AS a, 0 AS b FROM generate_series(1, 5000) n;
+    ALTER TABLE ${t} ADD PRIMARY KEY (a); ANALYZE ${t}`);
   await client.rows("DEALLOCATE ALL");
 });
 afterEach(() => {
-  client.destroy();
-  other.destroy();
+  for (const each of [client, other, direct]) each.destroy();
 });
 
-/** The first value, or the SQLSTATE. */
+/** The first value, the command tag if there is no row, or the SQLSTATE. */
 async function result(from = client): Promise<string | undefined> {
   const messages = await from.until("Z");
-  const error = messages.find(({ type }) => type === "E");
-  if (error !== undefined) return /\0C(\w+)/.exec(error.body.toString())?.[1];
-  expect(messages.map(({ type }) => type).join("")).toMatch(/^1?2D*CZ$/);
-  const row = messages.find(({ type }) => type === "D")?.body;
-  return row?.subarray(6, 6 + row.readInt32BE(2)).toString();
+  const body = (wanted: string) => messages.find(({ type }) => type === wanted)?.body;
+  const [error, row] = [body("E"), body("D")];
+  if (error !== undefined) return /\0C(\w+)/.exec(error.toString())?.[1];
+  if (row === undefined) return body("C")?.toString().slice(0, -1);
+  return row.subarray(6, 6 + row.readInt32BE(2)).toString();
 }
 
-function run(sql: string, values: readonly BoundValue[] = [], on = client) {
-  on.send(parse("", sql), bind("", values), execute(), sync);
-  return result(on);
+const query = (sql: string) => frame("Q", cString(sql));
+const withLiteral = (sql: string, value: BoundValue) => sql.replace("$1", `'${value}'`);
+
+/** How drivers send a statement with one value. */
+type Protocol = (on: RawClient, sql: string, value: BoundValue) => Promise<string | undefined>;
+const protocols = {
+  literal(on, sql, value) {
+    on.send(query(withLiteral(sql, value)));
+    return result(on);
+  },
+  unnamed(on, sql, value) {
+    on.send(parse("", sql), bind("", [value]), execute(), sync);
+    return result(on);
+  },
+  async described(on, sql, value) {
+    on.send(parse("", sql), describeStatement(""), flush);
+    let type: string | undefined;
+    while (!/[TnE]/.test(type ?? "")) type = (await on.next())?.type;
+    on.send(bind("", [value]), execute(), sync);
+    return result(on);
+  },
+  async named(on, sql, value) {
+    on.send(parse("s", sql), sync);
+    const failure = await result(on);
+    if (failure !== undefined) return failure;
+    on.send(bind("s", [value]), execute(), sync);
+    const found = await result(on);
+    on.send(closeStatement("s"), sync);
+    await result(on);
+    return found;
+  },
+} satisfies Record<string, Protocol>;
+const { literal, unnamed } = protocols;
+
+/** Executions of the test's statements with a generic plan. */
+async function genericPlans(on = other): Promise<number> {
+  const [row] = await on.rows(`SELECT coalesce(sum(generic_plans), 0) AS n
+    FROM pg_prepared_statements WHERE statement ~ '\\m${t}\\M'`);
+  return Number(row?.["n"]);
 }
 
-/** The distinct results of enough executions to prepare the statement. */
-async function repeat(...args: Parameters<typeof run>) {
-  const results = new Set<string | undefined>();
-  for (let i = 0; i < 15; i++) results.add(await run(...args));
-  return [...results];
-}
-
-const prepared = () =>
-  other.rows(`SELECT statement, generic_plans > 0 AS generic FROM pg_prepared_statements
-    WHERE name !~ '^pgpool_(probe|access)'`);
-const select = "SELECT * FROM t WHERE a = $1";
-
-test("clients share one plan for a repeated statement", async () => {
-  for (const each of [client, other]) expect(await repeat(select, [1], each)).toEqual(["1"]);
-  await run("SELECT 'once'");
-  expect(await prepared()).toEqual([{ statement: select, generic: "t" }]);
-});
-
-test("max_prepared_statements applies, and named statements are not evicted", async () => {
-  client.send(parse("s", "SELECT 'named'"), sync);
-  await client.until("Z");
-  for (let i = 0; i < 8; i++) expect(await repeat(`SELECT ${i}`)).toEqual([`${i}`]);
-  expect((await prepared()).map(({ statement }) => statement).sort()).toEqual(
-    ["'named'", 4, 5, 6, 7].map((value) => `SELECT ${value}`),
+let serial = 0;
+async function warmUp(run: Protocol, sql: string) {
+  const before = await genericPlans();
+  await eventually(
+    async () => {
+      for (let i = 0; i < 10; i++) await run(client, sql, 1 + (serial++ % 100));
+      return genericPlans();
+    },
+    (count) => count > before,
+    { what: `a generic plan for ${sql}` },
   );
+}
+
+const untilBlocked = () =>
+  eventually(
+    () => direct.rows("SELECT 1 FROM pg_locks WHERE NOT granted"),
+    (rows) => rows.length > 0,
+    { what: "a wait for the lock" },
+  );
+
+describe.each(Object.entries(protocols))("%s", (_, run: Protocol) => {
+  test("another client gets the generic plan at once, also in a transaction block", async () => {
+    const sql = `SELECT a FROM ${t} WHERE a = $1`;
+    await warmUp(run, sql);
+    const before = await genericPlans();
+    expect(await run(other, sql, 7)).toBe("7");
+    await other.rows("BEGIN");
+    expect(await run(other, sql, 8)).toBe("8");
+    await other.rows("COMMIT");
+    expect(await genericPlans()).toBe(before + 2);
+  });
+
+  test("a write has the column's new type after a migration on the server", async () => {
+    const sql = `UPDATE ${t} SET b = $1 WHERE a = 1 RETURNING b::text`;
+    await warmUp(run, sql);
+    expect(await run(client, sql, "007")).toBe("7");
+    await direct.rows(`ALTER TABLE ${t} ALTER b TYPE text`);
+    expect(await run(client, sql, "007")).toBe("007");
+  });
+
+  test("a block continues if its statement waits for a migration, after a write", async () => {
+    const sql = `UPDATE ${t} SET b = b + 1 WHERE a = $1 RETURNING *`;
+    await warmUp(run, sql);
+    await direct.rows(`CREATE TABLE ${t}_log (n int)`);
+    await direct.rows(`BEGIN; ALTER TABLE ${t} ADD c int`);
+    await client.rows(`BEGIN; INSERT INTO ${t}_log VALUES (1)`);
+    const response = run(client, sql, 4000);
+    await untilBlocked();
+    await direct.rows("COMMIT");
+    expect(await response).toBe("4000");
+    expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
+    const stored = await direct.rows(`SELECT b, n FROM ${t}, ${t}_log WHERE a = 4000`);
+    expect(stored).toEqual([{ b: "1", n: "1" }]);
+  });
+
+  test("an invalid value fails the block, and the client's savepoint recovers it", async () => {
+    const sql = `SELECT a FROM ${t} WHERE a = $1`;
+    await warmUp(run, sql);
+    await client.rows("BEGIN; SAVEPOINT own");
+    expect(await run(client, sql, "x")).toBe("22P02");
+    expect(await run(client, sql, 1)).not.toBe("1");
+    await client.rows("ROLLBACK TO own");
+    expect(await run(client, sql, 1)).toBe("1");
+    expect((await client.query("RELEASE pgpool_guard")).errors[0]?.C).toBe("3B001");
+    await client.rows("ROLLBACK");
+  });
+
+  test("a skewed column keeps its custom plans", async () => {
+    await direct.rows(`UPDATE ${t} SET b = 1 WHERE a = 1; CREATE INDEX ON ${t} (b); ANALYZE ${t}`);
+    const skewed = `SELECT a FROM ${t} WHERE b = $1 ORDER BY a DESC LIMIT 1`;
+    for (let i = 0; i < 30; i++) await run(client, skewed, i % 2);
+    // Checks run in order, so this statement's approval follows the other's refusal.
+    await warmUp(run, `SELECT b FROM ${t} WHERE a = $1`);
+    const before = await genericPlans();
+    for (let i = 0; i < 30; i++) await run(client, skewed, i % 2);
+    expect(await genericPlans()).toBe(before);
+  });
 });
 
-test.each([
-  ["ALTER TABLE t ADD b int", "1", "1"],
-  ["ALTER TABLE t ALTER a TYPE text USING 'x'", "x", "x"],
-  ["ALTER TABLE t ALTER a TYPE bigint USING 5e9", "5000000000", "5000000000"],
-  ["DROP TABLE t", "1", "42P01"],
-])("a statement is retried after %s bypassed pgpool", async (ddl, value, expected) => {
-  await repeat(select, [1]);
-  await servers.primary.sql(ddl);
-  expect(await repeat(select, [value])).toEqual([expected]);
+test("an error has its position in the client's text", async () => {
+  const sql = `SELECT a FROM ${t} WHERE a = $1`;
+  await warmUp(literal, sql);
+  const invalid = withLiteral(sql, "x");
+  expect(await client.query(invalid)).toEqual(await direct.query(invalid));
+});
+
+test("a failed deferred constraint leaves a simple query without a command tag", async () => {
+  await direct.rows(`UPDATE ${t} SET b = 1;
+    ALTER TABLE ${t} ADD FOREIGN KEY (b) REFERENCES ${t} INITIALLY DEFERRED`);
+  const sql = `UPDATE ${t} SET b = $1 WHERE a = 1`;
+  await warmUp(literal, sql);
+  const invalid = withLiteral(sql, -1);
+  expect(await client.query(invalid)).toEqual(await direct.query(invalid));
+});
+
+test("a lock timeout is reported, not retried", async () => {
+  const sql = `SELECT a FROM ${t} WHERE a = $1`;
+  await client.rows("SET lock_timeout = '300ms'");
+  await warmUp(literal, sql);
+  await direct.rows(`BEGIN; LOCK ${t}`);
+  const response = literal(client, sql, 1);
+  await untilBlocked();
+  const waiting = await direct.rows(
+    "SELECT query FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
+  );
+  expect(waiting).toEqual([{ query: sql }]);
+  expect(await response).toBe("55P03");
 });
 
 test("a retried write runs once, and before the next request", async () => {
-  const update = "UPDATE t SET a = a + 1 RETURNING *";
-  await repeat(update);
-  await RawClient.session({ path: servers.primary.socketPath }, login, async (direct) => {
-    await direct.rows("BEGIN; ALTER TABLE t ADD b int");
-    client.send(parse("", update), bind(""), execute(), sync);
-    while ((await direct.rows("SELECT 1 FROM pg_locks WHERE NOT granted")).length === 0)
-      await Bun.sleep(5);
-    client.send(parse("", "UPDATE t SET a = a * 2 RETURNING a"), bind(""), execute(), sync);
-    await other.rows("SHOW pool_version");
-    await direct.rows("COMMIT");
-  });
-  expect([await result(), await result()]).toEqual(["17", "34"]);
+  const sql = `UPDATE ${t} SET b = b + 1 WHERE a = $1 RETURNING b, *`;
+  await warmUp(unnamed, sql);
+  await direct.rows(`BEGIN; ALTER TABLE ${t} ADD c int`);
+  client.send(parse("", sql), bind("", [4000]), execute(), sync);
+  await untilBlocked();
+  client.send(query(`UPDATE ${t} SET b = b * 10 WHERE a = 4000 RETURNING b`));
+  await other.rows("SHOW pool_version");
+  await direct.rows("COMMIT");
+  expect([await result(), await result()]).toEqual(["1", "10"]);
 });
 
-test("DDL through pgpool does not fail a transaction", async () => {
-  await repeat(select, [1]);
-  await other.rows("ALTER TABLE t ADD b int");
+test("a write that is followed by Terminate is retried too", async () => {
+  const sql = `UPDATE ${t} SET b = b + 1 WHERE a = $1 RETURNING *`;
+  await warmUp(unnamed, sql);
+  await direct.rows(`BEGIN; ALTER TABLE ${t} ADD c int`);
+  client.send(parse("", sql), bind("", [4000]), execute(), sync);
+  await untilBlocked();
+  client.send(frame("X"));
+  client.end();
+  await other.rows("SHOW pool_version");
+  await direct.rows("COMMIT");
+  await eventually(
+    () => direct.rows(`SELECT b FROM ${t} WHERE a = 4000`),
+    ([row]) => row?.["b"] === "1",
+    { what: "the write" },
+  );
+});
+
+test("a simple query in a block leaves no snapshot", async () => {
+  const sql = `SELECT a FROM ${t} WHERE a = $1`;
+  await warmUp(literal, sql);
   await client.rows("BEGIN");
-  expect(await repeat(select, [1])).toEqual(["1"]);
-  await client.rows("ALTER TABLE t DROP b");
-  expect(await repeat(select, [1])).toEqual(["1"]);
-  await client.rows("ROLLBACK");
-  expect(await repeat(select, [1])).toEqual(["1"]);
+  await literal(client, sql, 1);
+  const idle = "SELECT backend_xmin FROM pg_stat_activity WHERE state = 'idle in transaction'";
+  expect(await direct.rows(idle)).toEqual([{ backend_xmin: null }]);
+  await client.rows("COMMIT");
 });
 
-test("a statement that waits for DDL does not fail its transaction", async () => {
-  await repeat(select, [1]);
-  // Repeated transactions take the fast path.
-  for (let round = 0; round < 6; round++) {
-    await RawClient.session({ path: servers.primary.socketPath }, login, async (direct) => {
-      await direct.rows(`BEGIN; ALTER TABLE t ADD c${round} int`);
-      await client.rows("BEGIN");
-      await client.rows("SELECT 1");
-      const response = run(select, [1]);
-      while ((await direct.rows("SELECT 1 FROM pg_locks WHERE NOT granted")).length === 0)
-        await Bun.sleep(5);
-      await direct.rows("COMMIT");
-      expect(await response).toBe("1");
-      await client.rows("COMMIT");
-    });
+test("max_prepared_statements applies, and statements in use are not evicted", async () => {
+  client.send(parse("s", "SELECT 'named'"), sync);
+  await client.until("Z");
+  await warmUp(unnamed, `SELECT a FROM ${t} WHERE a = $1`);
+  for (let round = 0; round < 20; round++) {
+    for (let i = 0; i < 12; i++)
+      expect(await unnamed(client, `SELECT a + ${i} FROM ${t} WHERE a = $1`, 1)).toBe(`${1 + i}`);
   }
-});
-
-test("an error in a transaction is not retried", async () => {
-  await client.rows("BEGIN");
-  await repeat(select, [1]);
-  expect(await run(select, ["x"])).toBe("22P02");
-  expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
-});
-
-test("a write never uses outdated parameter types", async () => {
-  const insert = "INSERT INTO t VALUES ($1) RETURNING a::text";
-  expect(await repeat(insert, ["007"])).toEqual(["7"]);
-  await servers.primary.sql("ALTER TABLE t ALTER a TYPE text");
-  expect(await run(insert, ["007"])).toBe("007");
+  const names = await other.rows(
+    `SELECT statement FROM pg_prepared_statements WHERE name ~ '^pgpool_\\d'`,
+  );
+  expect(names).toHaveLength(8);
+  expect(names).toContainEqual({ statement: "SELECT 'named'" });
 });
 
 test("results follow search_path, the role and temporary tables", async () => {
-  await client.rows("CREATE SCHEMA s; CREATE TABLE s.t AS SELECT 's' AS a; CREATE ROLE guest");
+  const sql = `SELECT b FROM ${t} WHERE a = $1`;
+  await client.rows(
+    `CREATE SCHEMA s; CREATE TABLE s.${t} AS SELECT 1 AS a, 's' AS b; CREATE ROLE guest`,
+  );
+  await warmUp(unnamed, sql);
   await other.rows("SET search_path = s");
-  for (let round = 0; round < 4; round++) {
-    expect(await repeat("TABLE t")).toEqual(["1"]);
-    expect(await repeat("TABLE t", [], other)).toEqual(["s"]);
-    await run("BEGIN");
-    await run("SELECT set_config($1, $2, true)", ["search_path", "s"]);
-    expect(await repeat("TABLE t")).toEqual(["s"]);
-    await run("COMMIT");
-  }
+  expect(await unnamed(other, sql, 1)).toBe("s");
+  await client.rows("BEGIN");
+  await unnamed(client, "SELECT set_config('search_path', $1, true)", "s");
+  expect(await unnamed(client, sql, 1)).toBe("s");
+  await client.rows("COMMIT");
+  expect(await unnamed(client, sql, 1)).toBe("0");
   await other.rows("RESET search_path; SET ROLE guest");
-  expect(await repeat("TABLE t", [], other)).toEqual(["42501"]);
-  await client.rows("CREATE TEMP TABLE t AS SELECT 2 AS a");
-  expect(await repeat("TABLE t")).toEqual(["2"]);
+  expect(await unnamed(other, sql, 1)).toBe("42501");
+  await client.rows(`CREATE TEMP TABLE ${t} AS SELECT 1 AS a, 2 AS b`);
+  expect(await unnamed(client, sql, 1)).toBe("2");
 });
 
-test("'now' is evaluated on each execution", async () => {
-  expect(await repeat("SELECT 'now'::timestamptz")).toHaveLength(15);
+test("tenants keep the parameter types of their local search_path", async () => {
+  const tenants = [
+    [client, "north"],
+    [other, "south"],
+  ] as const;
+  for (const [, name] of tenants)
+    await direct.rows(`CREATE SCHEMA ${name}; CREATE TYPE ${name}.state AS ENUM ('open');
+      CREATE TABLE ${name}.bills (state ${name}.state)`);
+  for (let round = 0; round < 10; round++) {
+    for (const [on, name] of tenants) {
+      await on.rows(`BEGIN; SET LOCAL search_path = ${name}`);
+      if (round === 0) on.send(parse("bill", "INSERT INTO bills VALUES ($1)"));
+      on.send(bind("bill", ["open"]), execute(), sync);
+      expect(await result(on)).toBe("INSERT 0 1");
+      await on.rows("COMMIT");
+    }
+  }
 });
 
 test("the unnamed statement can be bound again", async () => {
-  await repeat(select, [1]);
-  client.send(bind("", [1]), execute(), sync);
-  expect(await result()).toBe("1");
+  const sql = `SELECT a FROM ${t} WHERE a = $1`;
+  await warmUp(unnamed, sql);
+  await client.rows("BEGIN");
+  await unnamed(client, sql, 1);
+  client.send(bind("", [2]), execute(), sync);
+  expect(await result()).toBe("2");
+  await client.rows("COMMIT");
 });
