@@ -29,27 +29,28 @@ export function areSameColumns(
   arePhysicalReplicas: boolean,
 ): boolean {
   if (described === found || described === undefined || found === undefined) return true;
-  if (described.length !== found.length) return false;
-  // A plain loop avoids allocation. This runs for every Bind in transaction pooling.
-  for (let at = 0; at < described.length; at++) {
-    if (!isSameColumn(described[at] as RowField, found[at] as RowField, arePhysicalReplicas))
-      return false;
-  }
-  return true;
+  return !arePhysicalReplicas && withoutUserTypes(described) === withoutUserTypes(found);
 }
 
-function isSameColumn(a: RowField, b: RowField, arePhysicalReplicas: boolean): boolean {
-  if (a.name !== b.name) return false;
-  if (!arePhysicalReplicas && a.typeId >= FIRST_NORMAL_OID && b.typeId >= FIRST_NORMAL_OID)
-    return true;
-  return a.typeId === b.typeId && a.typeModifier === b.typeModifier;
-}
+export const hasUserTypes = (columns: string): boolean => withoutUserTypes(columns) !== columns;
+
+const withoutUserTypes = (columns: string): string =>
+  columns.replace(/(?<=^|\0)(\d+) \S+/g, (type, oid) =>
+    Number(oid) < FIRST_NORMAL_OID ? type : "user",
+  );
 
 /** Types with a lower OID are built in, and the same on every server. */
 export const FIRST_NORMAL_OID = 16384;
 
-/** Empty for a statement that returns no rows; undefined while they are not known. */
-export type Columns = readonly RowField[] | undefined;
+/**
+ * The type OID, type modifier and name of each column, in one string. Thousands of lists are cached,
+ * and an object per column would take several times the memory. Empty for a statement that returns
+ * no rows; undefined while they are not known.
+ */
+export type Columns = string | undefined;
+
+const joinFields = (fields: readonly RowField[]): string =>
+  fields.map(({ typeId, typeModifier, name }) => `${typeId} ${typeModifier} ${name}`).join("\0");
 
 /** Returns a handler that passes the columns of a Describe response to `described`. */
 export const columnsReader =
@@ -91,7 +92,7 @@ export const hasColumns = (description: Uint8Array): boolean =>
   description[endOfFrame(description, 0)] !== BACKEND.NoData;
 
 /** Clients and connections share equal column lists, which then compare by identity. */
-const columnsByMessage = new GenerationalCache<readonly RowField[]>({
+const columnsByMessage = new GenerationalCache<string>({
   countMax: 4000,
   weightMax: 2 ** 20,
   weigh: (key) => key.length,
@@ -103,7 +104,7 @@ export function columnsOf(frame: Uint8Array): Columns {
   let columns = columnsByMessage.get(key);
   if (columns === undefined) {
     const message = decodeBackend(frameOf(frame));
-    columns = message.kind === "RowDescription" ? message.fields : [];
+    columns = message.kind === "RowDescription" ? joinFields(message.fields) : "";
     columnsByMessage.set(key, columns);
   }
   return columns;

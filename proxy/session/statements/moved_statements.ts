@@ -4,7 +4,7 @@
  */
 
 import { nullLink } from "../protocol/pending_response.ts";
-import { FIRST_NORMAL_OID } from "./columns.ts";
+import { hasUserTypes } from "./columns.ts";
 import { SqlStatement } from "./confirmed_statements.ts";
 import { typedParse } from "./parameters.ts";
 import type { StatementSharing } from "./statement_sharing.ts";
@@ -31,6 +31,6 @@ function movedParse(statement: Prepared, sharing: StatementSharing | undefined):
   const moved = new Prepared({ name, sql, analysis, message, standbyMessage, entry, links, why });
   moved.confirm();
   moved.origin = statement.origin;
-  if (columns?.every(({ typeId }) => typeId < FIRST_NORMAL_OID)) moved.columns = columns;
+  if (columns !== undefined && !hasUserTypes(columns)) moved.columns = columns;
   return moved;
 }

@@ -56,8 +56,7 @@ export class StatementEntry {
     if (this.#type !== undefined && areEqual(this.#type.response, response)) return this.#type;
     const columns = columnsIn(response);
     const parameters = parametersIn(response);
-    const result = columns?.map((each) => [each.typeId, each.typeModifier, each.name]);
-    const signature = latin1Text(parameters, 0, parameters.length) + JSON.stringify(result);
+    const signature = latin1Text(parameters, 0, parameters.length) + (columns ?? "");
     this.#type = { response: new Uint8Array(response), columns, signature };
     return this.#type;
   }

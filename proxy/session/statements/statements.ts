@@ -4,11 +4,10 @@
  */
 import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { RowField } from "../../../core/wire/backend.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
 import { latin1Text } from "../protocol/messages.ts";
 import { type NodeLink, nullLink } from "../protocol/pending_response.ts";
-import type { Description } from "./columns.ts";
+import type { Columns, Description } from "./columns.ts";
 import type { InternalStatement, SqlStatement } from "./confirmed_statements.ts";
 import { renamed, type SharedStatement, type StatementUsage } from "./shared_statements.ts";
 import type { StatementEntry } from "./statement_table.ts";
@@ -87,7 +86,7 @@ export class Prepared {
   /** The DDL generation at which the result columns were last verified. */
   generation = 0;
   /** The columns described to the client, if any. */
-  columns: readonly RowField[] | undefined;
+  columns: Columns;
   /** The parameters that each Bind appends to the client's, and the number of the first. */
   added: { readonly expressions: readonly string[]; readonly first: number } | undefined;
   parsedIn: number;

@@ -93,7 +93,7 @@ export class Descriptions {
     const executed = statement.analysis.statement;
     if (executed.kind !== "execute") return;
     const isMissing = !this.#session.router.statements.isTaken(executed.name);
-    if (isMissing || this.#hasNoColumns(statement)) statement.columns = [];
+    if (isMissing || this.#hasNoColumns(statement)) statement.columns = "";
   }
 
   /** An EXECUTE has the columns of its statement. */

@@ -12,7 +12,7 @@ describe("a PREPARE is repeated", () => {
   const query = " SELECT $1, $2";
   const repeated = (head: string, parameterTypes: number[], areCopies: boolean) => {
     const description = encodeBackend({ kind: "ParameterDescription", parameterTypes });
-    const statement = { name: "s", sql: head + query, described: { description, columns: [] } };
+    const statement = { name: "s", sql: head + query, described: { description, columns: "" } };
     return typedParseOfSql(statement, areCopies);
   };
 
