@@ -34,6 +34,8 @@ export class ChunkGarbage {
   #lastFullGc = { startedAt: 0, durationMs: 0 };
   /** An estimate of old garbage. The heap size does not show that objects have died. */
   #releasedBytes = 0;
+  /** Since the last full GC. */
+  #discardedBytes = 0;
 
   constructor(collector: Collector) {
     this.#collector = collector;
@@ -57,13 +59,22 @@ export class ChunkGarbage {
     const promoted = heapSize - this.#minHeapSize;
     const share = promoted < URGENT_BYTES ? TIME_SHARE_MAX : URGENT_TIME_SHARE_MAX;
     const last = this.#lastFullGc;
-    if (promoted < OLD_BYTES_MAX || startedAt < last.startedAt + last.durationMs / share) return;
+    const isDue =
+      promoted >= OLD_BYTES_MAX && startedAt >= last.startedAt + last.durationMs / share;
+    if (!isDue && this.#discardedBytes < URGENT_BYTES) return;
+    this.#discardedBytes = 0;
     this.#minHeapSize = collector.collectAll();
     this.#lastFullGc = { startedAt, durationMs: collector.now() - startedAt };
   }
 
   countReleased(size: number): void {
     this.#releasedBytes += size;
+  }
+
+  /** Like `countReleased`, but the memory is needed again at once, so time is no limit. */
+  countDiscarded(size: number): void {
+    this.#discardedBytes += size;
+    this.count(size);
   }
 
   /** Runs a full GC if enough was released. After a load, no allocation would trigger one. */
@@ -96,6 +107,11 @@ export function reclaimMemory(): void {
 /** Records that long-lived objects of about this size are no longer referenced. */
 export function countReleased(size: number): void {
   garbage.countReleased(size);
+}
+
+/** Records that long-lived objects of about this size were dropped to make room for others. */
+export function countDiscarded(size: number): void {
+  garbage.countDiscarded(size);
 }
 
 /** Records the allocation of a short-lived chunk. */

@@ -10,6 +10,7 @@ import { otherNodesSql } from "../../routing/route.ts";
 import { hasPlan, isFetch, mayPrepare, mayUseNames } from "../protocol/effects.ts";
 import { parseOf } from "../protocol/internal_messages.ts";
 import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
+import { retainMessage } from "../protocol/partial_frame.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { endsTransaction, isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
@@ -177,7 +178,7 @@ export class ClientParses {
       name,
       sql,
       analysis,
-      message: bytes.slice(at, end),
+      message: retainMessage(bytes, at, end),
       entry: sharing?.entry,
       isGuarded: sharing?.isGuarded === true,
       standbyMessage: otherMessage,

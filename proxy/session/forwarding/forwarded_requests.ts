@@ -327,7 +327,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   #onUnnamedParse(size: number): void {
     if (size <= LARGE_MESSAGE_SIZE || this.#unnamedBudget === undefined) return;
-    countGarbage(2 * size); // the statement stores the message and the text
+    countGarbage(size); // the decoded text
     this.#largeUnnamed ??= new LargeUnnamed(this, this.#unnamedBudget);
     this.#largeUnnamed.onParse();
   }

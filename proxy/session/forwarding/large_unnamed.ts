@@ -4,7 +4,7 @@
  * pool's queue, so the pool size bounds the excess.
  */
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { countReleased } from "../../transport/garbage.ts";
+import { countDiscarded } from "../../transport/garbage.ts";
 import type { ClientStream } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
 import type { RetainedStatement, UnnamedBudget } from "../handler/unnamed_budget.ts";
@@ -93,7 +93,7 @@ export class LargeUnnamed implements RetainedStatement {
     }
     session.clearRequestCache();
     session.router.statements.delete("");
-    countReleased(2 * size);
+    countDiscarded(2 * size); // the message and the text
     return true;
   }
 

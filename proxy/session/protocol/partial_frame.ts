@@ -4,6 +4,9 @@ import { BUFFERED_SIZE_MAX, LARGE_MESSAGE_SIZE } from "./messages.ts";
 /** Room for the short messages that usually follow, such as Execute and Sync. */
 const TRAILING_SIZE = 1024;
 
+/** Each holds one large message, and is never overwritten. */
+const largeBuffers = new WeakSet<ArrayBufferLike>();
+
 /** Buffers an incomplete message. */
 export class PartialFrame {
   readonly #pieces: Uint8Array[];
@@ -18,6 +21,7 @@ export class PartialFrame {
       countGarbage(needed);
       this.#buffer = new Uint8Array(needed + TRAILING_SIZE);
       this.#buffer.set(bytes);
+      largeBuffers.add(this.#buffer.buffer);
     }
     this.#pieces = [this.#buffer?.subarray(0, bytes.length) ?? copyOfChunk(bytes)];
     this.#bytes = bytes.length;
@@ -44,6 +48,12 @@ export class PartialFrame {
   get bytes(): Uint8Array {
     return joined(this.#pieces, this.#bytes);
   }
+}
+
+/** The message at [at, end), safe to store. It is copied unless it has a buffer of its own. */
+export function retainMessage(bytes: Uint8Array, at: number, end: number): Uint8Array {
+  const hasOwnBuffer = end - at > LARGE_MESSAGE_SIZE && largeBuffers.has(bytes.buffer);
+  return hasOwnBuffer ? bytes.subarray(at, end) : bytes.slice(at, end);
 }
 
 /** Always copies, as the received bytes may be a small part of a large buffer. */

@@ -53,6 +53,15 @@ test("promoted chunks do not accumulate", async () => {
   expect(heap.oldBytes).toBeLessThanOrEqual(8 * MB);
 });
 
+test("discarded objects are collected even right after a full GC", async () => {
+  const { heap, garbage } = heapOf(0);
+  for (let count = 0; count < 6; count++) {
+    garbage.countDiscarded(8 * MB);
+    await Promise.resolve();
+  }
+  expect(heap.all).toBe(2);
+});
+
 test("memory that a load has released is reclaimed once", async () => {
   const { heap, garbage, transfer } = heapOf(0);
   for (let count = 0; count < 10_000; count++) garbage.count(1000);
