@@ -3,7 +3,7 @@ import type { Config } from "../../core/config/schema.ts";
 import type { QueryShapes } from "../../core/sql/analysis/query_shapes.ts";
 import type { StatementTable } from "../session/statements/statement_table.ts";
 import type { IsolationStats } from "../stats/isolation_stats.ts";
-import type { PlanChecks } from "./auto_prepare/plan_checks.ts";
+import type { CheckQueue } from "./auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
 
 /** What the clients of one user and database share. */
@@ -16,7 +16,7 @@ export interface PoolContext {
   readonly user: string;
   readonly statements: StatementTable;
   readonly queryShapes: QueryShapes;
-  readonly planChecks: PlanChecks;
+  readonly planChecks: CheckQueue;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
 }

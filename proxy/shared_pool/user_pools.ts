@@ -19,7 +19,7 @@ import { checkIdle } from "../backend/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { RelationCache } from "../cache/relcache.ts";
-import { PlanChecks, type PlanChecksDeps } from "../client_state/auto_prepare/plan_checks.ts";
+import { CheckQueue, type CheckQueueDeps } from "../client_state/auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "../client_state/code/implicit_code.ts";
 import { inspect } from "../client_state/inspection/full_inspection.ts";
 import type { PoolContext } from "../client_state/pool_context.ts";
@@ -78,7 +78,7 @@ type UserPoolsDeps = {
   cancel(backend: Backend): void;
   withBackgroundConnection(
     pools: UserPools,
-    ...args: Parameters<PlanChecksDeps["withConnection"]>
+    ...args: Parameters<CheckQueueDeps["withConnection"]>
   ): Promise<void>;
 };
 
@@ -123,7 +123,7 @@ type Attempt = {
 export class UserPools implements PoolContext {
   readonly statements = new StatementTable();
   readonly queryShapes: QueryShapes;
-  readonly planChecks: PlanChecks;
+  readonly planChecks: CheckQueue;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
   /** The database name that clients use. `user` and `database` are the server's names. */
@@ -179,7 +179,7 @@ export class UserPools implements PoolContext {
     this.isolation = deps.engine.meters.isolationOf({ database: this.name, user });
     const { parser, steadyClock } = deps.engine;
     this.queryShapes = new QueryShapes((sql) => parser.preparable(sql, []));
-    this.planChecks = new PlanChecks({
+    this.planChecks = new CheckQueue({
       statements: this.statements,
       parser,
       clock: steadyClock,

@@ -7,7 +7,10 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { openBackend } from "../../../proxy/backend/backend_login.ts";
 import { queryRows } from "../../../proxy/backend/backend_query.ts";
-import { PlanChecker, type PlanVerdict } from "../../../proxy/client_state/plans/plan_check.ts";
+import {
+  PlanChecker,
+  type PlanVerdict,
+} from "../../../proxy/client_state/auto_prepare/plan_check.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
 import { Postgres, Scope } from "../harness/harness.ts";
 import { cases, schema } from "./plan_check_cases.ts";

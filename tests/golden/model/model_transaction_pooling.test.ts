@@ -6,7 +6,7 @@ import { afterEach, beforeEach, expect, jest, spyOn, test } from "bun:test";
 import fc from "fast-check";
 import { createLog } from "../../../core/log/log.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
-import { PlanChecks } from "../../../proxy/client_state/auto_prepare/plan_checks.ts";
+import { CheckQueue } from "../../../proxy/client_state/auto_prepare/check_queue.ts";
 import type { Engine } from "../../../proxy/engine/engine.ts";
 import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
 import { PlanApproval } from "../../../proxy/session/statements/plan_approval.ts";
@@ -78,7 +78,7 @@ function approveAll() {
   const guard = { statement: new SharedStatement("pgpool_0", ""), parse: parseOf("", GUARD_SQL) };
   const plan = { guard, acceptsLiterals: true, plan: "", dependsOnSize: false };
   const due = spyOn(PlanApproval.prototype, "beginCheck").mockReturnValue(true);
-  const checks = spyOn(PlanChecks.prototype, "add").mockImplementation((check) => {
+  const checks = spyOn(CheckQueue.prototype, "add").mockImplementation((check) => {
     const sql = Buffer.from(check.parse).toString("latin1", 6, check.parse.indexOf(0, 6));
     const refusal = parser.preparable(sql, []);
     check.entry.approval.endCheck(

@@ -12,8 +12,8 @@ import { int32 } from "../../session/protocol/server_frames.ts";
 import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan, Guard } from "../../session/statements/plan_approval.ts";
 import type { StatementEntry, StatementTable } from "../../session/statements/statement_table.ts";
-import { PlanChecker } from "../plans/plan_check.ts";
 import type { SessionSettings } from "../settings/session_settings.ts";
+import { PlanChecker } from "./plan_check.ts";
 
 export type DueCheck = {
   readonly entry: StatementEntry;
@@ -24,7 +24,7 @@ export type DueCheck = {
   readonly generation: number;
 };
 
-export interface PlanChecksDeps {
+export interface CheckQueueDeps {
   readonly statements: StatementTable;
   readonly parser: Pick<StatementParser, "preparable">;
   clock(): number;
@@ -40,14 +40,14 @@ const QUEUE_SIZE_MAX = 1000;
 /** Checks per acquire. A server that is out of CPU has a long wait for each. */
 const BATCH_SIZE_MAX = 16;
 
-export class PlanChecks {
-  readonly #deps: PlanChecksDeps;
+export class CheckQueue {
+  readonly #deps: CheckQueueDeps;
   readonly #checker: PlanChecker;
   readonly #queue = new Set<DueCheck>();
   #generation = -1;
   #isRunning = false;
 
-  constructor(deps: PlanChecksDeps) {
+  constructor(deps: CheckQueueDeps) {
     this.#deps = deps;
     this.#checker = new PlanChecker(deps.clock);
   }
