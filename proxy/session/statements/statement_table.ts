@@ -78,7 +78,7 @@ export class StatementEntry {
 
 /** In bytes. Longer statements are neither stored nor prepared automatically. */
 export const STORED_SIZE_MAX = 32 * 1024;
-const TABLE_BYTES_MAX = 16 * 1024 * 1024;
+const TABLE_BYTES_MAX = 8 * 1024 * 1024;
 const ENTRY_BYTES = 1024;
 /** Until this many executions, an unnamed statement costs only a counter. */
 const REPEATS_MIN = 3;
