@@ -6,7 +6,7 @@ const statementReasons = {
   too_long: "Its text or its values are too long.",
   relative_time: "It has a literal such as 'now', which PostgreSQL evaluates when it parses.",
   user_function:
-    "It calls a function that is not built in, or its plan could embed the result of one.",
+    "It calls a function other than the common built-in ones, or its plan could embed the result of one.",
   literal_required: "A parameter could change the meaning of one of its literals.",
   search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
   plan_not_bounded: "Its generic plan could read many rows for some values.",

@@ -12,7 +12,7 @@ import {
 } from "./plan_scans.ts";
 import { type PlanNode, planNodes, relationOfNode } from "./plan_tree.ts";
 
-/** The most rows that a bounded plan may read. */
+/** The most rows that a bounded plan may read, and as many more per join, which is costly to plan. */
 export const ROW_BUDGET = 1000;
 /** Every partition in a plan is locked and opened, even if it returns nothing. */
 const ROWS_PER_PARTITION = 10;
@@ -27,9 +27,11 @@ export function planBound(
   tables: ReadonlyMap<string, TableFacts>,
   limit: number,
 ): PlanBound {
+  const joins = planNodes(plan).filter((node) => node["Join Type"] !== undefined);
+  const budget = ROW_BUDGET * (1 + joins.length);
   const fits = (boundsOf: (table: TableFacts) => TableBounds): boolean => {
     const bounds = new Map([...tables].map(([key, table]) => [key, boundsOf(table)]));
-    return costOf(plan, { plan, tables: bounds, limit, ctes: new Map() }).read <= ROW_BUDGET;
+    return costOf(plan, { plan, tables: bounds, limit, ctes: new Map() }).read <= budget;
   };
   if (fits(boundsAfterGrowth)) return "bounded";
   return fits(tableBounds) ? "bounded_while_small" : "unbounded";

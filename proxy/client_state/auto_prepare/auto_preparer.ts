@@ -3,6 +3,7 @@
 import { isAscii } from "node:buffer";
 import type { PrepareOutcome } from "../../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../../core/base/state.ts";
+import type { Parameterized } from "../../../core/sql/analysis/query_shapes.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
@@ -10,9 +11,10 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { closeOf, syncMessage } from "../../session/protocol/internal_messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
-import { endOfFrame } from "../../session/protocol/server_frames.ts";
+import { endOfFrame, int32 } from "../../session/protocol/server_frames.ts";
 import { statementRequestAt } from "../../session/protocol/statement_request.ts";
 import type { Session } from "../../session/session.ts";
+import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan } from "../../session/statements/plan_approval.ts";
 import type { AutoPreparing, RequestStart } from "../../session/statements/statement_sharing.ts";
 import { STORED_SIZE_MAX, type StatementEntry } from "../../session/statements/statement_table.ts";
@@ -66,6 +68,10 @@ const executeAlone = concatenated([execute, syncMessage]);
 /** A Query drops its portal, whose snapshot would otherwise hold back VACUUM. */
 const executeInBlock = concatenated([execute, closeOf("", "P"), syncMessage]);
 
+/** Combines two Bind bodies: one has values and no result formats, the other the reverse. */
+const withResultFormats = (values: Uint8Array, formats: Uint8Array): Uint8Array =>
+  concatenated([values.subarray(0, -2), formats.subarray(4)]);
+
 export class AutoPreparer implements AutoPreparing {
   readonly #client: PreparingClient;
 
@@ -89,11 +95,8 @@ export class AutoPreparer implements AutoPreparing {
     query: Uint8Array,
     start: RequestStart,
   ): PrepareOutcome | undefined {
-    const { pool, host } = this.#client;
     if (endOfFrame(query, 0) !== query.length) return undefined;
-    if (!host.session.router.standardStrings || !this.#isLexable(query, query.length))
-      return "unsupported";
-    const form = pool.queryShapes.parameterize(query);
+    const form = this.#parameterize(query);
     if (typeof form === "string") return form;
     const entry = this.#entryOf(link, form.parse);
     if (typeof entry === "string") return entry;
@@ -119,16 +122,29 @@ export class AutoPreparer implements AutoPreparing {
     if (messages?.end !== request.length) return undefined;
     if (request.length > REQUEST_SIZE_MAX) return "too_long";
     const { bindAt, valuesAt, bindEnd } = messages;
-    const entry = this.#entryOf(link, request.subarray(0, bindAt));
+    const values = request.subarray(valuesAt, bindEnd);
+    // Rails, for one, sends literals in a Parse. Without its name and types, that ends like a Query.
+    const hasNoValues = int16(request, bindAt - 2) === 0 && int32(values, 0) === 0;
+    const form = hasNoValues ? this.#parameterize(request.subarray(1, bindAt - 2)) : "unsupported";
+    const converted = typeof form === "string" ? undefined : form;
+    if (typeof form === "string" && form !== "unsupported") return form;
+    const entry = this.#entryOf(link, converted?.parse ?? request.subarray(0, bindAt));
     if (typeof entry === "string") return entry;
     const plan = this.#use(link, entry);
     if (typeof plan === "string") return plan;
+    if (converted !== undefined && !plan.acceptsLiterals) return "literal_required";
     return this.#guard(link, entry, plan, start, {
       kind: "unnamed",
       replacedSize: bindEnd,
       isInBlock: start !== "idle",
-      bind: entry.shared.bindOf(request.subarray(valuesAt, bindEnd)),
+      bind: entry.shared.bindOf(converted ? withResultFormats(converted.values, values) : values),
     });
+  }
+
+  #parameterize(query: Uint8Array): Parameterized | PrepareOutcome {
+    const { pool, host } = this.#client;
+    const isLexable = host.session.router.standardStrings && this.#isLexable(query, query.length);
+    return isLexable ? pool.queryShapes.parameterize(query) : "unsupported";
   }
 
   guardUnnamedParse(
@@ -230,6 +246,7 @@ export class AutoPreparer implements AutoPreparing {
         entry,
         parse: entry.parse,
         guard,
+        node: link.id,
         cache,
         limit: pool.engine.config.max_prepared_statements,
         onClosed: (statement) => host.session.router.statements.evictShared(link, statement),

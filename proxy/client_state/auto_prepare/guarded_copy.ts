@@ -4,11 +4,12 @@
  * but keeps its parameter types. The guard fails if the columns that they came from have changed.
  */
 
-import { BACKEND } from "../../../core/wire/codes.ts";
-import { closeOf, describeOf } from "../../session/protocol/internal_messages.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import { closeOf } from "../../session/protocol/internal_messages.ts";
 import {
   bindComplete,
   closeComplete,
+  latin1Text,
   parseComplete,
   withPosition,
 } from "../../session/protocol/messages.ts";
@@ -38,6 +39,7 @@ export type Target = {
   readonly entry: StatementEntry;
   readonly parse: Uint8Array;
   readonly guard: Guard | undefined;
+  readonly node: NodeId;
   readonly cache: StatementCache;
   /** max_prepared_statements. */
   readonly limit: number;
@@ -54,10 +56,10 @@ const noBytes: Uint8Array = new Uint8Array();
 
 /** Undefined if the connection has no room for the statement and its guard. */
 export function substitutionFor(target: Target, use: Use): Substitution | undefined {
-  const { entry, guard, cache, limit } = target;
+  const { entry, guard, node, cache, limit } = target;
   const guardCopy = guard && currentCopy(cache, guard.statement);
   const copy = currentCopy(cache, entry.shared);
-  const isCached = copy?.guard !== undefined && copy.guard === (guard ? guardCopy : "not_needed");
+  const isCached = copy !== undefined && entry.wouldInfer(node, copy, guardCopy);
   if (!isCached && !cache.admits(guard ? [entry.shared, guard.statement] : [entry.shared], limit))
     return undefined;
   return new GuardedCopy(target, use, isCached ? copy : undefined, guardCopy);
@@ -76,15 +78,15 @@ class GuardedCopy implements Substitution {
   readonly #target: Target;
   readonly #use: Use;
   readonly #pieces: Uint8Array[] = [];
-  /** Set if a Parse, or the session's record of one, has replaced the connection's copy. */
-  readonly #newCopy: StatementCopy | undefined;
+  /** Whether a Parse, or the session's record of one, replaces the connection's copy. */
+  readonly #isDescribed: boolean;
   readonly #guardCopy: StatementCopy | undefined;
   readonly #preparesGuard: boolean;
   /** Positions in the response. The statement's description directly precedes the Bind. */
   readonly #bindAt: number;
   readonly #guardAt: number;
   readonly #releaseAt: number;
-  #description: Uint8Array | undefined;
+  #description = noBytes;
 
   constructor(
     target: Target,
@@ -98,21 +100,21 @@ class GuardedCopy implements Substitution {
     this.replacedSize = use.replacedSize;
     this.#preparesGuard = guard !== undefined && guardCopy === undefined;
     this.#guardCopy = guardCopy ?? (guard && cache.reprepare(guard.statement));
-    const isDescribed = copy === undefined || use.kind === "parse";
-    this.#newCopy = isDescribed ? cache.reprepare(entry.shared) : undefined;
+    this.#isDescribed = copy === undefined || use.kind === "parse";
+    if (this.#isDescribed) cache.reprepare(entry.shared);
 
     if (use.isInBlock && !cache.hasSavepoint) this.#addStep(prepareSavepoint);
     if (use.isInBlock) this.#addStep(setSavepoint);
     this.retryableAfter = this.responses;
     if (copy === undefined) this.#addParse();
-    if (isDescribed) this.#add(describeOf(entry.shared.name), 2);
+    if (this.#isDescribed) this.#add(entry.shared.describe, 2);
     this.#bindAt = this.responses;
     // The Bind precedes the guard, so that pg_stat_activity shows it during a wait for a lock.
     if (use.kind !== "parse") this.#add(use.bind, 1);
     this.#guardAt = this.responses;
     if (guard !== undefined && this.#preparesGuard)
       this.#add(guard.statement.messagesOf(guard.parse), 2);
-    else if (guard !== undefined) this.#add(guard.statement.describe, 2);
+    if (guard !== undefined) this.#add(guard.statement.describe, 2);
     this.#releaseAt = this.responses;
     if (use.isInBlock) this.#addStep(releaseSavepoint);
     if (use.kind === "query") this.#pieces.push(use.execution);
@@ -139,19 +141,19 @@ class GuardedCopy implements Substitution {
   }
 
   onDescription(position: number, frame: Uint8Array): void {
-    if (position >= this.#bindAt) return;
-    const isFirst = frame[0] === BACKEND.ParameterDescription;
-    this.#description = concatenated([isFirst ? noBytes : (this.#description ?? noBytes), frame]);
+    if (position < this.#bindAt) this.#description = concatenated([this.#description, frame]);
+    else if (this.#preparesGuard && this.#guardCopy !== undefined)
+      this.#guardCopy.signature = latin1Text(frame, 0, frame.length);
   }
 
   onSuccess(): Uint8Array {
-    const { entry, cache } = this.#target;
+    const { entry, node, cache } = this.#target;
     const { kind, isInBlock } = this.#use;
     if (isInBlock) cache.hasSavepoint = true;
     this.#endParses(true);
-    if (this.#newCopy !== undefined && this.#description !== undefined) {
+    if (this.#isDescribed) {
       const { columns, signature } = entry.typeOf(this.#description);
-      this.#newCopy.guard = this.#guardCopy ?? "not_needed";
+      entry.recordInference(node, signature, this.#guardCopy?.signature);
       if (kind === "parse") return concatenated([closedAndParsed, this.#description]);
       cache.describe(entry.shared, columns, signature);
     }
@@ -185,7 +187,6 @@ class GuardedCopy implements Substitution {
   #endParses(isSuccess: boolean): void {
     const { entry, guard, cache } = this.#target;
     if (guard !== undefined && this.#preparesGuard) cache.parsed(guard.statement, isSuccess);
-    if (this.#newCopy !== undefined && this.#use.kind !== "parse")
-      cache.parsed(entry.shared, isSuccess);
+    if (this.#isDescribed && this.#use.kind !== "parse") cache.parsed(entry.shared, isSuccess);
   }
 }

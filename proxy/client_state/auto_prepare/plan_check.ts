@@ -122,7 +122,9 @@ async function judge(
   if (bound === "unbounded") return refused("plan_not_bounded");
 
   const needsLiterals =
-    (await hasInterval(check, parameterTypes)) || (await mayReadQueryText(check, findings));
+    /current_query/i.test(parse.sql) ||
+    (await hasInterval(check, parameterTypes)) ||
+    (await mayReadQueryText(check, findings));
   const dependsOnSize = bound === "bounded_while_small";
   return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals };
 }

@@ -12,11 +12,6 @@ export class StatementCopy implements StatementUsage {
   isUsable = false;
   /** Undefined until the statement is described there. */
   columns: Columns;
-  /**
-   * The guard that was checked in the transaction of the Parse, and so shows whether the server
-   * would still infer the same parameter types. Undefined if nothing shows that.
-   */
-  guard: StatementCopy | "not_needed" | undefined;
   /** This Parse and earlier ones of the same name that await a response. */
   pendingParses: number;
   lastUse: number;

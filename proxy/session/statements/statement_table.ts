@@ -4,6 +4,7 @@
  */
 
 import { createHash } from "node:crypto";
+import type { NodeId } from "../../../core/base/state.ts";
 import { areEqual, areEqualAt } from "../../../core/wire/compare.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { GenerationalCache } from "../../util/generational_cache.ts";
@@ -11,7 +12,7 @@ import { latin1Text } from "../protocol/messages.ts";
 import { keyOfBytes } from "../protocol/request_keys.ts";
 import { type Columns, columnsIn, parametersIn } from "./columns.ts";
 import { PlanApproval } from "./plan_approval.ts";
-import { renamed, SharedStatement } from "./shared_statements.ts";
+import { renamed, SharedStatement, type StatementUsage } from "./shared_statements.ts";
 
 /** A statement Describe response, and what it fixes for the statement's lifetime. */
 export type StatementType = {
@@ -19,6 +20,13 @@ export type StatementType = {
   readonly columns: Columns;
   /** Equal for equal parameter types and result columns. */
   readonly signature: string;
+};
+
+/** The signatures of a statement and of its guard, as described in one transaction. */
+type Inference = {
+  readonly version: number;
+  readonly signature: string;
+  readonly guardSignature: string | undefined;
 };
 
 /** One SQL text with its declared parameter types, under settings that give it one meaning. */
@@ -38,6 +46,8 @@ export class StatementEntry {
   /** What the copies of `shared` were last validated against. */
   #validated: Uint8Array | undefined;
   #generation = -1;
+  /** By node id, since OIDs can differ. */
+  #inferences: (Inference | undefined)[] | undefined;
 
   constructor(nextName: () => string, settings: string, parse: Uint8Array | undefined) {
     this.shared = new SharedStatement(nextName(), settings);
@@ -59,6 +69,21 @@ export class StatementEntry {
     const signature = latin1Text(parameters, 0, parameters.length) + (columns ?? "");
     this.#type = { response: new Uint8Array(response), columns, signature };
     return this.#type;
+  }
+
+  recordInference(node: NodeId, signature: string, guardSignature: string | undefined): void {
+    this.#inferences ??= [];
+    this.#inferences[node] = { version: this.shared.version, signature, guardSignature };
+  }
+
+  /** Whether a new Parse would have the copy's signature, as long as a Describe of the guard succeeds. */
+  wouldInfer(node: NodeId, copy: StatementUsage, guard: StatementUsage | undefined): boolean {
+    const known = this.#inferences?.[node];
+    return (
+      known?.version === copy.version &&
+      known.signature === copy.signature &&
+      known.guardSignature === guard?.signature
+    );
   }
 
   /** Expires the copies if DDL has run, since it can change what a name refers to. */

@@ -60,6 +60,10 @@ const protocols = {
     on.send(parse("", sql), bind("", [value]), execute(), sync);
     return result(on);
   },
+  literalInParse(on, sql, value) {
+    on.send(parse("", withLiteral(sql, value)), bind(""), execute(), sync);
+    return result(on);
+  },
   async described(on, sql, value) {
     on.send(parse("", sql), describeStatement(""), flush);
     let type: string | undefined;
@@ -171,6 +175,13 @@ test("an error has its position in the client's text", async () => {
   await warmUp(literal, sql);
   const invalid = withLiteral(sql, "x");
   expect(await client.query(invalid)).toEqual(await direct.query(invalid));
+});
+
+test("literals in a Parse keep the result formats", async () => {
+  const sql = `SELECT a FROM ${t} WHERE a = $1`;
+  await warmUp(protocols.literalInParse, sql);
+  client.send(parse("", withLiteral(sql, 65)), bind("", [], { formats: [1] }), execute(), sync);
+  expect(await result()).toBe("\0\0\0A");
 });
 
 test("a failed deferred constraint leaves a simple query without a command tag", async () => {
