@@ -7,6 +7,8 @@ const statementReasons = {
   relative_time: "It has a literal such as 'now', which PostgreSQL evaluates when it parses.",
   user_function:
     "It calls a function other than the common built-in ones, or its plan could embed the result of one.",
+  user_type:
+    "It has an enum label as a constant, omits a column of a domain, or its table has a composite column.",
   literal_required: "A parameter could change the meaning of one of its literals.",
   search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
   plan_not_bounded: "Its generic plan could read many rows for some values.",
@@ -18,7 +20,8 @@ export const prepareOutcomes = {
   prepared_by_client: "The client executes it as its own named statement.",
   ...statementReasons,
   not_repeated: "It has not repeated often enough, or its plan is being checked.",
-  session_state: "The client has a custom setting, a temporary object or uncommitted DDL.",
+  session_state:
+    "The client has a custom setting, or its transaction may have changed settings, temporary objects or the schema.",
   pipelined: "It was sent together with other statements, or in parts.",
   cache_full: "max_prepared_statements is reached.",
   disabled: "auto_prepare is off, or the client uses session pooling.",

@@ -13,7 +13,12 @@ import { cstringEnd, LARGE_MESSAGE_SIZE, PREFIX_SIZE, text } from "../session/pr
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { CompletedCall } from "../stats/statement_stats.ts";
 
-type Statement = { readonly sql: string; readonly analysis: StatementAnalysis | undefined };
+type Statement = {
+  readonly sql: string;
+  readonly analysis: StatementAnalysis | undefined;
+  /** Set if `auto_prepare` has decided at the Parse, for all its executions. */
+  outcome?: PrepareOutcome;
+};
 
 /** `named` is the statement of a request that starts with a Bind. */
 type FastPathCall = RepeatedRequest & { readonly named?: { readonly name: string } | undefined };
@@ -138,9 +143,6 @@ export class PendingCalls {
     return call?.executes ? call : undefined;
   }
 
-  /** For the unnamed statement, if its Parse was sent before its Bind arrived. */
-  unnamedOutcome: PrepareOutcome | undefined;
-
   // ---------------------------------------------------------------- requests
 
   addRepeated(request: FastPathCall): Call {
@@ -205,17 +207,14 @@ export class PendingCalls {
 
   #parse(name: string, statement: Statement): void {
     this.#push(FRONTEND.Parse, statement).name = name;
-    if (name === "") {
-      this.#unnamed = statement;
-      this.unnamedOutcome = undefined;
-    } else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
+    if (name === "") this.#unnamed = statement;
+    else this.#parsing = (this.#parsing ?? new Map()).set(name, statement);
   }
 
   #bind(portal: string, name: string): void {
     const known = name === "" ? this.#unnamed : this.#parsing?.get(name);
     const call = this.#push(FRONTEND.Bind, known ?? this.#listener.router.statements.parsed(name));
     call.isNamed = name !== "";
-    if (name === "") call.prepareOutcome = this.unnamedOutcome;
     this.#setPortal(portal, call);
   }
 

@@ -107,9 +107,10 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
     if (call !== undefined) call.prepareOutcome = outcome;
   }
 
-  /** Applies to later Binds of the unnamed statement. */
+  /** Applies to the Parse that starts the request. */
   onUnnamedParseOutcome(outcome: PrepareOutcome): void {
-    this.#calls.unnamedOutcome = outcome;
+    const { head } = this.#calls;
+    if (head?.prepares && head.statement !== undefined) head.statement.outcome ??= outcome;
   }
 
   onPrepareSent(node: NodeId): void {
@@ -191,7 +192,7 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
       const isPrepended = at === 0 && sharing > 1 && beginsTransaction(analysis);
       if (isPrepended) sharing--;
       const share = isPrepended ? 0 : 1 / sharing;
-      call.prepareOutcome ??= this.#defaultOutcome(call, analysis);
+      call.prepareOutcome ??= call.statement?.outcome ?? this.#defaultOutcome(call, analysis);
       statements.record(this.#owner, analysis, call, elapsedMs * share, waitMs * share);
     }
   }

@@ -34,8 +34,17 @@ export function planBound(
     return costOf(plan, { plan, tables: bounds, limit, ctes: new Map() }).read <= budget;
   };
   if (fits(boundsAfterGrowth)) return "bounded";
-  return fits(tableBounds) ? "bounded_while_small" : "unbounded";
+  const boundsNow = (table: TableFacts) =>
+    (isSettled(table) ? tableBounds : boundsAfterGrowth)(table);
+  return fits(boundsNow) ? "bounded_while_small" : "unbounded";
 }
+
+/**
+ * A table that is empty, or has grown since ANALYZE, may be in the middle of an import. Autovacuum
+ * never analyzes one with few rows, and the planner then prefers its indexes anyway.
+ */
+const isSettled = ({ pages, analyzedPages, analyzedRows }: TableFacts): boolean =>
+  analyzedRows < 0 ? pages === 1 : analyzedRows > 0 && pages <= analyzedPages;
 
 /** Only the indexes of a small table say anything about its future. */
 function boundsAfterGrowth(table: TableFacts): TableBounds {

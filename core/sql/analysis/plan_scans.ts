@@ -90,6 +90,13 @@ function uniqueRows(index: IndexFacts, conditions: readonly Condition[]): number
     .reduce((rows, onKey) => rows * valueCount(onKey, ARRAY_PARAMETER_LENGTH), 1);
 }
 
+/** Django, for one, adds a second index to a unique column, and the planner may choose that. */
+const isUniqueKey = ({ indexes }: TableBounds, key: string): boolean =>
+  indexes.some(
+    ({ isUnique, isPartial, keys }) =>
+      isUnique && !isPartial && keys.length === 1 && keys[0] === key,
+  );
+
 /** The entries that an index scan reads. Only conditions on leading keys narrow the scan. */
 export function indexRows(
   table: TableBounds,
@@ -103,7 +110,7 @@ export function indexRows(
     const onKey = conditionsAt(index, position, conditions);
     if (onKey.some(({ kind }) => kind === "null")) continue;
     lookups *= valueCount(onKey);
-    rows = Math.min(rows, lookups * table.rowsPerValue(key));
+    rows = Math.min(rows, lookups * (isUniqueKey(table, key) ? 1 : table.rowsPerValue(key)));
   }
   return rows;
 }

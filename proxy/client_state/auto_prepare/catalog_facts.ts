@@ -1,4 +1,5 @@
 /** The catalog queries of the plan check. They run with pg_catalog first in search_path. */
+import type { TypedColumn } from "../../../core/sql/analysis/embedded_types.ts";
 import { normalizeKey } from "../../../core/sql/analysis/plan_conditions.ts";
 import type { TableFacts } from "../../../core/sql/analysis/plan_scans.ts";
 
@@ -120,6 +121,31 @@ export const codeFindings: FactsQuery<readonly CodeFinding[]> = {
   parse: JSON.parse,
 };
 
+/** The key is the relation's OID. */
+export const typedColumns: FactsQuery<readonly TypedColumn[]> = {
+  lifetimeMs: 10_000,
+  sql: () => `
+    SELECT key, to_json(ARRAY(
+      SELECT (
+        WITH RECURSIVE base (id, kind) AS (
+          SELECT oid, typtype FROM pg_type WHERE oid = atttypid
+          UNION
+          SELECT next.* FROM base, LATERAL (
+            SELECT oid, typtype FROM pg_type WHERE oid = (
+              SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END
+              FROM pg_type WHERE oid = id) OFFSET 0) next)
+        SELECT json_build_object(
+          'name', attname,
+          'usesDomainDefault', NOT atthasdef AND bool_or(kind = 'd' AND id = atttypid),
+          'isComposite', bool_or(kind = 'c'),
+          'enumLabels', ARRAY(
+            SELECT enumlabel FROM pg_enum WHERE enumtypid = ANY (ARRAY(SELECT id FROM base))))
+        FROM base)
+      FROM pg_attribute WHERE attrelid = key::oid AND attnum > 0 AND atttypid >= ${FIRST_USER_OID}))
+    FROM ${KEYS}`,
+  parse: JSON.parse,
+};
+
 export const INTERVAL_OIDS: readonly number[] = [1186, 1187];
 
 /** Whether a type is based on interval, through domains and arrays. The key is its OID. */
@@ -138,13 +164,13 @@ export const intervalTypes: FactsQuery<boolean> = {
   parse: JSON.parse,
 };
 
-/** Whether any user function mentions current_query. Reads all of them; the key is ignored. */
+/** Whether any user function may read the text of the query. Reads all of them; the key is ignored. */
 export const currentQueryUse: FactsQuery<boolean> = {
   lifetimeMs: 60_000,
   sql: (serverMajor) => `
     SELECT key, to_json(EXISTS (
       SELECT FROM pg_proc
-      WHERE oid >= ${FIRST_USER_OID} AND (prosrc ILIKE '%current_query%'
+      WHERE oid >= ${FIRST_USER_OID} AND (prosrc ~* 'current_query|pg_stat_activity'
         ${serverMajor < 14 ? "" : `OR prosqlbody::text LIKE '%:funcid ${CURRENT_QUERY_OID} %'`})))
     FROM ${KEYS}`,
   parse: JSON.parse,

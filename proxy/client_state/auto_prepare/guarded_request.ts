@@ -55,8 +55,11 @@ type State =
   | "skipping"
   | "resolved";
 
-/** Deadlocks, resource limits, timeouts and cancel requests must reach the client. */
-const notRetried = /^(40|53|55|57)/;
+/**
+ * Recovery conflicts, resource limits, timeouts and cancel requests must reach the client. A deadlock
+ * need not: a prepared statement can lock its tables in another order than the original.
+ */
+const notRetried = /^(400|53|55|57)/;
 /** Later client data is queued until the outcome is known. Backpressure applies beyond this size. */
 const QUEUE_SIZE_MAX = 64 * 1024;
 const failingMessage = describeOf("pgpool_skip");

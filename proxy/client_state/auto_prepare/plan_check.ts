@@ -1,6 +1,7 @@
 /** Asks the server whether a statement's generic plan is safe to share, without executing it. */
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
+import { embedsType } from "../../../core/sql/analysis/embedded_types.ts";
 import { planBound, SCANS_MAX } from "../../../core/sql/analysis/plan_bound.ts";
 import { largestLimit } from "../../../core/sql/analysis/plan_limits.ts";
 import { UNBOUNDED } from "../../../core/sql/analysis/plan_scans.ts";
@@ -24,6 +25,7 @@ import {
   INTERVAL_OIDS,
   intervalTypes,
   tableFacts,
+  typedColumns,
 } from "./catalog_facts.ts";
 import { FactsCache } from "./facts_cache.ts";
 import { type ParseMessage, PlanTransaction, type ResolvedRelation } from "./plan_transaction.ts";
@@ -89,6 +91,7 @@ export class PlanChecker {
 const createCaches = (clock: () => number) => ({
   tables: new FactsCache(tableFacts, clock),
   code: new FactsCache(codeFindings, clock),
+  columns: new FactsCache(typedColumns, clock),
   intervalTypes: new FactsCache(intervalTypes, clock),
   currentQueryUse: new FactsCache(currentQueryUse, clock),
 });
@@ -115,6 +118,13 @@ async function judge(
 
   const findings = await reachedCode(check, parse.sql, plan, relations);
   if (findings.has("foldable_function")) return refused("user_function");
+
+  const columns = await check.caches.columns.get(
+    check.transaction,
+    relations.map(({ oid }) => oid),
+  );
+  const isInsert = planNodes(plan).some(({ Operation }) => Operation === "Insert");
+  if (embedsType(parse.sql, isInsert, [...columns.values()].flat())) return refused("user_type");
 
   // The count of a LIMIT in a view is not in the statement's text.
   const limit = findings.has("limit") ? UNBOUNDED : largestLimit(parse.sql, check.standardStrings);

@@ -80,6 +80,13 @@ export class ImplicitCode {
     for (const server of this.#servers) server.expire();
   }
 
+  /** Increases whenever a server is found to have applied DDL. */
+  get versionChanges(): number {
+    let count = 0;
+    for (const server of this.#servers) count += server.versionChanges;
+    return count;
+  }
+
   /** Called on possible DDL. */
   invalidate(): void {
     this.generation++;

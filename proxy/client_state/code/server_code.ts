@@ -43,6 +43,8 @@ export class ServerCode {
   scan: CodeScan | undefined;
   /** The custom settings that stored code may set. Complete unless `changes` is `unknown`. */
   settings: readonly string[] = [];
+  /** How often the version has changed. Unlike an invalidation, this follows a standby's replay. */
+  versionChanges = 0;
   /** Whether the server refused the last refresh, so that no scan is expected soon. */
   wasRefused = false;
   /** When the last successful refresh started. */
@@ -144,6 +146,7 @@ export class ServerCode {
     let generation = this.#generation;
     const version = await readVersion(deps.query);
     if (version.checksum !== this.#version?.checksum) {
+      if (this.#version !== undefined) this.versionChanges++;
       if (this.#version !== undefined && this.#generation === this.#versionGeneration) {
         deps.onExternalDdl();
         generation = this.#generation;

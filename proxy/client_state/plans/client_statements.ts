@@ -33,6 +33,10 @@ export class ClientStatements implements StatementSharing {
     return this.#auto;
   }
 
+  get versionChanges(): number {
+    return this.#user.pool.implicitCode.versionChanges;
+  }
+
   of(parse: Uint8Array): StatementEntry {
     return this.#user.pool.statements.of(parse, parseKeyOf(this.#user.settings));
   }

@@ -3,15 +3,16 @@
  * same node are sent in one write, without a copy.
  */
 import { withItem } from "../../../core/base/shared_empty.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { SessionPorts } from "../handler/ports.ts";
 import { type NodeLink, noLinks } from "../protocol/pending_response.ts";
-import type { StatementRegistry } from "../statements/statement_registry.ts";
+import type { SessionRouter } from "../routing/router.ts";
 import type { RequestStart } from "../statements/statement_sharing.ts";
-import { autoPrepare, requestStartOn } from "./prepared/auto_prepare.ts";
+import { autoPrepare, pipelinedBeginSize, requestStartOn } from "./prepared/auto_prepare.ts";
 
 interface Client {
   readonly ports: SessionPorts;
-  readonly router: { readonly statements: Pick<StatementRegistry, "parsed"> };
+  readonly router: SessionRouter;
   readonly stream: {
     /** Applies backpressure from a slow node. */
     pauseForNodes(): void;
@@ -166,15 +167,26 @@ export class Outbound {
     const bytes = whole ? this.#chunk : this.#chunk.subarray(this.#from, this.#to);
     const before = this.#before;
     if (before === undefined) {
-      const { ports, router } = this.#client;
-      if (autoPrepare(ports, link, bytes, this.requestStartOn(link)))
-        router.statements.parsed("")?.evictFrom(link);
-      this.#write(link, bytes);
+      this.#writeRequest(link, bytes);
       return;
     }
     this.#before = undefined;
     before.push(bytes);
     this.#write(link, Buffer.concat(before));
+  }
+
+  #writeRequest(link: NodeLink, bytes: Uint8Array): void {
+    const { ports, router } = this.#client;
+    let start = ports.statements?.auto && this.requestStartOn(link);
+    let request = bytes;
+    const beginSize = start === "idle" ? pipelinedBeginSize(router, bytes) : 0;
+    if (beginSize > 0) {
+      this.#write(link, bytes.subarray(0, beginSize));
+      start = bytes[0] === FRONTEND.Query ? "after_begin_query" : "after_begin";
+      request = bytes.subarray(beginSize);
+    }
+    if (autoPrepare(ports, link, request, start)) router.statements.parsed("")?.evictFrom(link);
+    this.#write(link, request);
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {

@@ -25,7 +25,7 @@ const SHORT_INTERVAL_MS = 10_000;
 /** ANALYZE changes plans. */
 const LONG_INTERVAL_MS = 180_000;
 /** How long an approval lasts while its next check is pending. */
-const GRACE_MS = 10_000;
+const GRACE_MS = 5000;
 
 export class PlanApproval {
   #verdict: ApprovedPlan | NotPreparable | "not_repeated" = "not_repeated";

@@ -15,6 +15,8 @@ export type RequestStart = "idle" | "block" | "after_begin" | "after_begin_query
 export interface StatementSharing {
   /** Returns the entry for this Parse message, whatever name the client has given. */
   of(parse: Uint8Array): StatementEntry;
+  /** Increases when DDL is found on a server, which a standby may replay long after it ran. */
+  readonly versionChanges?: number;
   /** Counts a repeated Parse. `shared` is undefined if the server uses the client's name. */
   recordReparse?(link: NodeLink, sql: string, shared: SharedStatement | undefined): void;
   /** The copy on this node's connection, if the client may use it. */

@@ -170,6 +170,26 @@ describe.each(Object.entries(protocols))("%s", (_, run: Protocol) => {
   });
 });
 
+test.each([
+  ["pgjdbc", [parse("", "BEGIN"), bind(""), execute()]],
+  ["Npgsql", [query("BEGIN")]],
+])("a statement is prepared and retried after a pipelined BEGIN of %s", async (_, begin) => {
+  const inBlock: Protocol = async (on, sql, value) => {
+    on.send(Buffer.concat([...begin, parse("", sql), bind("", [value]), execute(), sync]));
+    if (begin.length === 1) await result(on);
+    const found = await result(on);
+    expect((await on.query("COMMIT")).notices).toEqual([]);
+    return found;
+  };
+  const sql = `UPDATE ${t} SET b = $1 WHERE a = 1 RETURNING b::text`;
+  await warmUp(inBlock, sql);
+  const before = await genericPlans();
+  await RawClient.session(servers.pgpool.tcp, login, (first) => inBlock(first, sql, 1));
+  expect(await genericPlans()).toBe(before + 1);
+  await direct.rows(`ALTER TABLE ${t} ALTER b TYPE text`);
+  expect(await inBlock(client, sql, "007")).toBe("007");
+});
+
 test("an error has its position in the client's text", async () => {
   const sql = `SELECT a FROM ${t} WHERE a = $1`;
   await warmUp(literal, sql);
@@ -205,6 +225,52 @@ test("a lock timeout is reported, not retried", async () => {
   );
   expect(waiting).toEqual([{ query: sql }]);
   expect(await response).toBe("55P03");
+});
+
+test.each([
+  [
+    "an enum label",
+    "CREATE TYPE %_type AS ENUM ('done'); ALTER TABLE % ADD c %_type",
+    "UPDATE % SET c = 'done' WHERE a = $1 RETURNING c",
+    "ALTER TYPE %_type RENAME VALUE 'done' TO 'old'; ALTER TYPE %_type ADD VALUE 'done'",
+    "done",
+  ],
+  [
+    "a domain's default",
+    "CREATE DOMAIN %_type int DEFAULT 1; ALTER TABLE % ADD c %_type, ALTER a ADD GENERATED ALWAYS AS IDENTITY (START 9000)",
+    "INSERT INTO % (b) VALUES ($1) RETURNING c",
+    "ALTER DOMAIN %_type SET DEFAULT 2",
+    "2",
+  ],
+  [
+    "a composite type",
+    "CREATE TYPE %_type AS (x int, y int); ALTER TABLE % ADD c %_type DEFAULT (1, 2)",
+    "SELECT (c).x FROM % WHERE a = $1",
+    "ALTER TYPE %_type RENAME ATTRIBUTE x TO z; ALTER TYPE %_type RENAME ATTRIBUTE y TO x",
+    "2",
+  ],
+])("a statement sees a change of %s at once", async (_, ...texts) => {
+  const [setup = "", sql = "", migration = "", expected] = texts.map((each) =>
+    String(each).replaceAll("%", t),
+  );
+  await client.rows(setup);
+  for (let i = 0; i < 30; i++) await unnamed(client, sql, 1);
+  await direct.rows(`CREATE TABLE ${t}_later AS SELECT 1 AS a; ANALYZE ${t}_later`);
+  await warmUp(unnamed, `SELECT a AS ${t} FROM ${t}_later WHERE a = $1`);
+  await unnamed(client, sql, 1);
+  await direct.rows(migration);
+  expect(await unnamed(client, sql, 1)).toBe(expected);
+});
+
+test("a deadlock that the original's lock order avoids does not reach the client", async () => {
+  await direct.rows(`CREATE TABLE ${t}_first AS SELECT 1 AS a; ANALYZE ${t}_first`);
+  const sql = `WITH f AS (SELECT a FROM ${t}_first) SELECT b FROM ${t} JOIN f USING (a) WHERE a = $1`;
+  await warmUp(unnamed, sql);
+  await direct.rows(`BEGIN; SET LOCAL deadlock_timeout = '1min'; LOCK ${t}_first`);
+  const response = unnamed(client, sql, 1);
+  await untilBlocked();
+  await direct.rows(`LOCK ${t}; COMMIT`);
+  expect(await response).toBe("0");
 });
 
 test("a retried write runs once, and before the next request", async () => {

@@ -79,7 +79,7 @@ export const schema = [
   CREATE INDEX ON audited ((n + mislabeled()));
   CREATE TRIGGER touch BEFORE UPDATE ON audited FOR EACH ROW EXECUTE FUNCTION touch();
   CREATE TABLE logged (n int, query text DEFAULT current_query());
-  CREATE TABLE periods (plain interval day, list interval[], domain days, domains days[]);
+  CREATE TABLE periods (plain interval day, list interval[], domain days DEFAULT '1', domains days[]);
   CREATE TABLE ruled (n int);
   CREATE RULE copy AS ON INSERT TO ruled DO ALSO INSERT INTO logged VALUES (NEW.n)`,
   "VACUUM ANALYZE tenants, users, orders, members, events, secured, parts",

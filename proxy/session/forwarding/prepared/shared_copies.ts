@@ -64,14 +64,14 @@ function isPromotable(
 const descriptionOf = ({ isBare, description }: Prepared): Uint8Array | undefined =>
   isBare ? emptyDescription : description?.response;
 
-function promote({ router }: SessionContext, statement: Prepared): void {
+function promote({ ports, router }: SessionContext, statement: Prepared): void {
   const { entry, sql } = statement;
   if (entry === undefined) return;
   const response = descriptionOf(statement);
   const type = response && entry.typeOf(response);
   // A copy must have the columns of the client's own Parse, even if it never asked for them.
   if (!statement.isBare) statement.columns ??= type?.columns;
-  entry.onGeneration(router.catalog.generation);
+  entry.onGeneration(router.catalog.generation + (ports.statements?.versionChanges ?? 0));
   entry.validate(mayDependOnParseTime(sql) ? undefined : type?.response);
   statement.promote(type?.signature);
 }

@@ -182,8 +182,9 @@ describe("a small table", () => {
   });
 
   test.each<[string, Partial<TableFacts>, PlanBound]>([
-    ["is empty", { pages: 0, analyzedPages: 0, analyzedRows: -1 }, "bounded_while_small"],
-    ["was never analyzed", { pages: 10, analyzedRows: -1 }, "bounded_while_small"],
+    ["is empty", { pages: 0, analyzedPages: 0, analyzedRows: 0 }, "unbounded"],
+    ["was never analyzed", { pages: 1, analyzedRows: -1 }, "bounded_while_small"],
+    ["is being filled", { pages: 5, analyzedRows: -1 }, "unbounded"],
     ["has grown", { pages: 12, analyzedRows: 1 }, "unbounded"],
     ["is bloated", { pages: 101, analyzedPages: 101, analyzedRows: 1 }, "unbounded"],
   ])("that %s", (_, facts, expected) => {

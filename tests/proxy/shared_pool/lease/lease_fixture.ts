@@ -38,6 +38,7 @@ export class LeaseFixture {
       onSettingsPinned() {},
       invalidateTempTables() {},
     },
+    requests: {},
     currentLinks: () => this.links,
     linkTo: (node: NodeId) => this.links[node],
     lacks: () => false,
