@@ -7,7 +7,7 @@ import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
 import type { AdminView, StatementView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
-import type { PromoteOptions } from "../core/cluster/control.ts";
+import type { PromoteOptions } from "../core/cluster/transitions/control.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
 
 /** The live status of a PostgreSQL server. */

@@ -5,7 +5,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { Impact } from "../../core/cluster/diagnosis.ts";
+import type { Impact } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { hasAuthUser } from "../../core/config/auth_query.ts";
 import { expiryWarnings } from "../../core/config/certificate_expiry.ts";
 import { serverRule } from "../../core/config/checks.ts";

@@ -1,13 +1,13 @@
 /** Queries the servers as built-in promotion would, without changing them. */
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
   assessFailover,
   SUPERUSER_HINT,
   suspensionAdvice,
-} from "../../core/cluster/failover_coverage.ts";
-import type { FailoverServer } from "../../core/cluster/failover_server.ts";
-import { slotAdvice } from "../../core/cluster/slot_faults.ts";
-import type { SlotServer } from "../../core/cluster/slots.ts";
+} from "../../core/cluster/diagnosis/failover_coverage.ts";
+import type { FailoverServer } from "../../core/cluster/diagnosis/failover_server.ts";
+import { slotAdvice } from "../../core/cluster/replication/slot_faults.ts";
+import type { SlotServer } from "../../core/cluster/replication/slots.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
@@ -21,9 +21,9 @@ import {
   promotionLogin,
   queryPrimaryInfo,
   reportOf,
-} from "../../proxy/cluster/promotion_queries.ts";
-import { querySlotServer } from "../../proxy/cluster/slot_queries.ts";
-import { queryServer } from "../../proxy/cluster/switchover_queries.ts";
+} from "../../proxy/cluster/promotion/promotion_queries.ts";
+import { queryServer } from "../../proxy/cluster/promotion/switchover_queries.ts";
+import { querySlotServer } from "../../proxy/cluster/replication/slot_queries.ts";
 
 type CheckedServer = FailoverServer & SlotServer;
 

@@ -3,7 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
   type AuthQuerySpec,
   authEntryOf,

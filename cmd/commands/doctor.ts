@@ -7,7 +7,7 @@ import {
   diagnose,
   type Impact,
   sortBySeverity,
-} from "../../core/cluster/diagnosis.ts";
+} from "../../core/cluster/diagnosis/diagnosis.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
 import { locateAuthFile } from "../cli/auth_files.ts";

@@ -6,8 +6,8 @@ import {
   describeDifferences,
   differingObjects,
   type ObjectSummary,
-} from "../../core/cluster/comparison.ts";
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+} from "../../core/cluster/diagnosis/comparison.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";

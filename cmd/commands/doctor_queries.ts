@@ -1,6 +1,6 @@
 /** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { ServerInfo } from "../../core/cluster/diagnosis.ts";
+import type { ServerInfo } from "../../core/cluster/diagnosis/diagnosis.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";
 

@@ -2,7 +2,7 @@
 
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { examineConfig } from "../../core/config/load.ts";
 import type { Config } from "../../core/config/schema.ts";

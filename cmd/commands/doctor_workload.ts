@@ -9,7 +9,7 @@ import {
 } from "../../core/admin/workload_advice.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { printableLine } from "../../core/base/printable.ts";
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isUsed } from "../../core/config/schema.ts";
 import type { Backend } from "../../proxy/backend/backend.ts";
 import { queryRows } from "../../proxy/backend/backend_query.ts";

@@ -1,13 +1,13 @@
 /** The parts of `pgpool init --failover` that depend on the servers, and its PCP account. */
 import { createHash, randomBytes } from "node:crypto";
 import { ConfigError } from "../../core/base/errors.ts";
-import { applicationNames } from "../../core/cluster/application_names.ts";
-import type { Advice } from "../../core/cluster/diagnosis.ts";
+import { applicationNames } from "../../core/cluster/diagnosis/application_names.ts";
+import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
   assessFailover,
   isFencingSafe,
   SUPERUSER_HINT,
-} from "../../core/cluster/failover_coverage.ts";
+} from "../../core/cluster/diagnosis/failover_coverage.ts";
 import type { Section } from "../../core/config/from_urls.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { ProbeDeps } from "../../proxy/backend/connection.ts";

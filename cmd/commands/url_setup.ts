@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { Lineage } from "../../core/base/state.ts";
-import { supersedes } from "../../core/cluster/primary.ts";
-import { serverIdSql } from "../../core/cluster/timeline.ts";
+import { supersedes } from "../../core/cluster/primary/primary.ts";
+import { serverIdSql } from "../../core/cluster/servers/timeline.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
@@ -22,7 +22,7 @@ import {
   withBackend,
 } from "../../proxy/backend/connection.ts";
 import { lineageOf } from "../../proxy/backend/server_identity.ts";
-import { isInRecovery, srCheckLogin } from "../../proxy/cluster/probes.ts";
+import { isInRecovery, srCheckLogin } from "../../proxy/cluster/health/probes.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";

@@ -1,10 +1,10 @@
-/** `pgpool rejoin --before-start`. core/cluster/rejoin_start.ts makes the decision. */
+/** `pgpool rejoin --before-start`. core/cluster/recovery/rejoin_start.ts makes the decision. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { type Conninfo, serversOf } from "../../core/cluster/conninfo.ts";
-import { RejoinFailed } from "../../core/cluster/rejoin.ts";
-import { decideStart, describePeers, type Peer } from "../../core/cluster/rejoin_start.ts";
+import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { decideStart, describePeers, type Peer } from "../../core/cluster/recovery/rejoin_start.ts";
+import { type Conninfo, serversOf } from "../../core/cluster/servers/conninfo.ts";
 import { CONTROL_FILE, readDataDirectory } from "./data_directory.ts";
 import { isInside } from "./files.ts";
 import { type Address, isThisHost, type Primary, probeHosts } from "./find_primary.ts";

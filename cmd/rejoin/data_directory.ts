@@ -1,15 +1,15 @@
 /** Reads the control file and the WAL of a data directory. Changes nothing. */
 import { closeSync, existsSync, openSync, readSync } from "node:fs";
 import { join } from "node:path";
-import { formatLsn, parseLsn } from "../../core/cluster/lsn.ts";
 import {
   parseHistory,
   RejoinFailed,
   segmentStart,
   type Target,
   type WalScan,
-} from "../../core/cluster/rejoin.ts";
-import type { WalPosition } from "../../core/cluster/timeline.ts";
+} from "../../core/cluster/recovery/rejoin.ts";
+import { formatLsn, parseLsn } from "../../core/cluster/servers/lsn.ts";
+import type { WalPosition } from "../../core/cluster/servers/timeline.ts";
 import { entriesOf, readOptional } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 

@@ -2,20 +2,20 @@
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
 import {
-  type Conninfo,
-  parseConninfo,
-  serversOf,
-  withServerAddress,
-} from "../../core/cluster/conninfo.ts";
-import {
   newestPrimary,
   parseHistory,
   RejoinFailed,
   type Source,
-} from "../../core/cluster/rejoin.ts";
-import { describePeers, type Peer, primariesOf } from "../../core/cluster/rejoin_start.ts";
-import { fencedPrimaryOf } from "../../core/cluster/synchronous_fencing.ts";
-import { primaryTimelineSql } from "../../core/cluster/timeline.ts";
+} from "../../core/cluster/recovery/rejoin.ts";
+import { describePeers, type Peer, primariesOf } from "../../core/cluster/recovery/rejoin_start.ts";
+import {
+  type Conninfo,
+  parseConninfo,
+  serversOf,
+  withServerAddress,
+} from "../../core/cluster/servers/conninfo.ts";
+import { primaryTimelineSql } from "../../core/cluster/servers/timeline.ts";
+import { fencedPrimaryOf } from "../../core/cluster/synchronous/synchronous_fencing.ts";
 import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 

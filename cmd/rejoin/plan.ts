@@ -1,5 +1,5 @@
-/** Gathers the facts from which core/cluster/rejoin.ts chooses the method. */
-import { parseLsn } from "../../core/cluster/lsn.ts";
+/** Gathers the facts from which core/cluster/recovery/rejoin.ts chooses the method. */
+
 import {
   completePlan,
   forkOf,
@@ -7,7 +7,8 @@ import {
   RejoinFailed,
   type RejoinPlan,
   type Source,
-} from "../../core/cluster/rejoin.ts";
+} from "../../core/cluster/recovery/rejoin.ts";
+import { parseLsn } from "../../core/cluster/servers/lsn.ts";
 import { type DataDirectory, readDataDirectory, scanWal } from "./data_directory.ts";
 import type { Job } from "./job.ts";
 import { logicalSlotsOf, scanDatabases } from "./local_data.ts";

@@ -2,7 +2,12 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { countOf, forkOf, fullCopyLoss, requireSameCluster } from "../../core/cluster/rejoin.ts";
+import {
+  countOf,
+  forkOf,
+  fullCopyLoss,
+  requireSameCluster,
+} from "../../core/cluster/recovery/rejoin.ts";
 import { checkCopy, copy, removeAbandonedCopy } from "./copy.ts";
 import { removeLockFiles } from "./crash_leftovers.ts";
 import { CONTROL_FILE } from "./data_directory.ts";

@@ -1,13 +1,13 @@
 /** The standby's replication settings, and their counterparts on the primary. */
 import { join } from "node:path";
+import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
 import {
   type Conninfo,
   formatConninfo,
   parseConninfo,
   withDefaultDbname,
   withServerAddress,
-} from "../../core/cluster/conninfo.ts";
-import { RejoinFailed } from "../../core/cluster/rejoin.ts";
+} from "../../core/cluster/servers/conninfo.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import { readOptional, writeDurably } from "./files.ts";
 import { nameInPgpool, type Primary } from "./find_primary.ts";

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { ServingState } from "../../core/cluster/readiness.ts";
+import type { ServingState } from "../../core/cluster/health/readiness.ts";
 import type { Validity } from "../../core/config/certificate_expiry.ts";
 import { isLoopback } from "../../core/config/checks.ts";
 import type { Config } from "../../core/config/schema.ts";

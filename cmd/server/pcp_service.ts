@@ -15,7 +15,7 @@ import {
   ADMIN_WAIT_MS,
   type AdminResult,
   type PromoteOptions,
-} from "../../core/cluster/control.ts";
+} from "../../core/cluster/transitions/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
@@ -24,7 +24,7 @@ import { PcpServer, pcpAddresses } from "../../pcp/server.ts";
 import type { NodeProbe, PcpServices } from "../../pcp/services.ts";
 import { classifyFailure, type ProbeDeps } from "../../proxy/backend/connection.ts";
 import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
-import { probeNode } from "../../proxy/cluster/probes.ts";
+import { probeNode } from "../../proxy/cluster/health/probes.ts";
 import type { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";

@@ -14,7 +14,7 @@ import { redactPasswords } from "../../core/log/redact.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import { backendLoginOf } from "../../proxy/backend/connection.ts";
-import { srCheckLogin } from "../../proxy/cluster/probes.ts";
+import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
 import { activityCounters } from "../../proxy/engine/activity.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";

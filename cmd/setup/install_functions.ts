@@ -7,7 +7,7 @@ import { existsSync } from "node:fs";
 import {
   recoveryExtensionSql,
   recoveryFunctionsSql,
-} from "../../core/cluster/recovery_functions.ts";
+} from "../../core/cluster/recovery/recovery_functions.ts";
 import { refuseUnsupportedVariables } from "../../core/config/libpq_security.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { CommandFailure } from "../cli/failure.ts";

@@ -1,6 +1,6 @@
 /** The rules by which `pgpool doctor` names the causes of isolation work. */
 import { printableLine } from "../base/printable.ts";
-import type { Advice } from "../cluster/diagnosis.ts";
+import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { isolationWork } from "./isolation.ts";
 import { type IsolationCount, recentCost } from "./isolation_counts.ts";
 import { isolationReasons } from "./isolation_reasons.ts";

@@ -2,7 +2,7 @@
 
 import { isLive, roleOf } from "../base/state.ts";
 import { productVersion } from "../base/version.ts";
-import { isAvailable } from "../cluster/readiness.ts";
+import { isAvailable } from "../cluster/health/readiness.ts";
 import type { Validity } from "../config/certificate_expiry.ts";
 import { routeReasons } from "../routing/reasons.ts";
 import { connectionsOf, WAITING_FOR_SERVER, waitersOf } from "./clients.ts";

@@ -5,8 +5,8 @@
 
 import { type BackendNode, isLive, roleOf } from "../base/state.ts";
 import { formatTime } from "../base/time.ts";
-import type { HealthCheckView } from "../cluster/health.ts";
-import { NEVER_CHECKED } from "../cluster/health.ts";
+import type { HealthCheckView } from "../cluster/health/health.ts";
+import { NEVER_CHECKED } from "../cluster/health/health.ts";
 import { routeReasons } from "../routing/reasons.ts";
 import { type Column, type Table, tableOf } from "./table.ts";
 import type { AdminView, NodeCountersView } from "./view.ts";

@@ -5,7 +5,7 @@
 
 import type { PrepareOutcome } from "../base/prepare_outcomes.ts";
 import type { ClusterState, NodeId } from "../base/state.ts";
-import type { HealthCheckView } from "../cluster/health.ts";
+import type { HealthCheckView } from "../cluster/health/health.ts";
 import type { Config } from "../config/schema.ts";
 import type { RouteReason } from "../routing/reasons.ts";
 import type { HolderTime } from "./holder.ts";

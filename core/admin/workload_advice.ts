@@ -1,7 +1,7 @@
 /** The rules by which `pgpool doctor` advises from the statistics of a running pgpool. */
 
 import { printableLine } from "../base/printable.ts";
-import type { Advice } from "../cluster/diagnosis.ts";
+import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import { describeHolders, dominantCause } from "./holder_advice.ts";
 import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";

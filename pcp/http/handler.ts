@@ -4,7 +4,11 @@ import type { ProcessInfo } from "../../core/admin/metrics.ts";
 import { metricsOf } from "../../core/admin/metrics.ts";
 import { metricsText, metricsType } from "../../core/admin/metrics_text.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import { healthProbes, type ServingState, unhealthyReason } from "../../core/cluster/readiness.ts";
+import {
+  healthProbes,
+  type ServingState,
+  unhealthyReason,
+} from "../../core/cluster/health/readiness.ts";
 import {
   authenticateHttp,
   type HttpAccess,

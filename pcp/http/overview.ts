@@ -27,7 +27,7 @@ import type {
 import { roleOf } from "../../core/base/state.ts";
 import { truncateBytes } from "../../core/base/truncate.ts";
 import { productVersion } from "../../core/base/version.ts";
-import { isAvailable } from "../../core/cluster/readiness.ts";
+import { isAvailable } from "../../core/cluster/health/readiness.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
 import type { PcpServices } from "../services.ts";

@@ -4,7 +4,7 @@ import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import type { EndpointServer } from "../../core/cluster/endpoint.ts";
+import type { EndpointServer } from "../../core/cluster/servers/endpoint.ts";
 import { encodeBackend } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax } from "../../core/wire/frame.ts";

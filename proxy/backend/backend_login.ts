@@ -10,7 +10,7 @@ import { VerifierMismatch } from "../../core/auth/scram.ts";
 import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { isDnsFailure, resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { isDnsFailure, resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { BACKEND } from "../../core/wire/codes.ts";
 import { backendBodySizeMax, type Frame } from "../../core/wire/frame.ts";

@@ -16,7 +16,7 @@ import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
 import { hasPasswordSource } from "../../core/config/password_source.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";

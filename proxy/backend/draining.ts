@@ -11,8 +11,8 @@ import {
   primaryOrMain,
   replicates,
 } from "../../core/base/state.ts";
-import type { Drained, Quiesced } from "../../core/cluster/control.ts";
-import { healthyView } from "../../core/cluster/unhealthy_standbys.ts";
+import { healthyView } from "../../core/cluster/health/unhealthy_standbys.ts";
+import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
 
 /** The state of the cluster for sessions while these nodes are drained. */
 export function drainedView(state: ClusterState, draining: ReadonlySet<NodeId>): ClusterState {

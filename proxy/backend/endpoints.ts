@@ -15,8 +15,8 @@ import {
   primaryOrMain,
   replicates,
 } from "../../core/base/state.ts";
-import { Endpoint, type EndpointServer } from "../../core/cluster/endpoint.ts";
-import { supersedes } from "../../core/cluster/primary.ts";
+import { supersedes } from "../../core/cluster/primary/primary.ts";
+import { Endpoint, type EndpointServer } from "../../core/cluster/servers/endpoint.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { resolveHost } from "../transport/address.ts";

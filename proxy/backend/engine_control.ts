@@ -1,8 +1,8 @@
 /** The interface from sessions to the control plane. */
 
 import type { NodeId } from "../../core/base/state.ts";
-import type { AdminResult } from "../../core/cluster/control.ts";
-import type { NodeHealth } from "../../core/cluster/health.ts";
+import type { NodeHealth } from "../../core/cluster/health/health.ts";
+import type { AdminResult } from "../../core/cluster/transitions/control.ts";
 
 /** Implemented by the control plane (proxy/cluster/control_plane.ts). */
 export interface EngineControl {

@@ -5,7 +5,7 @@ import { VerifierMismatch } from "../../core/auth/scram.ts";
 import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { isDnsFailure, resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { isDnsFailure, resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
 import { BackendTlsFailed } from "./backend_tls.ts";
 
 /** How long a failed host is tried last. The default of PgBouncer's server_login_retry. */

@@ -1,7 +1,7 @@
 /** Identifies a connection's role and database by OID, since a name can be reused. */
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { ClusterState } from "../../core/base/state.ts";
-import { serverIdSql } from "../../core/cluster/timeline.ts";
+import { serverIdSql } from "../../core/cluster/servers/timeline.ts";
 import type { Backend } from "./backend.ts";
 import { queryRow } from "./backend_query.ts";
 

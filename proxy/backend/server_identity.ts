@@ -1,7 +1,7 @@
 /** Finds out which server a new connection has reached. */
 
 import type { Lineage, ServerIdentity } from "../../core/base/state.ts";
-import { primaryTimelineSql, serverIdSql } from "../../core/cluster/timeline.ts";
+import { primaryTimelineSql, serverIdSql } from "../../core/cluster/servers/timeline.ts";
 import type { Backend } from "./backend.ts";
 import { queryRow, queryRows } from "./backend_query.ts";
 

@@ -4,7 +4,7 @@
  * and no name causes an error.
  */
 
-import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/timeline.ts";
+import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/servers/timeline.ts";
 import type {
   FunctionName,
   RelationName,

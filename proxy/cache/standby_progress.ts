@@ -8,7 +8,7 @@
  */
 
 import type { Clock } from "../../core/base/ports.ts";
-import { TimelineCheck, type WalPosition } from "../../core/cluster/timeline.ts";
+import { TimelineCheck, type WalPosition } from "../../core/cluster/servers/timeline.ts";
 
 /** `Backend.serverId`, or a serial number while a pool has no connection. */
 export type ServerKey = string | number;

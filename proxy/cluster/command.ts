@@ -7,7 +7,7 @@ import { once } from "node:events";
 import type { Readable } from "node:stream";
 import type { Log } from "../../core/base/ports.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
 import { sleep } from "../backend/connection.ts";
 
 /** Maximum bytes logged per command. The rest is discarded. */

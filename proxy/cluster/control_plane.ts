@@ -16,7 +16,14 @@ import {
   replicates,
 } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { fenceCommand } from "../../core/cluster/command_text.ts";
+import type { HealthInput, NodeHealth } from "../../core/cluster/health/health.ts";
+import {
+  hasBuiltinSwitchover,
+  isBuiltinSwitchover,
+} from "../../core/cluster/promotion/switchover.ts";
+import { NOT_BUILTIN_WARNING } from "../../core/cluster/promotion/switchover_warnings.ts";
+import type { RecordStore } from "../../core/cluster/synchronous/record_store.ts";
+import { fenceCommand } from "../../core/cluster/transitions/command_text.ts";
 import type {
   AdminResult,
   ClusterControl,
@@ -24,14 +31,13 @@ import type {
   PromoteOptions,
   TransitionLock,
   WatchdogPeers,
-} from "../../core/cluster/control.ts";
-import { type FailoverRequest, OPERATOR_COMMAND } from "../../core/cluster/failover_request.ts";
-import type { HealthInput, NodeHealth } from "../../core/cluster/health.ts";
-import { REFUSALS } from "../../core/cluster/outcome.ts";
-import type { RecordStore } from "../../core/cluster/record_store.ts";
-import { staleReason } from "../../core/cluster/refusals.ts";
-import { hasBuiltinSwitchover, isBuiltinSwitchover } from "../../core/cluster/switchover.ts";
-import { NOT_BUILTIN_WARNING } from "../../core/cluster/switchover_warnings.ts";
+} from "../../core/cluster/transitions/control.ts";
+import {
+  type FailoverRequest,
+  OPERATOR_COMMAND,
+} from "../../core/cluster/transitions/failover_request.ts";
+import { REFUSALS } from "../../core/cluster/transitions/outcome.ts";
+import { staleReason } from "../../core/cluster/transitions/refusals.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import type { BackendConfig, Config } from "../../core/config/schema.ts";
 import { movedServer } from "../../core/config/server_move.ts";
@@ -48,16 +54,16 @@ import type { DisconnectKind, EngineControl } from "../backend/engine_control.ts
 import { runCommand } from "./command.ts";
 import { Controller, type StatusStore, type Subscriber } from "./controller.ts";
 import { Failover } from "./failover.ts";
-import { HealthChecks, type ProbeResult } from "./health_check.ts";
-import { LastPrimary } from "./last_primary.ts";
-import { PrimaryLease } from "./primary_lease.ts";
-import { StreamingCheck, srCheckLogin } from "./probes.ts";
-import { Promotion } from "./promotion.ts";
-import { Reachability } from "./reachability.ts";
-import { Reattacher } from "./reattacher.ts";
-import { followsPrimary } from "./rejoin_probe.ts";
-import { queryStatsReaders, StatsReaders } from "./stats_readers.ts";
-import { Switchover } from "./switchover.ts";
+import { HealthChecks, type ProbeResult } from "./health/health_check.ts";
+import { StreamingCheck, srCheckLogin } from "./health/probes.ts";
+import { Reachability } from "./health/reachability.ts";
+import { Reattacher } from "./health/reattacher.ts";
+import { followsPrimary } from "./health/rejoin_probe.ts";
+import { LastPrimary } from "./primary/last_primary.ts";
+import { PrimaryLease } from "./primary/primary_lease.ts";
+import { Promotion } from "./promotion/promotion.ts";
+import { Switchover } from "./promotion/switchover.ts";
+import { queryStatsReaders, StatsReaders } from "./servers/stats_readers.ts";
 
 export type ControlPlaneOptions = {
   readonly deps: ProbeDeps;

@@ -17,12 +17,12 @@ import {
   withNode,
   withPrimary,
 } from "../../core/base/state.ts";
-import type { FailoverEffect } from "../../core/cluster/failover.ts";
+import type { FailoverEffect } from "../../core/cluster/transitions/failover.ts";
 import {
   formatStatusFile,
   parseStatusFile,
   type RecordedStatus,
-} from "../../core/cluster/status_file.ts";
+} from "../../core/cluster/transitions/status_file.ts";
 import type { BackendConfig } from "../../core/config/schema.ts";
 
 /** The storage of pgpool_status. `read` returns undefined when there is no file. */

@@ -1,5 +1,5 @@
 /**
- * Queues transition requests and serially executes the effects that core/cluster/failover.ts
+ * Queues transition requests and serially executes the effects that core/cluster/transitions/failover.ts
  * yields. All I/O is injected, so the simulation runs the same code.
  */
 
@@ -11,12 +11,14 @@ import {
   mainNode,
   type NodeId,
 } from "../../core/base/state.ts";
+import { restartGraceMs } from "../../core/cluster/promotion/promotion_limits.ts";
+import { hasBuiltinSwitchover } from "../../core/cluster/promotion/switchover.ts";
 import type {
   AdminResult,
   ClusterDecision,
   Drained,
   RequestDetails,
-} from "../../core/cluster/control.ts";
+} from "../../core/cluster/transitions/control.ts";
 import {
   afterSwitchover,
   type EffectResult,
@@ -25,14 +27,17 @@ import {
   type FailoverRules,
   type FollowCommand,
   type LostPrimary,
-} from "../../core/cluster/failover.ts";
-import { causeOf, type FailoverRequest } from "../../core/cluster/failover_request.ts";
-import { REFUSALS } from "../../core/cluster/outcome.ts";
-import { restartGraceMs } from "../../core/cluster/promotion_limits.ts";
-import { isSameRequest, mayUndo, nodesOf, refusalOf } from "../../core/cluster/refusals.ts";
-import { hasBuiltinSwitchover } from "../../core/cluster/switchover.ts";
+} from "../../core/cluster/transitions/failover.ts";
+import { causeOf, type FailoverRequest } from "../../core/cluster/transitions/failover_request.ts";
+import { REFUSALS } from "../../core/cluster/transitions/outcome.ts";
+import {
+  isSameRequest,
+  mayUndo,
+  nodesOf,
+  refusalOf,
+} from "../../core/cluster/transitions/refusals.ts";
 import type { Controller } from "./controller.ts";
-import type { Switchover } from "./switchover.ts";
+import type { Switchover } from "./promotion/switchover.ts";
 
 export type FailoverPorts = {
   readonly controller: Controller;

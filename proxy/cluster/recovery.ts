@@ -6,8 +6,6 @@ import type { ClusterEvent } from "../../core/admin/events.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
-import type { ClusterControl, Quiesced, TransitionLock } from "../../core/cluster/control.ts";
-import { parseLsn } from "../../core/cluster/lsn.ts";
 import {
   callSql,
   type HostCommand,
@@ -20,8 +18,17 @@ import {
   remoteStartCommand,
   stageCommand,
   type WalHistory,
-} from "../../core/cluster/recovery.ts";
-import { formatProgress, type RecoveryProgress } from "../../core/cluster/recovery_progress.ts";
+} from "../../core/cluster/recovery/recovery.ts";
+import {
+  formatProgress,
+  type RecoveryProgress,
+} from "../../core/cluster/recovery/recovery_progress.ts";
+import { parseLsn } from "../../core/cluster/servers/lsn.ts";
+import type {
+  ClusterControl,
+  Quiesced,
+  TransitionLock,
+} from "../../core/cluster/transitions/control.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
 import type { Backend } from "../backend/backend.ts";

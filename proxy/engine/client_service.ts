@@ -7,7 +7,7 @@ import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { Drained, Quiesced } from "../../core/cluster/control.ts";
+import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";

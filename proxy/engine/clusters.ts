@@ -1,5 +1,5 @@
 /** The cluster of pgpool.conf and the standalone servers in use. */
-import { standaloneState } from "../../core/cluster/standalone.ts";
+import { standaloneState } from "../../core/cluster/servers/standalone.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import { ClusterEngine, type ClusterOptions, type ProcessServices } from "./cluster_engine.ts";

@@ -4,8 +4,8 @@ import {
   hasAllCommits,
   type PrimaryPosition,
   type ReplayPosition,
-} from "../../core/cluster/fence_positions.ts";
-import { TimelineCheck } from "../../core/cluster/timeline.ts";
+} from "../../core/cluster/servers/fence_positions.ts";
+import { TimelineCheck } from "../../core/cluster/servers/timeline.ts";
 
 /** The subset of `Backend` that identifies a running server. */
 export type ServerConnection = { readonly serverId: string | undefined; readonly openedAt: number };

@@ -12,7 +12,7 @@ import {
   parseReplayPosition,
   primaryPositionSql,
   replayPositionSql,
-} from "../../core/cluster/fence_positions.ts";
+} from "../../core/cluster/servers/fence_positions.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { ReadDurations } from "./read_durations.ts";
 import { ReplayPositions } from "./replay_positions.ts";

@@ -8,7 +8,7 @@ import { CanceledWhileWaiting, type PgpoolError, ShuttingDown } from "../../core
 import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
-import { isHotStandby } from "../../core/cluster/standby_target.ts";
+import { isHotStandby } from "../../core/cluster/servers/standby_target.ts";
 import {
   clientError,
   disconnectResponse,

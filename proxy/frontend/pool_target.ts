@@ -1,7 +1,7 @@
 /** Restricts the clients of a pool with a `target` to the primary or to one standby. */
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import { isLive, type NodeId } from "../../core/base/state.ts";
-import { isHotStandby, standbyView } from "../../core/cluster/standby_target.ts";
+import { isHotStandby, standbyView } from "../../core/cluster/servers/standby_target.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { isLagging } from "../routing/balance.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";

@@ -3,7 +3,7 @@
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
-import { standbyView } from "../../core/cluster/standby_target.ts";
+import { standbyView } from "../../core/cluster/servers/standby_target.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { Backend } from "../backend/backend.ts";

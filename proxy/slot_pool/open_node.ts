@@ -4,7 +4,7 @@ import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { isDnsFailure, resourceErrorOf } from "../../core/cluster/resource_errors.ts";
+import { isDnsFailure, resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
 import { usesPgpoolErrors } from "../../core/config/client_errors.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";

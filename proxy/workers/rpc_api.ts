@@ -8,7 +8,7 @@ import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import type { LogSeverity } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { NodeHealth } from "../../core/cluster/health.ts";
+import type { NodeHealth } from "../../core/cluster/health/health.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { WorkerShare } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";

@@ -11,7 +11,7 @@ import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { Drained, Quiesced } from "../../core/cluster/control.ts";
+import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { checkLimitsForWorkers, reloadForWorkers } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";

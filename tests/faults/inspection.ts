@@ -1,7 +1,7 @@
 /** Reads the state of the servers directly, without pgpool. */
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { parseSynchronousRecord } from "../../core/cluster/synchronous_record.ts";
+import { parseSynchronousRecord } from "../../core/cluster/synchronous/synchronous_record.ts";
 import { eventually, type Postgres } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
 import type { Snapshot } from "./history.ts";

@@ -4,7 +4,7 @@ import { describe, expect, test } from "bun:test";
 import { ConfigError } from "../../core/base/errors.ts";
 import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/base/state.ts";
 import { productVersion } from "../../core/base/version.ts";
-import { RecoveryFailed } from "../../core/cluster/recovery.ts";
+import { RecoveryFailed } from "../../core/cluster/recovery/recovery.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";

@@ -1,6 +1,6 @@
 /** A `RecordStore` in etcd, which only the leader can write. */
 
-import { type RecordStore, writeConflict } from "../../core/cluster/record_store.ts";
+import { type RecordStore, writeConflict } from "../../core/cluster/synchronous/record_store.ts";
 import type { EtcdClient } from "./client.ts";
 import { type Change, type Condition, KEYS } from "./store.ts";
 

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../../core/base/timer.ts";
-import type { RecordStore } from "../../core/cluster/record_store.ts";
+import type { RecordStore } from "../../core/cluster/synchronous/record_store.ts";
 import { checkIdentity, clockShiftMs } from "../election/handover.ts";
 import type { BackendView, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";

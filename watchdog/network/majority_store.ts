@@ -8,7 +8,7 @@ import {
   type RecordStore,
   type StoredValue,
   writeConflict,
-} from "../../core/cluster/record_store.ts";
+} from "../../core/cluster/synchronous/record_store.ts";
 import {
   type RecordMessage,
   type RecordRequest,

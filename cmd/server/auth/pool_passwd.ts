@@ -15,7 +15,7 @@ import {
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/resource_errors.ts";
+import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { passwordFileOf } from "../../../core/config/from_pgbouncer/userlist.ts";
 import { truncationOf } from "../../../core/config/password_truncation.ts";

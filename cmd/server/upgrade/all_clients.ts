@@ -4,7 +4,7 @@
  */
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { Drained } from "../../../core/cluster/control.ts";
+import type { Drained } from "../../../core/cluster/transitions/control.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import { requirePaused } from "../../../proxy/engine/database_actions.ts";
 import { withTimeoutOr } from "../../../proxy/util/timeout.ts";

@@ -8,8 +8,8 @@ import type {
   ClusterDecision,
   RequestDetails,
   WatchdogPeers,
-} from "../../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
+} from "../../../core/cluster/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
 import type { StatusStore } from "../../../proxy/cluster/controller.ts";
 
 export class FailoverDecisions implements WatchdogPeers {

@@ -3,7 +3,7 @@
 import { execFile } from "node:child_process";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/resource_errors.ts";
+import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { resolveHost } from "../../../proxy/transport/address.ts";
 import { DnsCache } from "../../../proxy/transport/dns_cache.ts";

@@ -2,8 +2,8 @@
 
 import { randomInt } from "node:crypto";
 import type { Log } from "../../../core/base/ports.ts";
-import type { Quiesced } from "../../../core/cluster/control.ts";
-import { RecoveryFailed } from "../../../core/cluster/recovery.ts";
+import { RecoveryFailed } from "../../../core/cluster/recovery/recovery.ts";
+import type { Quiesced } from "../../../core/cluster/transitions/control.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import type { ClusterService } from "../../../watchdog/host/host_side.ts";

@@ -14,14 +14,14 @@ import {
   nodeId,
 } from "../../../core/base/state.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
+import type { RecordStore } from "../../../core/cluster/synchronous/record_store.ts";
 import type {
   ClusterDecision,
   Quiesced,
   RequestDetails,
   WatchdogPeers,
-} from "../../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
-import type { RecordStore } from "../../../core/cluster/record_store.ts";
+} from "../../../core/cluster/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";

@@ -1,6 +1,9 @@
 /** The page's requests to pgpool, and the dialog that confirms each action. */
 
-import { parseProgress, type RecoveryProgress } from "../../../core/cluster/recovery_progress.ts";
+import {
+  parseProgress,
+  type RecoveryProgress,
+} from "../../../core/cluster/recovery/recovery_progress.ts";
 import type {
   ActionInput,
   ActionName,

@@ -3,7 +3,7 @@
  * statement's tables and functions. On a miss it queries a server, and the session retries the
  * statement afterwards.
  */
-import { parseWalPosition } from "../../../core/cluster/timeline.ts";
+import { parseWalPosition } from "../../../core/cluster/servers/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
 import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";

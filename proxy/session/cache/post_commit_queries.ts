@@ -5,7 +5,7 @@
  * The WAL position lets the next read know what a standby must have replayed. Orphaned writer
  * processes are also checked here, since a write-only workload has no read to trigger that check.
  */
-import { parseWalPosition } from "../../../core/cluster/timeline.ts";
+import { parseWalPosition } from "../../../core/cluster/servers/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isChained, transactionEndOf } from "../../../core/sql/analysis/transaction_end.ts";
 import { cacheSql, exitedProcesses } from "../../cache/cache_lookups.ts";

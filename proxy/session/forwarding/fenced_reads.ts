@@ -6,7 +6,10 @@
 
 import { CanceledWhileWaiting, NotAccepting } from "../../../core/base/errors.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
-import { parseReplayPosition, replayPositionSql } from "../../../core/cluster/fence_positions.ts";
+import {
+  parseReplayPosition,
+  replayPositionSql,
+} from "../../../core/cluster/servers/fence_positions.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";

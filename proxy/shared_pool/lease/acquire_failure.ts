@@ -1,7 +1,7 @@
 /** Decides what a client experiences when it cannot acquire a connection to a server. */
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
-import { resourceErrorOf } from "../../../core/cluster/resource_errors.ts";
+import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import { reasonOf } from "../../backend/connection.ts";
 import { isDenied, sessionDenied, settingsDenied } from "../../backend/login_refused.ts";
 import type { Session } from "../../session/session.ts";

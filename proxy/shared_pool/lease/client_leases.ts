@@ -6,7 +6,7 @@
 
 import { PgpoolError } from "../../../core/base/errors.ts";
 import { isLive, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
-import { standbyView } from "../../../core/cluster/standby_target.ts";
+import { standbyView } from "../../../core/cluster/servers/standby_target.ts";
 import type { PoolMode } from "../../../core/config/pool_modes.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../auth/startup.ts";

@@ -4,8 +4,12 @@ import type {
   Member,
   ObservedCluster,
   ObservedServer,
-} from "../../../core/cluster/observed_cluster.ts";
-import type { Slot, SlotServer, SlotSyncSettings } from "../../../core/cluster/slots.ts";
+} from "../../../core/cluster/replication/observed_cluster.ts";
+import type {
+  Slot,
+  SlotServer,
+  SlotSyncSettings,
+} from "../../../core/cluster/replication/slots.ts";
 
 type Given = Record<string, unknown>;
 

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import { parseLsn } from "../../../core/cluster/lsn.ts";
+import { parseLsn } from "../../../core/cluster/servers/lsn.ts";
 import { StandbyProgress } from "../../../proxy/cache/standby_progress.ts";
 
 const standby = nodeId(1);

@@ -5,8 +5,8 @@ import type {
   AdminResult,
   ClusterDecision,
   RequestDetails,
-} from "../../../core/cluster/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/failover_request.ts";
+} from "../../../core/cluster/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";

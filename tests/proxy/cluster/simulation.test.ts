@@ -13,16 +13,20 @@ import {
   type NodeId,
   nodeId,
 } from "../../../core/base/state.ts";
-import type { LostPrimary } from "../../../core/cluster/failover.ts";
-import { type RoleReport, selectPrimary, supersedes } from "../../../core/cluster/primary.ts";
-import { detectPrimaryChange } from "../../../core/cluster/primary_change.ts";
-import { decidePromotion } from "../../../core/cluster/promotion.ts";
-import type { Fence } from "../../../core/cluster/promotion_input.ts";
+import {
+  type RoleReport,
+  selectPrimary,
+  supersedes,
+} from "../../../core/cluster/primary/primary.ts";
+import { detectPrimaryChange } from "../../../core/cluster/primary/primary_change.ts";
+import { decidePromotion } from "../../../core/cluster/promotion/promotion.ts";
+import type { Fence } from "../../../core/cluster/promotion/promotion_input.ts";
+import type { LostPrimary } from "../../../core/cluster/transitions/failover.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { Controller } from "../../../proxy/cluster/controller.ts";
 import { Failover } from "../../../proxy/cluster/failover.ts";
-import { HealthChecks } from "../../../proxy/cluster/health_check.ts";
-import { Reattacher } from "../../../proxy/cluster/reattacher.ts";
+import { HealthChecks } from "../../../proxy/cluster/health/health_check.ts";
+import { Reattacher } from "../../../proxy/cluster/health/reattacher.ts";
 import { randomOf } from "../../random.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */

@@ -1,0 +1,76 @@
+/** Ranks the standbys for promotion. A preference never outweighs an acknowledged commit. */
+
+import { parseSyncNames } from "../synchronous/synchronous.ts";
+import type { PromotionInput, StandbyReport } from "./promotion_input.ts";
+
+export const isPromotable = ({ hasTarget, priority }: StandbyReport): boolean =>
+  hasTarget !== true && priority !== 0;
+
+/** Why `isPromotable` is false. */
+export const exclusionReason = ({ node, hasTarget }: StandbyReport): string =>
+  hasTarget
+    ? `node ${node} has a recovery target`
+    : `node ${node} may not be promoted (backend_failover_priority${node} is 0)`;
+
+const hasMoreWal = (one: StandbyReport, other: StandbyReport): boolean =>
+  one.timeline === other.timeline ? one.lsn > other.lsn : one.timeline > other.timeline;
+
+/** Priority only breaks ties, because a standby with more WAL could not follow the new primary. */
+export function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
+  if (one.timeline !== other.timeline || one.lsn !== other.lsn) return hasMoreWal(one, other);
+  const order =
+    Number(one.isDelayed ?? false) - Number(other.isDelayed ?? false) ||
+    (other.priority ?? 1) - (one.priority ?? 1) ||
+    one.node - other.node;
+  return order < 0;
+}
+
+export const bestOf = (standbys: readonly StandbyReport[]): StandbyReport | undefined =>
+  standbys.find((one) => !standbys.some((other) => isPreferred(other, one)));
+
+/** A delayed standby may need hours of replay, so it is chosen only if a commit could be lost otherwise. */
+export function chooseCandidate(
+  input: PromotionInput,
+  eligible: readonly StandbyReport[],
+): StandbyReport | undefined {
+  const current = bestOf(eligible.filter(({ isDelayed }) => isDelayed !== true));
+  const isSafe = current && !eligible.some((each) => mayHaveMoreCommits(input, each, current));
+  return isSafe ? current : bestOf(eligible);
+}
+
+/** Returns the reason to wait if a commit may exist only on a standby with priority 0. */
+export function excludedCommitRisk(
+  input: PromotionInput,
+  candidate: StandbyReport,
+): string | undefined {
+  const ahead = [...input.standbys, ...input.detached].find(
+    (each) =>
+      each.priority === 0 &&
+      each.systemIdentifier === candidate.systemIdentifier &&
+      mayHaveMoreCommits(input, each, candidate),
+  );
+  return (
+    ahead &&
+    `${exclusionReason(ahead)}, but may hold acknowledged commits that node ${candidate.node} lacks`
+  );
+}
+
+/**
+ * Whether promoting `candidate` could lose an acknowledged commit that `standby` has. It cannot if
+ * commits waited for other standbys, which `dataLossRisk` checks.
+ */
+function mayHaveMoreCommits(
+  { primaryInfo, isStartup, others }: PromotionInput,
+  standby: StandbyReport,
+  candidate: StandbyReport,
+): boolean {
+  if (!hasMoreWal(standby, candidate)) return false;
+  if (isStartup || standby.timeline !== candidate.timeline) return true;
+  const since = primaryInfo?.synchronousSince;
+  const rule = parseSyncNames(primaryInfo?.syncNames ?? "");
+  if (since === undefined || candidate.lsn < since || typeof rule !== "object") return true;
+  const configured = others.find(({ node }) => node === standby.node)?.applicationName;
+  return ["*", configured, standby.applicationName].some(
+    (name) => name !== undefined && rule.names.includes(name.toLowerCase()),
+  );
+}

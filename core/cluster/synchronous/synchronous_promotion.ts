@@ -1,0 +1,48 @@
+/** Applies the record of `synchronous_mode` to a promotion. */
+
+import type { PromotionInput, StandbyReport } from "../promotion/promotion_input.ts";
+import { formatLsn } from "../servers/lsn.ts";
+import { requireAll, requiredNames } from "./synchronous.ts";
+import { isRecordOf } from "./synchronous_record.ts";
+
+/**
+ * Reconciles the record with the last sample of the primary. A sample from before the record is
+ * outdated. A later one may show that an operator has relaxed the setting.
+ */
+export function withRecordedStandbys(input: PromotionInput): PromotionInput {
+  const { primaryInfo: sample, primaryLsn = 0n, lostName } = input;
+  const record = input.synchronous?.record;
+  if (!record || !sample || !isRecordOf(record, lostName, sample)) return input;
+  const standbys = record.standbys.filter(
+    (name) => primaryLsn <= record.lsn || requiredNames(sample.syncNames).includes(name),
+  );
+  const synchronousSince = sample.asyncCommit === undefined ? record.lsn : undefined;
+  return {
+    ...input,
+    synchronous: { record: { ...record, standbys } },
+    primaryInfo: { ...sample, syncNames: requireAll(standbys), synchronousSince },
+  };
+}
+
+/** Returns why the record does not prove that `best` has every acknowledged commit. */
+export function recordedLossRisk(input: PromotionInput, best: StandbyReport): string | undefined {
+  const { lost, lostName, primaryInfo, others, synchronous: { record, error } = {} } = input;
+  if (error !== undefined) return `could not read the record of synchronous standbys: ${error}`;
+  if (record === undefined || !isRecordOf(record, lostName, primaryInfo ?? best))
+    return `no synchronous standby is recorded for node ${lost} on its timeline`;
+  if (record.standbys.length === 0)
+    return `node ${lost} had no synchronous standby, so any standby may lack acknowledged commits`;
+
+  const reportOf = (name: string) => {
+    const node = others.find((each) => each.applicationName.toLowerCase() === name)?.node;
+    return [...input.standbys, ...input.detached].find(
+      (each) => each.node === node && (each === best || isRecordOf(record, lostName, each)),
+    );
+  };
+  if (record.successor !== undefined && reportOf(record.successor) === undefined)
+    return `standby "${record.successor}" may have been promoted`;
+  const isCovered = (each: StandbyReport) =>
+    each.lsn >= record.lsn && (each === best || (!each.isEndUnknown && each.lsn <= best.lsn));
+  if (record.standbys.flatMap((name) => reportOf(name) ?? []).some(isCovered)) return undefined;
+  return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}, with WAL up to at least ${formatLsn(record.lsn)}`;
+}

@@ -1,0 +1,120 @@
+/** Caches the primary's WAL position and replication settings, which a promotion needs after it is lost. */
+
+import type { NodeId } from "../../../core/base/state.ts";
+import { serverOf } from "../../../core/cluster/primary/primary_record.ts";
+import { SUSPENDED } from "../../../core/cluster/promotion/promotion.ts";
+import {
+  synchronousSince,
+  withFormerStandbys,
+} from "../../../core/cluster/synchronous/synchronous.ts";
+import { isUsed } from "../../../core/config/schema.ts";
+import { classifyFailure, reasonOf } from "../../backend/connection.ts";
+import {
+  type PrimaryReport,
+  queryPrimaryInfo,
+  type ServerAccess,
+} from "../promotion/promotion_queries.ts";
+import type { LastPrimary } from "./last_primary.ts";
+
+export class PrimaryMonitor {
+  readonly #servers: ServerAccess;
+  readonly #lastPrimary: LastPrimary;
+  #last: PrimaryReport | undefined;
+  #downSince: number | undefined;
+  #lastWarning = "";
+  #wasSuspended = false;
+
+  constructor(servers: ServerAccess, lastPrimary: LastPrimary) {
+    this.#servers = servers;
+    this.#lastPrimary = lastPrimary;
+  }
+
+  /** The last sample, if it is from this node. */
+  reportOf(node: NodeId): PrimaryReport | undefined {
+    return this.#last?.node === node ? this.#last : undefined;
+  }
+
+  /** For a lost primary: the time since the first failed sample, or else since the first call. */
+  downtimeMs(): number {
+    this.#downSince ??= performance.now();
+    return performance.now() - this.#downSince;
+  }
+
+  resetDowntime(): void {
+    this.#downSince = undefined;
+  }
+
+  /** Keeps the previous sample if the primary does not respond. */
+  async sample(primary: NodeId): Promise<void> {
+    const { withNode, state } = this.#servers;
+    const startedAt = performance.now();
+    try {
+      const report = await withNode(primary, queryPrimaryInfo);
+      this.resetDowntime();
+      if (report !== undefined && state().primary === primary) this.#save(report);
+    } catch (error) {
+      const failure = classifyFailure(error);
+      if (failure === "alive") this.resetDowntime();
+      else if (failure !== "unknown") this.#downSince ??= startedAt;
+      this.warnOnce(primary, reasonOf(error));
+    }
+  }
+
+  /** Records that the last sample of `node` is final, for a pgpool that restarts during the failover. */
+  markStopped(node: NodeId): void {
+    const report = this.reportOf(node);
+    if (report !== undefined) this.#persist(report, true);
+  }
+
+  /** Logs each change of `auto_promote`. */
+  logSuspension(): void {
+    const { config, log } = this.#servers;
+    const isSuspended = !config().auto_promote;
+    if (isSuspended === this.#wasSuspended) return;
+    this.#wasSuspended = isSuspended;
+    if (isSuspended) log.write("WARNING", SUSPENDED);
+    else log.write("LOG", "automatic failover is resumed");
+  }
+
+  /** Warns once for each reason that a promotion would not be possible. */
+  warnOnce(node: NodeId, reason: string): void {
+    if (reason === this.#lastWarning || this.#servers.signal.aborted) return;
+    this.#lastWarning = reason;
+    const message = `could not read the replication settings of node ${node}, which a promotion requires`;
+    this.#servers.log.write("WARNING", message, { detail: reason });
+  }
+
+  #save(report: PrimaryReport): void {
+    const { config, log } = this.#servers;
+    const { node, timeline, syncNames, lsn } = report;
+    const before = this.#last;
+    const standbys = config().backends.filter((each) => isUsed(each) && each.id !== node);
+    const names = standbys.map(({ application_name }) => application_name);
+    this.#last = {
+      ...withFormerStandbys(report, lsn, before, names),
+      synchronousSince: synchronousSince(report, lsn, before),
+      lsn,
+    };
+    this.#persist(this.#last, false);
+    this.#lastWarning = "";
+    if (!config().auto_promote) return;
+    if (before?.node === node && before.timeline === timeline && before.syncNames === syncNames)
+      return;
+    const syncMode = syncNames === "" ? "asynchronous" : `synchronous with ${syncNames}`;
+    const detail = `timeline ${timeline}, ${syncMode}`;
+    log.write("LOG", `if node ${node} is lost a standby will be promoted`, { detail });
+  }
+
+  #persist(report: PrimaryReport, wasSeenStopped: boolean): void {
+    const { node, systemIdentifier, timeline, lsn } = report;
+    const backend = this.#servers.config().backends[node];
+    if (backend === undefined) return;
+    this.#lastPrimary.updateSample({
+      server: serverOf(backend),
+      lineage: { systemIdentifier, timeline },
+      lsn,
+      replication: report,
+      wasSeenStopped,
+    });
+  }
+}

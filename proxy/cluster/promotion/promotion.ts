@@ -1,0 +1,557 @@
+/**
+ * Executes built-in failover (failover_method = promote). When the primary is lost, probes the
+ * standbys, fences the primary, promotes a standby with pg_promote() and repoints the others.
+ * core/cluster/promotion/promotion.ts makes the decisions.
+ */
+
+import { BackendRefused } from "../../../core/auth/client.ts";
+import type { Log } from "../../../core/base/ports.ts";
+import {
+  type BackendNode,
+  type ClusterState,
+  isLive,
+  type NodeId,
+} from "../../../core/base/state.ts";
+import {
+  isShutdownMessage,
+  nodesNeedingRestartpoint,
+} from "../../../core/cluster/primary/primary_shutdown.ts";
+import {
+  decidePromotion,
+  forcedPromotionRefusal,
+} from "../../../core/cluster/promotion/promotion.ts";
+import type {
+  Fence,
+  OldPrimary,
+  PromotionInput,
+} from "../../../core/cluster/promotion/promotion_input.ts";
+import { restartGraceMs } from "../../../core/cluster/promotion/promotion_limits.ts";
+import {
+  failedPrimary,
+  recordedPrimaryInfo,
+} from "../../../core/cluster/promotion/promotion_startup.ts";
+import type { RecordStore } from "../../../core/cluster/synchronous/record_store.ts";
+import { isUnfenced } from "../../../core/cluster/synchronous/synchronous_fencing.ts";
+import type { LostPrimary } from "../../../core/cluster/transitions/failover.ts";
+import type { Backend } from "../../backend/backend.ts";
+import { queryRows } from "../../backend/backend_query.ts";
+import {
+  classifyFailure,
+  isSerializableStandby,
+  type ProbeDeps,
+  reasonOf,
+  sleep,
+  withBackend,
+} from "../../backend/connection.ts";
+import { acceptsWrites } from "../../backend/server_probes.ts";
+import type { LastPrimary } from "../primary/last_primary.ts";
+import { PRIMARY_LEASE_MS } from "../primary/primary_lease.ts";
+import { PrimaryMonitor } from "../primary/primary_monitor.ts";
+import { Reconciler } from "../replication/reconciler.ts";
+import { createSlot, disconnect } from "../replication/standby_config.ts";
+import { backendAt } from "../servers/backend_lookup.ts";
+import { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
+import {
+  promotionLogin,
+  reportOf,
+  type ServerAccess,
+  type ServerReport,
+} from "./promotion_queries.ts";
+
+export type PromotionPorts = {
+  readonly deps: ProbeDeps;
+  readonly state: () => ClusterState;
+  readonly log: Log;
+  readonly lastPrimary: LastPrimary;
+  readonly synchronousStore: RecordStore;
+  /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
+  readonly hasWatchdog: boolean;
+  readonly isLeader: () => boolean;
+  /** Queues the failover of a primary that is already detached. */
+  readonly resume: (lost: NodeId) => void;
+  /** Queues an attach request. `asBefore`: the node is the lost primary. */
+  readonly attach: (node: NodeId, asBefore: boolean) => void;
+  /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
+  readonly fence: (lost: NodeId, nextPrimary: NodeId) => Promise<boolean>;
+};
+
+/** How often the primary is sampled. */
+const REFRESH_INTERVAL_MS = 1000;
+const QUERY_TIMEOUT_MS = 3000;
+/** Timeout for pg_promote(). */
+const PROMOTE_SECONDS = 60;
+/** Retry policy when a promotion is likely to become possible soon. */
+const FAST_RETRY_MS = 20;
+const FAST_RETRIES = 100;
+const PROMOTE_POLL_MS = 5;
+/** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
+const CONTESTED_MS = 3000;
+/** Time for another pgpool to close its connections after its lease expires. */
+const LEASE_MARGIN_MS = 500;
+const FORCE_HINT =
+  'To accept the risk, stop the old primary and run "pgpool pcp promote_node --force".';
+
+export class Promotion {
+  readonly #ports: PromotionPorts;
+  readonly #stop = new AbortController();
+  readonly #monitor: PrimaryMonitor;
+  readonly #reconciler: Reconciler;
+  readonly #synchronous: SynchronousStandbys;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #refreshing = false;
+  #refreshAgain = false;
+  /** The node that pg_promote() was called on, while its result is unknown. */
+  #promoting: NodeId | undefined;
+  /** The lost primary that fence_command has shut down, while it has no successor. */
+  #fenced: NodeId | undefined;
+  #hasSeenPrimary = false;
+  /** Whether this process has worked on the current failover. */
+  #hasElected = false;
+  #lastWaitReason = "";
+  #repointing = Promise.resolve();
+
+  constructor(ports: PromotionPorts) {
+    this.#ports = ports;
+    const servers: ServerAccess = {
+      config: ports.deps.config,
+      state: ports.state,
+      log: ports.log,
+      signal: this.#stop.signal,
+      withNode: (node, run) => this.#withNode(node, run),
+    };
+    this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary);
+    this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
+    this.#reconciler = new Reconciler(servers, this.#synchronous);
+  }
+
+  start(): void {
+    void this.#refresh();
+  }
+
+  stop(): void {
+    this.#stop.abort(new Error("stopping"));
+    clearTimeout(this.#timer);
+  }
+
+  /**
+   * Tries once to promote a standby. Undefined when that is not safe or has failed; the reason is logged.
+   */
+  async elect(lost: LostPrimary): Promise<NodeId | undefined> {
+    let mayDefer = !this.#ports.hasWatchdog;
+    let mayHaveLeases = this.#ports.hasWatchdog;
+    // A fenced primary is not probed again, which would cost another timeout.
+    let fencedState: OldPrimary | undefined;
+    this.#hasElected = true;
+    for (let tries = 1; ; tries++) {
+      const { input: synchronous, setSuccessor } = await this.#synchronous.readForPromotion();
+      const input = { ...(await this.#collectInput(lost, fencedState)), synchronous };
+      const decision = decidePromotion(input);
+      if (this.#stop.signal.aborted || !this.#ports.isLeader()) return undefined;
+      // A primary that an operator detached kept running without being sampled.
+      if (input.oldPrimary.kind === "refused" && lost.mayReturn)
+        this.#monitor.markStopped(lost.node);
+      switch (decision.kind) {
+        case "return":
+          this.#ports.log.write("LOG", `the primary is reachable again: node ${lost.node}`);
+          this.#fenced = undefined;
+          this.#ports.attach(lost.node, true);
+          return undefined;
+        case "attach":
+          this.#ports.log.write("LOG", `attaching node ${decision.node} for failover`, {
+            detail: decision.why,
+          });
+          this.#ports.attach(decision.node, false);
+          return undefined;
+        case "fence":
+          if (!(await this.#ports.fence(lost.node, decision.node))) {
+            this.#logWaitReason(`fence_command did not succeed for node ${lost.node}`);
+            return undefined;
+          }
+          this.#fenced = lost.node;
+          continue; // probe the standbys again, since they may have received more WAL
+        case "disconnect":
+          if (!(await this.#disconnect(decision.nodes, lost.node))) return undefined;
+          if (input.oldPrimary.kind === "unclear") fencedState = input.oldPrimary;
+          continue;
+        case "promote":
+          if (decision.mayServeReads && mayHaveLeases) {
+            mayHaveLeases = false;
+            await sleep(PRIMARY_LEASE_MS + LEASE_MARGIN_MS, this.#stop.signal);
+            continue;
+          }
+          if (decision.isContested && mayDefer) {
+            mayDefer = false;
+            await sleep(CONTESTED_MS, this.#stop.signal);
+            continue;
+          }
+          this.#lastWaitReason = "";
+          return await this.promote(decision.node, decision.why, setSuccessor);
+        case "wait":
+          if (decision.soon && tries < FAST_RETRIES) {
+            await sleep(FAST_RETRY_MS, this.#stop.signal);
+            continue;
+          }
+          this.#logWaitReason(decision.why);
+          await this.#createRestartpoints(nodesNeedingRestartpoint(input));
+          return undefined;
+      }
+    }
+  }
+
+  /** Promotes the operator's choice. Returns the reason if that is refused or fails. */
+  async force(node: NodeId): Promise<string | undefined> {
+    const { primary, quarantinedPrimary, nodes } = this.#ports.state();
+    const current = primary ?? quarantinedPrimary;
+    if (!this.#isEnabled) return "a forced promotion requires failover_method = promote";
+    if (!this.#ports.isLeader()) return "a forced promotion must run on the watchdog leader";
+    if (current !== undefined)
+      return `node ${current} is the primary: use a switchover, or stop and detach it`;
+    if (!nodes.some((each) => each.id === node && isLive(each)))
+      return `node ${node} is not attached`;
+    const servers = nodes.filter(({ port }) => port !== 0);
+    const reports = await this.#reportsOf(servers, servers);
+    const refusal = forcedPromotionRefusal(node, reports, this.#promoting);
+    if (refusal !== undefined) return refusal;
+    const promoted = await this.promote(node, "forced by an administrator");
+    return promoted === undefined
+      ? `could not promote node ${node}: see the pgpool log`
+      : undefined;
+  }
+
+  /** Whether another pgpool could fence this primary by disconnecting its standbys. */
+  mayBeFenced(primary: NodeId): boolean {
+    const { deps, isLeader } = this.#ports;
+    const isSynchronous = this.#monitor.reportOf(primary)?.synchronousSince !== undefined;
+    return this.#isEnabled && deps.config().synchronous_fencing && isSynchronous && !isLeader();
+  }
+
+  /** Asks the standbys whether the primary is unfenced. Does not wait for more of them than needed. */
+  async confirmUnfenced(primary: NodeId): Promise<boolean> {
+    const syncNames = this.#monitor.reportOf(primary)?.syncNames ?? "";
+    const others = this.#ports.state().nodes.filter(({ id, port }) => port !== 0 && id !== primary);
+    const { promise: confirmed, resolve } = Promise.withResolvers<boolean>();
+    const names: string[] = [];
+    const queries = others.map(async ({ id }) => {
+      const report = await this.#reportOf(id, others);
+      if (report?.streaming) names.push(report.applicationName ?? "");
+      if (isUnfenced(syncNames, names)) resolve(true);
+    });
+    return await Promise.race([confirmed, Promise.all(queries).then(() => false)]);
+  }
+
+  async #disconnect(nodes: readonly NodeId[], lost: NodeId): Promise<boolean> {
+    for (const node of nodes) {
+      try {
+        const port = this.#ports.deps.config().backends[lost]?.port ?? 0;
+        await this.#withNode(node, (backend) => disconnect(backend, lost, port));
+        this.#ports.log.write("LOG", `disconnecting node ${node} to fence node ${lost}`);
+      } catch (error) {
+        this.#logWaitReason(`could not disconnect node ${node}: ${reasonOf(error)}`);
+        return false;
+      }
+    }
+    return true;
+  }
+
+  /** After an error or a timeout, the next attempt tries again. */
+  async #createRestartpoints(nodes: readonly NodeId[]): Promise<void> {
+    await Promise.allSettled(
+      nodes.map((node) => this.#withNode(node, (backend) => queryRows(backend, "CHECKPOINT"))),
+    );
+  }
+
+  /** Suppresses consecutive duplicates. */
+  #logWaitReason(why: string): void {
+    if (this.#lastWaitReason === why) return;
+    this.#lastWaitReason = why;
+    this.#ports.log.write("WARNING", "no standby is promoted", { detail: why, hint: FORCE_HINT });
+  }
+
+  // ---------------------------------------------------------------- primary monitoring
+
+  /** Called when the primary is lost or replaced. A new one is queried immediately. */
+  primaryChanged(): void {
+    this.#fenced = undefined;
+    this.#reconciler.primaryChanged(this.#hasElected);
+    if (this.#ports.state().primary !== undefined) {
+      this.#promoting = undefined;
+      this.#hasElected = false;
+      this.#lastWaitReason = "";
+      this.#monitor.resetDowntime();
+    }
+    if (this.#refreshing) this.#refreshAgain = true;
+    else if (this.#timer !== undefined) void this.#refresh();
+  }
+
+  async #refresh(): Promise<void> {
+    clearTimeout(this.#timer);
+    this.#refreshing = true;
+    this.#refreshAgain = false;
+    this.#failOverAtStartup();
+    if (this.#isEnabled) this.#monitor.logSuspension();
+    const { primary } = this.#ports.state();
+    if (this.#isEnabled && primary !== undefined) {
+      await this.#monitor.sample(primary);
+      this.#reconcile(primary);
+    } else if (this.#isEnabled) await this.#resumeFencing();
+    this.#refreshing = false;
+    if (this.#stop.signal.aborted) return;
+    if (this.#refreshAgain) void this.#refresh();
+    else this.#timer = setTimeout(() => void this.#refresh(), REFRESH_INTERVAL_MS);
+  }
+
+  get #isEnabled(): boolean {
+    const { failover_method: method } = this.#ports.deps.config();
+    return method === "promote" && this.#ports.state().mode === "streaming_replication";
+  }
+
+  #reconcile(primary: NodeId): void {
+    const { state, isLeader } = this.#ports;
+    const isCurrent = () =>
+      isLeader() &&
+      state().primary === primary &&
+      state().ongoing === undefined &&
+      !this.#stop.signal.aborted;
+    this.#reconciler.tick(primary, isCurrent);
+  }
+
+  /** Disconnected standbys without a primary show that a pgpool was stopped during a failover. */
+  async #resumeFencing(): Promise<void> {
+    const { deps, state, isLeader, resume } = this.#ports;
+    if (this.#hasElected || !deps.config().synchronous_fencing || !isLeader()) return;
+    const live = state().nodes.filter(isLive);
+    const [lost] = (await this.#reportsOf(live, live)).flatMap((each) => each.fencedPrimary ?? []);
+    if (lost !== undefined && !this.#hasElected && state().ongoing === undefined) resume(lost);
+  }
+
+  /** A primary that is down at startup is detached like a standby, which starts no failover. */
+  #failOverAtStartup(): void {
+    const { state, lastPrimary, isLeader, resume } = this.#ports;
+    this.#hasSeenPrimary ||= state().primary !== undefined;
+    if (!this.#isStartup || this.#hasElected || !isLeader()) return;
+    const lost = failedPrimary(state(), lastPrimary.record);
+    if (lost !== undefined) resume(lost);
+  }
+
+  get #isStartup(): boolean {
+    const { promote_at_startup, failover_command } = this.#ports.deps.config();
+    return (
+      this.#isEnabled && promote_at_startup && failover_command === "" && !this.#hasSeenPrimary
+    );
+  }
+
+  // ---------------------------------------------------------------- promotion
+
+  async #collectInput(lost: LostPrimary, known: OldPrimary | undefined): Promise<PromotionInput> {
+    const state = this.#ports.state();
+    const config = this.#ports.deps.config();
+    const { backends, fence_command: fencing } = config;
+    const mayBeRestarting = this.#monitor.downtimeMs() < restartGraceMs(backends[lost.node]);
+    const sample = this.#monitor.reportOf(lost.node);
+    const record = this.#ports.lastPrimary.recordOf(this.#ports.deps.addressOf(lost.node));
+    const isStartup = this.#isStartup;
+    const fence: Fence = this.#fenced === lost.node ? "done" : fencing === "" ? "none" : "possible";
+    const nodes = state.nodes.filter(({ id, port }) => port !== 0 && id !== lost.node);
+    const live = nodes.filter(isLive);
+    // Detached nodes come first: they often time out, which would make the other results stale.
+    const detached = await this.#reportsOf(
+      nodes.filter((node) => !isLive(node)),
+      nodes,
+    );
+    const [oldPrimary, pendingPromotion, attached] = await Promise.all([
+      known ?? this.#probe(lost.node),
+      this.#probePromoting(lost.node),
+      this.#reportsOf(live, live),
+    ]);
+    return {
+      lost: lost.node,
+      lostName: backends[lost.node]?.application_name ?? "",
+      mayReturn: lost.mayReturn,
+      oldPrimary,
+      pendingPromotion,
+      fence,
+      synchronousFencing: config.synchronous_fencing,
+      maxLag: config.failover_max_lag,
+      mayBeRestarting,
+      isSuspended: !this.#ports.deps.config().auto_promote,
+      isStartup,
+      wasSeenStopped: record?.wasSeenStopped === true,
+      primaryLsn: sample?.lsn ?? record?.lsn,
+      primaryInfo: isStartup ? recordedPrimaryInfo(lost.node, record) : sample,
+      standbys: attached.filter(({ inRecovery }) => inRecovery),
+      detached: detached.filter(({ inRecovery }) => inRecovery),
+      primaries: [...attached, ...detached].filter(({ inRecovery }) => !inRecovery),
+      others: backends
+        .filter(({ id, port }) => port !== 0 && id !== lost.node)
+        .map(({ id, application_name: applicationName }) => ({ node: id, applicationName })),
+    };
+  }
+
+  /** Omits nodes that do not respond. A WAL source other than `upstreams` may be the old primary. */
+  async #reportsOf(nodes: readonly BackendNode[], upstreams: readonly BackendNode[]) {
+    const reports = nodes.map(async ({ id, status, isRetired }) => {
+      const report = await this.#reportOf(id, upstreams);
+      const mayAttach = status === "down" && isRetired !== true && !this.#ports.hasWatchdog;
+      const priority = this.#ports.deps.config().backends[id]?.failover_priority;
+      const isRejoinable = this.#ports.state().rejoinable?.includes(id);
+      return report === undefined ? [] : [{ ...report, mayAttach, isRejoinable, priority }];
+    });
+    return (await Promise.all(reports)).flat();
+  }
+
+  async #reportOf(
+    id: NodeId,
+    upstreams: readonly BackendNode[],
+  ): Promise<ServerReport | undefined> {
+    const reported = await this.#withNode(id, reportOf).catch((error: unknown) => {
+      if (error instanceof BackendRefused) this.#monitor.warnOnce(id, reasonOf(error));
+      return undefined;
+    });
+    if (reported === undefined) return undefined;
+    const { source, ...report } = reported;
+    if (source === undefined) return { ...report, streaming: false };
+    // If the source is hidden, it may be the old primary.
+    if (source === "hidden") return { ...report, streaming: true, isSourceHidden: true };
+    return { ...report, streaming: (await backendAt(source, id, upstreams)) === undefined };
+  }
+
+  /** Probes the old primary, or the target of a pending promotion. */
+  async #probe(node: NodeId): Promise<OldPrimary> {
+    try {
+      const inRecovery = await this.#withNode(
+        node,
+        async (backend) => !(await acceptsWrites(backend)),
+      );
+      return { kind: inRecovery ? "standby" : "primary" };
+    } catch (error) {
+      const [failureKind, why] = [classifyFailure(error), reasonOf(error)];
+      if (failureKind === "refused") return { kind: "refused" };
+      if (failureKind === "unknown") return { kind: "unknown", why };
+      const isShuttingDown = error instanceof BackendRefused && isShutdownMessage(why);
+      return { kind: "unclear", why, isAlive: failureKind === "alive", isShuttingDown };
+    }
+  }
+
+  async #probePromoting(lost: NodeId) {
+    // the promotion was successful, and now this primary is lost
+    if (this.#promoting === lost) this.#promoting = undefined;
+    const node = this.#promoting;
+    return node === undefined ? undefined : { node, found: await this.#probe(node) };
+  }
+
+  /** Promotes the node and repoints the other attached standbys. Undefined on failure. */
+  async promote(
+    node: NodeId,
+    why: string,
+    setSuccessor?: (node: NodeId) => Promise<void>,
+  ): Promise<NodeId | undefined> {
+    const { log } = this.#ports;
+    log.write("LOG", `promoting node ${node}`, { detail: why });
+    try {
+      // The slots for the other standbys must exist before the new primary writes WAL.
+      const absent = this.#ports.state().nodes.flatMap((each) => (isLive(each) ? [] : each.id));
+      const slots = [
+        ...(await this.#slotsOf(this.#attachedExcept(node))),
+        ...this.#reconciler.lastSlotsOf(absent),
+      ];
+      const limitMs = (PROMOTE_SECONDS + 10) * 1000;
+      const done = await this.#withNode(
+        node,
+        async (backend) => {
+          for (const slot of slots) await this.createSlot(backend, slot);
+          await this.#synchronous.preparePromotion(backend);
+          await setSuccessor?.(node);
+          this.#promoting = node;
+          return await promoteAndWait(backend);
+        },
+        limitMs,
+      );
+      if (!done) {
+        log.write("WARNING", `node ${node} did not become the primary in time`);
+        return undefined;
+      }
+    } catch (error) {
+      log.write("WARNING", `node ${node} could not be promoted`, { detail: reasonOf(error) });
+      return undefined;
+    }
+    log.write("LOG", `node ${node} is promoted`);
+    this.#promoting = undefined;
+    this.#fenced = undefined;
+    this.follow(node);
+    return node;
+  }
+
+  /** Repoints the attached standbys in the background. */
+  follow(primary: NodeId): void {
+    this.#repointing = this.#reconciler.follow(primary);
+  }
+
+  /** Resolves when `follow` has tried each standby once. */
+  untilRepointed(): Promise<void> {
+    return this.#repointing;
+  }
+
+  #attachedExcept(node: NodeId): readonly NodeId[] {
+    const { nodes } = this.#ports.state();
+    return nodes.filter((each) => isLive(each) && each.id !== node).map(({ id }) => id);
+  }
+
+  /**
+   * Without a slot a standby can only follow as long as wal_keep_size allows. An error here must not
+   * prevent the promotion.
+   */
+  async createSlot(backend: Backend, name: string): Promise<void> {
+    try {
+      await createSlot(backend, name);
+    } catch (error) {
+      if (!(error instanceof BackendRefused) || isSerializableStandby(error)) throw error;
+      const message = `could not create replication slot "${name}" on node ${backend.node}`;
+      this.#ports.log.write("WARNING", message, { detail: reasonOf(error) });
+    }
+  }
+
+  async #slotsOf(nodes: readonly NodeId[]): Promise<readonly string[]> {
+    const names = await Promise.all(
+      nodes.map((node) =>
+        this.#withNode(node, async (backend) => {
+          const [row] = await queryRows(
+            backend,
+            "SELECT pg_catalog.current_setting('primary_slot_name')",
+          );
+          return row?.[0] ?? "";
+        }).catch(() => ""),
+      ),
+    );
+    return names.filter((name) => name !== "");
+  }
+
+  async #withNode<T>(
+    node: NodeId,
+    run: (backend: Backend) => Promise<T>,
+    limitMs = QUERY_TIMEOUT_MS,
+  ): Promise<T> {
+    const { deps } = this.#ports;
+    const limit = { timeoutMs: limitMs, signal: this.#stop.signal };
+    return await withBackend(deps, node, promotionLogin(deps.config()), limit, run);
+  }
+}
+
+/**
+ * Polls for completion, since pg_promote() itself checks only ten times a second. Returns false on
+ * timeout.
+ */
+export async function promoteAndWait(backend: Backend): Promise<boolean> {
+  const end = performance.now() + PROMOTE_SECONDS * 1000;
+  // Since PostgreSQL 13, promotion resumes paused replay automatically.
+  if (backend.major === 12) {
+    // These are two statements, since the second one needs a privilege even when it calls nothing.
+    const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_wal_replay_paused()");
+    if (row?.[0] === "t") await queryRows(backend, "SELECT pg_catalog.pg_wal_replay_resume()");
+  }
+  await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
+  for (;;) {
+    if (await acceptsWrites(backend)) return true;
+    if (performance.now() >= end) return false;
+    await new Promise((resolve) => setTimeout(resolve, PROMOTE_POLL_MS));
+  }
+}
