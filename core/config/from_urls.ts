@@ -14,6 +14,7 @@ import {
 } from "./connection_url.ts";
 import { CLIENT_OPTIONS } from "./driver_options.ts";
 import { findWriterEndpoint } from "./endpoints.ts";
+import { PROMOTION_TIMEOUTS } from "./failover_timeouts.ts";
 import { minProtocolVersion, refuseUnsupportedVariables, requiresSsl } from "./libpq_security.ts";
 import type { Environment } from "./overrides.ts";
 import { resolvePath } from "./path.ts";
@@ -408,15 +409,7 @@ const promotionSections = (user: string, database: string): readonly Section[] =
       "pgpool promotes a standby as this superuser. Several pgpools need the watchdog or etcd.",
     values: { failover_method: "promote", recovery_user: user, recovery_database: database },
   },
-  {
-    comment: "A primary that restarts within max_retries * retry_delay is not replaced.",
-    values: {
-      health_check_period: "1s",
-      health_check_timeout: "3s",
-      health_check_max_retries: 5,
-      health_check_retry_delay: "2s",
-    },
-  },
+  ...PROMOTION_TIMEOUTS,
 ];
 
 const PASSWORD_HBA = `# Users in pool_passwd log in with their password.

@@ -731,7 +731,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const node = this.state.nodes[id];
     const settings = config.backends[id];
     if (node === undefined || settings === undefined) return undefined;
-    const { auto_failback, auto_failback_interval } = config;
+    const { auto_failback, auto_failback_interval, health_check_retry_timeout } = config;
     const streams = node.replicationState === "streaming" && !this.#failover.busy;
     return {
       node: id,
@@ -742,6 +742,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       mayRestore: !replicates(this.state),
       streamsAgain: auto_failback && this.state.mode === "streaming_replication" && streams,
       autoFailbackIntervalMs: auto_failback_interval * 1000,
+      retryTimeoutMs: health_check_retry_timeout * 1000,
     };
   }
 

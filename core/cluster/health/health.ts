@@ -56,6 +56,8 @@ type HealthSettings = Pick<
 export type HealthInput = {
   readonly node: NodeId;
   readonly settings: HealthSettings;
+  /** `health_check_retry_timeout` in milliseconds; 0 means no limit. */
+  readonly retryTimeoutMs: number;
   readonly status: NodeStatus;
   /** `backend_flagN`. */
   readonly allowToFailover: boolean;
@@ -268,7 +270,7 @@ function onFailure(
   // With health checks disabled, a probe can only end a quarantine, even if the node was attached
   // meanwhile.
   const isOn = settings.health_check_period > 0;
-  if (isOn && phase.retries < settings.health_check_max_retries) {
+  if (isOn && mayRetry(phase, input)) {
     const retries = phase.retries + 1;
     const wakeAt = now + settings.health_check_retry_delay * 1000;
     const { stats } = state;
@@ -287,6 +289,14 @@ function onFailure(
     scheduleNext({ ...unhealthy, stats: counted }, input),
     isOn ? failureEffects(event, input) : [],
   ];
+}
+
+/** Attempts that time out take far longer than refused ones, so the count alone is a poor limit. */
+function mayRetry({ since, retries }: Round<"trying">, input: HealthInput): boolean {
+  const { settings, retryTimeoutMs, now } = input;
+  // A single attempt proves nothing if pgpool itself was suspended during it.
+  const isExpired = retryTimeoutMs > 0 && retries > 0 && now - since >= retryTimeoutMs;
+  return retries < settings.health_check_max_retries && !isExpired;
 }
 
 /** Effects after the final retry fails. */

@@ -135,6 +135,15 @@ export const healthCheckParams = {
     context: "reload",
     brief: "Delay between health check retries",
   },
+  health_check_retry_timeout: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    unit: "s",
+    context: "reload",
+    since: "0.6",
+    brief: "Time after which a failing health check is not retried; 0 means no limit",
+  },
   health_check_test: {
     type: "bool",
     initial: false,

@@ -298,6 +298,7 @@ class Deps {
         server.follows === primary,
       timeOfDay: 0,
       autoFailbackIntervalMs: 0,
+      retryTimeoutMs: 0,
     };
   }
 

@@ -21,6 +21,7 @@ class HealthCheckFixture {
   state: HealthState = initialHealth;
   now = 1_000_000;
   status: NodeStatus = "up";
+  retryTimeoutMs = 0;
   settings: Settings;
 
   constructor(settings: Settings = {}) {
@@ -42,6 +43,7 @@ class HealthCheckFixture {
       allowToFailover: allowToFailover ?? true,
       streamsAgain: streamsAgain ?? false,
       mayRestore: mayRestore ?? true,
+      retryTimeoutMs: this.retryTimeoutMs,
       autoFailbackIntervalMs: 60_000,
       now: this.now,
       timeOfDay: this.now,
@@ -72,6 +74,25 @@ const messages = (effects: readonly HealthEffect[]) =>
 const kinds = (effects: readonly HealthEffect[]) => effects.map(({ kind }) => kind).join(" ");
 
 describe("the health check of a node", () => {
+  test.each([
+    { retryTimeoutMs: 0, attemptMs: 3000, attempts: 6 },
+    { retryTimeoutMs: 10_000, attemptMs: 3000, attempts: 3 },
+    { retryTimeoutMs: 10_000, attemptMs: 1, attempts: 6 },
+    { retryTimeoutMs: 10_000, attemptMs: 60_000, attempts: 2 },
+  ])("health_check_retry_timeout limits slow attempts: %j", (expected) => {
+    const check = new HealthCheckFixture({
+      health_check_max_retries: 5,
+      health_check_retry_delay: 2,
+    });
+    check.retryTimeoutMs = expected.retryTimeoutMs;
+    let attempts = 0;
+    do {
+      check.tick();
+      attempts++;
+    } while (!kinds(check.fail(expected.attemptMs)).includes("detach"));
+    expect(attempts).toBe(expected.attempts);
+  });
+
   test("retries during local resource exhaustion without detaching the node", () => {
     const bench = new HealthCheckFixture();
     const lack = (why: string) => bench.step({ kind: "resource_error", why });
