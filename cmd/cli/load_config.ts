@@ -22,6 +22,7 @@ import type { Config } from "../../core/config/schema.ts";
 import { decodeConfText } from "../../core/wire/conf_text.ts";
 import { defaultConfigDir } from "./default_paths.ts";
 import { fileProblem } from "./file_problem.ts";
+import { isLocalHost } from "./local_host.ts";
 import { serverName } from "./self.ts";
 
 export const setFlag = {
@@ -39,6 +40,8 @@ export type ConfigInput = {
   /** Decided once, so that a reload cannot change the format. */
   readonly isPgbouncer?: boolean;
   readonly urlSetup?: UrlSetup | undefined;
+  /** Replaces pgpool_node_id. */
+  readonly nodeId?: number;
 };
 
 export type ConfigOptions = { readonly "config-file"?: string; readonly set?: readonly string[] };
@@ -103,6 +106,8 @@ export const fileSource = (file: string, input?: ConfigInput): ConfigSource => (
   file,
   readFile: tryRead,
   osHostname: hostname(),
+  isLocalHost,
+  nodeId: input?.nodeId,
   builtIn: input?.builtIn,
   overrides: input?.overrides ?? parseOverrides(process.env, []),
 });

@@ -3,14 +3,17 @@ import { existsSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { formatSetting, type Setting } from "../../core/config/conf_file.ts";
 import { clientUrl, type Section } from "../../core/config/from_urls.ts";
+import { AUTO_NODE_ID } from "../../core/config/node_id.ts";
 import { parseOverrides, resolveOverrides } from "../../core/config/overrides.ts";
 import { createFiles } from "../cli/create_files.ts";
 import { filelessInput, loadStartupConfig, setFlag } from "../cli/load_config.ts";
-import { type Command, defineCommand, usageError } from "../cli/options.ts";
+import { type Command, defineCommand, usageError, type Values } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { createProbeDeps } from "./check_servers.ts";
 import { formatAdvice } from "./doctor_format.ts";
 import { PCP_USER, pcpFiles, planFailover } from "./init_failover.ts";
+import { pgpoolSections } from "./init_pgpools.ts";
+import { rejoinCommands } from "./init_standbys.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
 
 const flags = {
@@ -21,6 +24,14 @@ const flags = {
     arg: "MODE",
     brief: "with --failover, manage synchronous replication: on or strict",
   },
+  "new-standbys": {
+    brief: 'with --failover, unreachable servers are standbys that "pgpool rejoin" will create',
+  },
+  pgpools: { arg: "HOST,...", brief: "with --failover, configure a pgpool on each of these hosts" },
+  etcd: {
+    arg: "URL,...",
+    brief: "with --pgpools, use these etcd endpoints instead of the watchdog protocol",
+  },
   endpoints: { brief: "the URLs are a writer endpoint, then reader endpoints" },
   "no-connect": { brief: "do not test the login to the servers" },
   help: { short: "h", brief: "print this help" },
@@ -29,11 +40,20 @@ const flags = {
 export const initCommand: Command<typeof flags> = defineCommand({
   name: "pgpool init",
   brief: "write pgpool.conf, pool_hba.conf and pool_passwd for connection URLs",
-  usage: ["[-d DIRECTORY] [-c NAME=VALUE]... [--failover | [--endpoints] [--no-connect]] URL..."],
+  usage: [
+    "[-d DIRECTORY] [-c NAME=VALUE]... [--endpoints] [--no-connect] URL...",
+    "--failover [OPTION]... URL...",
+  ],
   flags,
   notes: `The configuration is the one that "pgpool serve URL..." runs. pcp.conf and pcppass hold a login for
 "pgpool pcp". The files have mode 0600. Existing files are never overwritten. --failover needs a
 superuser, in the URL or as recovery_user. It writes nothing if a promotion would not work.
+
+--pgpools needs three hosts, or two with --etcd. Copy the directory unchanged to each host before the
+first start. Each pgpool finds its node ID by its address; if it cannot, write the number to
+pgpool_node_id. The pgpools accept clients on all addresses, and use TCP port 9000 (wd_portN) and,
+without etcd, UDP port 9694 (heartbeat_portN). A new standby must be named serverN, where N is its
+position in the URLs, from 0.
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, urls, call) {
@@ -42,17 +62,20 @@ superuser, in the URL or as recovery_user. It writes nothing if a promotion woul
     const directory = resolve(values.directory ?? ".");
     const configFile = join(directory, "pgpool.conf");
     const promotes = values.failover === true;
-    for (const flag of ["no-connect", "endpoints"] as const) {
-      if (promotes && values[flag])
-        return usageError(initCommand, call, `--failover cannot be combined with --${flag}`);
-    }
-    if (values.synchronous !== undefined && !promotes)
-      return usageError(initCommand, call, "--synchronous requires --failover");
-    if (!["off", "on", "strict"].includes(values.synchronous ?? "off"))
-      return usageError(initCommand, call, "--synchronous must be off, on or strict");
+    const problem = invalidOption(values);
+    if (problem !== undefined) return usageError(initCommand, call, problem);
     const derive = (hasEndpoints: boolean) => {
-      const setup = readUrlSetup(urls, values.set ?? [], call, { promotes, hasEndpoints });
-      const input = filelessInput(parseOverrides(process.env, values.set ?? []), setup);
+      const single = readUrlSetup(urls, values.set ?? [], call, { promotes, hasEndpoints });
+      const overrides = parseOverrides(process.env, values.set ?? []);
+      const inputWith = (more: readonly Section[]) => ({
+        ...filelessInput(overrides, { ...single, sections: [...single.sections, ...more] }),
+        // This host need not be one of the pgpools, and the checks are the same for each.
+        nodeId: 0,
+      });
+      const load = (more: readonly Section[]) => loadStartupConfig(configFile, inputWith(more));
+      const cluster =
+        values.pgpools === undefined ? [] : pgpoolSections(values.pgpools, values.etcd, load([]));
+      const input = inputWith(cluster);
       const files = {
         configFile,
         input,
@@ -60,19 +83,25 @@ superuser, in the URL or as recovery_user. It writes nothing if a promotion woul
         pcpFile: undefined,
         keyFile: undefined,
       };
-      return { setup, input, files, config: loadStartupConfig(configFile, input) };
+      const setup = { ...single, sections: [...single.sections, ...cluster] };
+      const configWith = (more: readonly Section[]) => load([...cluster, ...more]);
+      return { setup, input, files, configWith, config: configWith([]) };
     };
     const given = derive(values.endpoints === true);
     const tested = values["no-connect"]
       ? undefined
-      : await testLogins(given.config, given.files, call);
-    const { setup, input, files, config } = tested?.foundEndpoints ? derive(true) : given;
-    const configWith = (more: readonly Section[]) => {
-      const extended = { ...setup, sections: [...setup.sections, ...more] };
-      return loadStartupConfig(configFile, filelessInput(input.overrides, extended));
-    };
+      : await testLogins(given.config, given.files, call, values["new-standbys"]);
+    const { setup, input, files, config, configWith } = tested?.foundEndpoints
+      ? derive(true)
+      : given;
+    const newStandbys = (values["new-standbys"] && tested?.down) || [];
     const failover = promotes
-      ? await planFailover(createProbeDeps(config, files), configWith, values.synchronous)
+      ? await planFailover(
+          createProbeDeps(config, files),
+          configWith,
+          values.synchronous,
+          newStandbys,
+        )
       : undefined;
     const overrides = resolveOverrides(input.overrides, input.builtIn ?? []).settings;
     const isOverridden = (name: string) => overrides.some((setting) => setting.name === name);
@@ -88,6 +117,7 @@ superuser, in the URL or as recovery_user. It writes nothing if a promotion woul
       "pgpool.conf": formatConfig([...setup.sections, ...sections], overrides),
       "pool_hba.conf": setup.hba,
       pool_passwd: setup.poolPasswd,
+      ...(values.pgpools !== undefined && { pgpool_node_id: `${AUTO_NODE_ID}\n` }),
       ...(failover ? pcpFiles(PCP_USER) : !hasOwnPcpUsers && pcpFiles(PLAIN_PCP_USER)),
     };
     createFiles(directory, contents);
@@ -98,8 +128,13 @@ superuser, in the URL or as recovery_user. It writes nothing if a promotion woul
         call.err(`WARNING:  ${option} file "${path}" does not exist\n`);
     }
     const names = new Intl.ListFormat("en-GB").format(Object.keys(contents));
-    call.out(`Wrote ${names} to ${directory}
-Start pgpool:  pgpool serve -f ${configFile}
+    call.out(`Wrote ${names} to ${directory}\n`);
+    if (newStandbys.length > 0)
+      call.out(
+        `Create the standbys, which are not reachable yet:\n${rejoinCommands(configWith(sections), newStandbys)}`,
+      );
+    if (values.pgpools !== undefined) call.out(`Copy the directory to each of ${values.pgpools}\n`);
+    call.out(`Start pgpool:  pgpool serve -f ${configFile}
 Connect to:    ${clientUrl(setup, config)}
 `);
     if ("pcppass" in contents) call.out(`Show status:   pgpool pcp status -f ${configFile}\n`);
@@ -112,6 +147,19 @@ ${formatAdvice(failover.advice)}`);
     return 0;
   },
 });
+
+function invalidOption(values: Values<typeof flags>): string | undefined {
+  for (const flag of ["no-connect", "endpoints"] as const) {
+    if (values.failover && values[flag]) return `--failover cannot be combined with --${flag}`;
+  }
+  for (const flag of ["synchronous", "new-standbys", "pgpools"] as const) {
+    if (!values.failover && values[flag] !== undefined) return `--${flag} requires --failover`;
+  }
+  if (values.etcd !== undefined && values.pgpools === undefined) return "--etcd requires --pgpools";
+  if (!["off", "on", "strict"].includes(values.synchronous ?? "off"))
+    return "--synchronous must be off, on or strict";
+  return undefined;
+}
 
 const PATHS: Section = {
   comment: "Paths are relative to the directory of this file.",
@@ -150,17 +198,17 @@ const optionalPcp = (port: number): Section => ({
   },
 });
 
-/** An override replaces the generated line, so that each parameter appears once. */
+/** An override or a later section replaces a line, so that each parameter appears once. */
 function formatConfig(sections: readonly Section[], overrides: readonly Setting[]): string {
   const overridden = new Map(overrides.map(({ name, value }) => [name, value]));
   const others = [...overridden].filter(([name]) => !sections.some(({ values }) => name in values));
   const extra = { comment: "Other parameters", values: Object.fromEntries(others) };
   return (others.length === 0 ? sections : [...sections, extra])
-    .map(({ comment, values }) => {
-      const lines = Object.entries(values).map(([name, value]) =>
-        formatSetting(name, overridden.get(name) ?? String(value)),
-      );
-      return `# ${comment}\n${lines.join("\n")}\n`;
+    .flatMap(({ comment, values }, at) => {
+      const lines = Object.entries(values)
+        .filter(([name]) => !sections.slice(at + 1).some((later) => name in later.values))
+        .map(([name, value]) => formatSetting(name, overridden.get(name) ?? String(value)));
+      return lines.length === 0 ? [] : `# ${comment}\n${lines.join("\n")}\n`;
     })
     .join("\n");
 }

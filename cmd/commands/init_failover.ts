@@ -1,6 +1,7 @@
 /** The parts of `pgpool init --failover` that depend on the servers, and its PCP account. */
 import { createHash, randomBytes } from "node:crypto";
 import { ConfigError } from "../../core/base/errors.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import { applicationNames } from "../../core/cluster/diagnosis/application_names.ts";
 import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
@@ -11,7 +12,8 @@ import {
 import type { Section } from "../../core/config/from_urls.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { ProbeDeps } from "../../proxy/backend/connection.ts";
-import { readFailoverServers, usesBuiltInPromotion } from "./check_failover.ts";
+import { usesBuiltInPromotion } from "./check_failover.ts";
+import { readPlannedServers } from "./init_standbys.ts";
 
 type FailoverSetup = { readonly sections: readonly Section[]; readonly advice: readonly Advice[] };
 
@@ -35,13 +37,14 @@ export async function planFailover(
   deps: ProbeDeps,
   configWith: (sections: readonly Section[]) => Config,
   synchronousMode: string | undefined,
+  newStandbys: readonly NodeId[],
 ): Promise<FailoverSetup> {
   if (!usesBuiltInPromotion(deps.config())) {
     throw new ConfigError("--failover requires a primary, a standby and built-in promotion", {
       hint: "Give a URL for each server. Do not override backend_clustering_mode, failover_method or failover_command.",
     });
   }
-  const { servers, failures } = await readFailoverServers(deps);
+  const { servers, failures } = await readPlannedServers(deps, newStandbys);
   rejectBlockers(failures);
   const names: Section = {
     comment: "The application_name of each server when it is a standby.",

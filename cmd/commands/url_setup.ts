@@ -4,7 +4,7 @@ import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
-import type { Lineage } from "../../core/base/state.ts";
+import type { Lineage, NodeId } from "../../core/base/state.ts";
 import { supersedes } from "../../core/cluster/primary/primary.ts";
 import { serverIdSql } from "../../core/cluster/servers/timeline.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
@@ -99,17 +99,19 @@ function readPgpass(path: string, call: Invocation): string {
  * Logs in to every server, so that a wrong URL fails now rather than at the first client. A server that is
  * merely down is tolerated if another one works.
  *
- * @returns whether the URLs turned out to be a writer and a reader endpoint
+ * @returns whether the URLs turned out to be a writer and a reader endpoint, and the servers that are down
  * @throws ConfigError
  */
 export async function testLogins(
   config: Config,
   files: ServerFiles,
   call: Invocation,
-): Promise<{ readonly foundEndpoints: boolean }> {
+  expectsOutages = false,
+): Promise<{ readonly foundEndpoints: boolean; readonly down: readonly NodeId[] }> {
   const deps = createProbeDeps(config, files);
   const backends = config.backends.filter(isUsed);
   const servers: Server[] = [];
+  const down: NodeId[] = [];
   const isCluster =
     backends.length > 1 && config.backend_clustering_mode === "streaming_replication";
   const attempts = backends.map(async ({ id, hostname, port, flag, connect_timeout }) => {
@@ -121,6 +123,7 @@ export async function testLogins(
         return [];
       });
     } catch (error) {
+      down.push(id);
       const { reason, hint } = explain(error);
       const message = `connection to server at "${hostname}", port ${port} failed: ${reason}`;
       return [new ConfigError(message, { hint, cause: error })];
@@ -151,8 +154,8 @@ export async function testLogins(
     call.err(
       `WARNING:  writer endpoint ${standby.name} leads to a standby; check the order of the URLs\n`,
     );
-  for (const { message } of failures) call.err(`WARNING:  ${message}\n`);
-  return { foundEndpoints };
+  if (!expectsOutages) for (const { message } of failures) call.err(`WARNING:  ${message}\n`);
+  return { foundEndpoints, down };
 }
 
 type Server = {

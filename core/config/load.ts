@@ -17,6 +17,7 @@ import {
 } from "./conf_file.ts";
 import { translateNames } from "./legacy.ts";
 import { translateWatchdog } from "./legacy_watchdog.ts";
+import { AUTO_NODE_ID, findLocalNodeId } from "./node_id.ts";
 import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import { type Pools, readPoolsFile } from "./pools/pools_file.ts";
@@ -43,6 +44,10 @@ export type ConfigSource = {
   readonly overrides?: readonly Setting[];
   /** The local host name, for 4.1 files with an empty wd_hostname. */
   readonly osHostname: string;
+  /** Whether a host name or address is this host's, for `auto` in pgpool_node_id. */
+  readonly isLocalHost?: (host: string) => boolean;
+  /** Replaces pgpool_node_id. */
+  readonly nodeId?: number | undefined;
   /** Replaces an empty backend_hostnameN. Default: `/tmp`, as in PostgreSQL. */
   readonly socketDirectory?: string;
 };
@@ -107,7 +112,7 @@ export function examineConfig(source: ConfigSource): CheckedConfig {
     pgbouncer: source.converted?.mode,
     pools: readPools(source, settings, configErrors),
     pgpoolNodeId: usesWatchdog
-      ? attempt(configErrors, () => localNodeId(source, derivedNodeId))
+      ? attempt(configErrors, () => localNodeId(source, settings, derivedNodeId))
       : undefined,
   });
   if (isRead)
@@ -214,8 +219,20 @@ const cannotOpen = (file: string): ConfigMessage => ({
 });
 
 /** Reads pgpool_node_id, which is optional only for 4.1 configurations. */
-function localNodeId(source: ConfigSource, derived: number | undefined): number {
+function localNodeId(
+  source: ConfigSource,
+  settings: Settings,
+  derived: number | undefined,
+): number {
+  if (source.nodeId !== undefined) return source.nodeId;
   const text = source.readFile(nodeIdPath(source));
+  if (text?.trim() === AUTO_NODE_ID) {
+    const members = [...settings].flatMap(([key, { text: hostname }]) => {
+      const id = /^hostname(\d+)$/.exec(key)?.[1];
+      return id === undefined ? [] : { id: Number(id), hostname };
+    });
+    return findLocalNodeId(nodeIdPath(source), members, source.isLocalHost ?? (() => false));
+  }
   return text === undefined && derived !== undefined
     ? derived
     : parseNodeId(nodeIdPath(source), text);

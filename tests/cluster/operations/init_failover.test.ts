@@ -1,6 +1,6 @@
 /** `pgpool init --failover`, and the commands that it prints. */
 import { expect } from "bun:test";
-import { existsSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import {
   eventually,
@@ -10,6 +10,7 @@ import {
   Postgres,
   runCommand,
   Scope,
+  superuser,
   testNeeding,
 } from "../harness/harness.ts";
 
@@ -85,4 +86,47 @@ test("init --failover writes a configuration that switches over, or nothing", as
   const write = "CREATE TABLE t AS SELECT inet_server_port(); TABLE t";
   const port = await mustRun([primary.program("psql"), "-XAtqc", write, ...printed("Connect to:")]);
   expect(port.trim()).toBe(String(servers[1]?.port));
+});
+
+test("init --pgpools configures a cluster before its standbys exist, or writes nothing", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope);
+  const ports = [primary.port, await freePort(), await freePort()];
+  const url = `postgres://${superuser}@${ports.map((port) => `127.0.0.1:${port}`).join()}/test`;
+  const directory = join(scope.dir, "conf");
+  const init = (...args: string[]) =>
+    runCommand([binary, "init", "--failover", "--synchronous=on", "-d", directory, ...args, url]);
+  const three = "--pgpools=127.0.0.2,127.0.0.1,127.0.0.3";
+  const two = "--pgpools=127.0.0.2,127.0.0.1";
+  const refusals: readonly (readonly [args: string[], message: string])[] = [
+    [[three], "cannot use node 1"],
+    [["--new-standbys", two], "at least three hosts"],
+    [["--new-standbys", `${two},127.0.0.1`], "listed twice"],
+    [["--new-standbys", `${three}:9999`], "invalid host"],
+    [["--new-standbys", "--pgpools=a,b,c"], "local to one host"],
+    [["--new-standbys", two, "--etcd=127.0.0.1"], "not a valid endpoint"],
+    [["--etcd=http://127.0.0.1:1"], "--etcd requires --pgpools"],
+  ];
+  for (const [args, message] of refusals) {
+    expect((await init(...args)).stderr).toContain(message);
+    expect(existsSync(directory)).toBe(false);
+  }
+
+  const etcd = `--etcd=http://127.0.0.1:${await freePort()}`;
+  const written = await init("--new-standbys", two, etcd, "-cport=6432");
+  expect(written).toMatchObject({ code: 0 });
+  expect(written.stdout).toContain("a standby is promoted after synchronous fencing");
+  expect(written.stdout).toContain(
+    `-p ${ports[2]} --application-name server2 postgres://${superuser}@127.0.0.1:${primary.port}\n`,
+  );
+  const file = join(directory, "pgpool.conf");
+  const text = readFileSync(file, "utf8");
+  expect(text.match(/^(listen_addresses|pgpool_port1|wd_store) .*/gm)).toEqual([
+    expect.stringContaining("*"),
+    expect.stringContaining("6432"),
+    expect.stringContaining("etcd"),
+  ]);
+  expect(await runCommand([binary, "check", "-f", file])).toMatchObject({ code: 0 });
+  expect((await init("--new-standbys", three)).stderr).toContain("already exists");
+  expect(readFileSync(file, "utf8")).toBe(text);
 });
