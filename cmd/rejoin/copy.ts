@@ -17,8 +17,9 @@ import type { Job } from "./job.ts";
 import { BACKUP_LABEL } from "./journal.ts";
 import { layoutOf, linkedLocations, ownFiles, STAGING } from "./layout.ts";
 import { NO_TIMEOUT } from "./programs.ts";
-import { type Replication, replicationLogin, writeStandbyConfig } from "./replication.ts";
-import { requireStopped } from "./server.ts";
+import { type Replication, replicationLogin } from "./replication.ts";
+import { requireStopped, Server } from "./server.ts";
+import { writeStandbyConfig } from "./standby_config.ts";
 import { beginSwap, resumeSwap, staged } from "./swap.ts";
 import { listTablespaces, type Tablespace } from "./tablespaces.ts";
 
@@ -92,7 +93,7 @@ export async function copy(
     removeStaged();
     for (const { to } of moves) makeDirectory(join(to, STAGING), statSync(directory).mode & 0o750);
     await takeBaseBackup(job, replication, tablespaces);
-    prepareStandby(job, replication, tablespaces, keepsOwnFiles);
+    await prepareStandby(job, replication, tablespaces, keepsOwnFiles);
     requireStopped(directory);
   } catch (error) {
     removeStaged();
@@ -127,12 +128,13 @@ async function takeBaseBackup(
 }
 
 /** Configures the copy before the swap, so that it can never start as a primary. */
-function prepareStandby(
-  { directory, primary, overrides }: Job,
+async function prepareStandby(
+  job: Job,
   replication: Replication,
   tablespaces: readonly Tablespace[],
   keepsOwnFiles: boolean,
-): void {
+): Promise<void> {
+  const { programs, directory, primary } = job;
   const data = staged(directory, "data");
   if (keepsOwnFiles) {
     for (const path of ownFiles(data, primary.major)) remove(join(data, path));
@@ -147,5 +149,8 @@ function prepareStandby(
     symlinkSync(local, link);
   }
   sync(join(data, "pg_tblspc"));
-  writeStandbyConfig(data, replication, overrides.port);
+  const own = new Server(programs, directory, job.configFile);
+  const server =
+    keepsOwnFiles || own.hasExternalConfig ? own : new Server(programs, data, undefined);
+  await writeStandbyConfig(job, data, server, replication);
 }

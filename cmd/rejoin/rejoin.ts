@@ -30,10 +30,14 @@ import {
   type Replication,
   testReplicationLogin,
   walSenders,
-  writeStandbyConfig,
 } from "./replication.ts";
 import { rewind } from "./rewind.ts";
 import { isRunning, Server, serverFailure } from "./server.ts";
+import {
+  activePromotionSettings,
+  requireNoPromotionOption,
+  writeStandbyConfig,
+} from "./standby_config.ts";
 import { requireOwnLocations } from "./tablespaces.ts";
 import { archiveRemainingWal } from "./wal.ts";
 
@@ -48,6 +52,7 @@ export async function rejoin(job: Job): Promise<string> {
   const server = new Server(programs, directory, job.configFile);
   let plan = hasData ? await makePlan(job, server) : undefined;
   if (hasData) await server.requireOwnConfig();
+  requireNoPromotionOption(server, primary.major);
   await requireOwnLocations(job);
   // Release 0.4.0 copied in place, so the files of an incomplete new standby are the primary's.
   const isPartialCopy = interrupted?.control === "" && interrupted.swap === undefined;
@@ -63,13 +68,13 @@ export async function rejoin(job: Job): Promise<string> {
     job.warn(`remove ${option} from the server's command line, where it overrides the new value`);
   if (plan === undefined || plan.method === "copy") await checkCopy(job);
   if (plan !== undefined) {
-    if (isRunning(directory) && (await isStreaming(job, plan, replication)))
+    if (isRunning(directory) && (await isStreaming(job, server, plan, replication)))
       return `"${name}" is already streaming from ${primary.name}`;
     plan = await stopServer(job, server, plan);
   }
   if (slot !== "") await createSlot(programs, primary, slot);
   if (plan !== undefined && (await repairInPlace(job, server, plan))) {
-    writeStandbyConfig(directory, replication, overrides.port);
+    await writeStandbyConfig(job, directory, server, replication);
     job.journal.commit();
   } else await copy(job, replication, keepsOwnFiles);
   if (!job.startsServer) return `"${name}" will stream from ${primary.name} when it is started`;
@@ -102,12 +107,14 @@ async function recoverInterruptedRun(job: Job): Promise<JournalRecord | undefine
 
 async function isStreaming(
   { programs, primary }: Job,
+  server: Server,
   { data }: Plan,
   { name, isCurrent }: Replication,
 ): Promise<boolean> {
   const isOnTimeline = forkOf(data.history, primary.history) === undefined;
   // Other standbys may have the default name too.
   if (!isOnTimeline || !isCurrent || name === DEFAULT_NAME) return false;
+  if ((await activePromotionSettings(server, primary.major)).length > 0) return false;
   return (await walSenders(programs, primary, name)).length > 0;
 }
 

@@ -1,5 +1,4 @@
 /** The standby's replication settings, and their counterparts on the primary. */
-import { join } from "node:path";
 import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
 import {
   type Conninfo,
@@ -9,7 +8,6 @@ import {
   withServerAddress,
 } from "../../core/cluster/servers/conninfo.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
-import { readOptional, writeDurably } from "./files.ts";
 import { nameInPgpool, type Primary } from "./find_primary.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 import type { Server } from "./server.ts";
@@ -101,28 +99,4 @@ export async function walSenders(
   const sql = `SELECT pid FROM pg_catalog.pg_stat_replication
     WHERE application_name = ${literal(name)} AND state = 'streaming'`;
   return (await programs.query(primary.conninfo, sql)).flat();
-}
-
-export function writeStandbyConfig(
-  directory: string,
-  { conninfo, slot }: Replication,
-  port: number | undefined,
-): void {
-  const settings = {
-    primary_conninfo: formatConninfo(conninfo),
-    primary_slot_name: slot,
-    recovery_target_timeline: "latest",
-    ...(port !== undefined && { port: String(port) }),
-  };
-  const path = join(directory, "postgresql.auto.conf");
-  const kept = readOptional(path)
-    .split("\n")
-    .filter(
-      (line) => line !== "" && !Object.hasOwn(settings, /^\s*([\w.]*)/.exec(line)?.[1] ?? ""),
-    );
-  const added = Object.entries(settings).map(
-    ([name, value]) => `${name} = '${value.replace(/['\\]/g, "$&$&")}'`,
-  );
-  writeDurably(join(directory, "standby.signal"), "");
-  writeDurably(path, `${[...kept, ...added].join("\n")}\n`);
 }

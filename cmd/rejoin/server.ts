@@ -112,6 +112,16 @@ export class Server {
     return this.#args.flatMap((arg) => STANDBY_OPTION.exec(arg)?.[1] ?? []);
   }
 
+  /** Whether the command line gives this setting a value. */
+  hasOption(name: string): boolean {
+    const option = new RegExp(`^(?:--|-c)?${name.replaceAll("_", "[_-]")}=.`, "i");
+    return this.#args.some((arg) => option.test(arg));
+  }
+
+  get hasExternalConfig(): boolean {
+    return !isInside(this.#configFile, this.#directory);
+  }
+
   /** Whether systemd is running, and the server has the layout of a distribution's package. */
   get hasSystemdUnit(): boolean {
     const isPackaged = [DEBIAN_CONFIG_ROOT, RED_HAT_DATA_ROOT].some((root) =>

@@ -2,6 +2,7 @@
 
 import { expect } from "bun:test";
 import {
+  appendFileSync,
   existsSync,
   readdirSync,
   readFileSync,
@@ -183,4 +184,37 @@ etcdTest(
     });
   },
   120_000,
+);
+
+rejoinTest(
+  "recovery targets and trigger files are disabled in every configuration file",
+  async () => {
+    await using scope = new Scope();
+    const old = await Postgres.create(scope, { hba, settings: { wal_log_hints: "on" } });
+    const next = await old.createStandby({ wal_log_hints: "on" });
+    await old.sql("ALTER SYSTEM SET recovery_target_time = '2020-01-01 00:00:00+00'");
+    await old.sql("ALTER SYSTEM SET recovery_target_action = promote");
+    const hasTriggerFile = Number(await old.value("SHOW server_version_num")) < 160_000;
+    const inherited = hasTriggerFile ? "promote_trigger_file" : "recovery_target_time";
+    await next.catchUpWith(old);
+    await old.stop();
+    appendFileSync(join(old.dataDir, "postgresql.conf"), `${inherited} = '2020-01-01'\n`);
+    await next.sql("SELECT pg_promote()");
+    await next.sql("CREATE TABLE after_promotion ()");
+    const run = () => rejoin(old.dataDir, [next], "--application-name=old", "--discard-diverged");
+
+    const optionsFile = join(old.dataDir, "postmaster.opts");
+    const options = readFileSync(optionsFile, "utf8");
+    writeFileSync(optionsFile, `${options.trimEnd()} "--recovery-target-time=2020-01-01"\n`);
+    expect(await run()).toMatchObject(failure("command line sets recovery_target_time"));
+    writeFileSync(optionsFile, options);
+
+    expect(await run()).toMatchObject({ code: 0 });
+    await old.start();
+    await untilStreaming(next, "old");
+    await old.catchUpWith(next);
+    expect(await old.isInRecovery()).toBe(true);
+    expect(await old.value(`SHOW ${inherited}`)).toBe("");
+    expect(await old.value("SHOW recovery_target_time")).toBe("");
+  },
 );
