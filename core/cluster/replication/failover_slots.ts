@@ -6,6 +6,7 @@ import { conflictingSlots, findSlot, isSuperseded } from "./slots.ts";
 export type FailoverSlotStep = { readonly node: NodeId } & (
   | { readonly kind: "drop_superseded_slot"; readonly slot: string }
   | { readonly kind: "set_standby_slots"; readonly slots: readonly string[] }
+  | { readonly kind: "clear_standby_slots" }
 );
 
 export function failoverSlotSteps(
@@ -14,18 +15,28 @@ export function failoverSlotSteps(
 ): readonly FailoverSlotStep[] {
   if (!managesFailoverSlots) return [];
   const attached = members.filter(({ isAttached }) => isAttached).map(({ server }) => server);
-  const standbys = attached
+  const servers = attached
     .filter((server) => server !== undefined)
-    .filter(({ systemIdentifier }) => systemIdentifier === primary.systemIdentifier)
-    .filter(
-      ({ standby, slotSync }) => standby && standby.role !== "cascade" && slotSync?.isEnabled,
-    );
+    .filter(({ systemIdentifier }) => systemIdentifier === primary.systemIdentifier);
+  const standbys = servers.filter(
+    ({ standby, slotSync }) => standby && standby.role !== "cascade" && slotSync?.isEnabled,
+  );
   return [
     // An attached standby can be promoted, so one failed query must not remove it from the list.
     ...(attached.includes(undefined) ? [] : standbySlotSteps(primary, standbys)),
     ...standbys.flatMap((standby) => dropSteps(standby, primary)),
+    ...servers.flatMap(clearSteps),
   ];
 }
+
+/**
+ * A standby does not keep the slots of other standbys. On PostgreSQL 17.0 to 17.6 and 18.0, a
+ * missing slot in the list makes every parallel query fail.
+ */
+const clearSteps = ({ node, standby, slotSync }: ObservedServer): readonly FailoverSlotStep[] =>
+  standby !== undefined && slotSync !== undefined && slotSync.standbySlots.length > 0
+    ? [{ kind: "clear_standby_slots", node }]
+    : [];
 
 function standbySlotSteps(
   primary: ObservedServer,

@@ -17,7 +17,8 @@ import {
 
 /** A change on `node`. It runs only once it has been due for `afterMs`. */
 export type Step = { readonly node: NodeId; readonly afterMs?: number } & (
-  | { readonly kind: "create_slot" | "drop_slot"; readonly slot: string }
+  | { readonly kind: "create_slot"; readonly slot: string; readonly reservesWal: boolean }
+  | { readonly kind: "drop_slot"; readonly slot: string }
   | { readonly kind: "follow"; readonly upstream: NodeId }
   | { readonly kind: "record_role"; readonly role: UpstreamRole; readonly upstream: NodeId }
   | FailoverSlotStep
@@ -82,7 +83,7 @@ function stepsOfStandby(
     const former = serverOf(cluster, standby.cascadeUpstream);
     const target = former?.standby === undefined ? primary : former;
     return [
-      ...missingSlot(server, target),
+      ...missingSlot(server, target, { reservesWal: true }),
       { kind: "follow", node, upstream: target.node, afterMs },
     ];
   }
@@ -93,7 +94,8 @@ function stepsOfStandby(
     role !== actual && mayRecordRole
       ? [{ kind: "record_role", node, role: actual, upstream: upstream.node }]
       : [];
-  return [...missingSlot(server, upstream), ...record];
+  // An operator may have dropped the slot to free disk space. It retains WAL once the standby streams.
+  return [...missingSlot(server, upstream, { reservesWal: false }), ...record];
 }
 
 function mustFollow(
@@ -108,14 +110,18 @@ function mustFollow(
   return known.length > 0 && !known.some(({ isAttached }) => isAttached);
 }
 
-function missingSlot({ slotName }: ObservedServer, upstream: ObservedServer): readonly Step[] {
+function missingSlot(
+  { slotName }: ObservedServer,
+  upstream: ObservedServer,
+  { reservesWal }: { readonly reservesWal: boolean },
+): readonly Step[] {
   if (slotName === "") return [];
-  const create = { kind: "create_slot", node: upstream.node, slot: slotName } as const;
+  const create = { kind: "create_slot", node: upstream.node, slot: slotName, reservesWal } as const;
   const slot = upstream.slots.find(({ name }) => name === slotName);
   if (slot === undefined) return [create];
   // An invalidated slot retains no WAL, and cannot be made valid again.
   const isInvalid = slot.isPhysical && !slot.isActive && slot.invalidationReason !== undefined;
-  return isInvalid ? [{ ...create, kind: "drop_slot" }, create] : [];
+  return isInvalid ? [{ kind: "drop_slot", node: upstream.node, slot: slotName }, create] : [];
 }
 
 /** The slots of members that now replicate from another server, or are the primary. */

@@ -41,7 +41,7 @@ import {
   sleep,
   withBackend,
 } from "../../backend/connection.ts";
-import { querySlotServer } from "../replication/slot_queries.ts";
+import { clearStandbySlots, querySlotServer } from "../replication/slot_queries.ts";
 import type { Promotion } from "./promotion.ts";
 import { promotionLogin, reportOf } from "./promotion_queries.ts";
 import { probeReplication } from "./replication_probe.ts";
@@ -329,6 +329,9 @@ export class Switchover {
     const members = new Set([journal.from, journal.to, ...this.#attachedExcept(standby)]);
     const slotFailure = await failureOf(async () => {
       await this.#on(standby, reload);
+      // The list may name the slots that are dropped below.
+      if (this.#ports.deps.config().manage_failover_slots)
+        await this.#on(standby, clearStandbySlots);
       const servers = await this.#queryReachable([...members]);
       // Unused slots would retain WAL forever. After a rollback, only the one from `prepare` is unused.
       const slots = servers

@@ -17,7 +17,7 @@ import { backendAt } from "../servers/backend_lookup.ts";
 import type { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
 import { FaultLog } from "./fault_log.ts";
 import { observe } from "./observation.ts";
-import { dropSupersededSlot, setStandbySlots } from "./slot_queries.ts";
+import { clearStandbySlots, dropSupersededSlot, setStandbySlots } from "./slot_queries.ts";
 import { createSlot, queryConninfo, setConninfo, setRole } from "./standby_config.ts";
 
 const ROUND_INTERVAL_MS = 2000;
@@ -188,7 +188,7 @@ export class Reconciler {
     if (!isCurrent()) return;
     switch (step.kind) {
       case "create_slot":
-        await createSlot(backend, step.slot);
+        await createSlot(backend, step.slot, step.reservesWal);
         log.write("LOG", `created replication slot "${step.slot}" on node ${step.node}`);
         return;
       case "drop_slot":
@@ -205,6 +205,10 @@ export class Reconciler {
           "LOG",
           `set synchronized_standby_slots = '${step.slots.join(", ")}' on node ${step.node}`,
         );
+        return;
+      case "clear_standby_slots":
+        if (await clearStandbySlots(backend))
+          log.write("LOG", `cleared synchronized_standby_slots on node ${step.node}`);
         return;
       case "record_role": {
         const [upstream] = conninfo === undefined ? [] : serversOf(conninfo);
@@ -238,6 +242,7 @@ function failureOf(step: Step): string {
     case "create_slot":
       return `could not create replication slot "${step.slot}" on node ${step.node}`;
     case "set_standby_slots":
+    case "clear_standby_slots":
       return `could not set synchronized_standby_slots on node ${step.node}`;
     case "drop_slot":
     case "drop_superseded_slot":

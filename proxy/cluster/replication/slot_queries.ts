@@ -71,6 +71,17 @@ async function querySyncSettings(backend: Backend): Promise<SlotSyncSettings> {
 export const setStandbySlots = (backend: Backend, names: readonly string[]): Promise<void> =>
   alterSystem(backend, "synchronized_standby_slots", names.join(", "));
 
+/** Resolves to false if the list is already empty, or the server is a primary. */
+export async function clearStandbySlots(backend: Backend): Promise<boolean> {
+  const listed = await queryRows(
+    backend,
+    `SELECT 1 WHERE pg_catalog.pg_is_in_recovery()
+       AND pg_catalog.current_setting('synchronized_standby_slots', true) <> ''`,
+  );
+  if (listed.length > 0) await setStandbySlots(backend, []);
+  return listed.length > 0;
+}
+
 /** Resolves to false if the server was promoted or the slot has changed since it was observed. */
 export async function dropSupersededSlot(backend: Backend, name: string): Promise<boolean> {
   const dropped = await queryRows(

@@ -84,10 +84,14 @@ export async function setRole(backend: Backend, { role, upstream }: RecordedRole
   await queryRows(backend, `ALTER SYSTEM SET ${ROLE_SETTING} = ${value}`);
 }
 
-export async function createSlot(backend: Backend, name: string): Promise<void> {
+export async function createSlot(
+  backend: Backend,
+  name: string,
+  reservesWal = true,
+): Promise<void> {
   await queryRows(
     backend,
-    `SELECT pg_catalog.pg_create_physical_replication_slot(${literal(name)}, true)
+    `SELECT pg_catalog.pg_create_physical_replication_slot(${literal(name)}, ${reservesWal})
      WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = ${literal(name)})`,
   );
 }

@@ -125,6 +125,7 @@ newestTest(
 
         await withBacklog(first, () => switchOver("1"));
         await verify(second, "s0, s2");
+        await untilValue(first, "SHOW synchronized_standby_slots", "");
         expect(pgpool.log()).toContain('dropped superseded failover slot "cdc" on node 0');
 
         await switchOver("0");

@@ -32,6 +32,14 @@ test("the list is never emptied", () => {
   expect(stepsOf([primary("s1"), absent()])).toEqual([]);
 });
 
+test("the list is cleared on a standby", () => {
+  const demoted = standby("s1", { slotSync: slotSync({ standbySlots: ["s0"] }) });
+  expect(stepsOf([primary("s1"), demoted])).toMatchObject([
+    { kind: "clear_standby_slots", node: 1 },
+  ]);
+  expect(stepsOf([primary("s1"), demoted], false)).toEqual([]);
+});
+
 const copy = failoverSlot({ isSynced: true });
 
 test("the original is dropped if the primary has a valid copy", () => {

@@ -87,3 +87,13 @@ test("a standby's invalidated slot is recreated", () => {
   const steps = stepsOf(clusterOf(primary, behind(0, { slotName: "s", isStreaming: false })));
   expect(steps).toEqual(["0 drop_slot s", "0 create_slot s"]);
 });
+
+test("a new slot reserves WAL only for a standby that changes its upstream", () => {
+  const firstStep = (upstream: number) => {
+    const standby = behind(upstream, { role: "primary", slotName: "s", isStreaming: false });
+    const result = reconcile(clusterOf(writable(), behind(0), standby));
+    return result.kind === "steps" ? result.steps.flat()[0] : undefined;
+  };
+  expect(firstStep(0)).toMatchObject({ kind: "create_slot", reservesWal: false });
+  expect(firstStep(1)).toMatchObject({ kind: "create_slot", reservesWal: true });
+});
