@@ -30,6 +30,8 @@ export type MemberRules = Pick<
 > & {
   /** Lease TTL. etcd deletes a pgpool's records when its lease expires. */
   readonly leaseSeconds: number;
+  /** Half of the pgpools are a quorum while the others are not registered. */
+  readonly breaksTies: boolean;
   /** Started with -D: the backend status is reset if there is no other member. */
   readonly discardsStatus: boolean;
 };

@@ -77,17 +77,24 @@ export class Step {
     return this.node.state === "LEADER";
   }
 
-  get quorumConfig(): QuorumConfig {
-    return { remotes: this.rules.remotes.length, halfVotes: this.rules.halfVotes };
+  /**
+   * Unlike with half votes, two halves cannot both have a quorum: all members that reach etcd count
+   * each other, and the rest can neither vote nor lead.
+   */
+  #quorumConfig(standbys: number): QuorumConfig {
+    const { remotes, halfVotes, breaksTies } = this.rules;
+    const isTie = 2 * (standbys + 1) === remotes.length + 1;
+    return { remotes: remotes.length, halfVotes: halfVotes || (breaksTies && isTie) };
   }
 
   /** The quorum with this number of standbys. */
   quorumWith(standbys: number): QuorumStatus {
-    return quorumStatus(this.quorumConfig, standbys);
+    return quorumStatus(this.#quorumConfig(standbys), standbys);
   }
 
   get votesNeeded(): number {
-    return votesNeeded(this.quorumConfig);
+    const members = this.registration?.store.nodes.length ?? 0;
+    return votesNeeded(this.#quorumConfig(members - 1));
   }
 
   /** Whether the latest backend status is applied. A stale leader could repeat a failover. */

@@ -94,6 +94,11 @@ const REMOTE_FAILOVER_TIMEOUT_MS = 10_000;
 /** A shutdown without clients finishes within this time. */
 const OBSERVE_DELAY_MS = 100;
 
+const promotesInternally = (config: Config): boolean =>
+  config.backend_clustering_mode === "streaming_replication" &&
+  config.failover_method === "promote" &&
+  config.failover_command === "";
+
 export class Watchdog implements WatchdogPeers {
   readonly #options: WatchdogOptions;
   readonly #service: ClusterService;
@@ -179,7 +184,13 @@ export class Watchdog implements WatchdogPeers {
       const { discardsStatus } = options;
       this.#service = new EtcdService({
         ...host,
-        rules: () => ({ ...this.#rules(), leaseSeconds: config.wd_etcd_lease, discardsStatus }),
+        rules: () => ({
+          ...this.#rules(),
+          leaseSeconds: config.wd_etcd_lease,
+          // Built-in promotion fences the old primary. A failover_command may rely on the majority.
+          breaksTies: promotesInternally(options.config()),
+          discardsStatus,
+        }),
         etcd: watchedEtcdOf(config, this.#tlsWatcher, this.#log),
         provesAbsence,
         listen,

@@ -587,3 +587,45 @@ describe("handover to another process", () => {
     expect(handoverBlocker({ ...member, hold })).toContain("recovered");
   });
 });
+
+describe("a vote of the leader alone", () => {
+  function resultOf(fixture: SingleMemberFixture) {
+    const call = { ...NO_SECRETS, name: "DEGENERATE_BACKEND_REQUEST", flags: 0, nodes: [0] };
+    fixture.on({ kind: "ask", client: 9, command: { kind: "failover", call } });
+    const answer = fixture.wait(1).of("answer").at(-1)?.answer;
+    return answer?.kind === "failover_result" ? answer.result : undefined;
+  }
+
+  function leaderOf(nodes: number, breaksTies: boolean): SingleMemberFixture {
+    const fixture = new SingleMemberFixture();
+    fixture.rules = { ...rulesOf(0, nodes), breaksTies };
+    return fixture.wait(5);
+  }
+
+  test.each([
+    [2, true, "PROCEED"],
+    [2, false, "NO_QUORUM"],
+    [3, true, "NO_QUORUM"],
+    [4, true, "NO_QUORUM"],
+  ] as const)("of %d pgpools, with breaksTies = %p: %s", (nodes, breaksTies, result) => {
+    expect(resultOf(leaderOf(nodes, breaksTies))).toBe(result);
+  });
+
+  test("is not enough until the record of the second pgpool expires", () => {
+    const fixture = leaderOf(2, true);
+    const key = KEYS.node(1);
+    const value = JSON.stringify({ ...rulesOf(1, 2).self, lease: "1" });
+    const put = { kind: "put", key, value, lease: undefined } as const;
+    fixture.etcd.responseTo({ kind: "write", conditions: [], changes: [put] });
+    expect(resultOf(fixture.wait(3))).toBe("BUILDING_CONSENSUS");
+    expect(resultOf(fixture)).toBe("CONSENSUS_MAY_FAIL");
+    fixture.etcd.responseTo({ kind: "write", conditions: [], changes: [{ kind: "delete", key }] });
+    expect(resultOf(fixture.wait(3))).toBe("PROCEED");
+  });
+
+  test("is not enough without etcd", () => {
+    const fixture = leaderOf(2, true);
+    fixture.response = () => failed;
+    expect(resultOf(fixture.wait(10))).toBe("NO_QUORUM");
+  });
+});

@@ -646,6 +646,7 @@ export function rulesOf(id: number, nodes: number): MemberRules {
     ...initialRules,
     config: poolConfigOf(id, nodes, 2),
     leaseSeconds: LEASE_S,
+    breaksTies: false,
     discardsStatus: false,
   };
 }
