@@ -289,6 +289,7 @@ export class Promotion {
     this.#refreshAgain = false;
     this.#failOverAtStartup();
     if (this.#isEnabled) this.#monitor.logSuspension();
+    if (this.#isEnabled) void this.#synchronous.sampleStalls();
     const { primary } = this.#ports.state();
     if (this.#isEnabled && primary !== undefined) {
       await this.#monitor.sample(primary);

@@ -82,7 +82,12 @@ export class Reconciler {
   }
 
   async #round(primary: NodeId, isCurrent: () => boolean): Promise<void> {
-    const cluster = await this.#observe(primary, () => true);
+    // Commits are waiting for a stalled standby, and querying it would probably time out.
+    const stalled = this.#synchronous.takeNewStalls();
+    const cluster = await this.#observe(
+      primary,
+      ({ id }) => id === primary || !stalled.includes(id),
+    );
     if (!isCurrent()) return;
     this.#recordSlots(cluster);
     const faults = await this.#repair(cluster, isCurrent);

@@ -55,6 +55,7 @@ export class SynchronousStandbys {
   readonly #replay = new ReplayTracker();
   /** No promotion relies on this copy. */
   #lastRecord: SynchronousRecord | undefined;
+  #isSampling = false;
 
   constructor(servers: ServerAccess, store: RecordStore) {
     this.#servers = servers;
@@ -63,6 +64,30 @@ export class SynchronousStandbys {
 
   get isEnabled(): boolean {
     return this.#servers.config().synchronous_mode !== "off";
+  }
+
+  /**
+   * Samples the standbys' flush positions. Every pgpool does, so that the stall timeout runs during a
+   * leader election and during a round that waits for the lost standby. Never rejects.
+   */
+  async sampleStalls(): Promise<void> {
+    const { primary, quarantinedPrimary } = this.#servers.state();
+    const node = primary ?? quarantinedPrimary;
+    if (!this.isEnabled || node === undefined || this.#isSampling) return;
+    this.#isSampling = true;
+    // The primary monitor and the reconciliation loop log such errors.
+    const sample = await this.#servers
+      .withNode(node, querySynchronousPrimary)
+      .catch(() => undefined);
+    if (sample !== undefined) this.#stalls.update(sample, performance.now());
+    this.#isSampling = false;
+  }
+
+  /** The nodes that have stalled since the previous call. */
+  takeNewStalls(): readonly NodeId[] {
+    const names = this.#stalls.takeNew();
+    const { backends } = this.#servers.config();
+    return backends.filter((each) => names.includes(synchronousName(each))).map(({ id }) => id);
   }
 
   /** Never rejects. */

@@ -106,6 +106,16 @@ test("a standby is stalled only if it is behind and makes no progress", () => {
   expect([0, 4999, 5000].map(stalledAt)).toEqual([[], [], ["stuck"]]);
 });
 
+test("each stall is taken once", () => {
+  const detector = new StallDetector();
+  const takenAt = (now: number, flushLsn: bigint) => {
+    detector.update({ lsn, senders: [sender("a", flushLsn)] }, now);
+    return detector.takeNew();
+  };
+  expect([0, 5000, 6000].map((now) => takenAt(now, 1n))).toEqual([[], ["a"], []]);
+  expect([7000, 12_000].map((now) => takenAt(now, 2n))).toEqual([[], ["a"]]);
+});
+
 test("the stored format is stable, and a truncated record counts as missing", () => {
   const text =
     '{"version":1,"primary":"p","system_identifier":"1","timeline":2,"standbys":["a"],"lsn":"0/40000000"}';
