@@ -2,6 +2,7 @@
 import { randomBytes } from "node:crypto";
 import { isIP } from "node:net";
 import { ConfigError } from "../../core/base/errors.ts";
+import { LEADER_TIMEOUTS } from "../../core/config/failover_timeouts.ts";
 import type { Section } from "../../core/config/from_urls.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 
@@ -48,6 +49,7 @@ export function pgpoolSections(
       },
     },
     etcd === undefined ? watchdogSection(hosts) : etcdSection(etcd),
+    LEADER_TIMEOUTS[etcd === undefined ? "watchdog" : "etcd"],
   ];
 }
 
@@ -71,8 +73,8 @@ function watchdogSection(hosts: readonly string[]): Section {
     [`heartbeat_port${id}`, HEARTBEAT_PORT],
   ]);
   return {
-    comment: "The pgpools elect a leader, which resigns if it loses the majority.",
-    values: { wd_leader_lease: "on", ...Object.fromEntries(heartbeats) },
+    comment: "The pgpools exchange heartbeats and elect a leader.",
+    values: Object.fromEntries(heartbeats),
   };
 }
 
