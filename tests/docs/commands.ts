@@ -48,8 +48,12 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^export PGHOST=pgpool1|^psql -c |^psql -h db1 /, "tests/cluster/failover/patroni.test.ts"],
 ];
 
+/** Pages that have their own test. */
+const guides = new Map([
+  ["docs/production.md", "tests/cluster/operations/production_guide.test.ts"],
+  ["docs/high_availability.md", "tests/cluster/failover/netns_guide.serial.test.ts"],
+]);
+
 /** Why a command is not run by `readme.test.ts`; undefined when it is. */
 export const reasonOf = ({ page, text }: Found): string | undefined =>
-  page === "docs/production.md"
-    ? "tests/cluster/operations/production_guide.test.ts"
-    : elsewhere.find(([pattern]) => pattern.test(text))?.[1];
+  guides.get(page) ?? elsewhere.find(([pattern]) => pattern.test(text))?.[1];

@@ -75,6 +75,9 @@ export async function withCluster<T>(
 const needs = {
   postgres: async () => (await findPostgres()) !== undefined,
   "postgres (system)": async () => (await findPostgres("system")) !== undefined,
+  "Debian's PostgreSQL 15": async () =>
+    findProgram("pg_createcluster") !== undefined &&
+    existsSync("/usr/lib/postgresql/15/bin/initdb"),
   "postgres (conda-forge)": async () => (await findPostgres("conda-forge")) !== undefined,
   "kubernetes (conda-forge)": async () => (await findKubernetes()) !== undefined,
   "dist/pgpool": async () => ourBinary() !== undefined,
