@@ -1,11 +1,19 @@
 /** The steps from which faults are composed. */
-import { eventually, type Pgpool, type Postgres, pause } from "../cluster/harness/harness.ts";
+import { join } from "node:path";
+import {
+  eventually,
+  type Pgpool,
+  type Postgres,
+  pause,
+  processTree,
+  runCommand,
+} from "../cluster/harness/harness.ts";
 import type { Rng } from "../random.ts";
 import { type Cluster, serverName, WAL_KEEP_SEGMENTS } from "./cluster.ts";
 import { startUnlessFenced } from "./fence.ts";
 import { poll } from "./inspection.ts";
 import type { Log } from "./repair.ts";
-import { hasFencing, isManaged } from "./topologies.ts";
+import { hasFencing, isManaged, type Topology } from "./topologies.ts";
 import type { Workload } from "./workload.ts";
 
 /** The roles are those before the fault. */
@@ -23,6 +31,18 @@ export type FaultContext = {
   readonly otherStandby: Postgres;
   /** Chosen at random; it may be the leader. */
   readonly pgpool: Pgpool;
+};
+
+/**
+ * Each fault begins with a healthy cluster, ends in a state in which writes must resume, and leaves
+ * the remaining damage for `repair`.
+ */
+export type Fault = {
+  /** The default is every topology. */
+  readonly requires?: (topology: Topology) => boolean;
+  /** Only such a fault may lose writes, and only under asynchronous replication. */
+  readonly failsPrimary?: true;
+  readonly inject: (context: FaultContext) => Promise<void>;
 };
 
 export function pick<T>(items: readonly T[], rng: Rng): T {
@@ -49,20 +69,44 @@ export function isolate({ cluster: { network } }: FaultContext, group: Hosts): P
 }
 
 /** Ends before, while or after health checks and the etcd lease time out. */
-export const pauseAroundTimeouts = ({ rng }: FaultContext): Promise<void> =>
-  pause(1000 + rng(5000));
+export const pauseAroundTimeouts = ({ cluster, rng }: FaultContext): Promise<void> =>
+  pause(1000 + rng(cluster.detectionMs + 1000));
 
 /** Gives pgpool the time for a change that would be unsafe. */
-export const pauseBeyondTimeouts = ({ rng }: FaultContext): Promise<void> =>
-  pause(6000 + rng(4000));
+export const pauseBeyondTimeouts = ({ cluster, rng }: FaultContext): Promise<void> =>
+  pause(cluster.detectionMs + 2000 + rng(4000));
+
+/** Stops the process and its children with SIGSTOP. The kernel still accepts their connections. */
+export async function whilePaused(
+  { pid }: Pgpool | Postgres,
+  body: () => Promise<void>,
+): Promise<void> {
+  const signalTree = (signal: NodeJS.Signals) => {
+    process.kill(pid, signal); // first, so that it forks no more children
+    for (const child of processTree(pid).slice(1)) {
+      try {
+        process.kill(child, signal);
+      } catch {
+        // It has exited.
+      }
+    }
+  };
+  signalTree("SIGSTOP");
+  try {
+    await body();
+  } finally {
+    signalTree("SIGCONT");
+  }
+}
 
 export const untilReplaced = ({ cluster, workload, primary }: FaultContext): Promise<void> =>
   workload.untilWritable(serverName(cluster.servers.indexOf(primary)));
 
-/** Does not wait for a commit, which may need a standby. */
-export const untilPromoted = (server: Postgres): Promise<void> =>
+/** Waits for any of them, but not for a commit, which may need a standby. */
+export const untilPromoted = (...servers: readonly Postgres[]): Promise<void> =>
   poll(async () => {
-    if (await server.isInRecovery()) throw new Error("the server is a standby");
+    const inRecovery = await Promise.all(servers.map((server) => server.isInRecovery()));
+    if (inRecovery.every(Boolean)) throw new Error("still in recovery");
   }, "a promotion");
 
 /** Without fencing an unreachable primary must not be replaced, so the partition has to end. */
@@ -123,8 +167,17 @@ export async function recycleWal(primary: Postgres): Promise<void> {
   await primary.sql("CHECKPOINT", "postgres");
 }
 
-export const requestSwitchover = ({ cluster, pgpool, standby }: FaultContext) =>
-  pgpool.pcp(["promote_node", "--switchover", "-n", String(cluster.servers.indexOf(standby))]);
+export function requestSwitchover({ cluster, pgpool, standby }: FaultContext) {
+  const { program, dir, pcpPort } = pgpool;
+  return runCommand(
+    [
+      program.path,
+      ...["pcp", "promote_node", "-h", dir, "-p", String(pcpPort), "-U", "admin"],
+      ...["--switchover", "-n", String(cluster.servers.indexOf(standby))],
+    ],
+    { env: { PCPPASSFILE: join(dir, "pcppass") } },
+  );
+}
 
 export async function switchOver(context: FaultContext): Promise<void> {
   const { code, stderr } = await requestSwitchover(context);

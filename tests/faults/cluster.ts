@@ -1,40 +1,50 @@
 /**
- * The cluster under test, on hosts in network namespaces. Hosts 0 to 2 run etcd, hosts 0 and 1
- * also pgpool, and the others PostgreSQL.
+ * The cluster under test, on hosts in network namespaces. Hosts 0 to 2 run pgpool and etcd, and the
+ * others PostgreSQL.
  */
 import { EtcdMembers } from "../cluster/harness/etcd.ts";
-import type { Config } from "../cluster/harness/failover_fixture.ts";
-import {
-  ourBinary,
-  type Pgpool,
-  Postgres,
-  type Scope,
-  superuser,
-  TestNetwork,
-} from "../cluster/harness/harness.ts";
+import { type Pgpool, Postgres, type Scope, TestNetwork } from "../cluster/harness/harness.ts";
 import { WatchdogCluster } from "../cluster/harness/watchdog_cluster.ts";
+import {
+  configurePgpools,
+  type Safeguard,
+  shortTimeouts,
+  unsafeConfigs,
+  watchdogKey,
+} from "./configuration.ts";
 import { createFenceCommand } from "./fence.ts";
-import { MAX_LAG_BYTES } from "./history.ts";
-import { isManaged, type Topology } from "./topologies.ts";
+import { hasSlots, type Topology } from "./topologies.ts";
+
+export type ClusterOptions = {
+  readonly executable: string;
+  readonly hasShortTimeouts: boolean;
+  readonly disabled: readonly Safeguard[];
+};
+
+type ServerSettings = Readonly<Record<string, string | number>>;
 
 export type Cluster = {
+  readonly scope: Scope;
   readonly topology: Topology;
   readonly network: TestNetwork;
-  readonly etcd: EtcdMembers;
+  readonly etcd: EtcdMembers | undefined;
   /** By node id. */
   readonly servers: readonly Postgres[];
+  readonly serverSettings: ServerSettings;
   readonly pgpools: readonly Pgpool[];
   readonly watchdog: WatchdogCluster;
+  /** The longest time that health checks need to detect an unresponsive server. */
+  readonly detectionMs: number;
 };
 
 /** Also its application name, and the name of its slot. */
 export const serverName = (node: number): string => `server${node}`;
 
-const ETCD_HOSTS = 3;
+const PGPOOL_HOSTS = 3;
 /** Segments have 1 MB. */
 export const WAL_KEEP_SEGMENTS = 4;
 
-const serverSettings = {
+const commonSettings = {
   shared_buffers: "8MB",
   max_connections: 60,
   wal_log_hints: "on", // for pg_rewind
@@ -42,91 +52,85 @@ const serverSettings = {
   wal_retrieve_retry_interval: "200ms",
   wal_receiver_timeout: "5s",
   wal_sender_timeout: "5s",
+  max_standby_streaming_delay: -1, // a query blocks replay until it ends
 };
-
-const pgpoolConfig: Config = {
-  pool_mode: "transaction",
-  num_init_children: 32,
-  read_consistency: "strict",
-  // Otherwise reads this short would stay on the primary.
-  database_redirect_preference_list: "postgres:standby",
-  failover_method: "promote",
-  failover_max_lag: MAX_LAG_BYTES,
-  promote_at_startup: true,
-  recovery_user: superuser,
-  failover_on_backend_error: true,
-  health_check_period: 1,
-  health_check_timeout: 1,
-  health_check_max_retries: 1,
-  health_check_retry_delay: 1,
-  connect_timeout: 1000,
-  search_primary_node_timeout: 300,
-  wd_store: "etcd",
-  wd_etcd_lease: 4,
-  enable_consensus_with_half_votes: true, // one of two pgpools must be able to fail over
-  delegate_IP: "", // clients use both pgpools
-};
-
-/** The parameters that disable each safeguard, to show that the checker notices. */
-export const unsafeConfigs = {
-  // The loop leaves the standbys to this command, which does nothing.
-  reconciliation: {
-    follow_primary_command: "true",
-    auto_failback: true,
-    auto_failback_interval: 1,
-  },
-  "lag-limit": { failover_max_lag: -1 },
-  fencing: { synchronous_fencing: false, fence_command: "true" },
-  "strict-reads": { read_consistency: "eventual" },
-} as const satisfies Record<string, Config>;
-
-export type Safeguard = keyof typeof unsafeConfigs;
 
 export async function createCluster(
   scope: Scope,
   topology: Topology,
-  disabled: readonly Safeguard[],
+  { executable, hasShortTimeouts, disabled }: ClusterOptions,
 ): Promise<Cluster> {
-  const network = await TestNetwork.create(scope, ETCD_HOSTS + topology.servers);
-  const etcd = await EtcdMembers.startQuick(scope, network);
-  const servers = await createServers(scope, network, topology);
+  const network = await TestNetwork.create(scope, PGPOOL_HOSTS + topology.servers);
+  const etcd =
+    topology.election === "watchdog" ? undefined : await EtcdMembers.startQuick(scope, network);
+  const serverSettings = settingsFor(scope, topology);
+  const servers = await createServers(scope, network, topology, serverSettings);
   const watchdog = await WatchdogCluster.create(scope, {
-    programs: [ourBinary(), ourBinary()],
+    programs: Array(etcd === undefined ? 3 : 2).fill({ kind: "ours", path: executable }),
     network,
     backends: servers,
-    config: Object.assign(
-      {
-        ...pgpoolConfig,
-        wd_etcd_endpoints: etcd.endpoints,
-        synchronous_fencing: topology.fencing === "synchronous",
-        fence_command: topology.fencing === "command" ? createFenceCommand(scope) : "",
-        ...(isManaged(topology) && { synchronous_mode: topology.synchronous }),
-      },
+    config: watchdogKey,
+  });
+  await configurePgpools({
+    executable,
+    topology,
+    servers,
+    nodes: watchdog.nodes,
+    etcdEndpoints: etcd?.endpoints,
+    overrides: Object.assign(
+      {},
+      topology.fencing === "command" && { fence_command: createFenceCommand(scope) },
       ...servers.map(({ dataDir }, node) => ({ [`backend_data_directory${node}`]: dataDir })),
+      hasShortTimeouts && shortTimeouts,
       ...disabled.map((name) => unsafeConfigs[name]),
     ),
   });
   await watchdog.start();
   const pgpools = watchdog.nodes.map(({ pgpool }) => pgpool);
-  return { topology, network, etcd, servers, watchdog, pgpools };
+  const detectionMs = await readDetectionMs(watchdog.pgpool(0));
+  return {
+    scope,
+    topology,
+    network,
+    etcd,
+    servers,
+    serverSettings,
+    watchdog,
+    pgpools,
+    detectionMs,
+  };
+}
+
+async function readDetectionMs(pgpool: Pgpool): Promise<number> {
+  await pgpool.untilServing("postgres");
+  const rows = await pgpool.show("pool_status", "postgres");
+  const values = new Map(rows.map(({ item, value }) => [item, value]));
+  const setting = (name: string) => Number(values.get(`health_check_${name}`) ?? 0);
+  const retry = setting("retry_delay") + setting("timeout");
+  const byCount = setting("timeout") + setting("max_retries") * retry;
+  const byTime = setting("retry_timeout") > 0 ? setting("retry_timeout") + retry : Infinity;
+  return 1000 * (setting("period") + Math.min(byCount, byTime));
+}
+
+function settingsFor(scope: Scope, topology: Topology): ServerSettings {
+  const names = Array.from({ length: topology.servers }, (_, node) => serverName(node));
+  return {
+    ...commonSettings,
+    ...(!hasSlots(topology) && archiveSettings(scope)),
+    ...(topology.synchronous === "static" && {
+      synchronous_standby_names: `ANY 1 (${names.join()})`,
+    }),
+  };
 }
 
 async function createServers(
   scope: Scope,
   network: TestNetwork,
   topology: Topology,
+  settings: ServerSettings,
 ): Promise<Postgres[]> {
-  const hasSlots = topology.retention === "slots";
-  const names = Array.from({ length: topology.servers }, (_, node) => serverName(node));
-  const settings = {
-    ...serverSettings,
-    ...(!hasSlots && archiveSettings(scope)),
-    ...(topology.synchronous === "static" && {
-      synchronous_standby_names: `ANY 1 (${names.join()})`,
-    }),
-  };
   const primary = await Postgres.create(scope, {
-    networkHost: network.host(ETCD_HOSTS),
+    networkHost: network.host(PGPOOL_HOSTS),
     smallWalSegments: true,
     settings,
     hba: ["host all all samenet trust", "host replication all samenet trust"],
@@ -134,9 +138,9 @@ async function createServers(
   });
   const servers = [primary];
   for (let node = 1; node < topology.servers; node++)
-    servers.push(await primary.createStandby(settings, network.host(ETCD_HOSTS + node)));
+    servers.push(await primary.createStandby(settings, network.host(PGPOOL_HOSTS + node)));
   // Created last, because the standbys would get copies of them.
-  for (const [node, server] of hasSlots ? servers.entries() : []) {
+  for (const [node, server] of hasSlots(topology) ? servers.entries() : []) {
     const slot = serverName(node);
     if (server !== primary)
       await primary.sql(`SELECT pg_create_physical_replication_slot('${slot}', true)`, "postgres");
@@ -145,6 +149,11 @@ async function createServers(
   }
   // A unique index would hide duplicated writes.
   await primary.sql("CREATE TABLE writes (id int); CREATE INDEX ON writes (id)", "postgres");
+  await primary.sql(
+    `CREATE TABLE report ();
+     CREATE FUNCTION delay() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(0.02)'`,
+    "postgres",
+  );
   return servers;
 }
 

@@ -1,10 +1,7 @@
-/**
- * The kinds of fault. Each begins with a healthy cluster, ends in a state in which writes must
- * resume, and leaves the remaining damage for `repair`.
- */
+/** The kinds of fault. Those of processes and the network are defined here. */
 import { pause } from "../cluster/harness/harness.ts";
 import {
-  type FaultContext,
+  type Fault,
   isolate,
   killLeaderAfter,
   killPrimary,
@@ -20,26 +17,21 @@ import {
   untilPromoted,
   untilReplaced,
   untilReplacedOrReachable,
+  whilePaused,
 } from "./actions.ts";
 import { startUnlessFenced } from "./fence.ts";
 import { poll, requireStandbys } from "./inspection.ts";
+import { operatorFaults } from "./operator_faults.ts";
 import { rejoin, repair } from "./repair.ts";
+import { sessionFaults } from "./session_faults.ts";
 import {
   commitsAlone,
   hasFencing,
+  hasSlots,
   hasTwoStandbys,
   isManaged,
   isSynchronous,
-  type Topology,
 } from "./topologies.ts";
-
-export type Fault = {
-  /** The default is every topology. */
-  readonly requires?: (topology: Topology) => boolean;
-  /** Only such a fault may lose writes, and only under asynchronous replication. */
-  readonly failsPrimary?: true;
-  readonly inject: (context: FaultContext) => Promise<void>;
-};
 
 const singleFaults = {
   "kill-primary": {
@@ -112,6 +104,22 @@ const singleFaults = {
       if (isPromotable) for (const server of [primary, standby]) await rejoin(cluster, server, log);
     },
   },
+  "pause-primary": {
+    // The harness's fence_command cannot stop a paused server.
+    requires: ({ fencing }) => fencing !== "command",
+    inject: (context) =>
+      whilePaused(context.primary, () =>
+        hasFencing(context.cluster.topology)
+          ? untilReplaced(context)
+          : pauseBeyondTimeouts(context),
+      ),
+  },
+  "pause-standby": {
+    inject: (context) => whilePaused(context.standby, () => pauseAroundTimeouts(context)),
+  },
+  "pause-leader": {
+    inject: (context) => whilePaused(context.leader, () => pauseAroundTimeouts(context)),
+  },
   "lag-replay": {
     async inject({ workload, standby, rng }) {
       await standby.sql("SELECT pg_wal_replay_pause()", "postgres");
@@ -173,7 +181,7 @@ const doubleFaults = {
   },
   "exceed-lag-limit-kill-primary": {
     // With an archive the standbys would catch up despite the partition.
-    requires: (topology) => !isSynchronous(topology) && topology.retention === "slots",
+    requires: (topology) => !isSynchronous(topology) && hasSlots(topology),
     failsPrimary: true,
     async inject(context) {
       const { primary, standbys } = context;
@@ -254,6 +262,18 @@ const doubleFaults = {
       await killPrimary({ ...context, primary: successor });
     },
   },
+  // As if they shared a host.
+  "kill-pgpool-with-primary": {
+    failsPrimary: true,
+    async inject(context) {
+      await Promise.all([context.pgpool.kill(), killPrimary(context)]);
+    },
+  },
+  // The leader resumes with an outdated view of the cluster.
+  "pause-leader-kill-primary": {
+    failsPrimary: true,
+    inject: (context) => whilePaused(context.leader, () => killPrimary(context)),
+  },
   "kill-pgpool-in-failover": {
     failsPrimary: true,
     async inject(context) {
@@ -278,6 +298,12 @@ const doubleFaults = {
   },
 } as const satisfies Record<string, Fault>;
 
-export const faults = { ...singleFaults, ...maintenance, ...doubleFaults };
+export const faults = {
+  ...singleFaults,
+  ...maintenance,
+  ...doubleFaults,
+  ...operatorFaults,
+  ...sessionFaults,
+};
 
 export type FaultKind = keyof typeof faults;

@@ -24,7 +24,14 @@ const timelineEnds = new Map([
 
 const violations = (writes: Write[], ids: number[], more: Partial<History> = {}, otherIds = ids) =>
   checkHistory(
-    { writes, reads: [], primaries: [], lossyTimelines: new Set(), ...more },
+    {
+      writes,
+      reads: [],
+      primaries: [],
+      observedIds: new Set(),
+      lossyTimelines: new Set(),
+      ...more,
+    },
     {
       rows: new Map([
         ["a", otherIds],
@@ -45,6 +52,12 @@ test("an unacknowledged write may be stored, but only once", () => {
 
 test("an acknowledged write must be stored", () => {
   expect(violations(failover, [2])).toEqual(["lost write"]);
+});
+
+test("a row that a client has read must be stored, even if it was not acknowledged", () => {
+  const observed = { observedIds: new Set([2, 3]) };
+  expect(violations(failover, [1, 2, 3], observed)).toEqual([]);
+  expect(violations(failover, [1, 2], observed)).toEqual(["lost read"]);
 });
 
 test("a read must find an acknowledged write", () => {

@@ -1,7 +1,7 @@
 /** What the clients observed, and the invariants that it must satisfy. All functions are pure. */
 
-/** The clusters' `failover_max_lag`. */
-export const MAX_LAG_BYTES = 2 * 1024 * 1024;
+/** The default `failover_max_lag`. */
+export const MAX_LAG_BYTES = 1024 * 1024;
 
 /** A server that executed an INSERT, even if the commit then blocked. */
 export type Primary = { readonly server: string; readonly timeline: number };
@@ -32,6 +32,8 @@ export type History = {
   readonly writes: readonly Write[];
   readonly reads: readonly Read[];
   readonly primaries: readonly Primary[];
+  /** The rows that a client has read, acknowledged or not. Empty under asynchronous replication. */
+  readonly observedIds: ReadonlySet<number>;
   /** The timelines whose primary failed under asynchronous replication. */
   readonly lossyTimelines: ReadonlySet<number>;
 };
@@ -47,6 +49,7 @@ export type Snapshot = {
 export type Violation = {
   readonly kind:
     | "lost write"
+    | "lost read"
     | "duplicated write"
     | "different rows"
     | "stale read"
@@ -64,6 +67,10 @@ export function checkHistory(history: History, snapshot?: Snapshot): Violation[]
     ...summarize(
       "lost write",
       tables.flatMap(([server, ids]) => lostWrites(durable, server, ids)),
+    ),
+    ...summarize(
+      "lost read",
+      tables.flatMap(([server, ids]) => lostReads(history, server, ids)),
     ),
     ...summarize(
       "duplicated write",
@@ -145,6 +152,14 @@ function lostWrites(writes: readonly Write[], server: string, ids: readonly numb
   return writes
     .filter(({ id }) => !present.has(id))
     .map((write) => `${describe(write)} is missing on ${server}`);
+}
+
+/** A client may act on a row that it has read, even if the commit was never acknowledged. */
+function lostReads({ writes, observedIds }: History, server: string, ids: readonly number[]) {
+  const storedOrAcknowledged = new Set([...ids, ...writes.map(({ id }) => id)]);
+  return [...observedIds]
+    .filter((id) => !storedOrAcknowledged.has(id))
+    .map((id) => `row ${id} was read through pgpool, but is missing on ${server}`);
 }
 
 /** Clients never resend an id, so this also applies to unacknowledged writes. */

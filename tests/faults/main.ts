@@ -2,7 +2,7 @@
 import { mkdtempSync, writeFileSync } from "node:fs";
 import { availableParallelism, tmpdir } from "node:os";
 import { join } from "node:path";
-import { missing, Scope } from "../cluster/harness/harness.ts";
+import { isExecutable, missing, Scope } from "../cluster/harness/harness.ts";
 import { type Options, parseOptions, usage } from "./options.ts";
 import { type PlannedFault, planFaults } from "./plan.ts";
 import { describeFault, hasFailed, renderReport } from "./report.ts";
@@ -23,7 +23,10 @@ async function main(): Promise<number> {
     console.log(usage);
     return 0;
   }
-  const absent = await missing("dist/pgpool", "postgres", "etcd", "network namespaces");
+  const absent = [
+    ...(isExecutable(options.executable) ? [] : [options.executable]),
+    ...(await missing("postgres", "etcd", "network namespaces")),
+  ];
   if (absent.length > 0) {
     console.error(`missing: ${absent.join(", ")}`);
     return 2;
@@ -33,17 +36,14 @@ async function main(): Promise<number> {
   return results.length < options.count || results.some(hasFailed) ? 1 : 0;
 }
 
-async function run(
-  plan: readonly PlannedFault[],
-  { minutes, disabled }: Options,
-): Promise<FaultResult[]> {
-  const deadline = performance.now() + minutes * 60_000;
+async function run(plan: readonly PlannedFault[], options: Options): Promise<FaultResult[]> {
+  const deadline = performance.now() + options.minutes * 60_000;
   const results: FaultResult[] = [];
 
   // A failed cluster is replaced, so that later faults do not inherit its damage.
   const runUntilFailure = async (cluster: TopologyName, queue: PlannedFault[]) => {
     await using scope = new Scope();
-    const runner = await FaultRunner.create(scope, cluster, disabled);
+    const runner = await FaultRunner.create(scope, cluster, options);
     const next = () => (performance.now() < deadline ? queue.shift() : undefined);
     for (let fault = next(); fault !== undefined; fault = next()) {
       const label = describeFault(fault);

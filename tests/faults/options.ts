@@ -1,16 +1,20 @@
 /** The command line of `npm run faults`. */
+import { resolve } from "node:path";
 import { parseArgs } from "node:util";
-import { unsafeConfigs } from "./cluster.ts";
+import { repositoryRoot } from "../cluster/harness/harness.ts";
+import { unsafeConfigs } from "./configuration.ts";
 import { faults } from "./faults.ts";
 import { topologies } from "./topologies.ts";
 
 export const usage = `usage: npm run faults -- [options]
-  --count N        number of faults (default 300)
-  --seed N         determines their order, targets and durations (default 1)
-  --clusters NAMES comma-separated clusters (default all)
-  --minutes N      fail if faults remain after this time (default 60)
-  --only KINDS     comma-separated kinds of fault (default all)
-  --disable NAMES  comma-separated safeguards to disable; the run should then fail
+  --count N         number of faults (default 300)
+  --seed N          determines their order, targets and durations (default 1)
+  --clusters NAMES  comma-separated clusters (default all)
+  --minutes N       fail if faults remain after this time (default 120)
+  --only KINDS      comma-separated kinds of fault (default all)
+  --executable PATH the pgpool to test (default dist/pgpool)
+  --short-timeouts  shorten the health check and election timeouts that init writes
+  --disable NAMES   comma-separated safeguards to disable; the run should then fail
 
 Clusters: ${Object.keys(topologies).join(", ")}
 
@@ -28,8 +32,10 @@ export function parseOptions(args: string[]) {
       count: { type: "string", default: "300" },
       seed: { type: "string", default: "1" },
       clusters: { type: "string", default: Object.keys(topologies).join() },
-      minutes: { type: "string", default: "60" },
+      minutes: { type: "string", default: "120" },
       only: { type: "string", default: Object.keys(faults).join() },
+      executable: { type: "string", default: resolve(repositoryRoot, "dist/pgpool") },
+      "short-timeouts": { type: "boolean", default: false },
       disable: { type: "string" },
       help: { type: "boolean", default: false },
     },
@@ -52,6 +58,8 @@ export function parseOptions(args: string[]) {
     clusters: keysOf("clusters", topologies),
     minutes: positive("minutes"),
     kinds: keysOf("only", faults),
+    executable: resolve(values.executable),
+    hasShortTimeouts: values["short-timeouts"],
     disabled: keysOf("disable", unsafeConfigs),
     help: values.help,
   };

@@ -1,7 +1,7 @@
 /** Derives the faults of a run from its seed. */
 import { rngOf } from "../random.ts";
-import { pick } from "./actions.ts";
-import { type Fault, type FaultKind, faults } from "./faults.ts";
+import { type Fault, pick } from "./actions.ts";
+import { type FaultKind, faults } from "./faults.ts";
 import type { Options } from "./options.ts";
 import { type TopologyName, topologies } from "./topologies.ts";
 

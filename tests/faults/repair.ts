@@ -5,21 +5,23 @@
  */
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { mustRun, type Postgres, superuser } from "../cluster/harness/harness.ts";
+import { mustRun, type Postgres } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
+import { serversUrl } from "./configuration.ts";
 import { unfence } from "./fence.ts";
-import { poll, requireStandbys } from "./inspection.ts";
+import { poll, RECOVERY_DEADLINE_MS, requireStandbys } from "./inspection.ts";
+import { hasSlots } from "./topologies.ts";
 
 export type Log = (message: string) => void;
 
-/** Returns the primary, once all standbys stream from it and both pgpools use all servers. */
-export async function repair(cluster: Cluster, log: Log): Promise<Postgres> {
+/** Returns the primary, once all standbys stream from it and all pgpools use all servers. */
+export async function repair(cluster: Cluster, log: Log, attempts = 3): Promise<Postgres> {
   const { network, servers, pgpools, watchdog } = cluster;
   await network.unfilter();
   for (const { end } of pgpools)
     if (end !== undefined && !end.includes("SIGKILL")) throw new Error(`pgpool crashed: ${end}`);
   await Promise.all(pgpools.filter(({ end }) => end !== undefined).map((pgpool) => pgpool.start()));
-  await watchdog.untilAgreed(undefined, 15_000);
+  await watchdog.untilAgreed(undefined, RECOVERY_DEADLINE_MS);
   // A standby that started before the rejoin could stream from the old primary, and diverge.
   const { oldPrimaries } = await poll(() => agreedState(cluster), "the pgpools to agree");
   for (const server of oldPrimaries) await rejoin(cluster, server, log);
@@ -42,8 +44,10 @@ export async function repair(cluster: Cluster, log: Log): Promise<Postgres> {
       throw new Error("a node has not passed a health check since the fault");
     return current;
   }, "a healthy cluster");
+  if (state.oldPrimaries.length === 0) return state.primary;
+  if (attempts === 1) throw new Error("a second primary remains after repeated rejoins");
   // A failover can finish after its fault has ended.
-  return state.oldPrimaries.length === 0 ? state.primary : await repair(cluster, log);
+  return await repair(cluster, log, attempts - 1);
 }
 
 /** One count for each pgpool and node. */
@@ -54,7 +58,7 @@ async function successfulChecks({ pgpools }: Cluster): Promise<number[]> {
   return views.flat().map(({ success_count }) => Number(success_count));
 }
 
-async function agreedState({ servers, pgpools }: Cluster) {
+export async function agreedState({ servers, pgpools }: Cluster) {
   const views = await Promise.all(pgpools.map((pgpool) => pgpool.show("pool_nodes", "postgres")));
   const nodes = views.map((rows) => rows.findIndex(({ role }) => role === "primary"));
   const primary = servers.find((_, node) => nodes.every((each) => each === node));
@@ -67,23 +71,24 @@ async function agreedState({ servers, pgpools }: Cluster) {
 }
 
 export async function rejoin(
-  { servers, watchdog, topology }: Cluster,
+  { servers, serverSettings, watchdog, topology }: Cluster,
   server: Postgres,
   log: Log,
 ): Promise<void> {
   const name = serverName(servers.indexOf(server));
-  const hosts = servers.map(({ host, port }) => `${host}:${port}`).join();
   log(`rejoining ${name}`);
   unfence(server);
+  const isEmpty = !existsSync(join(server.dataDir, "PG_VERSION"));
   // With either option the server remains a child process, which the scope can clean up.
-  const mode = server.running ? "--no-start" : "--before-start";
+  const mode = server.running || isEmpty ? "--no-start" : "--before-start";
   await mustRun([
     "env",
     ...server.execPrefix,
     ...[watchdog.pgpool(0).program.path, "rejoin", "-D", server.dataDir],
     ...["--discard-diverged", mode, "--application-name", name],
-    ...(topology.retention === "slots" ? ["--slot", name] : []),
-    ...["--bindir", server.install.bin, `postgres://${superuser}@${hosts}/postgres`],
+    ...(hasSlots(topology) ? ["--slot", name] : []),
+    ...["--bindir", server.install.bin, serversUrl(servers)],
   ]);
+  if (isEmpty) server.configure(serverSettings); // the copy has the primary's address
   await server.start();
 }

@@ -1,9 +1,9 @@
 /** Applies faults to a cluster under load, and repairs and checks it after each one. */
 import { type Postgres, pause, type Scope } from "../cluster/harness/harness.ts";
 import { rngOf } from "../random.ts";
-import { pick } from "./actions.ts";
-import { type Cluster, createCluster, type Safeguard, serverName } from "./cluster.ts";
-import { type Fault, faults } from "./faults.ts";
+import { type Fault, pick } from "./actions.ts";
+import { type Cluster, type ClusterOptions, createCluster, serverName } from "./cluster.ts";
+import { faults } from "./faults.ts";
 import {
   checkHistory,
   type History,
@@ -36,6 +36,8 @@ type ApplyOptions = {
   readonly checksSlots?: boolean;
 };
 
+type Observations = Pick<History, "writes" | "reads" | "observedIds">;
+
 type LogSource = { log(): string };
 
 export class FaultRunner {
@@ -53,9 +55,9 @@ export class FaultRunner {
   static async create(
     scope: Scope,
     name: TopologyName,
-    disabled: readonly Safeguard[] = [],
+    options: ClusterOptions,
   ): Promise<FaultRunner> {
-    const cluster = await createCluster(scope, topologies[name], disabled);
+    const cluster = await createCluster(scope, topologies[name], options);
     const runner = new FaultRunner(cluster, await repair(cluster, () => {}));
     scope.defer(() => runner.#workload.stop());
     await runner.#workload.untilAllSucceed();
@@ -76,12 +78,12 @@ export class FaultRunner {
       errors: errors.length,
     };
     const startedAt = performance.now();
-    const check = (endedAt: number, snapshot?: Snapshot): FaultResult => {
+    const check = (observed: Observations, endedAt: number, snapshot?: Snapshot): FaultResult => {
       const { failsPrimary }: Fault = faults[fault.kind];
       const replaced = primaries.slice(before.primaries - 1, -1);
       if (failsPrimary && !isSynchronous(cluster.topology))
         for (const { timeline } of replaced) this.#lossyTimelines.add(timeline);
-      const history = { writes, reads, primaries, lossyTimelines: this.#lossyTimelines };
+      const history = { ...observed, primaries, lossyTimelines: this.#lossyTimelines };
       const lost = snapshot === undefined ? [] : [...permittedLosses(history, snapshot).values()];
       return {
         fault,
@@ -99,14 +101,15 @@ export class FaultRunner {
       await workload.untilWritable();
       await pause(OBSERVATION_MS);
       this.#primary = await repair(cluster, log);
+      workload.resumeDirectWrites();
       await workload.untilAllSucceed();
       if (checksSlots) await untilNoUnusedSlots(cluster);
       const endedAt = performance.now();
       return await workload.whilePaused(async () =>
-        check(endedAt, await takeSnapshot(cluster, this.#primary)),
+        check(this.#observations(), endedAt, await takeSnapshot(cluster, this.#primary)),
       );
     } catch (error) {
-      const result = check(performance.now());
+      const result = check(this.#observations(), performance.now(), await this.#partialSnapshot());
       const failure = { kind: "failed step", detail: String(error) } as const;
       return { ...result, violations: [failure, ...result.violations] };
     }
@@ -120,6 +123,24 @@ export class FaultRunner {
       ...servers.map((server, node) => [serverName(node), server] as const),
       ["clients", { log: () => this.#workload.errors.join("\n") }],
     ]);
+  }
+
+  /** A copy, because a snapshot cannot contain later writes. */
+  #observations(): Observations {
+    const { writes, reads, observedIds } = this.#workload;
+    const isDurable = isSynchronous(this.#cluster.topology);
+    return {
+      writes: [...writes],
+      reads: [...reads],
+      observedIds: new Set(isDurable ? observedIds : []),
+    };
+  }
+
+  /** Shows whether a cluster that did not recover has also lost writes. */
+  async #partialSnapshot(): Promise<Snapshot | undefined> {
+    const { server: name } = this.#workload.writes.at(-1) ?? {};
+    const server = this.#cluster.servers.find((_, node) => serverName(node) === name);
+    return server && (await takeSnapshot(this.#cluster, server, [server]).catch(() => undefined));
   }
 
   async #inject({ kind, seed }: PlannedFault, log: Log): Promise<void> {

@@ -7,6 +7,8 @@ export type Topology = {
   readonly fencing: "synchronous" | "command" | "none";
   /** Where a standby finds the WAL that was written in its absence. */
   readonly retention: "slots" | "archive";
+  /** Three pgpools elect their leader with the watchdog. The default is two pgpools with etcd. */
+  readonly election?: "watchdog";
 };
 
 export const topologies = {
@@ -16,6 +18,13 @@ export const topologies = {
   managed: { servers: 3, synchronous: "on", fencing: "synchronous", retention: "slots" },
   "managed-pair": { servers: 2, synchronous: "on", fencing: "synchronous", retention: "slots" },
   strict: { servers: 3, synchronous: "strict", fencing: "synchronous", retention: "archive" },
+  watchdog: {
+    servers: 3,
+    synchronous: "on",
+    fencing: "synchronous",
+    retention: "slots",
+    election: "watchdog",
+  },
 } as const satisfies Record<string, Topology>;
 
 export type TopologyName = keyof typeof topologies;
@@ -29,5 +38,7 @@ export const commitsAlone = ({ synchronous }: Topology): boolean =>
   synchronous === "off" || synchronous === "on";
 
 export const hasFencing = ({ fencing }: Topology): boolean => fencing !== "none";
+
+export const hasSlots = ({ retention }: Topology): boolean => retention === "slots";
 
 export const hasTwoStandbys = ({ servers }: Topology): boolean => servers === 3;

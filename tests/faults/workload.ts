@@ -4,6 +4,7 @@
  */
 import {
   eventually,
+  type Postgres,
   pause,
   RawClient,
   superuser,
@@ -11,10 +12,13 @@ import {
 } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
 import type { Primary, Read, Write } from "./history.ts";
+import { RECOVERY_DEADLINE_MS } from "./inspection.ts";
 
 const INTERVAL_MS = 200;
 /** Longer than any wait for recovery, so that a reconnect cannot hide a hung client. */
-const CLIENT_TIMEOUT_MS = 120_000;
+const CLIENT_TIMEOUT_MS = 240_000;
+/** Each read also returns about this many of the latest rows. */
+const RECENT_ROWS = 100;
 
 type Client = {
   readonly name: string;
@@ -25,6 +29,7 @@ type Client = {
   /** When its last successful operation began. */
   succeededAt?: number;
   isBusy?: boolean;
+  isSuspended?: boolean;
 };
 
 /** A read-only default is no fence. Standbys would log every rejected write. */
@@ -34,6 +39,7 @@ export class Workload {
   readonly writes: Write[] = [];
   readonly reads: Read[] = [];
   readonly primaries: Primary[] = [];
+  readonly observedIds = new Set<number>();
   /** Errors of pgpool's clients. */
   readonly errors: string[] = [];
   readonly #serverPorts: readonly number[];
@@ -76,7 +82,10 @@ export class Workload {
           ({ isDirect, sentAt, server }) => sentAt > since && !isDirect && server !== except,
         ),
       Boolean,
-      { deadlineMs: 15_000, what: except === undefined ? "a write" : `a successor of ${except}` },
+      {
+        deadlineMs: RECOVERY_DEADLINE_MS,
+        what: except === undefined ? "a write" : `a successor of ${except}`,
+      },
     );
   }
 
@@ -87,8 +96,23 @@ export class Workload {
     await eventually(
       () => this.#clients.filter(isBlocked).map(({ name }) => name),
       (blocked) => blocked.length === 0,
-      { deadlineMs: 15_000, what: "all clients to succeed" },
+      { deadlineMs: RECOVERY_DEADLINE_MS, what: "all clients to succeed" },
     );
+  }
+
+  /** For a server that an operator makes writable, which pgpool cannot prevent. */
+  suspendDirectWrites({ socketPath }: Postgres): void {
+    for (const client of this.#clients)
+      if ("path" in client.target && client.target.path === socketPath) client.isSuspended = true;
+  }
+
+  resumeDirectWrites(): void {
+    for (const client of this.#clients) client.isSuspended = false;
+  }
+
+  /** Sends one recorded write on the caller's connection to a pgpool. */
+  write(connection: RawClient): Promise<void> {
+    return this.#write({ operation: "write", isDirect: false }, connection);
   }
 
   /** Runs `body` while no operation is in progress. */
@@ -114,7 +138,7 @@ export class Workload {
 
   async #run(client: Client): Promise<void> {
     while (!this.#isStopped) {
-      if (!this.#isPaused) await this.#operate(client);
+      if (!this.#isPaused && !client.isSuspended) await this.#operate(client);
       // Without jitter, a read would always follow a write by the same time.
       await pause(INTERVAL_MS * (0.5 + Math.random()));
     }
@@ -157,7 +181,10 @@ export class Workload {
     }
   }
 
-  async #write({ operation, isDirect }: Client, connection: RawClient): Promise<void> {
+  async #write(
+    { operation, isDirect }: Pick<Client, "operation" | "isDirect">,
+    connection: RawClient,
+  ): Promise<void> {
     const id = this.#nextId++;
     if (operation === "transaction") await connection.rows("BEGIN");
     let sentAt = performance.now();
@@ -182,16 +209,19 @@ export class Workload {
     const latest = this.writes.at(-1);
     if (latest === undefined) return;
     const { id } = latest;
-    const [{ count, port } = {}] = await connection.rows(
-      `SELECT count(*), inet_server_port() AS port FROM writes WHERE id = ${id}`,
+    // Without the delay, the read would be too short to be sent to a standby.
+    const [{ ids, port } = {}] = await connection.rows(
+      `SELECT string_agg(id::text, ',') AS ids, inet_server_port() AS port, delay() FROM writes WHERE id > ${id - RECENT_ROWS}`,
     );
+    const found = ids?.split(",").map(Number) ?? [];
+    for (const each of found) this.observedIds.add(each);
     const server = this.#serverAt(Number(port));
     this.reads.push({
       id,
       client,
       server,
       isOnStandby: server !== latest.server,
-      isFound: Number(count) > 0,
+      isFound: found.includes(id),
       endedAt: performance.now(),
     });
   }

@@ -1,12 +1,13 @@
 /** A short run of `npm run faults`, and proof that its checks can fail. */
 import { expect } from "bun:test";
-import type { Safeguard } from "../../faults/cluster.ts";
+import { join } from "node:path";
+import type { Safeguard } from "../../faults/configuration.ts";
 import type { FaultKind } from "../../faults/faults.ts";
 import type { Violation } from "../../faults/history.ts";
 import { FaultRunner } from "../../faults/runner.ts";
 import type { TopologyName } from "../../faults/topologies.ts";
 import { withDiagnostics } from "../harness/failover_fixture.ts";
-import { Scope, testNeeding } from "../harness/harness.ts";
+import { repositoryRoot, Scope, testNeeding } from "../harness/harness.ts";
 
 const faultTest = await testNeeding("dist/pgpool", "postgres", "network namespaces", "etcd");
 
@@ -16,7 +17,11 @@ async function withRunner(
   body: (apply: (kind: FaultKind) => Promise<readonly Violation[]>) => Promise<void>,
 ): Promise<void> {
   await using scope = new Scope();
-  const runner = await FaultRunner.create(scope, cluster, disabled);
+  const runner = await FaultRunner.create(scope, cluster, {
+    executable: join(repositoryRoot, "dist/pgpool"),
+    hasShortTimeouts: true,
+    disabled,
+  });
   const apply = async (kind: FaultKind) =>
     (await runner.apply({ number: 1, cluster, kind, seed: 1 })).violations;
   await withDiagnostics([...runner.logs.values()], () => body(apply));

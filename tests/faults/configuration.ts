@@ -1,0 +1,105 @@
+/** Configures each pgpool with `pgpool init --failover` of the executable under test. */
+import { appendFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import type { Config } from "../cluster/harness/failover_fixture.ts";
+import { mustRun, type Postgres, superuser } from "../cluster/harness/harness.ts";
+import type { WatchdogNode } from "../cluster/harness/watchdog_cluster.ts";
+import { isManaged, type Topology } from "./topologies.ts";
+
+/** Replaces the random key, because the harness also queries the watchdogs. */
+export const watchdogKey: Config = { wd_authkey: "faults" };
+
+export const shortTimeouts: Config = {
+  health_check_period: 1,
+  health_check_timeout: 1,
+  health_check_max_retries: 1,
+  health_check_retry_delay: 1,
+  connect_timeout: 1000,
+  wd_etcd_lease: 4,
+  wd_interval: 1,
+  wd_heartbeat_keepalive: 1,
+  wd_heartbeat_deadtime: 5,
+};
+
+/** The parameters that disable each safeguard, to show that the checker notices. */
+export const unsafeConfigs = {
+  // The loop leaves the standbys to this command, which does nothing.
+  reconciliation: {
+    follow_primary_command: "true",
+    auto_failback: true,
+    auto_failback_interval: 1,
+  },
+  "lag-limit": { failover_max_lag: -1 },
+  fencing: { synchronous_fencing: false, fence_command: "true" },
+  "strict-reads": { read_consistency: "eventual" },
+} as const satisfies Record<string, Config>;
+
+export type Safeguard = keyof typeof unsafeConfigs;
+
+type Deployment = {
+  readonly executable: string;
+  readonly topology: Topology;
+  readonly servers: readonly Postgres[];
+  readonly nodes: readonly WatchdogNode[];
+  /** Undefined if the watchdog elects the leader. */
+  readonly etcdEndpoints: string | undefined;
+  readonly overrides: Config;
+};
+
+export const serversUrl = (servers: readonly Postgres[]): string =>
+  `postgres://${superuser}@${servers.map(({ host, port }) => `${host}:${port}`).join()}/postgres`;
+
+export async function configurePgpools(deployment: Deployment): Promise<void> {
+  const { executable, topology, servers, nodes, etcdEndpoints, overrides } = deployment;
+  const hasPgpoolsOption = (await mustRun([executable, "init", "--help"])).includes("--pgpools");
+  const clusterOptions = hasPgpoolsOption
+    ? [
+        `--pgpools=${nodes.map(({ pgpool }) => pgpool.host).join()}`,
+        ...(etcdEndpoints === undefined ? [] : [`--etcd=${etcdEndpoints}`]),
+      ]
+    : setOptions(manualClusterConfig(deployment));
+  const configure = async (node: WatchdogNode) => {
+    const { dir } = node.pgpool;
+    // init never overwrites a file.
+    for (const name of readdirSync(dir)) rmSync(join(dir, name));
+    if (!hasPgpoolsOption) writeFileSync(join(dir, "pgpool_node_id"), String(node.id));
+    await mustRun([
+      executable,
+      ...["init", "--failover", "-d", dir, ...clusterOptions],
+      ...(isManaged(topology) ? [`--synchronous=${topology.synchronous}`] : []),
+      ...setOptions({ ...addressesAndPaths(node), ...watchdogKey, ...overrides }),
+      serversUrl(servers),
+    ]);
+    // The clients are on another host.
+    appendFileSync(join(dir, "pool_hba.conf"), `host all ${superuser} samenet trust\n`);
+  };
+  await Promise.all(nodes.map(configure));
+}
+
+const setOptions = (config: Config): string[] =>
+  Object.entries(config).flatMap(([name, value]) => ["-c", `${name}=${value}`]);
+
+const addressesAndPaths = ({ pgpool: { host, port, pcpPort, dir } }: WatchdogNode): Config => ({
+  listen_addresses: host,
+  port,
+  pcp_port: pcpPort,
+  unix_socket_directories: dir,
+  pcp_socket_dir: dir,
+  wd_ipc_socket_dir: dir,
+});
+
+/** For version 0.5, whose init configures only one pgpool. */
+const manualClusterConfig = ({ nodes, etcdEndpoints }: Deployment): Config =>
+  Object.assign(
+    { use_watchdog: true },
+    etcdEndpoints !== undefined && { wd_store: "etcd", wd_etcd_endpoints: etcdEndpoints },
+    ...nodes.map(({ id, pgpool: { host, port }, wdPort, heartbeatPort }) => ({
+      [`hostname${id}`]: host,
+      [`wd_port${id}`]: wdPort,
+      [`pgpool_port${id}`]: port,
+      ...(etcdEndpoints === undefined && {
+        [`heartbeat_hostname${id}`]: host,
+        [`heartbeat_port${id}`]: heartbeatPort,
+      }),
+    })),
+  );
