@@ -15,6 +15,7 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import { backendLoginOf } from "../../proxy/backend/connection.ts";
 import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
+import { promotionLogin } from "../../proxy/cluster/promotion/promotion_queries.ts";
 import { activityCounters } from "../../proxy/engine/activity.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
@@ -200,6 +201,7 @@ class Worker {
       state,
       parser,
       srCheckLogin: () => backendLoginOf(authQueryDeps, srCheckLogin(authQueryDeps.config())),
+      promotionLogin: () => backendLoginOf(authQueryDeps, promotionLogin(authQueryDeps.config())),
       createAuthQuery: (server) => new AuthQuery({ ...authQueryDeps, ...server }),
       control: {
         connected: (node) => main.notify("connected", node),

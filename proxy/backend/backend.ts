@@ -51,6 +51,9 @@ export type BackendLogin = {
  */
 export type BackendAuthMethod = RequestedAuth | "trust";
 
+/** Resolves to whether the server process may be canceled now. */
+export type CancelCheck = (processId: number) => Promise<boolean>;
+
 /** Called when an idle connection can no longer be used. */
 type IdleListener = (backend: Backend) => void;
 
@@ -214,11 +217,14 @@ export class Backend implements ConnHandler {
     return this.#pendingCancels;
   }
 
-  /** Sends a cancel request for this connection. Rejects when the server may not have received it. */
-  async cancel(deps: BackendDeps, timeoutMs: number): Promise<void> {
+  /**
+   * Sends a cancel request for this connection. Resolves to false if `check` refuses it, and rejects
+   * if the server may not have received it.
+   */
+  async cancel(deps: BackendDeps, timeoutMs: number, check?: CancelCheck): Promise<boolean> {
     this.#pendingCancels++;
     try {
-      await sendCancel(deps, this, timeoutMs);
+      return await sendCancel(deps, this, timeoutMs, check);
     } catch (error) {
       this.#hasFailedCancel = true;
       throw error;
@@ -361,7 +367,12 @@ export type LoginResponse = {
 };
 
 /** Sends a cancel request on a new connection. The server closes it when it has processed the request. */
-async function sendCancel(deps: BackendDeps, backend: Backend, timeoutMs: number): Promise<void> {
+async function sendCancel(
+  deps: BackendDeps,
+  backend: Backend,
+  timeoutMs: number,
+  check: CancelCheck | undefined,
+): Promise<boolean> {
   const { address, target, processId, secretKey } = backend;
   // As in libpq 17, the key of an encrypted session is sent encrypted.
   const tls = backend.conn.tls && address && resolveTls(deps, address);
@@ -381,8 +392,14 @@ async function sendCancel(deps: BackendDeps, backend: Backend, timeoutMs: number
       ...noopHandler,
       onClose: (error) => (error ? closed.reject(error) : closed.resolve()),
     };
+    // Checked last, so that the process has only one round trip in which to start a commit.
+    if (check !== undefined && !(await Promise.race([check(processId), closed.promise]))) {
+      conn.destroy();
+      return false;
+    }
     conn.send(encodeFrontend({ kind: "CancelRequest", processId, secretKey }));
     await closed.promise;
+    return true;
   } catch (error) {
     conn.destroy();
     throw error;

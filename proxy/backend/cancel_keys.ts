@@ -5,6 +5,7 @@
 import { timingSafeEqual } from "node:crypto";
 import type { Log } from "../../core/base/ports.ts";
 import type { Backend, BackendDeps } from "./backend.ts";
+import type { CancelGuard } from "./cancel_guard.ts";
 
 /** The key in BackendKeyData and CancelRequest. */
 export type CancelKey = { readonly processId: number; readonly secretKey: Uint8Array };
@@ -90,29 +91,42 @@ const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
 
 export const CANCEL_TIMEOUT_MS = 10_000;
 
-/** Forwards a cancel request. Resolves when the server has received it or is unreachable. */
+export interface CancelDeps {
+  readonly backendDeps: BackendDeps;
+  readonly cancelGuard: Pick<CancelGuard, "checkFor">;
+}
+
+/** "withheld": the statement is committing. See `CancelGuard`. */
+export type CancelResult = "sent" | "withheld" | "failed";
+
+/** Every cancel request to a server is sent here. Resolves when the server has received it, or cannot. */
 export async function cancelOn(
   backend: Backend | undefined,
-  deps: BackendDeps,
+  { backendDeps, cancelGuard }: CancelDeps,
   log: Log,
-): Promise<void> {
-  if (backend === undefined) return;
+): Promise<CancelResult> {
+  if (backend === undefined) return "failed";
   const { node, processId, secretKey } = backend;
   log.write("LOG", `forwarding cancel request to backend ${node}`, {
     detail: `canceling backend pid: ${processId} keylen: ${secretKey.length}`,
   });
+  const failure = `could not send cancel request to backend ${node}`;
   try {
-    await backend.cancel(deps, CANCEL_TIMEOUT_MS);
+    if (await backend.cancel(backendDeps, CANCEL_TIMEOUT_MS, cancelGuard.checkFor(node)))
+      return "sent";
+    const detail = `Process ${processId} is committing, and may be waiting for a synchronous standby.`;
+    log.write("LOG", failure, { detail });
+    return "withheld";
   } catch (error) {
-    const detail = error instanceof Error ? error.message : String(error);
-    log.write("LOG", `could not send cancel request to backend ${node}`, { detail });
+    log.write("LOG", failure, { detail: error instanceof Error ? error.message : String(error) });
+    return "failed";
   }
 }
 
 /** Statements still running after their client disconnected. These connections are never reused. */
 export const orphanedStatements = (
   backends: readonly Backend[],
-  deps: BackendDeps,
+  deps: CancelDeps,
 ): Cancellable => ({
   async cancel(log) {
     await Promise.all(backends.map((backend) => cancelOn(backend, deps, log)));

@@ -25,6 +25,8 @@ import { AuthQueryRouter } from "../auth/auth_query_router.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import { nodeAddress, standaloneAddress } from "../backend/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
+import { openBackend } from "../backend/backend_login.ts";
+import { CancelGuard } from "../backend/cancel_guard.ts";
 import type { CancelKey, CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Draining } from "../backend/draining.ts";
 import { Endpoints } from "../backend/endpoints.ts";
@@ -78,6 +80,7 @@ export interface ProcessServices {
   readonly login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly srCheckLogin: (() => BackendLogin) | undefined;
+  readonly promotionLogin: (() => BackendLogin) | undefined;
   readonly loginFailures: Map<string, number>;
   readonly limits: Limits;
   readonly backendDeps: BackendDeps;
@@ -153,6 +156,7 @@ export class ClusterEngine implements LoginEngine {
   readonly replicaChunks = { value: 0 };
   readonly endpoints: Endpoints = new Endpoints(this);
   readonly servers = new ServerProbes(this);
+  readonly cancelGuard: CancelGuard = new CancelGuard(this);
   readonly loggedQueryFailures = new Set<string>();
   readonly slowStandbys = new SlowStandbys(
     // Detached nodes are probed by the control plane.
@@ -253,8 +257,15 @@ export class ClusterEngine implements LoginEngine {
     this.counters = options.counters ?? new Counters(process.loginFailures);
     this.accessValidator = new AccessValidator(steadyClock);
     this.#state = options.state;
+    this.cancelGuard.observe(options.state);
     this.draining = new Draining(this, options.state);
     this.sharedPools = new SharedPools(this, log);
+  }
+
+  async openMonitor(node: NodeId, signal: AbortSignal): Promise<Backend> {
+    const login = this.#process.promotionLogin?.();
+    if (!login?.user) throw new AuthenticationFailed("recovery_user is not set");
+    return await openBackend(this.backendDeps, this.addressOf(node), login, signal);
   }
 
   #newFence(): WalFence {
@@ -467,6 +478,7 @@ export class ClusterEngine implements LoginEngine {
     const publishedBefore = this.draining.published;
     const state = this.draining.viewOf(published);
     this.#state = state;
+    this.cancelGuard.observe(published);
     if (this.untrackedWrites?.tryEnd(state))
       this.#eachClient((client) => startWriteTracking(client.session, client, this));
     this.writes.recordDelay(longestDelayMs(state));

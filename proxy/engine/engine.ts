@@ -55,6 +55,8 @@ export type EngineOptions = {
   readonly createAuthQuery?: AuthQueryFactory;
   /** The login for the WAL fence's connections. */
   readonly srCheckLogin?: () => BackendLogin;
+  /** For `CancelGuard`, which must see the wait events of all users. */
+  readonly promotionLogin?: () => BackendLogin;
   readonly backendDeps: BackendDeps;
   readonly control: EngineControl;
   readonly answer: AdminHandler;
@@ -109,6 +111,7 @@ export class Engine implements ProcessServices {
   login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly srCheckLogin: (() => BackendLogin) | undefined;
+  readonly promotionLogin: (() => BackendLogin) | undefined;
   backendDeps: BackendDeps;
   readonly parser: StatementParser;
   readonly log: Log;
@@ -161,6 +164,7 @@ export class Engine implements ProcessServices {
     this.login = options.login;
     this.createAuthQuery = options.createAuthQuery;
     this.srCheckLogin = options.srCheckLogin;
+    this.promotionLogin = options.promotionLogin;
     this.backendDeps = options.backendDeps;
     this.parser = options.parser;
     this.log = options.log;

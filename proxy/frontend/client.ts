@@ -9,6 +9,7 @@ import type { Log } from "../../core/base/ports.ts";
 import { type BackendNode, isLive, type NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { isHotStandby } from "../../core/cluster/servers/standby_target.ts";
+import { CommitOutcomeUnknown } from "../../core/cluster/synchronous/commit_waits.ts";
 import {
   clientError,
   disconnectResponse,
@@ -341,8 +342,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   }
 
   get requiresReplicatedCommits(): boolean {
-    const { config } = this.#engine;
-    return config.synchronous_fencing || config.synchronous_mode !== "off";
+    return this.#engine.cancelGuard.isEnabled;
   }
 
   // ---------------------------------------------------------------- session tasks
@@ -575,9 +575,11 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     const busy = set.backends.filter(
       (each) => each && session.currentLinks()[each.node]?.isCancellable,
     );
-    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine.backendDeps, log)));
+    const sending = Promise.all(busy.map((each) => cancelOn(each, this.#engine, log)));
     session.run(() => session.requests.onCancel(busy.length > 0 ? sending : undefined));
-    await sending;
+    // The client wants to stop waiting, and neither success nor an error would be true.
+    if ((await sending).includes("withheld") && session.busy)
+      this.terminate(new CommitOutcomeUnknown());
   }
 
   /** The error for cancelling a statement that is not yet sent; undefined if none is waiting. */
@@ -639,10 +641,10 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   /** A driver that times out may disconnect before its cancel request arrives. */
   #revoke(key: CancelKey, end: SessionEnd): void {
-    const { cancelKeys, backendDeps } = this.#engine;
+    const { cancelKeys } = this.#engine;
     const running = end.kind === "terminate" ? [] : this.runningBackends();
     if (running.length === 0) cancelKeys.revoke(key);
-    else cancelKeys.revokeLater(key, orphanedStatements(running, backendDeps));
+    else cancelKeys.revokeLater(key, orphanedStatements(running, this.#engine));
   }
 
   /** The server connections that are running the client's statement. */

@@ -87,12 +87,14 @@ export class ClientTimeouts implements ByteSink {
   /** The connections are never reused, so a late cancel request cannot hit another client. */
   #expire(error: PgpoolError): void {
     const client = this.#client;
-    const { state, backendDeps } = this.#engine;
+    const { state } = this.#engine;
     this.#hasExpired = true;
     // A replicated session cancels its own statements, unless the nodes would diverge.
     for (const backend of replicates(state) ? [] : client.runningBackends()) {
       // A hung server would never close the connection, which counts toward the pool size.
-      void cancelOn(backend, backendDeps, client.log).then(() => backend.conn.destroy());
+      void cancelOn(backend, this.#engine, client.log).then((result) => {
+        if (result !== "withheld") backend.conn.destroy();
+      });
     }
     client.terminate(error);
   }

@@ -158,7 +158,9 @@ function replicationPorts(
     settings: () => owner.config,
     majorOf: ({ id }) => set.backends[id]?.major ?? 0,
     warn: (message, detail) => log.write("WARNING", message, { detail }),
-    cancel: ({ id }) => cancelOn(set.backends[id], engine.backendDeps, engine.log),
+    cancel: async ({ id }) => {
+      await cancelOn(set.backends[id], engine, engine.log);
+    },
     lost: (link) => session().guardAsync(handleLostNode(link, owner.request, session(), engine)),
     queryOnNewConnection: (link, setUp, query) =>
       askApart(link, owner, engine, setUp, query).catch(asError),

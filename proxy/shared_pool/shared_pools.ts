@@ -34,7 +34,7 @@ export class SharedPools {
   readonly #caps: ConnectionCaps;
   readonly #loginCapacity = new LoginCapacity();
   /** In-flight cancel requests. */
-  readonly #cancels = new Set<Promise<void>>();
+  readonly #cancels = new Set<Promise<unknown>>();
 
   constructor(engine: PoolingEngine, log: Log) {
     this.#engine = engine;
@@ -72,7 +72,7 @@ export class SharedPools {
   }
 
   #cancel(backend: Backend): void {
-    const sent = cancelOn(backend, this.#engine.backendDeps, this.#log);
+    const sent = cancelOn(backend, this.#engine, this.#log);
     this.#cancels.add(sent);
     void sent.then(() => this.#cancels.delete(sent));
   }

@@ -15,6 +15,7 @@ import { QueryShapes } from "../../core/sql/analysis/query_shapes.ts";
 import { configuredSecret } from "../auth/forced_user.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
+import type { CancelGuard } from "../backend/cancel_guard.ts";
 import { checkIdle } from "../backend/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
@@ -55,6 +56,7 @@ import type { ServerConnection } from "./server_connection.ts";
 import { type Borrower, type PoolLimits, QueryWaitTimeout, ServerPool } from "./server_pool.ts";
 
 export interface PoolingEngine extends OpeningEngine {
+  readonly cancelGuard: CancelGuard;
   readonly gate: Gate;
   /** This engine's share of the configured limits. */
   readonly limits: Limits;

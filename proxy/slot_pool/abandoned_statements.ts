@@ -4,12 +4,11 @@
  */
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive } from "../../core/base/state.ts";
-import type { Backend, BackendDeps } from "../backend/backend.ts";
-import { cancelOn } from "../backend/cancel_keys.ts";
+import type { Backend } from "../backend/backend.ts";
+import { type CancelDeps, cancelOn } from "../backend/cancel_keys.ts";
 
-export interface AbandonDeps {
+export interface AbandonDeps extends CancelDeps {
   readonly state: ClusterState;
-  readonly backendDeps: BackendDeps;
   readonly isClosing: boolean;
 }
 
@@ -26,12 +25,13 @@ export class AbandonedStatements {
   }
 
   /** Called once a second. */
-  tick(now: number, { state, backendDeps, isClosing }: AbandonDeps, log: Log): void {
+  tick(now: number, deps: AbandonDeps, log: Log): void {
+    const { state, isClosing } = deps;
     for (const backend of this.#running) {
       const node = state.nodes[backend.node];
       // A failed server may never close the connection.
       if (isClosing || backend.isRetired || !node || !isLive(node)) this.#close(backend);
-      else if (now >= this.#cancelAt) void cancelOn(backend, backendDeps, log);
+      else if (now >= this.#cancelAt) void cancelOn(backend, deps, log);
     }
   }
 

@@ -106,11 +106,13 @@ export async function setPrimaryConninfo(backend: Backend, conninfo: string): Pr
   await reload(backend);
 }
 
+/** Skips commits that wait for a standby: terminating one would make it visible. */
 export async function terminateClients(backend: Backend): Promise<void> {
   await queryRows(
     backend,
     `SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-     WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()`,
+     WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()
+       AND wait_event IS DISTINCT FROM 'SyncRep'`,
   );
 }
 

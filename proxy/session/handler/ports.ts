@@ -27,7 +27,7 @@ export interface SessionPorts {
   readonly client: ByteSink;
   /** Whether PAUSE is holding back client messages. */
   readonly isPaused?: boolean;
-  /** `synchronous_fencing` relies on no commit being acknowledged without its standbys. */
+  /** Built-in promotion relies on no commit being acknowledged without its synchronous standbys. */
   readonly requiresReplicatedCommits?: boolean;
   /** Is called at least once. */
   ended(end: SessionEnd): void;

@@ -1,5 +1,10 @@
 /** A `Backend` that delegates to the server connection currently leased to the client. */
-import { Backend, type BackendDeps, type LoginResponse } from "../../backend/backend.ts";
+import {
+  Backend,
+  type BackendDeps,
+  type CancelCheck,
+  type LoginResponse,
+} from "../../backend/backend.ts";
 import type { ReportedParameters } from "../../client_state/settings/reported_parameters.ts";
 import type { Lease } from "./lease.ts";
 
@@ -76,10 +81,14 @@ export class LeasedBackend extends Backend {
     return this.lease.closed;
   }
 
-  override async cancel(deps: BackendDeps, timeoutMs: number): Promise<void> {
+  override async cancel(
+    deps: BackendDeps,
+    timeoutMs: number,
+    check?: CancelCheck,
+  ): Promise<boolean> {
     // A request for several nodes must not fail on one alone.
     if (!this.lease.holdsOther) this.lease.setup.onCancel();
-    await this.lease.server?.backend.cancel(deps, timeoutMs);
+    return (await this.lease.server?.backend.cancel(deps, timeoutMs, check)) ?? true;
   }
 
   override markClosed(): void {}

@@ -21,6 +21,7 @@ import {
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
+import { cancelRequest } from "../harness/raw_peer.ts";
 
 const test = await testNeeding("postgres (system)", "dist/pgpool");
 const deadlineMs = 40_000;
@@ -195,6 +196,72 @@ test("a commit whose wait for a standby is canceled is not acknowledged", async 
     expect(outcome).toContain("the wait for synchronous replication was canceled");
   });
 }, 120_000);
+
+for (const mode of ["session", "transaction"]) {
+  test(`${mode} pooling never cancels a commit that waits for a standby`, async () => {
+    const config = { ...fencing, pool_mode: mode };
+    await withTestCluster(0, config, async ({ nodes: [primary], pgpool, scope }) => {
+      if (primary === undefined) throw new Error("no such node");
+      await primary.sql("CREATE TABLE t (a int)");
+      await primary.sql("ALTER DATABASE test SET client_min_messages = error");
+      await primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
+      await primary.reload();
+      await pgpool.logged(/synchronous with absent/, deadlineMs);
+      // The checkpointer enables the wait.
+      await primary.sql("CHECKPOINT");
+      const start = async (sql: string, waitEvent: string) => {
+        const client = await RawClient.connect(pgpool.tcp, deadlineMs);
+        scope.defer(() => client.destroy());
+        const { key } = await client.login({ user: superuser, database: "test" });
+        if (key === undefined) throw new Error("there is no cancel key");
+        const outcome = client.rows(sql).then(() => "acknowledged", String);
+        const waiting = `SELECT pid FROM pg_stat_activity WHERE wait_event = '${waitEvent}' AND query = '${sql}'`;
+        const [row] = await eventually(
+          () => primary.sql(waiting),
+          (rows) => rows.length === 1,
+          { deadlineMs },
+        );
+        const cancel = async () => {
+          const request = await RawClient.connect(pgpool.tcp, deadlineMs);
+          request.send(cancelRequest(key.pid, key.secret));
+          await request.closed();
+        };
+        const untilWithheld = () =>
+          pgpool.logged(new RegExp(`Process ${row?.["pid"]} is committing`), deadlineMs);
+        return { client, outcome, cancel, untilWithheld };
+      };
+
+      const running = await start("INSERT INTO t VALUES (0); SELECT pg_sleep(60)", "PgSleep");
+      await running.cancel();
+      expect(await running.outcome).toContain("canceling statement due to user request");
+
+      const canceled = await start("INSERT INTO t VALUES (1)", "SyncRep");
+      await canceled.cancel();
+      expect(await canceled.outcome).toContain("its commit cannot be canceled");
+
+      pgpool.reload({ query_timeout: 3 });
+      await eventually(
+        async () =>
+          Object.values((await running.client.rows("PGPOOL SHOW query_timeout"))[0] ?? {}),
+        ([value]) => value?.startsWith("3") === true,
+      );
+      const timedOut = await start("INSERT INTO t VALUES (2)", "SyncRep");
+      const abandoned = await start("INSERT INTO t VALUES (3)", "SyncRep");
+      abandoned.client.destroy();
+      await Promise.all([timedOut.untilWithheld(), abandoned.untilWithheld()]);
+      expect(await timedOut.outcome).toContain("timeout");
+      expect(await primary.value("SELECT count(*) FROM t")).toBe("0");
+
+      await primary.sql("ALTER SYSTEM RESET synchronous_standby_names");
+      await primary.reload();
+      await eventually(
+        () => primary.value("SELECT count(*) FROM t"),
+        (count) => count === "3",
+        { deadlineMs },
+      );
+    });
+  }, 120_000);
+}
 
 test("a pgpool that starts after the failure promotes the current standby, once it is allowed to", async () => {
   const config = { ...fencing, promote_at_startup: true, backend_failover_priority1: 5 };
