@@ -35,12 +35,13 @@ export function assessFailover(
   const blocker = unmanaged
     ? blocked(unmanaged.why, unmanaged.fix)
     : promotionBlocker(config, crash);
-  if (blocker !== undefined) return [blocker, ...nameAdvice(config, crash)];
+  const warnings = [...nameAdvice(config, crash), ...servers.flatMap(configErrorAdvice)];
+  if (blocker !== undefined) return [blocker, ...warnings];
   const standbys = servers.filter(
     ({ node }) => node !== crash.lost && config.backends[node]?.failover_priority !== 0,
   );
   return [
-    ...nameAdvice(config, crash),
+    ...warnings,
     ...standbys.flatMap((standby) => successorAdvice(config, crash, standby)),
     ...servers.flatMap((server) => repointAdvice(config, server)),
     ...crash.standbys.flatMap((standby) => candidateAdvice(config, crash, standby)),
@@ -162,6 +163,16 @@ function nameAdvice(config: Config, { standbys }: Crash): readonly Advice[] {
   });
 }
 
+function configErrorAdvice({ node, configError }: FailoverServer): readonly Advice[] {
+  if (configError === undefined) return [];
+  return [
+    warning(
+      `node ${node} cannot reload its configuration: ${configError}`,
+      "Fix the file. Until then the server cannot restart, follow a new primary or change its synchronous standbys.",
+    ),
+  ];
+}
+
 function repointAdvice(config: Config, server: FailoverServer): readonly Advice[] {
   const { node, repointBlocker } = server;
   if (repointBlocker === undefined || config.follow_primary_command !== "") return [];
@@ -212,8 +223,8 @@ function successorAdvice(config: Config, crash: Crash, standby: FailoverServer):
     if (asyncReason(crash) !== undefined || config.synchronous_mode === "on") return [];
     return [warning(`${after}, replication would be asynchronous`, sameList)];
   }
-  const canFollow = ({ repointBlocker }: StandbyReport) =>
-    repointBlocker === undefined || config.follow_primary_command !== "";
+  const canFollow = ({ repointBlocker, configError }: StandbyReport) =>
+    (repointBlocker ?? configError) === undefined || config.follow_primary_command !== "";
   const following = followers.filter(canFollow);
   const listed = following.filter((each) =>
     rule.names.some(

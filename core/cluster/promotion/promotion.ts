@@ -8,7 +8,7 @@ import type { Lineage, NodeId } from "../../base/state.ts";
 import { hasFinishedWriting } from "../primary/primary_shutdown.ts";
 import { formatLsn } from "../servers/lsn.ts";
 import { dataLossRisk } from "../synchronous/synchronous.ts";
-import { failoverFencingRisk } from "../synchronous/synchronous_fencing.ts";
+import { disconnectBlocker, failoverFencingRisk } from "../synchronous/synchronous_fencing.ts";
 import { recordedLossRisk, withRecordedStandbys } from "../synchronous/synchronous_promotion.ts";
 import {
   bestOf,
@@ -17,6 +17,7 @@ import {
   exclusionReason,
   isPreferred,
   isPromotable,
+  successorRisk,
 } from "./promotion_candidate.ts";
 import type {
   DetachedStandby,
@@ -44,6 +45,8 @@ type PromotionDecision =
   | { readonly kind: "fence"; readonly node: NodeId }
   /** Disconnect these standbys from the old primary, then decide again. */
   | { readonly kind: "disconnect"; readonly nodes: readonly NodeId[] }
+  /** Terminate the queries that block replay on these standbys, then decide again. */
+  | { readonly kind: "unblock"; readonly nodes: readonly NodeId[] }
   /** The lost primary has recovered and remains primary. */
   | { readonly kind: "return" }
   /** No promotion yet. `soon`: a quick retry will probably succeed. */
@@ -52,9 +55,16 @@ type PromotionDecision =
 export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
 export function decidePromotion(observed: PromotionInput): PromotionDecision {
-  const input = withRecordedStandbys(observed);
+  const input = withRecordedStandbys(withoutForeignStandbys(observed));
   const decision = decideWithAttached(input);
   return (decision.kind === "wait" && reattachment(input)) || decision;
+}
+
+/** A standby of another cluster counts as unreachable, unless no other is left. */
+function withoutForeignStandbys(input: PromotionInput): PromotionInput {
+  const expected = input.primaryInfo?.systemIdentifier;
+  const standbys = input.standbys.filter(({ systemIdentifier }) => systemIdentifier === expected);
+  return standbys.length === 0 ? input : { ...input, standbys };
 }
 
 /**
@@ -135,21 +145,28 @@ function decideSynchronousFencing(
 const isDisconnected = (standby: StandbyReport, lost: NodeId): boolean =>
   standby.fencedPrimary === lost && standby.hasReceiver === false;
 
-/** Defers a promotion until the candidate, and enough standbys to block commits, receive no WAL. */
+/**
+ * Defers a promotion until enough standbys to block commits receive no WAL. The standbys that can be
+ * disconnected must suffice for that.
+ */
 function afterDisconnection(input: PromotionInput, decision: PromotionDecision): PromotionDecision {
   if (decision.kind !== "promote") return decision;
-  const { lost, oldPrimary, standbys } = input;
+  const { lost, oldPrimary, hasWaitedForReceivers } = input;
+  const standbys = input.standbys.filter((each) => disconnectBlocker(each, lost) === undefined);
   const nodes = standbys.filter((each) => each.fencedPrimary !== lost).map(({ node }) => node);
   if (nodes.length > 0) return { kind: "disconnect", nodes };
   const disconnected = standbys.filter((each) => isDisconnected(each, lost));
-  // The WAL receiver of a delayed standby can keep running for hours.
   const isFenced = failoverFencingRisk({ ...input, standbys: disconnected }) === undefined;
-  const mayReceive = ({ node, isDelayed }: StandbyReport) =>
-    isFenced && isDelayed && node !== decision.node;
-  const receiving = standbys.find((each) => !disconnected.includes(each) && !mayReceive(each));
-  if (receiving === undefined) return { ...decision, mayServeReads: oldPrimary.kind !== "refused" };
+  // The startup process stops the WAL receiver, which can take hours if replay is stuck.
+  const mayReceive = ({ node, isDelayed, isReplayBlocked }: StandbyReport) =>
+    isFenced && (isDelayed || isReplayBlocked || hasWaitedForReceivers) && node !== decision.node;
+  const receiving = standbys.filter((each) => !disconnected.includes(each) && !mayReceive(each));
+  const [first] = receiving;
+  if (first === undefined) return { ...decision, mayServeReads: oldPrimary.kind !== "refused" };
+  const blocked = receiving.filter(({ isReplayBlocked }) => isReplayBlocked);
+  if (blocked.length > 0) return { kind: "unblock", nodes: blocked.map(({ node }) => node) };
   return wait(
-    `the WAL receiver of node ${receiving.node} has not stopped: its replay may be paused or delayed`,
+    `the WAL receiver of node ${first.node} has not stopped: its replay may be paused or delayed`,
     "soon",
   );
 }
@@ -268,7 +285,8 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   const veto = input.synchronous && recordedLossRisk(input, best);
   if (veto !== undefined) return wait(veto);
   if (requested !== undefined) return decision;
-  const loss = excludedCommitRisk(input, best) ?? excessiveLag(input, best);
+  const loss =
+    successorRisk(input, best) ?? excludedCommitRisk(input, best) ?? excessiveLag(input, best);
   return loss === undefined ? decision : wait(loss);
 }
 

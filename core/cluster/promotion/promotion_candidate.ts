@@ -1,7 +1,11 @@
 /** Ranks the standbys for promotion. A preference never outweighs an acknowledged commit. */
 
 import { parseSyncNames } from "../synchronous/synchronous.ts";
+import { recordedCandidates } from "../synchronous/synchronous_promotion.ts";
 import type { PromotionInput, StandbyReport } from "./promotion_input.ts";
+
+/** Replaying more than this takes longer than a few seconds. */
+const REPLAY_BACKLOG_MAX_BYTES = 256n * 1024n * 1024n;
 
 export const isPromotable = ({ hasTarget, priority }: StandbyReport): boolean =>
   hasTarget !== true && priority !== 0;
@@ -28,8 +32,53 @@ export function isPreferred(one: StandbyReport, other: StandbyReport): boolean {
 export const bestOf = (standbys: readonly StandbyReport[]): StandbyReport | undefined =>
   standbys.find((one) => !standbys.some((other) => isPreferred(other, one)));
 
-/** A delayed standby may need hours of replay, so it is chosen only if a commit could be lost otherwise. */
+/** Whether its promotion would succeed within seconds. */
+const isReady = ({ lsn, replayLsn = lsn, ...standby }: StandbyReport): boolean =>
+  standby.mayPromote &&
+  standby.configError === undefined &&
+  standby.isDelayed !== true &&
+  lsn - replayLsn <= REPLAY_BACKLOG_MAX_BYTES;
+
+/**
+ * Readiness changes from one moment to the next, so two pgpools could disagree on it. It counts only with
+ * `synchronous_mode`, whose record shows which standbys have every commit and which one was chosen.
+ */
 export function chooseCandidate(
+  input: PromotionInput,
+  eligible: readonly StandbyReport[],
+): StandbyReport | undefined {
+  const ranked = chooseByRank(input, eligible);
+  const recorded = recordedCandidates(input, eligible);
+  if (input.synchronous?.record?.successor !== undefined) return bestOf(recorded) ?? ranked;
+  if (ranked === undefined || (isReady(ranked) && !ranked.isReplayBlocked)) return ranked;
+  const ready = recorded.filter((each) => isReady(each) && !mayBeRestored(input, each, ranked));
+  const unblocked = ready.filter(({ isReplayBlocked }) => !isReplayBlocked);
+  // Terminating a query costs less than rewinding a standby that has more WAL than the new primary.
+  if (isReady(ranked))
+    return bestOf(unblocked.filter((each) => !hasMoreWal(ranked, each))) ?? ranked;
+  return bestOf(unblocked) ?? bestOf(ready) ?? ranked;
+}
+
+/** A recorded standby that is behind both another and the primary's last sample may have lost WAL. */
+function mayBeRestored(
+  { primaryLsn, isStartup }: PromotionInput,
+  standby: StandbyReport,
+  other: StandbyReport,
+): boolean {
+  const hasSampledWal = !isStartup && primaryLsn !== undefined && standby.lsn >= primaryLsn;
+  return hasMoreWal(other, standby) && !hasSampledWal;
+}
+
+/** Returns the reason to wait if the recorded successor can be neither promoted nor replaced safely. */
+export function successorRisk(input: PromotionInput, candidate: StandbyReport): string | undefined {
+  if (input.synchronous?.record?.successor === undefined) return undefined;
+  const ranked = chooseByRank(input, input.standbys.filter(isPromotable));
+  if (ranked === undefined || !mayBeRestored(input, candidate, ranked)) return undefined;
+  return `the promotion of node ${candidate.node} may be in progress, but node ${ranked.node} has more WAL`;
+}
+
+/** A delayed standby may need hours of replay, so it is chosen only if a commit could be lost otherwise. */
+function chooseByRank(
   input: PromotionInput,
   eligible: readonly StandbyReport[],
 ): StandbyReport | undefined {

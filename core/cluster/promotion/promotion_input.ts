@@ -41,6 +41,10 @@ export type StandbyReport = {
   readonly priority?: number | undefined;
   /** Its replay is paused, or delayed by `recovery_min_apply_delay`. */
   readonly isDelayed?: boolean;
+  /** Its replay waits for a query to end. */
+  readonly isReplayBlocked?: boolean;
+  /** The end of the replayed WAL. */
+  readonly replayLsn?: bigint | undefined;
   /** The location of its last restartpoint, if that is a shutdown checkpoint. */
   readonly shutdownCheckpoint?: bigint | undefined;
   /** It has a recovery target, at which it would drop the rest of its WAL. */
@@ -55,6 +59,8 @@ export type StandbyReport = {
   readonly mayDisconnect?: boolean;
   /** Why ALTER SYSTEM cannot change its `primary_conninfo`, even for a superuser. */
   readonly repointBlocker?: string | undefined;
+  /** The error that currently prevents any change of its settings. */
+  readonly configError?: string | undefined;
   /** The primary from which `synchronous_fencing` has disconnected it. */
   readonly fencedPrimary?: NodeId | undefined;
   /** A walreceiver was running or connecting just before `lsn` was read. */
@@ -109,6 +115,8 @@ export type PromotionInput = {
   readonly fence: Fence;
   /** `synchronous_fencing`. */
   readonly synchronousFencing: boolean;
+  /** The WAL receivers of disconnected standbys have had time to exit. */
+  readonly hasWaitedForReceivers?: boolean;
   /** The record of `synchronous_mode`, or why it could not be read. Undefined if the mode is off. */
   readonly synchronous?:
     | { readonly record?: SynchronousRecord | undefined; readonly error?: string }

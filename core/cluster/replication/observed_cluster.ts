@@ -23,6 +23,8 @@ export type ObservedStandby = {
   readonly isStreaming: boolean;
   /** False if its replay is paused or delayed, or has a recovery target. */
   readonly isReplaying: boolean;
+  /** Its replay waits for a query to end. */
+  readonly isReplayBlocked?: boolean | undefined;
   /** pg_promote() was called, and it is replaying its remaining WAL. */
   readonly isPromoting: boolean;
   readonly applicationName: string | undefined;

@@ -4,7 +4,7 @@
  */
 
 import { type NodeId, nodeId } from "../../base/state.ts";
-import type { PrimaryInfo, PromotionInput } from "../promotion/promotion_input.ts";
+import type { PrimaryInfo, PromotionInput, StandbyReport } from "../promotion/promotion_input.ts";
 import type { Conninfo } from "../servers/conninfo.ts";
 import { parseSyncNames } from "./synchronous.ts";
 
@@ -46,15 +46,28 @@ export function fencingRisk(
   return `synchronous standby "${remaining[0]}" is not an attached, reachable node and can still acknowledge commits`;
 }
 
-/** Like `fencingRisk`, for the attached standbys that respond during a failover. */
+/** Returns why the standby cannot be disconnected from `lost`. */
+export function disconnectBlocker(standby: StandbyReport, lost: NodeId): string | undefined {
+  const { node, mayDisconnect, repointBlocker, configError, fencedPrimary } = standby;
+  if (mayDisconnect !== true)
+    return `disconnecting node ${node} requires a superuser and PostgreSQL 13 or later`;
+  const why = repointBlocker ?? (fencedPrimary === lost ? undefined : configError);
+  return why === undefined ? undefined : `node ${node} cannot be disconnected: ${why}`;
+}
+
+/**
+ * Like `fencingRisk`, for the attached standbys that respond during a failover. One that cannot be
+ * disconnected counts as unreachable.
+ */
 export function failoverFencingRisk(input: PromotionInput): string | undefined {
+  const blockers = input.standbys.map((each) => disconnectBlocker(each, input.lost));
+  const standbys = input.standbys.filter((_, at) => blockers[at] === undefined);
+  const risk = riskAfterDisconnecting({ ...input, standbys });
+  return risk && (blockers.find((why) => why !== undefined) ?? risk);
+}
+
+function riskAfterDisconnecting(input: PromotionInput): string | undefined {
   const { lost, lostName, primaryInfo, standbys, others } = input;
-  const fixed = standbys.find(({ mayDisconnect }) => mayDisconnect !== true);
-  if (fixed !== undefined)
-    return `disconnecting node ${fixed.node} requires a superuser and PostgreSQL 13 or later`;
-  const blocked = standbys.find(({ repointBlocker }) => repointBlocker !== undefined);
-  if (blocked !== undefined)
-    return `node ${blocked.node} cannot be disconnected: ${blocked.repointBlocker}`;
   const missing = others.filter(({ node }) => !standbys.some((each) => each.node === node));
   if (primaryInfo === undefined) {
     if (!standbys.some(({ fencedPrimary }) => fencedPrimary === lost))

@@ -46,3 +46,25 @@ export function recordedLossRisk(input: PromotionInput, best: StandbyReport): st
   if (record.standbys.flatMap((name) => reportOf(name) ?? []).some(isCovered)) return undefined;
   return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}, with WAL up to at least ${formatLsn(record.lsn)}`;
 }
+
+/**
+ * The standbys that have every acknowledged commit because each commit waited for them, even if another
+ * has more WAL. Once a successor is recorded, only that one: its promotion may be in progress.
+ */
+export function recordedCandidates(
+  input: PromotionInput,
+  standbys: readonly StandbyReport[],
+): readonly StandbyReport[] {
+  const record = input.synchronous?.record;
+  if (record === undefined) return [];
+  return standbys.filter((standby) => {
+    const configured = input.others.find(({ node }) => node === standby.node);
+    const name = configured?.applicationName.toLowerCase() ?? "";
+    return (
+      record.standbys.includes(name) &&
+      (record.successor ?? name) === name &&
+      standby.lsn >= record.lsn &&
+      isRecordOf(record, input.lostName, standby)
+    );
+  });
+}

@@ -57,6 +57,7 @@ import {
   type ServerAccess,
   type ServerReport,
 } from "./promotion_queries.ts";
+import { unblockReplay } from "./promotion_replay.ts";
 
 export type PromotionPorts = {
   readonly deps: ProbeDeps;
@@ -83,7 +84,10 @@ const PROMOTE_SECONDS = 60;
 /** Retry policy when a promotion is likely to become possible soon. */
 const FAST_RETRY_MS = 20;
 const FAST_RETRIES = 100;
+/** How long a promotion waits for a WAL receiver that the fence does not depend on. */
+const RECEIVER_EXIT_MS = 1000;
 const PROMOTE_POLL_MS = 5;
+const UNBLOCK_INTERVAL_MS = 200;
 /** How long a contested promotion is deferred, so that another pgpool's promotion becomes visible. */
 const CONTESTED_MS = 3000;
 /** Time for another pgpool to close its connections after its lease expires. */
@@ -141,10 +145,22 @@ export class Promotion {
     let mayHaveLeases = this.#ports.hasWatchdog;
     // A fenced primary is not probed again, which would cost another timeout.
     let fencedState: OldPrimary | undefined;
+    const disconnectErrors = new Map<NodeId, string>();
+    let waitingSince: number | undefined;
     this.#hasElected = true;
     for (let tries = 1; ; tries++) {
       const { input: synchronous, setSuccessor } = await this.#synchronous.readForPromotion();
-      const input = { ...(await this.#collectInput(lost, fencedState)), synchronous };
+      const observed = await this.#collectInput(lost, fencedState);
+      const input = {
+        ...observed,
+        synchronous,
+        standbys: observed.standbys.map((each) => ({
+          ...each,
+          configError: each.configError ?? disconnectErrors.get(each.node),
+        })),
+        hasWaitedForReceivers:
+          waitingSince !== undefined && performance.now() - waitingSince >= RECEIVER_EXIT_MS,
+      };
       const decision = decidePromotion(input);
       if (this.#stop.signal.aborted || !this.#ports.isLeader()) return undefined;
       // A primary that an operator detached kept running without being sampled.
@@ -170,8 +186,13 @@ export class Promotion {
           this.#fenced = lost.node;
           continue; // probe the standbys again, since they may have received more WAL
         case "disconnect":
-          if (!(await this.#disconnect(decision.nodes, lost.node))) return undefined;
+          await this.#disconnect(decision.nodes, lost.node, disconnectErrors);
           if (input.oldPrimary.kind === "unclear") fencedState = input.oldPrimary;
+          continue;
+        case "unblock":
+          await this.#reconciler.unblock(decision.nodes);
+          if (tries >= FAST_RETRIES) return undefined;
+          await sleep(FAST_RETRY_MS, this.#stop.signal);
           continue;
         case "promote":
           if (decision.mayServeReads && mayHaveLeases) {
@@ -188,6 +209,7 @@ export class Promotion {
           return await this.promote(decision.node, decision.why, setSuccessor);
         case "wait":
           if (decision.soon && tries < FAST_RETRIES) {
+            waitingSince ??= performance.now();
             await sleep(FAST_RETRY_MS, this.#stop.signal);
             continue;
           }
@@ -239,18 +261,19 @@ export class Promotion {
     return await Promise.race([confirmed, Promise.all(queries).then(() => false)]);
   }
 
-  async #disconnect(nodes: readonly NodeId[], lost: NodeId): Promise<boolean> {
-    for (const node of nodes) {
+  /** Adds failures to `errors`. The other standbys may still suffice for the fence. */
+  async #disconnect(nodes: readonly NodeId[], lost: NodeId, errors: Map<NodeId, string>) {
+    const { deps, log } = this.#ports;
+    const port = deps.config().backends[lost]?.port ?? 0;
+    const attempts = nodes.map(async (node) => {
       try {
-        const port = this.#ports.deps.config().backends[lost]?.port ?? 0;
         await this.#withNode(node, (backend) => disconnect(backend, lost, port));
-        this.#ports.log.write("LOG", `disconnecting node ${node} to fence node ${lost}`);
+        log.write("LOG", `disconnecting node ${node} to fence node ${lost}`);
       } catch (error) {
-        this.#logWaitReason(`could not disconnect node ${node}: ${reasonOf(error)}`);
-        return false;
+        errors.set(node, reasonOf(error));
       }
-    }
-    return true;
+    });
+    await Promise.all(attempts);
   }
 
   /** After an error or a timeout, the next attempt tries again. */
@@ -463,7 +486,7 @@ export class Promotion {
           await this.#synchronous.preparePromotion(backend);
           await setSuccessor?.(node);
           this.#promoting = node;
-          return await promoteAndWait(backend);
+          return await promoteAndWait(backend, log);
         },
         limitMs,
       );
@@ -541,7 +564,7 @@ export class Promotion {
  * Polls for completion, since pg_promote() itself checks only ten times a second. Returns false on
  * timeout.
  */
-export async function promoteAndWait(backend: Backend): Promise<boolean> {
+export async function promoteAndWait(backend: Backend, log: Log): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
   // Since PostgreSQL 13, promotion resumes paused replay automatically.
   if (backend.major === 12) {
@@ -550,9 +573,14 @@ export async function promoteAndWait(backend: Backend): Promise<boolean> {
     if (row?.[0] === "t") await queryRows(backend, "SELECT pg_catalog.pg_wal_replay_resume()");
   }
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
+  let unblockAt = performance.now() + UNBLOCK_INTERVAL_MS;
   for (;;) {
     if (await acceptsWrites(backend)) return true;
     if (performance.now() >= end) return false;
+    if (performance.now() >= unblockAt)
+      unblockAt = (await unblockReplay(backend, log))
+        ? performance.now() + UNBLOCK_INTERVAL_MS
+        : end;
     await new Promise((resolve) => setTimeout(resolve, PROMOTE_POLL_MS));
   }
 }

@@ -14,6 +14,7 @@ import type { Backend } from "../../backend/backend.ts";
 import { queryRows } from "../../backend/backend_query.ts";
 import type { InternalLogin } from "../../backend/connection.ts";
 import type { Address } from "../servers/backend_lookup.ts";
+import { blockedReplaySql } from "./promotion_replay.ts";
 
 export type ServerAccess = {
   readonly config: () => Config;
@@ -104,7 +105,8 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   receiver.latest_end_lsn,
   CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused()
     OR pg_catalog.current_setting('recovery_min_apply_delay') <> '0' END,
-  (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn)
+  (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn),
+  pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql})
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 /** pg_stat_wal_receiver omits a walreceiver that is still connecting. */
@@ -115,6 +117,14 @@ const receiverSql = `SELECT (SELECT setting FROM pg_catalog.pg_settings WHERE na
   CASE WHEN pg_catalog.current_setting('allow_alter_system', true) = 'off' THEN 'allow_alter_system is off'
     WHEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo') = 'command line'
     THEN 'primary_conninfo is set on its command line' END`;
+
+/**
+ * After a syntax error or an unknown parameter, a reload applies nothing. An invalid value affects only
+ * its own parameter. Requires a superuser.
+ */
+const configErrorSql = `WITH files AS (SELECT * FROM pg_catalog.pg_file_settings)
+  SELECT pg_catalog.concat(error, ' in file "' || sourcefile || '" line ' || sourceline) FROM files
+  WHERE error IS NOT NULL AND NOT EXISTS (SELECT FROM files WHERE applied) ORDER BY seqno LIMIT 1`;
 
 export type ServerReport = StandbyReport & { readonly inRecovery: boolean };
 
@@ -131,6 +141,8 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
   const inRecovery = row?.[0] === "t";
   const lsn = inRecovery ? parseLsn(row[3]) : 0n;
   if (row === undefined || lsn === undefined) return undefined;
+  const mayDisconnect = receiver[2] === "t";
+  const [[configError] = []] = mayDisconnect ? await queryRows(backend, configErrorSql) : [];
   const [host, port] = [row[6], Number(row[7])];
   const source = host === undefined || !(port > 0) ? "hidden" : { host, port };
   return {
@@ -146,8 +158,11 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
     upstreamLsn: parseLsn(row[10]),
     isDelayed: row[11] === "t",
     shutdownCheckpoint: parseLsn(row[12]),
+    replayLsn: parseLsn(row[13]),
+    isReplayBlocked: row[14] === "t",
     applicationName: conninfo?.get("application_name") || receiver[1] || "walreceiver",
-    mayDisconnect: receiver[2] === "t",
+    mayDisconnect,
+    configError,
     repointBlocker: receiver[4],
     fencedPrimary: inRecovery ? fencedPrimaryOf(conninfo) : undefined,
     hasReceiver: receiver[3] === "t",

@@ -56,6 +56,7 @@ export async function observe(
     isStreaming: source !== undefined,
     isPromoting: mayRecordRole && (await queryRows(backend, promotingSql)).length > 0,
     isReplaying: !report.isDelayed && !report.hasTarget,
+    isReplayBlocked: report.isReplayBlocked,
     applicationName: report.applicationName,
   };
   return { ...server, standby };

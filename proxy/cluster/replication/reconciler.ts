@@ -1,6 +1,7 @@
 /** The reconciliation loop: observes every server, and executes the steps of core/cluster/replication/reconcile.ts. */
 
 import { type BackendNode, isLive, type NodeId } from "../../../core/base/state.ts";
+import { standbysToUnblock } from "../../../core/cluster/promotion/promotion_replay.ts";
 import type { ReplicationFault } from "../../../core/cluster/replication/fault.ts";
 import type {
   Member,
@@ -12,6 +13,7 @@ import { serversOf, withServerAddress } from "../../../core/cluster/servers/conn
 import type { Backend } from "../../backend/backend.ts";
 import { classifyFailure, reasonOf } from "../../backend/connection.ts";
 import type { ServerAccess } from "../promotion/promotion_queries.ts";
+import { unblockReplay } from "../promotion/promotion_replay.ts";
 import { dropSlots } from "../promotion/switchover_queries.ts";
 import { backendAt } from "../servers/backend_lookup.ts";
 import type { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
@@ -76,6 +78,14 @@ export class Reconciler {
       await this.#executeAll(result.steps, () => !this.#servers.signal.aborted);
   }
 
+  /** Terminates the queries that block replay. After an error, the caller's next attempt tries again. */
+  async unblock(nodes: readonly NodeId[]): Promise<void> {
+    const { withNode, log } = this.#servers;
+    await Promise.allSettled(
+      nodes.map((node) => withNode(node, (backend) => unblockReplay(backend, log))),
+    );
+  }
+
   /** The slots of these absent members, which a new primary needs to keep their WAL. */
   lastSlotsOf(nodes: readonly NodeId[]): readonly string[] {
     return nodes.flatMap((node) => this.#slotNames.get(node) ?? []);
@@ -104,6 +114,7 @@ export class Reconciler {
       return [{ message, detail: result.why, afterMs: WAIT_WARNING_MS }];
     }
     await this.#executeAll(result.steps, isCurrent);
+    if (isCurrent()) await this.unblock(standbysToUnblock(cluster));
     return await this.#synchronous.reconcile(cluster, isCurrent);
   }
 

@@ -1,5 +1,6 @@
 /** synchronous_mode on real servers, with its record in a file, on the watchdog nodes and in etcd. */
 import { expect } from "bun:test";
+import { appendFileSync } from "node:fs";
 import { EtcdMembers } from "../harness/etcd.ts";
 import {
   expectAllAcked,
@@ -48,7 +49,7 @@ const untilRecorded = (pgpool: Pgpool, timeline: number, standbys: string) =>
         .log()
         .match(/synchronous standbys of .*/g)
         ?.at(-1) ?? "",
-    (line) => line.endsWith(`timeline ${timeline}: ${standbys}`),
+    (line) => new RegExp(`timeline ${timeline}: ${standbys}$`).test(line),
     { deadlineMs },
   );
 
@@ -87,6 +88,74 @@ test(
         expect(await pcp(pgpool, "promote_node", "1", "--force")).toMatchObject({ code: 0 });
       },
       options,
+    ),
+  TIMEOUT_MS,
+);
+
+/** Starts a transaction on the standby with which the primary's next change conflicts. */
+async function blockReplay(scope: Scope, standby: Postgres, sql: string): Promise<void> {
+  await eventually(
+    () => standby.value("SELECT count(*) FROM pg_class WHERE relname = 'report'"),
+    (count) => count === "1",
+    { deadlineMs },
+  );
+  const client = await RawClient.login(standby, { user: superuser, database: "test" });
+  scope.defer(() => client.destroy());
+  await client.rows(`BEGIN ISOLATION LEVEL REPEATABLE READ; ${sql}`);
+}
+
+const untilConflict = (standby: Postgres, event: string) =>
+  eventually(
+    () => standby.value("SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'"),
+    (found) => found === event,
+    { deadlineMs },
+  );
+
+const conflictOptions = {
+  settings: { ...options.settings, max_standby_streaming_delay: "-1", hot_standby_feedback: "off" },
+};
+
+test(
+  "a configuration error on one standby does not block the promotion of the other",
+  () =>
+    withTestCluster(
+      2,
+      config,
+      async ({ nodes, pgpool }) => {
+        const [first, second] = nodes as [Postgres, Postgres];
+        await untilRecorded(pgpool, 1, "server1, server2");
+        appendFileSync(String(await second.value("SHOW config_file")), "work_men = 8MB\n");
+        await first.kill();
+        await pgpool.logged(/node 2 is promoted/, deadlineMs);
+      },
+      options,
+    ),
+  TIMEOUT_MS,
+);
+
+test(
+  "queries that block replay delay neither the promotion nor the commits after it",
+  () =>
+    withTestCluster(
+      2,
+      { ...config, synchronous_mode: "strict" },
+      async ({ nodes, pgpool, scope }) => {
+        const [first, second, third] = nodes as [Postgres, Postgres, Postgres];
+        await untilRecorded(pgpool, 1, "server1, server2");
+        await first.sql("CREATE TABLE report AS SELECT 1 AS id");
+        await blockReplay(scope, second, "SELECT 1");
+        await blockReplay(scope, third, "LOCK report IN ACCESS SHARE MODE");
+        await first.sql("BEGIN; LOCK report; DELETE FROM report; COMMIT");
+        await first.sql("VACUUM report");
+        await untilConflict(second, "RecoveryConflictSnapshot");
+        await untilConflict(third, "relation");
+        await first.kill();
+        await untilRecorded(pgpool, 2, "server[12]");
+        const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
+        scope.defer(() => client.destroy());
+        expect(await client.rows("INSERT INTO report VALUES (2) RETURNING id")).toHaveLength(1);
+      },
+      conflictOptions,
     ),
   TIMEOUT_MS,
 );

@@ -107,6 +107,7 @@ test.each<[string, Scenario]>([
   ["node 1 could not be repointed to a new primary: why", { standby: { repointBlocker: "why" } }],
   ["not covered (node 1 cannot be disconnected: why)", { standby: { repointBlocker: "why" } }],
   ["node 2, commits would wait", { standby: { repointBlocker: "why" } }],
+  ["node 1 cannot reload its configuration: typo", { standby: { configError: "typo" } }],
   ["node 1 has delayed or paused replay", { standby: { isDelayed: true } }],
   ["is 0), and blocks a failover", { conf: "backend_failover_priority2 = 0" }],
   [

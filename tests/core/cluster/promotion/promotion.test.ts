@@ -69,7 +69,8 @@ function decided(changes: Partial<PromotionInput>): string {
     case "fence":
       return `fence, then ${decision.node}`;
     case "disconnect":
-      return `disconnect ${decision.nodes}`;
+    case "unblock":
+      return `${decision.kind} ${decision.nodes}`;
     case "return":
       return "return";
     case "wait":
@@ -115,9 +116,9 @@ describe("candidate selection", () => {
       /could not determine whether node 0 is down: no descriptors/,
     ],
     [
-      "no copy of another cluster",
+      "a standby of another cluster is ignored",
       { standbys: [standby(1), standby(2, { systemIdentifier: "8" })] },
-      "node 2 belongs to another cluster",
+      "promote 1",
     ],
     [
       "nobody while one may still receive",
@@ -912,6 +913,26 @@ describe("synchronous_mode", () => {
     oldPrimary: silent,
     standbys: [standby(2, { applicationName: "s2", mayDisconnect: true })],
   };
+  type Changes = Partial<StandbyReport>;
+  const pair = (one: Changes, other: Changes) => ({
+    primaryInfo: memoryWith("FIRST 2 (s1, s2)"),
+    primaryLsn: 1000n,
+    standbys: [standby(1, one), standby(2, other)],
+  });
+  const first = (changes: Changes) => pair(changes, {});
+  const second = (changes: Changes) => pair({}, changes);
+  const fence = (one: Changes, other: Changes) => ({
+    ...fencing,
+    ...pair(
+      { applicationName: "s1", mayDisconnect: true, ...one },
+      { applicationName: "s2", mayDisconnect: true, ...other },
+    ),
+  });
+  const backlog = { lsn: 2n ** 30n, replayLsn: 1000n };
+  const successor = recorded(["s1", "s2"], { successor: "s2" });
+  const disconnected = { fencedPrimary: nodeId(0), hasReceiver: false };
+  const receiving = { ...disconnected, hasReceiver: true };
+  const blocked = { ...receiving, isReplayBlocked: true };
   test.each<[string, Partial<PromotionInput>, string]>([
     ["one recorded standby suffices", { standbys: two }, "promote 2"],
     ["also without a sample", { standbys: two, primaryInfo: undefined }, "promote 2"],
@@ -925,6 +946,51 @@ describe("synchronous_mode", () => {
     ],
     ["it was restored from a backup", { standbys: [standby(1, { lsn: 899n })] }, "may lack"],
     ["no record", { synchronous: {} }, "no synchronous standby is recorded"],
+    ["a standby of another cluster", second({ systemIdentifier: "8", lsn: 2000n }), "promote 1"],
+    [
+      "only such a standby",
+      { standbys: [standby(2, { systemIdentifier: "8" })] },
+      "another cluster",
+    ],
+    ["blocked replay breaks a tie", first({ isReplayBlocked: true }), "promote 2"],
+    ["but does not outweigh more WAL", first({ isReplayBlocked: true, lsn: 1001n }), "promote 1"],
+    ["a large replay backlog does", first(backlog), "promote 2"],
+    ["so does a configuration error", first({ configError: "typo", lsn: 1001n }), "promote 2"],
+    ["and a missing privilege", first({ mayPromote: false }), "promote 2"],
+    ["not for an unrecorded standby", { ...first(backlog), ...recorded(["s1"]) }, "promote 1"],
+    ["not for one that may be restored", { ...first(backlog), primaryLsn: 1001n }, "promote 1"],
+    ["not without the record", { ...first(backlog), synchronous: undefined }, "promote 1"],
+    ["the successor is kept", { ...first({ lsn: 1001n }), ...successor }, "promote 2"],
+    [
+      "also while it is blocked",
+      { ...second({ isReplayBlocked: true }), ...successor },
+      "promote 2",
+    ],
+    [
+      "a successor that may be restored",
+      { ...second({ lsn: 950n }), ...successor },
+      "node 2 may be in progress, but node 1 has more WAL",
+    ],
+    ["a broken standby is not disconnected", fence({ configError: "typo" }, {}), "disconnect 2"],
+    ["the other one fences", fence({ configError: "typo" }, disconnected), "promote 2"],
+    [
+      "unless commits did not wait for it",
+      { ...fence({ configError: "typo" }, disconnected), ...recorded(["s1"]) },
+      "node 1 cannot be disconnected: typo",
+    ],
+    ["a stuck WAL receiver is awaited", fence(disconnected, receiving), "has not stopped"],
+    [
+      "but not for long",
+      { ...fence(disconnected, receiving), hasWaitedForReceivers: true },
+      "promote 1",
+    ],
+    [
+      "unless the fence needs it",
+      { ...fence(receiving, receiving), hasWaitedForReceivers: true },
+      "has not stopped",
+    ],
+    ["a query blocks the fence", fence(blocked, blocked), "unblock 1,2"],
+    ["a query that does not block it", fence(blocked, disconnected), "promote 2"],
     ["an unreadable record", { synchronous: { error: "timeout" } }, "timeout"],
     ["another primary's record", recorded(["s1"], { primary: "s2" }), "is recorded"],
     ["another timeline's record", recorded(["s1"], { timeline: 2 }), "is recorded"],

@@ -1,7 +1,10 @@
 import { expect, test } from "bun:test";
+import type { Log } from "../../../../core/base/ports.ts";
 import { encodeBackend, readyForQuery } from "../../../../core/wire/backend.ts";
 import { promoteAndWait } from "../../../../proxy/cluster/promotion/promotion.ts";
 import { acceptLogin, open, receive, ServerConn } from "../../server_conn.ts";
+
+const log: Log = { write() {}, enabled: () => false, as: () => log };
 
 /** The functions that pgpool names to promote a standby of this version. */
 async function calledOn(version: string, isPaused: boolean): Promise<readonly string[]> {
@@ -19,7 +22,7 @@ async function calledOn(version: string, isPaused: boolean): Promise<readonly st
     receive(Buffer.concat([row, readyForQuery("I")]))(conn);
     return true;
   };
-  expect(await promoteAndWait(backend)).toBe(true);
+  expect(await promoteAndWait(backend, log)).toBe(true);
   return called;
 }
 
