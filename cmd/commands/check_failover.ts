@@ -1,4 +1,5 @@
 /** Queries the servers as built-in promotion would, without changing them. */
+import { setTimeout } from "node:timers/promises";
 import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
   assessFailover,
@@ -6,6 +7,11 @@ import {
   suspensionAdvice,
 } from "../../core/cluster/diagnosis/failover_coverage.ts";
 import type { FailoverServer } from "../../core/cluster/diagnosis/failover_server.ts";
+import {
+  WAL_STALL_HINT,
+  WalStallDetector,
+  walStallMessage,
+} from "../../core/cluster/primary/wal_stall.ts";
 import { slotAdvice } from "../../core/cluster/replication/slot_faults.ts";
 import type { SlotServer } from "../../core/cluster/replication/slots.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
@@ -20,14 +26,16 @@ import {
 import {
   promotionLogin,
   queryPrimaryInfo,
+  queryWalActivity,
   reportOf,
 } from "../../proxy/cluster/promotion/promotion_queries.ts";
 import { queryServer } from "../../proxy/cluster/promotion/switchover_queries.ts";
 import { querySlotServer } from "../../proxy/cluster/replication/slot_queries.ts";
 
-type CheckedServer = FailoverServer & SlotServer;
+type CheckedServer = FailoverServer & SlotServer & { readonly isWalStalled: boolean };
 
 const QUERY_TIMEOUT_MS = 10_000;
+const WAL_POLL_MS = 100;
 
 const SETTINGS_QUERY = `
   SELECT pg_catalog.current_setting('synchronous_standby_names'),
@@ -57,9 +65,28 @@ export async function checkFailover(deps: ProbeDeps): Promise<readonly Advice[]>
   if (failures.length > 0 && !hasPrimary) return [...suspensionAdvice(deps.config()), ...failures];
   return [
     ...failures,
+    ...servers.filter(({ isWalStalled }) => isWalStalled).map(walStallAdvice),
     ...assessFailover(deps.config(), servers),
     ...checkSlots(deps.config(), servers),
   ];
+}
+
+const walStallAdvice = ({ node }: CheckedServer): Advice => ({
+  impact: "outage",
+  message: walStallMessage(node),
+  fix: WAL_STALL_HINT,
+});
+
+/** Waits only while a WAL write is in progress and the flush position stays the same. */
+async function detectWalStall(backend: Backend): Promise<boolean> {
+  const detector = new WalStallDetector();
+  const first = await queryWalActivity(backend);
+  for (let sample = first; sample.isWritingWal && sample.lsn === first.lsn; ) {
+    if (detector.update(sample, performance.now())) return true;
+    await setTimeout(WAL_POLL_MS);
+    sample = await queryWalActivity(backend);
+  }
+  return false;
 }
 
 function checkSlots(config: Config, servers: readonly CheckedServer[]): readonly Advice[] {
@@ -115,6 +142,7 @@ async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
     primaryInfo,
     syncNames,
     syncBlocker,
+    isWalStalled: primaryInfo !== undefined && (await detectWalStall(backend)),
     switchover: report.mayDisconnect ? await queryServer(backend) : undefined,
     canRewind: canRewind === "t",
     rejectsReplication:

@@ -278,6 +278,14 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
       "Whether the server is attached and responds",
       nodes.map((node) => ({ labels: { node: node.id }, value: Number(isAvailable(node)) })),
     ),
+    gauge(
+      "pgpool_node_wal_stalled",
+      "Whether the primary's WAL writes hang (failover_method = promote)",
+      nodes.map(({ id, isWalStalled = false }) => ({
+        labels: { node: id },
+        value: Number(isWalStalled),
+      })),
+    ),
     counter(
       "pgpool_routed_statements_total",
       "Statements by server and reason",

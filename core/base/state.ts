@@ -71,6 +71,8 @@ export type BackendNode = {
   readonly isUnhealthy?: true | undefined;
   /** It has no health checks, and does not respond to the probes after a connection failure. */
   readonly isUnreachable?: true | undefined;
+  /** It is the primary, and its WAL writes hang. Only monitored with built-in promotion. */
+  readonly isWalStalled?: boolean;
   readonly replicationState: string;
   readonly replicationSyncState: string;
   /** The end of its written or replayed WAL at the last check. */

@@ -50,14 +50,22 @@ export type InternalLogin = {
   readonly parameter: string;
 };
 
-type TimeoutOptions = { readonly timeoutMs: number; readonly signal: AbortSignal };
+type ConnectionOptions = {
+  readonly timeoutMs: number;
+  readonly signal: AbortSignal;
+  /** `backend` replaces the login. After a success, `release` gets the open connection. */
+  readonly reuse?: {
+    readonly backend: Backend | undefined;
+    readonly release: (backend: Backend) => void;
+  };
+};
 
 /** Calls `run` on a temporary connection, subject to `signal` and `timeoutMs` (0 disables it). */
 export async function withBackend<T>(
   deps: ProbeDeps,
   node: NodeId,
   login: InternalLogin,
-  options: TimeoutOptions,
+  options: ConnectionOptions,
   run: (backend: Backend) => Promise<T>,
 ): Promise<T> {
   return await withServer(deps, deps.addressOf(node), login, options, async (backend) => {
@@ -84,10 +92,10 @@ export async function withServer<T>(
   deps: ProbeDeps,
   address: BackendAddress,
   login: InternalLogin,
-  options: TimeoutOptions,
+  options: ConnectionOptions,
   run: (backend: Backend) => Promise<T>,
 ): Promise<T> {
-  const { timeoutMs } = options;
+  const { timeoutMs, reuse } = options;
   const timer = new AbortController();
   const timeout =
     timeoutMs > 0
@@ -95,7 +103,7 @@ export async function withServer<T>(
       : undefined;
   const signal = AbortSignal.any([options.signal, timer.signal]);
   try {
-    const backend = await openAs(deps, address, login, signal);
+    const backend = reuse?.backend ?? (await openAs(deps, address, login, signal));
     const { promise: timedOut, reject } = Promise.withResolvers<never>();
     const abort = () => {
       reject(signal.reason);
@@ -105,12 +113,15 @@ export async function withServer<T>(
     if (signal.aborted) abort();
     try {
       // The timeout covers all of `run`, not only server responses.
-      return await Promise.race([run(backend), timedOut]);
+      const result = await Promise.race([run(backend), timedOut]);
+      if (reuse === undefined) backend.close();
+      else reuse.release(backend);
+      return result;
     } catch (error) {
+      backend.close();
       throw signal.aborted ? signal.reason : error;
     } finally {
       signal.removeEventListener("abort", abort);
-      backend.close();
     }
   } catch (error) {
     const isLocal = error instanceof PasswordUnavailable || resourceErrorOf(error) !== undefined;

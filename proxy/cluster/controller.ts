@@ -44,6 +44,7 @@ export type NodeReport = Pick<
   | "noLoadBalance"
   | "isUnhealthy"
   | "isUnreachable"
+  | "isWalStalled"
   | "delay"
   | "delayByTime"
   | "replicationState"

@@ -2,6 +2,11 @@
 
 import type { NodeId } from "../../../core/base/state.ts";
 import { serverOf } from "../../../core/cluster/primary/primary_record.ts";
+import {
+  WAL_STALL_HINT,
+  WalStallDetector,
+  walStallMessage,
+} from "../../../core/cluster/primary/wal_stall.ts";
 import { SUSPENDED } from "../../../core/cluster/promotion/promotion.ts";
 import {
   synchronousSince,
@@ -19,12 +24,20 @@ import type { LastPrimary } from "./last_primary.ts";
 export class PrimaryMonitor {
   readonly #servers: ServerAccess;
   readonly #lastPrimary: LastPrimary;
+  readonly #reportWalStall: (node: NodeId, isStalled: boolean) => void;
+  readonly #walStall = new WalStallDetector();
+  #stalledNode: NodeId | undefined;
   #last: PrimaryReport | undefined;
   #downSince: number | undefined;
   #lastWarning = "";
   #wasSuspended = false;
 
-  constructor(servers: ServerAccess, lastPrimary: LastPrimary) {
+  constructor(
+    servers: ServerAccess,
+    lastPrimary: LastPrimary,
+    reportWalStall: (node: NodeId, isStalled: boolean) => void,
+  ) {
+    this.#reportWalStall = reportWalStall;
     this.#servers = servers;
     this.#lastPrimary = lastPrimary;
   }
@@ -46,10 +59,10 @@ export class PrimaryMonitor {
 
   /** Keeps the previous sample if the primary does not respond. */
   async sample(primary: NodeId): Promise<void> {
-    const { withNode, state } = this.#servers;
+    const { monitor, state } = this.#servers;
     const startedAt = performance.now();
     try {
-      const report = await withNode(primary, queryPrimaryInfo);
+      const report = await monitor(primary, queryPrimaryInfo);
       this.resetDowntime();
       if (report !== undefined && state().primary === primary) this.#save(report);
     } catch (error) {
@@ -84,7 +97,21 @@ export class PrimaryMonitor {
     this.#servers.log.write("WARNING", message, { detail: reason });
   }
 
+  #checkWalStall(report: PrimaryReport): void {
+    const { log } = this.#servers;
+    const before = this.#stalledNode;
+    const node = this.#walStall.update(report, performance.now()) ? report.node : undefined;
+    if (node === before) return;
+    this.#stalledNode = node;
+    if (before !== undefined) this.#reportWalStall(before, false);
+    if (before === report.node) log.write("LOG", `resolved: ${walStallMessage(before)}`);
+    if (node === undefined) return;
+    this.#reportWalStall(node, true);
+    log.write("WARNING", walStallMessage(node), { hint: WAL_STALL_HINT });
+  }
+
   #save(report: PrimaryReport): void {
+    this.#checkWalStall(report);
     const { config, log } = this.#servers;
     const { node, timeline, syncNames, lsn } = report;
     const before = this.#last;
@@ -94,6 +121,7 @@ export class PrimaryMonitor {
       ...withFormerStandbys(report, lsn, before, names),
       synchronousSince: synchronousSince(report, lsn, before),
       lsn,
+      isWritingWal: report.isWritingWal,
     };
     this.#persist(this.#last, false);
     this.#lastWarning = "";

@@ -43,6 +43,7 @@ import {
   sleep,
   withBackend,
 } from "../../backend/connection.ts";
+import { MonitorConnections } from "../../backend/monitor_connections.ts";
 import { acceptsWrites } from "../../backend/server_probes.ts";
 import type { LastPrimary } from "../primary/last_primary.ts";
 import { PRIMARY_LEASE_MS } from "../primary/primary_lease.ts";
@@ -56,6 +57,7 @@ import {
   reportOf,
   type ServerAccess,
   type ServerReport,
+  type WithNode,
 } from "./promotion_queries.ts";
 import { unblockReplay } from "./promotion_replay.ts";
 
@@ -72,6 +74,7 @@ export type PromotionPorts = {
   readonly resume: (lost: NodeId) => void;
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
   readonly attach: (node: NodeId, asBefore: boolean) => void;
+  readonly reportWalStall: (node: NodeId, isStalled: boolean) => void;
   /** Runs fence_command for the lost primary and its successor; true when it has succeeded. */
   readonly fence: (lost: NodeId, nextPrimary: NodeId) => Promise<boolean>;
 };
@@ -98,6 +101,7 @@ const FORCE_HINT =
 export class Promotion {
   readonly #ports: PromotionPorts;
   readonly #stop = new AbortController();
+  readonly #servers: ServerAccess;
   readonly #monitor: PrimaryMonitor;
   readonly #reconciler: Reconciler;
   readonly #synchronous: SynchronousStandbys;
@@ -116,14 +120,17 @@ export class Promotion {
 
   constructor(ports: PromotionPorts) {
     this.#ports = ports;
+    const connections = new MonitorConnections(ports.deps, promotionLogin, this.#stop.signal);
     const servers: ServerAccess = {
       config: ports.deps.config,
       state: ports.state,
       log: ports.log,
       signal: this.#stop.signal,
       withNode: (node, run) => this.#withNode(node, run),
+      monitor: (node, run) => connections.query(node, QUERY_TIMEOUT_MS, run),
     };
-    this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary);
+    this.#servers = servers;
+    this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary, ports.reportWalStall);
     this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
     this.#reconciler = new Reconciler(servers, this.#synchronous);
   }
@@ -254,7 +261,7 @@ export class Promotion {
     const { promise: confirmed, resolve } = Promise.withResolvers<boolean>();
     const names: string[] = [];
     const queries = others.map(async ({ id }) => {
-      const report = await this.#reportOf(id, others);
+      const report = await this.#reportOf(id, others, this.#servers.monitor);
       if (report?.streaming) names.push(report.applicationName ?? "");
       if (isUnfenced(syncNames, names)) resolve(true);
     });
@@ -426,8 +433,9 @@ export class Promotion {
   async #reportOf(
     id: NodeId,
     upstreams: readonly BackendNode[],
+    withNode: WithNode = this.#servers.withNode,
   ): Promise<ServerReport | undefined> {
-    const reported = await this.#withNode(id, reportOf).catch((error: unknown) => {
+    const reported = await withNode(id, reportOf).catch((error: unknown) => {
       if (error instanceof BackendRefused) this.#monitor.warnOnce(id, reasonOf(error));
       return undefined;
     });

@@ -2,6 +2,7 @@
 
 import type { Log } from "../../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
+import type { WalActivity } from "../../../core/cluster/primary/wal_stall.ts";
 import type {
   PrimaryInfo,
   StandbyReport,
@@ -16,13 +17,17 @@ import type { InternalLogin } from "../../backend/connection.ts";
 import type { Address } from "../servers/backend_lookup.ts";
 import { blockedReplaySql } from "./promotion_replay.ts";
 
+export type WithNode = <T>(node: NodeId, run: (backend: Backend) => Promise<T>) => Promise<T>;
+
 export type ServerAccess = {
   readonly config: () => Config;
   readonly state: () => ClusterState;
   readonly log: Log;
   readonly signal: AbortSignal;
   /** Runs on a new connection with `promotionLogin`, under a timeout. */
-  readonly withNode: <T>(node: NodeId, run: (backend: Backend) => Promise<T>) => Promise<T>;
+  readonly withNode: WithNode;
+  /** Like `withNode`, on a persistent connection. For periodic queries that leave no session state. */
+  readonly monitor: WithNode;
 };
 
 /** The user for promotions: recovery_user, which is a superuser, else sr_check_user. */
@@ -37,7 +42,7 @@ export function promotionLogin(config: Config): InternalLogin {
   };
 }
 
-export type PrimaryReport = PrimaryInfo & { readonly lsn: bigint };
+export type PrimaryReport = PrimaryInfo & WalActivity;
 
 /** A setting for this session's role or database hides the server's default. */
 const asyncCommitSql = `SELECT CASE WHEN setting IN ('off', 'local') THEN 'synchronous_commit is ' || setting
@@ -65,10 +70,10 @@ export async function queryPrimaryInfo(backend: Backend): Promise<PrimaryReport 
   );
   // Queried last, so that the LSN covers every commit acknowledged by a standby that has
   // disconnected.
-  const [flushed] = await queryRows(backend, "SELECT pg_catalog.pg_current_wal_flush_lsn()");
+  const activity = await queryWalActivity(backend);
   const names = rows.map(([name]) => name?.toLowerCase() ?? "");
   return {
-    lsn: parseLsn(flushed?.[0]) ?? 0n,
+    ...activity,
     node: backend.node,
     systemIdentifier: row[1] ?? "",
     timeline: Number.parseInt(row[2] ?? "0", 16),
@@ -77,6 +82,16 @@ export async function queryPrimaryInfo(backend: Backend): Promise<PrimaryReport 
     asyncCommit: row[4],
     duplicateNames: names.filter((name, at) => names.indexOf(name) < at),
   };
+}
+
+/** The case and suffix of these wait events depend on the version. */
+const walActivitySql = `SELECT pg_catalog.pg_current_wal_flush_lsn(), EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+  WHERE wait_event ~* '^WAL(Write|WriteLock|Sync|InitWrite|InitSync)$')`;
+
+/** Fails on a standby. Other users' wait events require pg_read_all_stats. */
+export async function queryWalActivity(backend: Backend): Promise<WalActivity> {
+  const [[lsn, isWritingWal] = []] = await queryRows(backend, walActivitySql);
+  return { lsn: parseLsn(lsn) ?? 0n, isWritingWal: isWritingWal === "t" };
 }
 
 const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map((end) => `recovery_target${end}`);

@@ -122,7 +122,7 @@ export class Reconciler {
     primary: NodeId,
     includes: (node: BackendNode) => boolean,
   ): Promise<ObservedCluster> {
-    const { config, state, withNode } = this.#servers;
+    const { config, state, monitor } = this.#servers;
     const { backends, follow_primary_command: command, use_watchdog: hasWatchdog } = config();
     const { nodes: all, rejoinable = [] } = state();
     const nodes = all.filter(({ port }) => port !== 0);
@@ -130,7 +130,7 @@ export class Reconciler {
       const { id } = node;
       let refusal: string | undefined;
       const query = () =>
-        withNode(id, (backend) => observe(backend, nodes)).catch((error: unknown) => {
+        monitor(id, (backend) => observe(backend, nodes)).catch((error: unknown) => {
           if (classifyFailure(error) === "alive") refusal = reasonOf(error);
           return undefined;
         });

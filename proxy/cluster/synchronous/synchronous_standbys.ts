@@ -141,18 +141,17 @@ export class SynchronousStandbys {
     if (!this.isEnabled && !wasEnabled && this.#lastRecord === undefined) return [];
     const record = parseSynchronousRecord((await this.#store.read()).text);
     this.#onRecord(record);
-    return await this.#servers.withNode(node, async (backend): Promise<ReplicationFault[]> => {
-      // The round's observation may have waited seconds for another server.
-      const primary = await querySynchronousPrimary(backend);
-      const goal = {
-        ...this.#goalOf(cluster, this.#stalls.update(primary, performance.now())),
-        replayedLsn: this.#replay.update(primary, record),
-      };
-      const step = nextSynchronousStep({ ...goal, primary, record });
-      if (step.kind === "wait") return [{ ...updateFault(node, step.why), hint: RESET_HINT }];
-      if (step.kind !== "done" && isCurrent()) await this.#runSteps(backend, goal, isCurrent);
-      return this.#lastRecord?.standbys.length === 0 ? [noStandbyFault(node)] : [];
-    });
+    // The round's observation may have waited seconds for another server.
+    const primary = await this.#servers.monitor(node, querySynchronousPrimary);
+    const goal = {
+      ...this.#goalOf(cluster, this.#stalls.update(primary, performance.now())),
+      replayedLsn: this.#replay.update(primary, record),
+    };
+    const step = nextSynchronousStep({ ...goal, primary, record });
+    if (step.kind === "wait") return [{ ...updateFault(node, step.why), hint: RESET_HINT }];
+    if (step.kind !== "done" && isCurrent())
+      await this.#servers.withNode(node, (backend) => this.#runSteps(backend, goal, isCurrent));
+    return this.#lastRecord?.standbys.length === 0 ? [noStandbyFault(node)] : [];
   }
 
   #runSteps(backend: Backend, goal: SynchronousGoal, isCurrent: () => boolean): Promise<void> {
