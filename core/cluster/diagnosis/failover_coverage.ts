@@ -42,6 +42,7 @@ export function assessFailover(
   );
   return [
     ...warnings,
+    ...foreignStandbyAdvice(crash),
     ...standbys.flatMap((standby) => successorAdvice(config, crash, standby)),
     ...servers.flatMap((server) => repointAdvice(config, server)),
     ...crash.standbys.flatMap((standby) => candidateAdvice(config, crash, standby)),
@@ -162,6 +163,16 @@ function nameAdvice(config: Config, { standbys }: Crash): readonly Advice[] {
     );
   });
 }
+
+const foreignStandbyAdvice = ({ standbys, primaryInfo }: Crash): readonly Advice[] =>
+  standbys
+    .filter(({ systemIdentifier }) => systemIdentifier !== primaryInfo.systemIdentifier)
+    .map(({ node }) =>
+      warning(
+        `node ${node} is never promoted, because it belongs to another cluster`,
+        `Check backend_hostname${node} and backend_port${node}.`,
+      ),
+    );
 
 function configErrorAdvice({ node, configError }: FailoverServer): readonly Advice[] {
   if (configError === undefined) return [];

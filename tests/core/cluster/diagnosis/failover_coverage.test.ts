@@ -10,6 +10,8 @@ type Scenario = {
   readonly syncNames?: string;
   readonly asyncCommit?: string;
   readonly standby?: Partial<FailoverServer>;
+  /** Applies only to node 2. */
+  readonly last?: Partial<FailoverServer>;
   readonly reachable?: readonly number[];
 };
 
@@ -17,6 +19,7 @@ function serversOf({
   syncNames = "ANY 1 (s0, s1, s2)",
   asyncCommit,
   standby,
+  last,
   reachable = [0, 1, 2],
 }: Scenario): readonly FailoverServer[] {
   const common = { systemIdentifier: "1", timeline: 1, lsn: 9_000_000n, syncNames };
@@ -46,6 +49,7 @@ function serversOf({
     canRewind: true,
     primaryInfo: node === 0 ? { ...common, node, syncStates, asyncCommit } : undefined,
     ...(node > 0 && standby),
+    ...(node === 2 && last),
   }));
 }
 
@@ -108,6 +112,10 @@ test.each<[string, Scenario]>([
   ["not covered (node 1 cannot be disconnected: why)", { standby: { repointBlocker: "why" } }],
   ["node 2, commits would wait", { standby: { repointBlocker: "why" } }],
   ["node 1 cannot reload its configuration: typo", { standby: { configError: "typo" } }],
+  [
+    "node 2 is never promoted, because it belongs to another cluster",
+    { syncNames: "", last: { systemIdentifier: "2" } },
+  ],
   ["node 1 has delayed or paused replay", { standby: { isDelayed: true } }],
   ["is 0), and blocks a failover", { conf: "backend_failover_priority2 = 0" }],
   [
