@@ -5,7 +5,15 @@
 import { afterAll, beforeAll, expect } from "bun:test";
 import { EtcdMembers } from "../harness/etcd.ts";
 import { script, statuses } from "../harness/failover_fixture.ts";
-import { eventually, freePort, MockPostgres, Scope, testNeeding } from "../harness/harness.ts";
+import {
+  eventually,
+  freePort,
+  MockPostgres,
+  Postgres,
+  Scope,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
 import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const clusterTest = await testNeeding("dist/pgpool", "etcd");
@@ -87,3 +95,42 @@ claim("an etcd that was recreated is told by them how the servers are", async ()
   await cluster.untilAgreed();
   for (const id of [0, 1, 2]) await untilSeen(id, "up down");
 });
+
+clusterTest(
+  "one of two pgpools promotes a standby after the leader and the primary are lost",
+  async () => {
+    await using own = new Scope();
+    const primary = await Postgres.create(own);
+    const standby = await primary.createStandby();
+    const pair = await WatchdogCluster.create(own, {
+      programs: [undefined, undefined],
+      backends: [primary, standby],
+      config: {
+        failover_method: "promote",
+        recovery_user: superuser,
+        wd_store: "etcd",
+        wd_etcd_endpoints: etcd.endpoints,
+        wd_etcd_prefix: "/pair/",
+      },
+    });
+    await pair.withDiagnostics(async () => {
+      await pair.start();
+      const leader = await pair.untilAgreed();
+      const survivor = pair.pgpool(1 - leader.id);
+      await eventually(
+        () => survivor.log(),
+        (log) => log.includes("if node 0 is lost a standby will be promoted"),
+        { what: "the survivor to sample the primary" },
+      );
+      await leader.pgpool.kill();
+      await primary.kill();
+      await eventually(
+        () => standby.sql("SELECT WHERE NOT pg_is_in_recovery()"),
+        (rows) => rows.length === 1,
+        { deadlineMs: 60_000, what: "the standby to be promoted" },
+      );
+      expect(await statuses(survivor)).toStartWith("down");
+    });
+  },
+  150_000,
+);
