@@ -7,12 +7,12 @@ export const PROMOTION_TIMEOUTS = [
     values: {
       health_check_period: "1s",
       health_check_timeout: "3s",
-      health_check_max_retries: 5,
-      health_check_retry_delay: "2s",
+      health_check_max_retries: 10,
+      health_check_retry_delay: "1s",
     },
   },
   {
-    comment: "An unresponsive server is detached after three timeouts instead of six.",
+    comment: "An unresponsive server is detached after three timeouts instead of eleven.",
     values: { health_check_retry_timeout: "10s" },
   },
   {

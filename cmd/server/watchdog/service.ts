@@ -464,18 +464,24 @@ export class Watchdog implements WatchdogPeers {
     }
   }
 
-  /** A backend that is still unreachable then fails its health check, which starts a new vote. */
+  /**
+   * A backend that is still unreachable then fails its health check, which starts a new vote. Built-in
+   * promotion votes at once instead, because it probes the primary again before replacing it.
+   */
   async #endQuarantines(cluster: ControlPlane): Promise<void> {
     // An earlier leader may have detached the backend.
     await this.#leaderSync.idle();
     if (!this.#service.isConfirmedLeader) return;
     const { quorum, quarantined } = this.#service.view;
-    for (const id of attachAfterQuorum(quorum, quarantined).nodes) {
-      void cluster.execute(
-        { kind: "restore", node: nodeId(id) },
-        "the watchdog ended the quarantine",
-      );
-    }
+    const nodes = attachAfterQuorum(quorum, quarantined).nodes.map(nodeId);
+    const mayRevote = promotesInternally(this.#options.config());
+    const failed = nodes.filter(
+      (node) => mayRevote && cluster.healthOf(node).isReachable === false,
+    );
+    const cause = "the watchdog ended the quarantine";
+    const restored = nodes.filter((node) => !failed.includes(node));
+    await Promise.all(restored.map((node) => cluster.execute({ kind: "restore", node }, cause)));
+    if (failed.length > 0) await cluster.revote();
   }
 
   /** Executes a failover that the cluster has agreed on. */
