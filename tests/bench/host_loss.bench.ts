@@ -1,8 +1,8 @@
 /**
- * `npm run bench:host-loss` drops all packets of one of three hosts, and measures how long writes stop.
+ * `npm run bench:host_loss` drops all packets of one of three hosts, and measures how long writes stop.
  * Each host is a network namespace with PostgreSQL, pgpool and optionally etcd.
  */
-import { writeFileSync } from "node:fs";
+import { appendFileSync, cpSync, writeFileSync } from "node:fs";
 import { loadavg } from "node:os";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
@@ -21,7 +21,7 @@ import {
 import { WriteLoad } from "../cluster/harness/write_load.ts";
 import { cell, markdown, spread } from "./table.ts";
 
-const usage = `usage: npm run bench:host-loss -- [options]
+const usage = `usage: npm run bench:host_loss -- [options]
   --rounds N    runs of each scenario (default 3)
   --only REGEX  only the scenarios whose name matches
   --logs        print the logs of pgpool
@@ -82,25 +82,28 @@ async function startPgpools(
   scenario: Scenario,
 ) {
   const binary = ourBinary()?.path ?? "";
-  const init = [binary, "init", "--failover", "--synchronous=on"];
+  const init = ["init", "--failover", "--synchronous=on"];
   init.push(`--pgpools=${network.hosts.map(({ address }) => address).join()}`);
   if (scenario.store === "etcd")
     init.push(`--etcd=${(await EtcdMembers.start(scope, network)).endpoints}`);
   const urls = servers.map(({ host, port }) => `postgres://${superuser}@${host}:${port}/test`);
-  const start = async (id: number) => {
+  const template = scope.makeDir("conf");
+  await mustRun([binary, ...init, "-d", template, ...urls]);
+  // Without a password, init admits only local clients.
+  writeFileSync(join(template, "pool_hba.conf"), "host all all all trust\n");
+  const start = (id: number) => {
     const dir = scope.makeDir(`pgpool${id}`);
-    const wd_priority = id === scenario.leader ? 2 : 1;
-    const own = { wd_priority, pcp_socket_dir: dir, wd_ipc_socket_dir: dir };
-    const flags = Object.entries(own).map(([name, value]) => `-c${name}=${value}`);
-    await mustRun([...init, "-d", dir, ...flags, ...urls]);
-    // Without a password, init admits only local clients.
-    writeFileSync(join(dir, "pool_hba.conf"), "host all all all trust\n");
+    cpSync(template, dir, { recursive: true });
+    // The namespaces share /tmp.
+    const sockets = `pcp_socket_dir = '${dir}'\nwd_ipc_socket_dir = '${dir}'\n`;
+    const priority = `wd_priority = ${id === scenario.leader ? 2 : 1}\n`;
+    appendFileSync(join(dir, "pgpool.conf"), sockets + priority);
     const serve = [binary, "serve", "-f", join(dir, "pgpool.conf")];
     const [program = binary, ...rest] = [...network.host(id).execPrefix, ...serve];
     const logPath = join(dir, "pgpool.log");
     return scope.start({ name: `pgpool${id}`, argv: [program, ...rest], logPath });
   };
-  const leader = await start(scenario.leader);
+  const leader = start(scenario.leader);
   const logged = (pgpool: typeof leader, text: RegExp) =>
     eventually(
       () => pgpool.log(),
@@ -108,7 +111,7 @@ async function startPgpools(
       { deadlineMs: DEADLINE_MS, what: `the log message ${text}` },
     );
   await logged(leader, /to \[LEADER\]/);
-  const others = await Promise.all(HOSTS.filter((id) => id !== scenario.leader).map(start));
+  const others = HOSTS.filter((id) => id !== scenario.leader).map(start);
   await logged(leader, /on timeline 1: \w+, \w+/);
   for (const pgpool of others) await logged(pgpool, /successfully started/);
   return [leader, ...others];
