@@ -1,5 +1,5 @@
 /** `pgpool rejoin --before-start`. core/cluster/recovery/rejoin_start.ts makes the decision. */
-import { statSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
@@ -13,6 +13,7 @@ import { isEmpty } from "./layout.ts";
 import { compareWal } from "./plan.ts";
 import type { Programs } from "./programs.ts";
 import { hasStandbySignal, isRunning, Server } from "./server.ts";
+import { findWalEnd } from "./wal_end.ts";
 
 const POLL_INTERVAL_MS = 1000;
 
@@ -34,6 +35,9 @@ export async function checkBeforeStart(
   const data = hasData ? await readDataDirectory(programs, directory) : undefined;
   const isStandby = hasStandbySignal(directory);
   const port = hasData ? (overrides.port ?? Number(await server.setting("port"))) : undefined;
+  // Archive recovery may fetch more WAL. pgpool checks the result.
+  const isRecovering = isStandby || existsSync(join(directory, "recovery.signal"));
+  const lsn = data && !isRecovering ? await findWalEnd(programs, data) : undefined;
   const addresses = await otherServers(url, port);
   const deadline = performance.now() + timeoutSeconds * 1000;
   for (;;) {
@@ -42,6 +46,7 @@ export async function checkBeforeStart(
     const peers = await probeHosts(programs, url, addresses);
     const stopped = data && {
       ...data,
+      lsn,
       hasStandbySignal: isStandby,
       wasStandby: data.isStandby,
       downtimeMs: probedAt - statSync(join(directory, CONTROL_FILE)).mtimeMs,
@@ -59,7 +64,7 @@ export async function checkBeforeStart(
     if (performance.now() >= deadline) {
       throw new RejoinFailed(`the server must not start: ${decision.reason}`, {
         detail: `${data ? `this server is on timeline ${data.history.timeline}; ` : ""}${describePeers(peers)}`,
-        hint: "Start the other servers. If they cannot start and this one has the newest timeline, remove them from the URL.",
+        hint: "Start the other servers. To use this server regardless of their WAL, remove them from the URL.",
       });
     }
     progress.show(`waiting for the other servers: ${decision.reason}`, undefined);

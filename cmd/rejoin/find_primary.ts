@@ -14,6 +14,7 @@ import {
   serversOf,
   withServerAddress,
 } from "../../core/cluster/servers/conninfo.ts";
+import { parseLsn } from "../../core/cluster/servers/lsn.ts";
 import { primaryTimelineSql } from "../../core/cluster/servers/timeline.ts";
 import { fencedPrimaryOf } from "../../core/cluster/synchronous/synchronous_fencing.ts";
 import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
@@ -108,7 +109,8 @@ const identitySql = `SELECT pg_catalog.current_setting('is_superuser'),
 const standbySql = `SELECT pg_catalog.max(pg_catalog.substr(name, 1, 8) COLLATE "C"),
   (pg_catalog.pg_stat_file('promote', true)).size IS NOT NULL,
   EXTRACT(epoch FROM pg_catalog.now() - pg_catalog.pg_postmaster_start_time()),
-  pg_catalog.current_setting('primary_conninfo')
+  pg_catalog.current_setting('primary_conninfo'),
+  GREATEST(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn())
   FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'`;
 
 async function probeServer(
@@ -124,7 +126,7 @@ async function probeServer(
   if (isSuperuser !== "on") return unknown(`the user is not a superuser on ${name}`);
   if (major < 12) return unknown(`${name} is older than PostgreSQL 12`);
   if (!hex) {
-    const [[received = "", isPromoting, uptime, upstream = ""] = []] = await programs.query(
+    const [[received = "", isPromoting, uptime, upstream = "", lsn] = []] = await programs.query(
       conninfo,
       standbySql,
     );
@@ -133,6 +135,7 @@ async function probeServer(
       name,
       systemIdentifier,
       timeline: Number.parseInt(received, 16),
+      lsn: parseLsn(lsn) ?? 0n,
       isPromoting: isPromoting === "t",
       uptimeMs: Number(uptime) * 1000,
       upstreams: upstreamsOf(parseConninfo(upstream)),

@@ -59,6 +59,7 @@ import { StreamingCheck, srCheckLogin } from "./health/probes.ts";
 import { Reachability } from "./health/reachability.ts";
 import { Reattacher } from "./health/reattacher.ts";
 import { followsPrimary } from "./health/rejoin_probe.ts";
+import { CommitCheck } from "./primary/commit_check.ts";
 import { LastPrimary } from "./primary/last_primary.ts";
 import { PrimaryLease } from "./primary/primary_lease.ts";
 import { Promotion } from "./promotion/promotion.ts";
@@ -160,6 +161,14 @@ export class ControlPlane implements ClusterControl, EngineControl {
       deps: { ...deps, log: logOf(log, pid, "WORKER", "sr_check_worker") },
       controller,
       lastPrimary: this.#lastPrimary,
+      commits: new CommitCheck({
+        deps,
+        state: () => controller.state,
+        lastPrimary: this.#lastPrimary,
+        synchronousStore: options.synchronousStore,
+        isLeader: () => this.#isLeader,
+        signal: this.#stop.signal,
+      }),
       mayCheck: () =>
         !this.#failover.busy && !this.#failover.following && peers?.isFollowing !== true,
       setStatsReaders: (users) => this.#statsReaders.set(users),
@@ -190,6 +199,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
       log,
       lastPrimary: this.#lastPrimary,
       synchronousStore: options.synchronousStore,
+      verifyPrimary: (node) => this.#streaming.verifyPrimary(node),
+      lacksCommits: async (node) => (await this.#streaming.checkCommits(node)) !== undefined,
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
       resume: (node) =>
@@ -684,6 +695,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
     const lost = this.state.lostPrimary;
     const why = await this.#promotion.force(node).finally(() => lock.release());
     if (why !== undefined) return { kind: "refused", why };
+    this.#streaming.allowAsPrimary(node);
     const result = await this.execute({ kind: "find", lost }, OPERATOR_COMMAND);
     return this.state.primary === node ? { kind: "done" } : result;
   }

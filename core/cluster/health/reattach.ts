@@ -113,9 +113,12 @@ export const nodesToProbe = (lost: LostNodes, state: ClusterState): readonly Nod
     )
     .map(({ id }) => id);
 
-/** Only as a standby: without a primary, built-in promotion decides which nodes to attach. */
-const mayRejoin = ({ id }: BackendNode, { primary, rejoinable = [] }: ClusterState): boolean =>
-  primary !== undefined && rejoinable.includes(id);
+/** As a standby, or as a primary that starts late. During a failover, built-in promotion decides. */
+function mayRejoin({ id }: BackendNode, state: ClusterState): boolean {
+  const { primary, lostPrimary, quarantinedPrimary, rejoinable = [] } = state;
+  const isFailingOver = primary === undefined && (lostPrimary ?? quarantinedPrimary) !== undefined;
+  return !isFailingOver && rejoinable.includes(id);
+}
 
 const isAwaited = (node: BackendNode): boolean => node.status === "down" && node.isAwaited === true;
 
@@ -148,7 +151,7 @@ export function nodesToReattach(input: ReattachInput): readonly NodeId[] {
       roles.get(node.id) === wanted &&
       !reattachable.includes(node.id) &&
       ((isAwaited(node) && !isOutdated(node.id, input)) ||
-        mayRejoin(node, state) ||
+        (mayRejoin(node, state) && (wanted === "streaming" || input.promoter === "nobody")) ||
         hasSwapped(node, input)),
   );
   if (wanted === "primary" && (reattachable.length > 0 || others.length > 1)) return reattachable;

@@ -15,6 +15,8 @@ export type PrimaryRecord = {
   readonly lineage: Lineage;
   /** A lower bound on the end of its WAL; undefined if it could not be read. */
   readonly lsn: bigint | undefined;
+  /** With built-in promotion: changes when the server restarts. Not recorded by pgpool 0.5. */
+  readonly serverId?: string | undefined;
   /** Recorded only with built-in promotion, and not by pgpool 0.4. */
   readonly replication?: Replication | undefined;
   /** pgpool sampled it until it refused connections, so `lsn` is close to the end of its WAL. */
@@ -43,13 +45,14 @@ export const differsOnlyInPosition = (
 const formatOptionalLsn = (lsn: bigint | undefined) => (lsn === undefined ? null : formatLsn(lsn));
 
 export function formatPrimaryRecord(record: PrimaryRecord): string {
-  const { server, lineage, lsn, replication, wasSeenStopped } = record;
+  const { server, lineage, lsn, serverId, replication, wasSeenStopped } = record;
   const fields = {
     version: VERSION,
     server,
     system_identifier: lineage.systemIdentifier,
     timeline: lineage.timeline,
     lsn: formatOptionalLsn(lsn),
+    server_id: serverId,
     ...(replication && {
       synchronous_standby_names: replication.syncNames,
       synchronous_since: formatOptionalLsn(replication.synchronousSince),
@@ -75,6 +78,7 @@ export function parsePrimaryRecord(text: string): PrimaryRecord {
     server,
     lineage: { systemIdentifier, timeline },
     lsn: parseOptionalLsn(fields, "lsn"),
+    serverId: typeof fields["server_id"] === "string" ? fields["server_id"] : undefined,
     replication: parseReplication(fields),
     wasSeenStopped: fields["stopped"] === true || undefined,
   };

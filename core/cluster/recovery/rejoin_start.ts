@@ -1,4 +1,5 @@
 /** Decides whether a stopped server may start, for `pgpool rejoin --before-start`. */
+import { missingCommits } from "../primary/acceptance.ts";
 import {
   type History,
   newestPrimary,
@@ -13,6 +14,8 @@ type StandbyPeer = {
   readonly systemIdentifier: string;
   /** The newest timeline of which it has WAL. */
   readonly timeline: number;
+  /** The end of its received or replayed WAL. */
+  readonly lsn: bigint;
   /** A promotion was requested, and waits for replay. */
   readonly isPromoting: boolean;
   readonly uptimeMs: number;
@@ -37,6 +40,8 @@ export const describePeers = (peers: readonly Peer<Source>[]): string =>
 export type StoppedServer = {
   readonly systemIdentifier: string;
   readonly history: History;
+  /** The end of its WAL; undefined if unknown. */
+  readonly lsn: bigint | undefined;
   /** It would start as a primary without standby.signal, whatever it was before. */
   readonly hasStandbySignal: boolean;
   readonly wasStandby: boolean;
@@ -93,19 +98,13 @@ function decideStandbyStart<T extends Source>(
 
 /** No primary responds, but an unreachable server may have been promoted. */
 function decidePrimaryStart<T extends Source>(
-  { systemIdentifier, history, wasStandby, downtimeMs, followers }: StoppedServer,
+  { systemIdentifier, history, lsn, wasStandby, downtimeMs, followers }: StoppedServer,
   peers: readonly Peer<T>[],
 ): StartDecision<T> {
-  const standbys = peers.flatMap((peer) =>
-    peer.role === "standby" && peer.systemIdentifier === systemIdentifier ? [peer] : [],
-  );
-  const newer = standbys.find(({ timeline }) => timeline > history.timeline);
-  if (newer !== undefined) {
-    return {
-      action: "wait",
-      reason: `${newer.name} is on timeline ${newer.timeline}, so another server was promoted`,
-    };
-  }
+  const responding = peers.filter((peer) => peer.role === "standby");
+  const reason = missingCommits({ systemIdentifier, ...history, lsn }, { standbys: responding });
+  if (reason !== undefined) return { action: "wait", reason };
+  const standbys = responding.filter((peer) => peer.systemIdentifier === systemIdentifier);
   const promoting = standbys.find(({ isPromoting }) => isPromoting);
   if (promoting !== undefined)
     return { action: "wait", reason: `${promoting.name} is being promoted` };

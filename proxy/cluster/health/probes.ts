@@ -14,6 +14,7 @@ import {
 } from "../../../core/base/state.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
 import type { ProbedRole } from "../../../core/cluster/health/reattach.ts";
+import type { WritableServer } from "../../../core/cluster/primary/acceptance.ts";
 import {
   type PrimarySelection,
   type RoleReport,
@@ -52,6 +53,7 @@ import { identifyServer, lineageOf } from "../../backend/server_identity.ts";
 import type { Controller } from "../controller.ts";
 import { DetachedNodes } from "../primary/detached_nodes.ts";
 import type { LastPrimary } from "../primary/last_primary.ts";
+import { queryWritableServer } from "../primary/wal_queries.ts";
 import { type Address, backendAt } from "../servers/backend_lookup.ts";
 import { queryStatsReaders } from "../servers/stats_readers.ts";
 import { delaysByCommand } from "./delay_command.ts";
@@ -63,6 +65,8 @@ export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
   readonly identity?: ServerIdentity | undefined;
   /** The WAL position in bytes; undefined when it could not be read. */
   readonly lsn: bigint | undefined;
+  /** For a primary, with failover_method = promote. */
+  readonly wal?: WritableServer | undefined;
   /** For a standby: the server that responded, and a lower bound on its timeline. */
   readonly replay?: { readonly serverId: string; readonly timeline: number } | undefined;
   /** For a standby: hot_standby_feedback is known to be off. */
@@ -177,7 +181,9 @@ export async function probeNode(
       // An error here does not matter for the search.
       const statsReaders = await queryStatsReaders(backend).catch(() => undefined);
       const lineage = await lineageOf(backend).catch(() => undefined);
+      const needsWal = config.failover_method === "promote" && lineage !== undefined;
       return {
+        wal: needsWal ? await queryWritableServer(backend) : undefined,
         node,
         inRecovery,
         lsn,
@@ -283,6 +289,11 @@ export type StreamingCheckPorts = {
   readonly deps: ProbeDeps;
   readonly controller: Controller;
   readonly lastPrimary: LastPrimary;
+  /** See `CommitCheck`. */
+  readonly commits: {
+    appliesTo(node: NodeId): boolean;
+    missingCommits(node: NodeId, seen?: WritableServer): Promise<string | undefined>;
+  };
   /** False during follow_primary_command and other transitions. */
   readonly mayCheck: () => boolean;
   readonly setStatsReaders: (users: ReadonlySet<string>) => void;
@@ -320,6 +331,8 @@ export class StreamingCheck {
   readonly #allowedByOperator = new Set<NodeId>();
   /** The nodes that have been logged as ineligible since the last change of the primary. */
   readonly #ineligible = new Set<NodeId>();
+  /** Why each writable server may lack acknowledged commits, as of its last probe. */
+  readonly #missingCommits = new Map<NodeId, string>();
   readonly #detached: DetachedNodes;
 
   constructor(ports: StreamingCheckPorts) {
@@ -348,6 +361,7 @@ export class StreamingCheck {
     const { controller, deps, lastPrimary } = this.#ports;
     this.#allowedByOperator.clear();
     this.#ineligible.clear();
+    this.#missingCommits.delete(node);
     if (!isStreamingMode(controller.state) || deps.config().sr_check_user === "") return;
     if (lastPrimary.record?.server === serverOf(deps.addressOf(node))) return;
     const probe = await probeNode(deps, node, this.#stop.signal).catch(() => undefined);
@@ -357,9 +371,37 @@ export class StreamingCheck {
   #recordPrimary(probe: NodeProbe | undefined): void {
     const { controller, deps, lastPrimary } = this.#ports;
     if (probe?.lineage === undefined || !isStreamingMode(controller.state)) return;
-    const { node, lineage, lsn } = probe;
+    const { node, lineage, wal } = probe;
+    if (this.#missingCommits.has(node)) return;
     this.#lineages.set(node, lineage);
-    lastPrimary.update({ server: serverOf(deps.addressOf(node)), lineage, lsn });
+    // Only flushed WAL is certain to survive a crash.
+    const { lsn } = wal ?? probe;
+    const server = serverOf(deps.addressOf(node));
+    lastPrimary.update({ server, lineage, lsn, serverId: wal?.serverId });
+  }
+
+  /** Checks a primary that has restarted. Records it, or detaches it and returns false. */
+  async verifyPrimary(node: NodeId): Promise<boolean> {
+    const { controller, deps } = this.#ports;
+    if (!this.#ports.commits.appliesTo(node)) return true;
+    const probe = await probeNode(deps, node, this.#stop.signal);
+    if (probe.wal !== undefined) await this.checkCommits(node, probe.wal);
+    if (controller.state.primary !== node) return false;
+    this.#recordPrimary(probe);
+    this.#detachIneligible([probe], node);
+    return !this.#missingCommits.has(node);
+  }
+
+  /** Why a writable server may lack acknowledged commits. Rejects if it does not respond as a primary. */
+  async checkCommits(node: NodeId, seen?: WritableServer): Promise<string | undefined> {
+    const why = await this.#ports.commits.missingCommits(node, seen);
+    if (why === undefined || this.#allowedByOperator.has(node)) {
+      this.#missingCommits.delete(node);
+      return undefined;
+    }
+    this.#missingCommits.set(node, why);
+    this.#warnIneligible(node, why);
+    return why;
   }
 
   /** An operator who attaches a node while there is no primary overrides `whyIneligible`. */
@@ -379,19 +421,27 @@ export class StreamingCheck {
   whyIneligible(node: NodeId): string | undefined {
     const { deps, lastPrimary } = this.#ports;
     if (this.#allowedByOperator.has(node)) return undefined;
-    return lastPrimary.whyIneligible(serverOf(deps.addressOf(node)), this.#lineages.get(node));
+    const server = serverOf(deps.addressOf(node));
+    return (
+      this.#missingCommits.get(node) ?? lastPrimary.whyIneligible(server, this.#lineages.get(node))
+    );
   }
 
   /** Records a writable server's lineage, and logs once why it cannot end an outage. */
   #observe(node: NodeId, lineage: Lineage): void {
     const { controller, deps } = this.#ports;
     this.#lineages.set(node, lineage);
-    if (controller.state.primary !== undefined || this.#ineligible.has(node)) return;
+    if (controller.state.primary !== undefined) return;
     const why = this.whyIneligible(node);
-    if (why === undefined || deps.config().backends[node]?.flag.alwaysPrimary) return;
+    if (why !== undefined && !deps.config().backends[node]?.flag.alwaysPrimary)
+      this.#warnIneligible(node, why);
+  }
+
+  #warnIneligible(node: NodeId, why: string): void {
+    if (this.#ineligible.has(node)) return;
     this.#ineligible.add(node);
-    deps.log.write("WARNING", `node ${node} is not used as the primary: ${why}`, {
-      hint: `If it was restored or rebuilt on purpose, run pcp_attach_node -n ${node}, or restart pgpool with --discard-status.`,
+    this.#ports.deps.log.write("WARNING", `node ${node} is not used as the primary: ${why}`, {
+      hint: `If it was restored, upgraded or promoted on purpose, run pcp_attach_node -n ${node} while there is no primary.`,
     });
   }
 
@@ -400,24 +450,30 @@ export class StreamingCheck {
     const isPrimaryUp = reports.some(
       ({ node, inRecovery }) => node === state.primary && !inRecovery,
     );
-    const eligible = reports.filter(
+    const eligible = this.#withAllCommits(reports).filter(
       ({ node, lineage }) =>
         isPrimaryUp || lineage === undefined || this.whyIneligible(node) === undefined,
     );
     return resolvePrimary(this.#ports.deps, state, eligible, this.#lineages);
   }
 
+  #withAllCommits(reports: readonly NodeProbe[]): readonly NodeProbe[] {
+    return reports.filter(({ node }) => !this.#missingCommits.has(node));
+  }
+
   /**
    * Without a primary, writes fall back to the main node, which must not be one of these servers. With
    * external failover they are detached early, since they are reattached automatically once repaired.
+   * A server that lacks commits is always detached, even if it is the primary.
    */
   #detachIneligible(reports: readonly NodeProbe[], primary: NodeId | undefined): void {
     const { controller, deps, detachIneligible } = this.#ports;
     const { failover_method, backends } = deps.config();
-    if (primary !== undefined && failover_method !== "external") return;
+    const detachesOthers = primary === undefined || failover_method === "external";
     for (const { node, lineage } of reports) {
-      if (node === controller.state.primary || !backends[node]?.flag.allowToFailover) continue;
-      const why = lineage && this.whyIneligible(node);
+      if (lineage === undefined || !backends[node]?.flag.allowToFailover) continue;
+      const isOther = detachesOthers && node !== controller.state.primary;
+      const why = isOther ? this.whyIneligible(node) : this.#missingCommits.get(node);
       if (why !== undefined) detachIneligible(node, why);
     }
   }
@@ -462,7 +518,7 @@ export class StreamingCheck {
     const { controller, deps } = this.#ports;
     const known = this.#lineages.get(lost);
     if (known === undefined) return undefined;
-    const reports = await this.#probeAll(controller.state, SEARCH_TIMEOUT_MS);
+    const reports = this.#withAllCommits(await this.#probeAll(controller.state, SEARCH_TIMEOUT_MS));
     const { primary } = await resolvePrimary(deps, controller.state, reports, this.#lineages);
     const nextPrimary = reports.find(({ node }) => node === primary);
     return supersedes(nextPrimary?.lineage, known) ? primary : undefined;
@@ -471,8 +527,21 @@ export class StreamingCheck {
   /** Probes a server, even a detached one. Returns undefined if it is unreachable. */
   async roleOf(node: NodeId): Promise<ProbedRole | undefined> {
     const role = await probeRole(this.#ports.deps, node, this.#stop.signal);
-    if (role?.lineage !== undefined) this.#observe(node, role.lineage);
-    return role?.result;
+    if (role?.lineage === undefined) return role?.result;
+    if (!(await this.#tryCheckCommits(node))) return undefined;
+    this.#observe(node, role.lineage);
+    return role.result;
+  }
+
+  /** False if the server could not be checked, so that it counts as unreachable. */
+  async #tryCheckCommits(node: NodeId, seen?: WritableServer): Promise<boolean> {
+    try {
+      await this.checkCommits(node, seen);
+      return true;
+    } catch (error) {
+      if (!this.#stop.signal.aborted) this.#logFailure(node, error);
+      return false;
+    }
   }
 
   /** The last known lineage of each server that was a primary. */
@@ -482,13 +551,13 @@ export class StreamingCheck {
 
   async #probeAll(state: ClusterState, maxTimeoutMs?: number): Promise<readonly NodeProbe[]> {
     const failed = (node: NodeId, error: unknown) => this.#logFailure(node, error);
-    const reports = await probeNodes(
-      this.#ports.deps,
-      state,
-      this.#stop.signal,
-      failed,
-      maxTimeoutMs,
-    );
+    const { deps } = this.#ports;
+    const reports: NodeProbe[] = [];
+    for (const probe of await probeNodes(deps, state, this.#stop.signal, failed, maxTimeoutMs)) {
+      if (probe.wal === undefined) this.#missingCommits.delete(probe.node);
+      else if (!(await this.#tryCheckCommits(probe.node, probe.wal))) continue;
+      reports.push(probe);
+    }
     for (const { node, lineage, error, lacksFeedback } of reports) {
       if (lacksFeedback) this.#warnFeedbackOff(node);
       if (error !== undefined) this.#warnOnce(node, error);
@@ -670,7 +739,7 @@ export class StreamingCheck {
         serverRole,
         ...(result.identity && { identity: result.identity }),
         isSuperseded: primaryReport
-          ? supersedes(primaryReport.lineage, lineage)
+          ? supersedes(primaryReport.lineage, lineage) || this.#missingCommits.has(node)
           : lineage !== undefined && this.whyIneligible(node) !== undefined,
         replicationState: row?.state ?? "",
         replicationSyncState: row?.syncState ?? "",

@@ -1,6 +1,7 @@
 /** Caches the primary's WAL position and replication settings, which a promotion needs after it is lost. */
 
 import type { NodeId } from "../../../core/base/state.ts";
+import { isUnchanged } from "../../../core/cluster/primary/acceptance.ts";
 import { serverOf } from "../../../core/cluster/primary/primary_record.ts";
 import {
   WAL_STALL_HINT,
@@ -27,16 +28,20 @@ export class PrimaryMonitor {
   readonly #reportWalStall: (node: NodeId, isStalled: boolean) => void;
   readonly #walStall = new WalStallDetector();
   #stalledNode: NodeId | undefined;
+  readonly #verify: (node: NodeId) => Promise<boolean>;
   #last: PrimaryReport | undefined;
   #downSince: number | undefined;
   #lastWarning = "";
   #wasSuspended = false;
 
+  /** `verify` resolves to whether a primary that has restarted still has every acknowledged commit. */
   constructor(
     servers: ServerAccess,
     lastPrimary: LastPrimary,
+    verify: (node: NodeId) => Promise<boolean>,
     reportWalStall: (node: NodeId, isStalled: boolean) => void,
   ) {
+    this.#verify = verify;
     this.#reportWalStall = reportWalStall;
     this.#servers = servers;
     this.#lastPrimary = lastPrimary;
@@ -57,19 +62,25 @@ export class PrimaryMonitor {
     this.#downSince = undefined;
   }
 
-  /** Keeps the previous sample if the primary does not respond. */
-  async sample(primary: NodeId): Promise<void> {
+  /** Keeps the previous sample and returns false if the primary does not respond or lacks commits. */
+  async sample(primary: NodeId): Promise<boolean> {
     const { monitor, state } = this.#servers;
     const startedAt = performance.now();
+    const { record } = this.#lastPrimary;
     try {
       const report = await monitor(primary, queryPrimaryInfo);
       this.resetDowntime();
-      if (report !== undefined && state().primary === primary) this.#save(report);
+      if (report === undefined) return true;
+      const isVerified = isUnchanged(report, record && { ...record, ...record.lineage });
+      if (!isVerified && !(await this.#verify(primary))) return false;
+      if (state().primary === primary) this.#save(report);
+      return true;
     } catch (error) {
       const failure = classifyFailure(error);
       if (failure === "alive") this.resetDowntime();
       else if (failure !== "unknown") this.#downSince ??= startedAt;
       this.warnOnce(primary, reasonOf(error));
+      return failure === "alive";
     }
   }
 
@@ -119,6 +130,7 @@ export class PrimaryMonitor {
     const names = standbys.map(({ application_name }) => application_name);
     this.#last = {
       ...withFormerStandbys(report, lsn, before, names),
+      serverId: report.serverId,
       synchronousSince: synchronousSince(report, lsn, before),
       lsn,
       isWritingWal: report.isWritingWal,
@@ -134,13 +146,14 @@ export class PrimaryMonitor {
   }
 
   #persist(report: PrimaryReport, wasSeenStopped: boolean): void {
-    const { node, systemIdentifier, timeline, lsn } = report;
+    const { node, systemIdentifier, timeline, lsn, serverId } = report;
     const backend = this.#servers.config().backends[node];
     if (backend === undefined) return;
     this.#lastPrimary.updateSample({
       server: serverOf(backend),
       lineage: { systemIdentifier, timeline },
       lsn,
+      serverId,
       replication: report,
       wasSeenStopped,
     });

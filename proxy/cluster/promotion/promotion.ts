@@ -23,6 +23,7 @@ import {
 import type {
   Fence,
   OldPrimary,
+  OtherPrimary,
   PromotionInput,
 } from "../../../core/cluster/promotion/promotion_input.ts";
 import { restartGraceMs } from "../../../core/cluster/promotion/promotion_limits.ts";
@@ -67,6 +68,10 @@ export type PromotionPorts = {
   readonly log: Log;
   readonly lastPrimary: LastPrimary;
   readonly synchronousStore: RecordStore;
+  /** See `StreamingCheck.verifyPrimary`. */
+  readonly verifyPrimary: (node: NodeId) => Promise<boolean>;
+  /** For a writable server. Rejects if it cannot be checked. */
+  readonly lacksCommits: (node: NodeId) => Promise<boolean>;
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
   readonly hasWatchdog: boolean;
   readonly isLeader: () => boolean;
@@ -130,7 +135,12 @@ export class Promotion {
       monitor: (node, run) => connections.query(node, QUERY_TIMEOUT_MS, run),
     };
     this.#servers = servers;
-    this.#monitor = new PrimaryMonitor(servers, ports.lastPrimary, ports.reportWalStall);
+    this.#monitor = new PrimaryMonitor(
+      servers,
+      ports.lastPrimary,
+      ports.verifyPrimary,
+      ports.reportWalStall,
+    );
     this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
     this.#reconciler = new Reconciler(servers, this.#synchronous);
   }
@@ -322,8 +332,8 @@ export class Promotion {
     if (this.#isEnabled) void this.#synchronous.sampleStalls();
     const { primary } = this.#ports.state();
     if (this.#isEnabled && primary !== undefined) {
-      await this.#monitor.sample(primary);
-      this.#reconcile(primary);
+      // Otherwise a restored primary would be told to commit without the standbys that are ahead of it.
+      if (await this.#monitor.sample(primary)) this.#reconcile(primary);
     } else if (this.#isEnabled) await this.#resumeFencing();
     this.#refreshing = false;
     if (this.#stop.signal.aborted) return;
@@ -390,7 +400,7 @@ export class Promotion {
       nodes,
     );
     const [oldPrimary, pendingPromotion, attached] = await Promise.all([
-      known ?? this.#probe(lost.node),
+      known ?? this.#probeLost(lost.node),
       this.#probePromoting(lost.node),
       this.#reportsOf(live, live),
     ]);
@@ -411,7 +421,7 @@ export class Promotion {
       primaryInfo: isStartup ? recordedPrimaryInfo(lost.node, record) : sample,
       standbys: attached.filter(({ inRecovery }) => inRecovery),
       detached: detached.filter(({ inRecovery }) => inRecovery),
-      primaries: [...attached, ...detached].filter(({ inRecovery }) => !inRecovery),
+      primaries: await this.#otherPrimaries([...attached, ...detached]),
       others: backends
         .filter(({ id, port }) => port !== 0 && id !== lost.node)
         .map(({ id, application_name: applicationName }) => ({ node: id, applicationName })),
@@ -445,6 +455,28 @@ export class Promotion {
     // If the source is hidden, it may be the old primary.
     if (source === "hidden") return { ...report, streaming: true, isSourceHidden: true };
     return { ...report, streaming: (await backendAt(source, id, upstreams)) === undefined };
+  }
+
+  /** A primary that returns without its commits is never used again, like one that stays down. */
+  async #probeLost(node: NodeId): Promise<OldPrimary> {
+    const found = await this.#probe(node);
+    if (found.kind !== "primary") return found;
+    try {
+      return (await this.#ports.lacksCommits(node)) ? { kind: "refused" } : found;
+    } catch (error) {
+      return { kind: "unclear", why: reasonOf(error), isAlive: true };
+    }
+  }
+
+  /** One that lacks commits is not attached. It still blocks a promotion, since clients may be using it. */
+  #otherPrimaries(reports: readonly (OtherPrimary & ServerReport)[]): Promise<OtherPrimary[]> {
+    const primaries = reports.filter(({ inRecovery }) => !inRecovery);
+    return Promise.all(
+      primaries.map(async (each) => ({
+        ...each,
+        mayAttach: each.mayAttach && !(await this.#ports.lacksCommits(each.node).catch(() => true)),
+      })),
+    );
   }
 
   /** Probes the old primary, or the target of a pending promotion. */

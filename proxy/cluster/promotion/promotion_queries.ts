@@ -9,6 +9,7 @@ import type {
 } from "../../../core/cluster/promotion/promotion_input.ts";
 import { parseConninfo } from "../../../core/cluster/servers/conninfo.ts";
 import { parseLsn } from "../../../core/cluster/servers/lsn.ts";
+import { serverIdSql } from "../../../core/cluster/servers/timeline.ts";
 import { fencedPrimaryOf } from "../../../core/cluster/synchronous/synchronous_fencing.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { Backend } from "../../backend/backend.ts";
@@ -42,7 +43,7 @@ export function promotionLogin(config: Config): InternalLogin {
   };
 }
 
-export type PrimaryReport = PrimaryInfo & WalActivity;
+export type PrimaryReport = PrimaryInfo & WalActivity & { readonly serverId: string };
 
 /** A setting for this session's role or database hides the server's default. */
 const asyncCommitSql = `SELECT CASE WHEN setting IN ('off', 'local') THEN 'synchronous_commit is ' || setting
@@ -61,7 +62,8 @@ export async function queryPrimaryInfo(backend: Backend): Promise<PrimaryReport 
        (SELECT system_identifier FROM pg_catalog.pg_control_system()),
        CASE WHEN NOT pg_catalog.pg_is_in_recovery()
          THEN substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) END,
-       pg_catalog.current_setting('synchronous_standby_names'), (${asyncCommitSql})`,
+       pg_catalog.current_setting('synchronous_standby_names'), (${asyncCommitSql}),
+       ${serverIdSql}`,
   );
   if (row?.[0] !== "t") return undefined;
   const rows = await queryRows(
@@ -74,6 +76,7 @@ export async function queryPrimaryInfo(backend: Backend): Promise<PrimaryReport 
   const names = rows.map(([name]) => name?.toLowerCase() ?? "");
   return {
     ...activity,
+    serverId: row[5] ?? "",
     node: backend.node,
     systemIdentifier: row[1] ?? "",
     timeline: Number.parseInt(row[2] ?? "0", 16),

@@ -1,10 +1,13 @@
-/** pgpool remembers the primary's timeline, and watches detached nodes for a newer one. */
+/** Which writable server pgpool accepts as the primary. */
 
 import { expect } from "bun:test";
+import { renameSync, rmSync } from "node:fs";
 import { pcp, primaryOf, untilStatuses, withTestCluster } from "../harness/failover_fixture.ts";
-import { eventually, testNeeding } from "../harness/harness.ts";
+import { eventually, mustRun, type Postgres, superuser, testNeeding } from "../harness/harness.ts";
+import { failure, rejoin } from "../harness/rejoin.ts";
 
 const pgTest = await testNeeding("postgres", "dist/pgpool");
+const systemTest = await testNeeding("postgres (system)", "dist/pgpool");
 const WRITE = "CREATE TABLE written ()";
 
 pgTest("a former primary is not used after a restart until an operator attaches it", () =>
@@ -42,5 +45,75 @@ pgTest("a node that was promoted while detached replaces the running primary", (
     await standby?.promote();
     await untilStatuses(pgpool, "down up");
     expect(await primaryOf(pgpool)).toBe(1);
+  }),
+);
+
+const builtin = { failover_method: "promote", recovery_user: superuser };
+
+systemTest("a promoted stale standby is used only after an operator attaches it", () =>
+  withTestCluster(1, builtin, async ({ nodes, pgpool }) => {
+    const [primary, standby] = nodes as [Postgres, Postgres];
+    await standby.sql("ALTER SYSTEM SET primary_conninfo = ''");
+    await standby.reload();
+    await eventually(
+      () => standby.sql("SELECT FROM pg_stat_wal_receiver"),
+      (rows) => rows.length === 0,
+    );
+    await pgpool.sql(WRITE);
+    await standby.promote();
+    await pgpool.logged(/node 1 is not used as the primary: it lacks the WAL/);
+    await untilStatuses(pgpool, "up down");
+    await pgpool.sql("SELECT FROM written");
+
+    await primary.kill();
+    await pgpool.logged(/no standby is promoted/);
+    await eventually(() => pcp(pgpool, "attach_node", "1"));
+    await eventually(() => pgpool.sql(WRITE));
+  }),
+);
+
+systemTest("a primary that restarts from a snapshot is replaced, even after writing more WAL", () =>
+  withTestCluster(1, builtin, async ({ nodes, pgpool }) => {
+    const [primary, standby] = nodes as [Postgres, Postgres];
+    const snapshot = `${primary.dataDir}.snapshot`;
+    await pgpool.stop();
+    await primary.stop("fast");
+    await mustRun(["cp", "-a", primary.dataDir, snapshot]);
+    await primary.start();
+    await primary.sql(WRITE);
+    await standby.catchUpWith(primary);
+    await pgpool.start();
+    await pgpool.logged(/if node 0 is lost/);
+
+    // pgpool never sees the primary down, and the standby receives none of the new WAL.
+    pgpool.signalAll("SIGSTOP");
+    try {
+      await standby.sql("ALTER SYSTEM SET primary_conninfo = ''");
+      await standby.reload();
+      await primary.kill();
+      rmSync(primary.dataDir, { recursive: true });
+      renameSync(snapshot, primary.dataDir);
+      const check = await rejoin(primary.dataDir, nodes, "--before-start", "-t1");
+      expect(check).toMatchObject(failure("must not start: it lacks the WAL"));
+      await primary.start();
+      await primary.sql("CREATE TABLE filler AS SELECT generate_series(1, 20000)");
+    } finally {
+      pgpool.signalAll("SIGCONT");
+    }
+    await pgpool.logged(/node 0 is not used as the primary: it lacks the WAL/);
+    await pgpool.logged(/set new primary node: 1/);
+    await pgpool.sql("DROP TABLE written");
+  }),
+);
+
+systemTest("a primary that starts after pgpool is attached", () =>
+  withTestCluster(1, builtin, async ({ nodes: [primary], pgpool }) => {
+    await pgpool.stop();
+    await primary?.kill();
+    await pgpool.start();
+    await untilStatuses(pgpool, "down up");
+    await primary?.start();
+    await untilStatuses(pgpool, "up up");
+    await eventually(() => pgpool.sql(WRITE));
   }),
 );

@@ -1,7 +1,10 @@
 import { expect, test } from "bun:test";
 import { decideStart } from "../../../../core/cluster/recovery/rejoin_start.ts";
 
-const history = (timeline: number) => ({ timeline, switches: [] });
+const history = (timeline: number) => ({
+  timeline,
+  switches: timeline > 1 ? [{ timeline: 1, lsn: 500n }] : [],
+});
 const primary = (timeline: number, name = "p:5432") => ({
   role: "primary" as const,
   name,
@@ -14,6 +17,7 @@ const standby = (timeline: number, systemIdentifier = "7") => ({
   name: "s:5432",
   systemIdentifier,
   timeline,
+  lsn: 500n,
   isPromoting: false,
   uptimeMs: 60_000,
   upstreams: [],
@@ -24,6 +28,7 @@ const down = { role: "unknown" as const, reason: "connection refused" };
 const wasPrimary = {
   systemIdentifier: "7",
   history: history(2),
+  lsn: 500n,
   hasStandbySignal: false,
   wasStandby: false,
   downtimeMs: 5000,
@@ -36,6 +41,8 @@ test.each([
   ["a primary without other servers", wasPrimary, [], "start"],
   ["a primary with all its standbys", wasPrimary, [standby(1), standby(1)], "start"],
   ["a primary with a majority", wasPrimary, [standby(2), down], "start"],
+  ["a primary from an old snapshot", { ...wasPrimary, lsn: 400n }, [standby(2)], "wait"],
+  ["a promoted stale standby", wasPrimary, [{ ...standby(1), lsn: 600n }], "wait"],
   ["a site restart", wasPrimary, [restarted, restarted], "start"],
   ["a site restart with a server missing", wasPrimary, [restarted, down], "wait"],
   ["a repointed standby", { ...wasPrimary, followers: [] }, [standby(2), down], "wait"],

@@ -1,0 +1,39 @@
+/** Finds the end of a stopped server's WAL. */
+import { formatLsn, parseLsn } from "../../core/cluster/servers/lsn.ts";
+import { type DataDirectory, segmentsAt } from "./data_directory.ts";
+import type { Programs } from "./programs.ts";
+
+const PAGE_BYTES = 8192n;
+const PAGE_HEADER_BYTES_MAX = 40n;
+const ALIGNMENT = 8n;
+
+const roundUp = (value: bigint, unit: bigint): bigint => ((value + unit - 1n) / unit) * unit;
+
+/** An upper bound that is exact unless the last record spans pages. Undefined if no record is readable. */
+export async function findWalEnd(
+  programs: Programs,
+  data: DataDirectory,
+): Promise<bigint | undefined> {
+  const isCurrent = ({ timeline }: { timeline: number }) => timeline === data.history.timeline;
+  const segments = data.segments.filter(isCurrent);
+  // The WAL since the checkpoint can be gigabytes.
+  const recent = segments.at(-2)?.lsn ?? 0n;
+  const start = recent > data.checkpoint ? recent : data.checkpoint;
+  const [first, last] = [segmentsAt(data, start).find(isCurrent), segments.at(-1)];
+  if (first === undefined || last === undefined) return undefined;
+  let lastLine = "";
+  const onLine = (line: string) => {
+    if (line.startsWith("rmgr: ")) lastLine = line;
+  };
+  // pg_waldump reports the end of WAL as an error.
+  await programs
+    .run("pg_waldump", ["--start", formatLsn(start), first.path, last.path], { onLine })
+    .catch(() => {});
+  const [, length = "0", position] = /\/\s*(\d+), tx: .*? lsn: ([^,]+),/.exec(lastLine) ?? [];
+  const lsn = parseLsn(position);
+  if (lsn === undefined) return undefined;
+  const end = lsn + roundUp(BigInt(length), ALIGNMENT);
+  if (/^rmgr: XLOG .* desc: SWITCH/.test(lastLine)) return roundUp(end, data.segmentSize);
+  const pagesCrossed = end / PAGE_BYTES - lsn / PAGE_BYTES;
+  return end + pagesCrossed * PAGE_HEADER_BYTES_MAX;
+}

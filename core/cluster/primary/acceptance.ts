@@ -1,0 +1,157 @@
+/**
+ * Decides whether a server has every acknowledged commit, and may therefore be the primary. Used with
+ * built-in promotion and by `pgpool rejoin --before-start`.
+ */
+
+import type { Lineage } from "../../base/state.ts";
+import { formatLsn } from "../servers/lsn.ts";
+import type { WalPosition } from "../servers/timeline.ts";
+import type { SynchronousRecord } from "../synchronous/synchronous_record.ts";
+
+/** A server that accepts writes, or would after a start. Unknown values are not compared. */
+export type WritableServer = Lineage & {
+  /** Changes at each restart. */
+  readonly serverId?: string | undefined;
+  /** The end of its flushed WAL. */
+  readonly lsn: bigint | undefined;
+  /** An upper bound of the end of its WAL when it was last started or promoted. */
+  readonly startLsn?: bigint | undefined;
+  /** Where each ancestor timeline ended. */
+  readonly switches?: readonly WalPosition[] | undefined;
+};
+
+export type StandbyWal = Lineage & { readonly name: string; readonly lsn: bigint };
+
+/** Must be read before the server's position, which a standby could otherwise overtake. */
+export type CommitEvidence = {
+  /** The last accepted primary, and a lower bound of the end of its WAL. */
+  readonly last?: Pick<WritableServer, keyof Lineage | "serverId" | "lsn"> | undefined;
+  readonly standbys: readonly StandbyWal[];
+  /** The record of `synchronous_mode`, and the server's name as it would appear there. */
+  readonly synchronous?: { readonly record: SynchronousRecord; readonly name: string } | undefined;
+  /** How many bytes of the last primary's WAL a promoted server may lack. 0 if undefined. */
+  readonly maxLag?: number | undefined;
+  /** The last primary still accepts writes under `synchronous_mode`, so no position is final. */
+  readonly isLastCommitting?: boolean;
+};
+
+const WAL_PAGE_BYTES = 8192n;
+/** The size of a record with the maximum of 32 page images. */
+const PARTIAL_RECORD_BYTES = 32n * WAL_PAGE_BYTES;
+
+/** WAL that ends at a page boundary may end in a partial record, which recovery discards. */
+const reaches = (end: bigint, lsn: bigint): boolean =>
+  end >= (lsn % WAL_PAGE_BYTES === 0n ? lsn - PARTIAL_RECORD_BYTES : lsn);
+
+/** Whether it is the accepted primary, still running, so that no other evidence is needed. */
+export const isUnchanged = (server: WritableServer, last: CommitEvidence["last"]): boolean =>
+  last?.serverId !== undefined &&
+  server.serverId === last.serverId &&
+  server.timeline === last.timeline &&
+  (server.lsn ?? 0n) >= (last.lsn ?? 0n);
+
+/** Returns why the server may lack acknowledged commits; undefined if nothing indicates that. */
+export function missingCommits(
+  server: WritableServer,
+  evidence: CommitEvidence,
+): string | undefined {
+  if (isUnchanged(server, evidence.last)) return undefined;
+  const last = newestRecord(evidence);
+  const standbys = evidence.standbys.filter(
+    ({ systemIdentifier }) => systemIdentifier === server.systemIdentifier,
+  );
+  const expected = last ?? standbys[0] ?? evidence.standbys[0] ?? server;
+  if (server.systemIdentifier !== expected.systemIdentifier)
+    return `its system identifier is ${server.systemIdentifier}, and the cluster's is ${expected.systemIdentifier}`;
+  if (last !== undefined && last.timeline > server.timeline)
+    return `it is a former primary on timeline ${server.timeline}, and the cluster is on timeline ${last.timeline}`;
+  const newer = standbys.find(({ timeline }) => timeline > server.timeline);
+  if (newer !== undefined)
+    return `${newer.name} is on timeline ${newer.timeline}, so another server was promoted`;
+  if (wasSynchronousStandby(server, evidence, last)) return undefined;
+
+  // WAL on a timeline that the cluster has left was never acknowledged, or was given up.
+  const isFollowed = standbys.some(({ timeline }) => timeline === server.timeline);
+  const oldest = last?.timeline ?? (isFollowed ? server.timeline : 0);
+  for (const standby of standbys.filter(({ timeline }) => timeline >= oldest)) {
+    const gap = gapTo(standby, standby.name, endOn(server, standby.timeline));
+    if (gap !== undefined) return gap;
+  }
+  const gap = last && gapToLastPrimary(server, last, evidence.maxLag ?? 0);
+  if (gap !== undefined || !evidence.isLastCommitting) return gap;
+  return "it was not a synchronous standby, and the primary still commits without it";
+}
+
+type LastPrimary = NonNullable<CommitEvidence["last"]>;
+
+/** The synchronous record is shared, so it also covers failovers that this pgpool has missed. */
+function newestRecord({ last, synchronous }: CommitEvidence): LastPrimary | undefined {
+  const shared = synchronous?.record;
+  if (last === undefined || shared === undefined) return last ?? shared;
+  const isNewer =
+    shared.systemIdentifier === last.systemIdentifier && shared.timeline > last.timeline;
+  return isNewer ? shared : last;
+}
+
+/** Every commit waited for such a standby, so any further WAL on other servers is unacknowledged. */
+function wasSynchronousStandby(
+  server: WritableServer,
+  { synchronous }: CommitEvidence,
+  last: LastPrimary | undefined,
+): boolean {
+  if (synchronous === undefined) return false;
+  const { record, name } = synchronous;
+  return (
+    record.systemIdentifier === server.systemIdentifier &&
+    record.timeline === last?.timeline &&
+    record.timeline < server.timeline &&
+    (record.successor === name || record.standbys.includes(name)) &&
+    reaches(endOn(server, record.timeline) ?? record.lsn, record.lsn)
+  );
+}
+
+function gapToLastPrimary(
+  server: WritableServer,
+  { timeline, lsn, serverId }: LastPrimary,
+  maxLag: number,
+): string | undefined {
+  if (lsn === undefined) return undefined;
+  const end = endOn(server, timeline);
+  if (timeline < server.timeline) {
+    const isWithinLimit = end !== undefined && Number(lsn - end) <= maxLag;
+    return isWithinLimit ? undefined : gapTo({ timeline, lsn }, "the last primary", end);
+  }
+  // A server that restarted from an old snapshot may since have written past that position.
+  const hasRestarted = serverId !== undefined && serverId !== server.serverId;
+  const inherited = hasRestarted ? (server.startLsn ?? end) : end;
+  return gapTo({ timeline, lsn }, "the last primary", inherited);
+}
+
+/** An upper bound of the server's WAL on its own or an older timeline. 0 if that is no ancestor. */
+function endOn(server: WritableServer, timeline: number): bigint | undefined {
+  if (timeline === server.timeline) return server.lsn;
+  if (server.switches === undefined) return server.startLsn ?? server.lsn;
+  return server.switches.find((each) => each.timeline === timeline)?.lsn ?? 0n;
+}
+
+function gapTo(known: WalPosition, holder: string, end: bigint | undefined): string | undefined {
+  if (end === undefined || reaches(end, known.lsn)) return undefined;
+  if (end === 0n) return `its history does not include timeline ${known.timeline} of ${holder}`;
+  return `it lacks the WAL from ${formatLsn(end)} to ${formatLsn(known.lsn)} on timeline ${known.timeline}, which ${holder} had`;
+}
+
+export type LagRules = {
+  readonly isSynchronousMode: boolean;
+  /** `failover_max_lag`. */
+  readonly failoverMaxLag: number;
+  /** The last primary still accepts writes. */
+  readonly isLastRunning: boolean;
+  /** Standbys follow the promoted server, or it was synchronous: another pgpool may have promoted it. */
+  readonly mayBeFailover: boolean;
+};
+
+/** `CommitEvidence.maxLag`: an external promotion may lose no more than a built-in one. */
+export function allowedLag(rules: LagRules): number {
+  if (rules.isSynchronousMode || (rules.isLastRunning && !rules.mayBeFailover)) return 0;
+  return rules.failoverMaxLag < 0 ? Number.POSITIVE_INFINITY : rules.failoverMaxLag;
+}
