@@ -2,7 +2,7 @@
 import { appendFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import type { Config } from "../cluster/harness/failover_fixture.ts";
-import { mustRun, type Postgres, superuser } from "../cluster/harness/harness.ts";
+import { mustRun, type Pgpool, type Postgres, superuser } from "../cluster/harness/harness.ts";
 import type { WatchdogNode } from "../cluster/harness/watchdog_cluster.ts";
 import { isManaged, type Topology } from "./topologies.ts";
 
@@ -46,8 +46,8 @@ type Deployment = {
   readonly overrides: Config;
 };
 
-export const serversUrl = (servers: readonly Postgres[]): string =>
-  `postgres://${superuser}@${servers.map(({ host, port }) => `${host}:${port}`).join()}/postgres`;
+export const connectionUrl = (hosts: readonly (Postgres | Pgpool)[]): string =>
+  `postgres://${superuser}@${hosts.map(({ host, port }) => `${host}:${port}`).join()}/postgres`;
 
 export async function configurePgpools(deployment: Deployment): Promise<void> {
   const { executable, topology, servers, nodes, etcdEndpoints, overrides } = deployment;
@@ -68,7 +68,7 @@ export async function configurePgpools(deployment: Deployment): Promise<void> {
       ...["init", "--failover", "-d", dir, ...clusterOptions],
       ...(isManaged(topology) ? [`--synchronous=${topology.synchronous}`] : []),
       ...setOptions({ ...addressesAndPaths(node), ...watchdogKey, ...overrides }),
-      serversUrl(servers),
+      connectionUrl(servers),
     ]);
     // The clients are on another host.
     appendFileSync(join(dir, "pool_hba.conf"), `host all ${superuser} samenet trust\n`);

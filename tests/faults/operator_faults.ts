@@ -38,6 +38,12 @@ export const operatorFaults = {
       workload.suspendDirectWrites(standby);
       await standby.promote();
       await pauseBeyondTimeouts(context);
+      await cluster.network.unfilter();
+      // If pgpool accepted it, the comparison of the rows reports the loss.
+      if ((await poll(() => agreedState(cluster), "the pgpools to agree")).primary === standby)
+        return;
+      await standby.stop();
+      await rejoin(cluster, standby, context.log, context.pgpool);
     },
   },
   "misconfigure-standby-kill-primary": {

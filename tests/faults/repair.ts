@@ -5,9 +5,9 @@
  */
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { mustRun, type Postgres } from "../cluster/harness/harness.ts";
+import { mustRun, type Pgpool, type Postgres } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";
-import { serversUrl } from "./configuration.ts";
+import { connectionUrl } from "./configuration.ts";
 import { unfence } from "./fence.ts";
 import { poll, RECOVERY_DEADLINE_MS, requireStandbys } from "./inspection.ts";
 import { hasSlots } from "./topologies.ts";
@@ -74,20 +74,22 @@ export async function rejoin(
   { servers, serverSettings, watchdog, topology }: Cluster,
   server: Postgres,
   log: Log,
+  /** Identifies the primary if its timeline is not the newest. */
+  via?: Pgpool,
 ): Promise<void> {
   const name = serverName(servers.indexOf(server));
   log(`rejoining ${name}`);
   unfence(server);
   const isEmpty = !existsSync(join(server.dataDir, "PG_VERSION"));
   // With either option the server remains a child process, which the scope can clean up.
-  const mode = server.running || isEmpty ? "--no-start" : "--before-start";
+  const mode = server.running || isEmpty || via ? "--no-start" : "--before-start";
   await mustRun([
     "env",
     ...server.execPrefix,
     ...[watchdog.pgpool(0).program.path, "rejoin", "-D", server.dataDir],
     ...["--discard-diverged", mode, "--application-name", name],
     ...(hasSlots(topology) ? ["--slot", name] : []),
-    ...["--bindir", server.install.bin, serversUrl(servers)],
+    ...["--bindir", server.install.bin, connectionUrl(via ? [via] : servers)],
   ]);
   if (isEmpty) server.configure(serverSettings); // the copy has the primary's address
   await server.start();
