@@ -119,7 +119,12 @@ export type PromotionInput = {
   readonly hasWaitedForReceivers?: boolean;
   /** The record of `synchronous_mode`, or why it could not be read. Undefined if the mode is off. */
   readonly synchronous?:
-    | { readonly record?: SynchronousRecord | undefined; readonly error?: string }
+    | {
+        readonly record?: SynchronousRecord | undefined;
+        /** The position that all recorded standbys were seen to have replayed. */
+        readonly replayedLsn?: bigint;
+        readonly error?: string;
+      }
     | undefined;
   /** `failover_max_lag`. */
   readonly maxLag: number;

@@ -3,7 +3,7 @@
 import type { PromotionInput, StandbyReport } from "../promotion/promotion_input.ts";
 import { formatLsn } from "../servers/lsn.ts";
 import { requireAll, requiredNames } from "./synchronous.ts";
-import { isRecordOf } from "./synchronous_record.ts";
+import { isRecordOf, type SynchronousRecord } from "./synchronous_record.ts";
 
 /**
  * Reconciles the record with the last sample of the primary. A sample from before the record is
@@ -19,9 +19,15 @@ export function withRecordedStandbys(input: PromotionInput): PromotionInput {
   const synchronousSince = sample.asyncCommit === undefined ? record.lsn : undefined;
   return {
     ...input,
-    synchronous: { record: { ...record, standbys } },
+    synchronous: { ...input.synchronous, record: { ...record, standbys } },
     primaryInfo: { ...sample, syncNames: requireAll(standbys), synchronousSince },
   };
+}
+
+/** A recorded standby with less WAL was restored from a backup. The record's own position may be old. */
+function requiredLsn({ synchronous }: PromotionInput, { lsn }: SynchronousRecord): bigint {
+  const replayed = synchronous?.replayedLsn ?? 0n;
+  return replayed > lsn ? replayed : lsn;
 }
 
 /** Returns why the record does not prove that `best` has every acknowledged commit. */
@@ -41,10 +47,11 @@ export function recordedLossRisk(input: PromotionInput, best: StandbyReport): st
   };
   if (record.successor !== undefined && reportOf(record.successor) === undefined)
     return `standby "${record.successor}" may have been promoted`;
+  const required = requiredLsn(input, record);
   const isCovered = (each: StandbyReport) =>
-    each.lsn >= record.lsn && (each === best || (!each.isEndUnknown && each.lsn <= best.lsn));
+    each.lsn >= required && (each === best || (!each.isEndUnknown && each.lsn <= best.lsn));
   if (record.standbys.flatMap((name) => reportOf(name) ?? []).some(isCovered)) return undefined;
-  return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}, with WAL up to at least ${formatLsn(record.lsn)}`;
+  return `node ${best.node} may lack acknowledged commits: the synchronous standbys were ${record.standbys.join(", ")}, with WAL up to at least ${formatLsn(required)}`;
 }
 
 /**
@@ -63,7 +70,7 @@ export function recordedCandidates(
     return (
       record.standbys.includes(name) &&
       (record.successor ?? name) === name &&
-      standby.lsn >= record.lsn &&
+      standby.lsn >= requiredLsn(input, record) &&
       isRecordOf(record, input.lostName, standby)
     );
   });

@@ -67,8 +67,8 @@ export class SynchronousStandbys {
   }
 
   /**
-   * Samples the standbys' flush positions. Every pgpool does, so that the stall timeout runs during a
-   * leader election and during a round that waits for the lost standby. Never rejects.
+   * Samples the standbys' positions. Every pgpool does, so that a new leader knows them, and the stall
+   * timeout runs during an election or a round that waits for the lost standby. Never rejects.
    */
   async sampleStalls(): Promise<void> {
     const { primary, quarantinedPrimary } = this.#servers.state();
@@ -79,7 +79,10 @@ export class SynchronousStandbys {
     const sample = await this.#servers
       .withNode(node, querySynchronousPrimary)
       .catch(() => undefined);
-    if (sample !== undefined) this.#stalls.update(sample, performance.now());
+    if (sample !== undefined) {
+      this.#stalls.update(sample, performance.now());
+      this.#replay.sample(sample);
+    }
     this.#isSampling = false;
   }
 
@@ -114,7 +117,7 @@ export class SynchronousStandbys {
         const successor = synchronousName(this.#servers.config().backends[node]);
         return stored.replace(formatSynchronousRecord(record && { ...record, successor }));
       };
-      return { input: { record }, setSuccessor };
+      return { input: { record, replayedLsn: this.#replay.replayedBy(record) }, setSuccessor };
     } catch (error) {
       return { input: { error: reasonOf(error) } };
     }
@@ -143,9 +146,10 @@ export class SynchronousStandbys {
     this.#onRecord(record);
     // The round's observation may have waited seconds for another server.
     const primary = await this.#servers.monitor(node, querySynchronousPrimary);
+    this.#replay.sample(primary);
     const goal = {
       ...this.#goalOf(cluster, this.#stalls.update(primary, performance.now())),
-      replayedLsn: this.#replay.update(primary, record),
+      replayedLsn: this.#replay.replayedBy(record),
     };
     const step = nextSynchronousStep({ ...goal, primary, record });
     if (step.kind === "wait") return [{ ...updateFault(node, step.why), hint: RESET_HINT }];

@@ -945,6 +945,14 @@ describe("synchronous_mode", () => {
       "may lack",
     ],
     ["it was restored from a backup", { standbys: [standby(1, { lsn: 899n })] }, "may lack"],
+    [
+      "from a backup that is newer than the record",
+      {
+        synchronous: { ...recorded(["s1"]).synchronous, replayedLsn: 980n },
+        standbys: [standby(1, { lsn: 950n })],
+      },
+      "may lack",
+    ],
     ["no record", { synchronous: {} }, "no synchronous standby is recorded"],
     ["a standby of another cluster", second({ systemIdentifier: "8", lsn: 2000n }), "promote 1"],
     [

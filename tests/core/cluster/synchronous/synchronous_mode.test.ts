@@ -85,15 +85,23 @@ test("strict mode records how much WAL a standby had when it disconnects", () =>
 
 test("the replayed position is that of the slowest recorded standby, and never decreases on a timeline", () => {
   const tracker = new ReplayTracker();
-  const replayed = (senders: readonly WalSender[], timeline = 2) =>
-    tracker.update(
-      { ...primaryWith(senders), timeline },
-      { ...record, standbys: ["a", "b"], timeline },
-    );
+  const replayed = (senders: readonly WalSender[], timeline = 2) => {
+    tracker.sample({ ...primaryWith(senders), timeline });
+    return tracker.replayedBy({ ...record, standbys: ["a", "b"], timeline });
+  };
   expect(replayed([sender("a", 9n), sender("b", 5n), sender("c", 1n)])).toBe(5n);
   expect(replayed([sender("a", 9n)])).toBe(5n);
   expect(replayed([sender("a", 9n), sender("b", 2n)])).toBe(5n);
   expect(replayed([], 3)).toBe(0n);
+});
+
+test("the replayed position decreases when the primary and its standby were both restored", () => {
+  const tracker = new ReplayTracker();
+  tracker.sample(primaryWith([sender("a", 9n)]));
+  tracker.sample({ ...primaryWith([]), lsn: 4n });
+  expect(tracker.replayedBy(record)).toBe(9n);
+  tracker.sample({ ...primaryWith([sender("a", 3n)]), lsn: 4n });
+  expect(tracker.replayedBy(record)).toBe(3n);
 });
 
 test("a standby is stalled only if it is behind and makes no progress", () => {
