@@ -16,6 +16,7 @@ import type { Programs } from "./programs.ts";
 import { findRewindObstacle } from "./rewind.ts";
 import { isRunning, type Server } from "./server.ts";
 import { isWalAvailable } from "./wal.ts";
+import { findWalEnd } from "./wal_end.ts";
 
 export type Plan = RejoinPlan & { readonly data: DataDirectory };
 
@@ -26,7 +27,9 @@ export async function compareWal(
   primary: Source,
 ): Promise<RejoinPlan> {
   const scan = await scanWal(programs, data, forkOf(data.history, primary.history));
-  return planRejoin(data, primary, scan);
+  const mayBeRestored = !data.isStandby && scan.lastRecord === undefined;
+  const end = mayBeRestored ? await findWalEnd(programs, data) : undefined;
+  return planRejoin(data, primary, { ...scan, end });
 }
 
 /** @throws RejoinFailed if the plan would discard data without permission */

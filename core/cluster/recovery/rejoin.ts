@@ -90,13 +90,21 @@ export function requireSameCluster(systemIdentifier: string, source: Source): vo
   });
 }
 
-/** The target's WAL after the fork. `lastRecord` is undefined if there is none. */
-export type WalScan = { readonly lastRecord: bigint | undefined; readonly commits: number };
+export type WalScan = {
+  /** The target's last record after the fork, if it has any. */
+  readonly lastRecord: bigint | undefined;
+  /** Its commits after the fork. */
+  readonly commits: number;
+  /** An upper bound of the end of its WAL. Only needed for a primary without records after the fork. */
+  readonly end?: bigint | undefined;
+};
 
 export type RejoinPlan = {
   readonly method: "follow" | "rewind" | "copy";
   /** Describes the data that would be discarded. */
   readonly loss?: string;
+  /** It is an earlier copy of an old primary, and may have run since. */
+  readonly isRestored?: true;
 };
 
 /** @throws RejoinFailed if no option makes it safe to overwrite the target */
@@ -121,7 +129,9 @@ export function planRejoin(target: Target, source: Source, scan: WalScan): Rejoi
   const unknown = `It may have committed transactions after ${position} that the primary lacks.`;
   // pg_rewind cannot tell apart two timelines that have the same number.
   if (timeline !== fork.timeline) return { method: "copy", loss: unknown };
-  const { lastRecord, commits } = scan;
+  const { lastRecord, commits, end = fork.lsn } = scan;
+  // The old primary wrote all WAL up to the fork, so this one may have different WAL before it.
+  if (!target.isStandby && end < fork.lsn) return { method: "copy", isRestored: true };
   const isPastFork = target.checkpoint >= fork.lsn || target.minRecoveryPoint > fork.lsn;
   if (lastRecord === undefined && !isPastFork) return { method: "follow" };
   const isWalMissing = lastRecord === undefined || lastRecord < target.checkpoint;
@@ -177,7 +187,9 @@ export function completePlan(plan: RejoinPlan, conditions: Conditions): RejoinPl
   return losses.length === 0 ? { method } : { method, loss: losses.join(" ") };
 }
 
-function fullCopyReason({ method }: RejoinPlan, conditions: Conditions): string | undefined {
+function fullCopyReason(plan: RejoinPlan, conditions: Conditions): string | undefined {
+  const { method, isRestored } = plan;
+  if (isRestored) return "it was restored to an earlier state, and may have run as a primary since";
   if (method === "copy") return "it was promoted separately";
   if (conditions.isAhead) return "it has replayed WAL that the primary lacks";
   if (!conditions.isWalAvailable) return "the primary has removed the required WAL";

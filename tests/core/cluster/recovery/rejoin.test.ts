@@ -49,6 +49,13 @@ test("a server without WAL after the fork follows", () => {
   });
 });
 
+test("a primary whose WAL ends before the fork was restored, and needs a full copy", () => {
+  const short = { ...noWal, end: 0x4f8n };
+  expect(planRejoin(old, source, short)).toEqual({ method: "copy", isRestored: true });
+  expect(planRejoin(old, source, { ...noWal, end: 0x500n })).toEqual({ method: "follow" });
+  expect(planRejoin({ ...old, isStandby: true }, source, short)).toEqual({ method: "follow" });
+});
+
 test("only commits count as diverged data", () => {
   expect(planRejoin(old, source, { lastRecord: 0x600n, commits: 0 })).toEqual({ method: "rewind" });
   expect(planRejoin(old, source, { lastRecord: 0x600n, commits: 2 }).loss).toContain(
