@@ -92,5 +92,6 @@ export async function rejoin(
     ...["--bindir", server.install.bin, connectionUrl(via ? [via] : servers)],
   ]);
   if (isEmpty) server.configure(serverSettings); // the copy has the primary's address
-  await server.start();
+  // rejoin does not stop a standby that already streams.
+  if (!server.running) await server.start();
 }
