@@ -130,7 +130,7 @@ export function planRejoin(target: Target, source: Source, scan: WalScan): Rejoi
   // pg_rewind cannot tell apart two timelines that have the same number.
   if (timeline !== fork.timeline) return { method: "copy", loss: unknown };
   const { lastRecord, commits, end = fork.lsn } = scan;
-  // The old primary wrote all WAL up to the fork, so this one may have different WAL before it.
+  // An old primary has all WAL up to the fork. One with less was restored, and may have diverged earlier.
   if (!target.isStandby && end < fork.lsn) return { method: "copy", isRestored: true };
   const isPastFork = target.checkpoint >= fork.lsn || target.minRecoveryPoint > fork.lsn;
   if (lastRecord === undefined && !isPastFork) return { method: "follow" };

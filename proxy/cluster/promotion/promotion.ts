@@ -329,7 +329,7 @@ export class Promotion {
     this.#refreshAgain = false;
     this.#failOverAtStartup();
     if (this.#isEnabled) this.#monitor.logSuspension();
-    if (this.#isEnabled) void this.#synchronous.sampleStalls();
+    if (this.#isEnabled) void this.#synchronous.sampleStandbys();
     const { primary } = this.#ports.state();
     if (this.#isEnabled && primary !== undefined) {
       // Otherwise a restored primary would be told to commit without the standbys that are ahead of it.

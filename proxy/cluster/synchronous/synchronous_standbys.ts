@@ -70,7 +70,7 @@ export class SynchronousStandbys {
    * Samples the standbys' positions. Every pgpool does, so that a new leader knows them, and the stall
    * timeout runs during an election or a round that waits for the lost standby. Never rejects.
    */
-  async sampleStalls(): Promise<void> {
+  async sampleStandbys(): Promise<void> {
     const { primary, quarantinedPrimary } = this.#servers.state();
     const node = primary ?? quarantinedPrimary;
     if (!this.isEnabled || node === undefined || this.#isSampling) return;
