@@ -10,6 +10,7 @@ import type { Table } from "../core/admin/table.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
 import { productVersion } from "../core/base/version.ts";
+import { usesTransactionPooling } from "../core/config/pool_modes.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import {
   CACHE_TAG,
@@ -145,7 +146,7 @@ const taggedJson = (mark: string, stats: object | undefined): readonly string[] 
 
 function poolingStats(view: AdminView): OverviewShared | undefined {
   const pools = view.serverPools();
-  if (pools.length === 0) return undefined;
+  if (pools.length === 0 && !usesTransactionPooling(view.config)) return undefined;
   const sum = (key: "inUse" | "idle" | "waiting", id?: number) =>
     pools
       .filter(({ server, node }) => id === undefined || (server === undefined && node === id))

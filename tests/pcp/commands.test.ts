@@ -6,6 +6,7 @@ import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/base/st
 import { productVersion } from "../../core/base/version.ts";
 import { RecoveryFailed } from "../../core/cluster/recovery/recovery.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
+import { SHARED_TAG } from "../../core/pcp/overview.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
@@ -265,6 +266,13 @@ describe("information requests", () => {
       pools: [{ database: "app", user: "ann", size: 2, inUse: 1 }],
       causes: [null, null],
     });
+  });
+
+  test("the status reports transaction pooling before the first client", async () => {
+    const fixture = new Fixture({ config: { pool_mode: "transaction" } });
+    const texts = (await ask(fixture, { kind: "status" }))?.texts ?? [];
+    expect(texts).toContain(SHARED_TAG);
+    expect(JSON.parse(texts[texts.indexOf(SHARED_TAG) + 1] ?? "")).toMatchObject({ clients: 0 });
   });
 
   test("watchdog, by node id", async () => {
