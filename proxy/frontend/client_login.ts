@@ -10,6 +10,7 @@ import { mainNode, primaryOrMain } from "../../core/base/state.ts";
 import { hasMessageFor } from "../../core/config/client_errors.ts";
 import { hasSharedPools, usesSharedPool } from "../../core/config/pool_limits.ts";
 import { loginBodySizeMax } from "../../core/wire/frame.ts";
+import { AuthQueryUnavailable } from "../auth/auth_query.ts";
 import {
   Authenticator,
   type ClientStartup,
@@ -24,7 +25,12 @@ import type { SharedAccess } from "../shared_pool/lease/client_leases.ts";
 import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import type { BackendSet } from "../slot_pool/pool.ts";
-import { awaitPrimary, PRIMARY_WAIT_MS } from "../slot_pool/primary_search.ts";
+import {
+  awaitPrimary,
+  isFailoverPending,
+  PRIMARY_WAIT_MS,
+  RETRY_MS,
+} from "../slot_pool/primary_search.ts";
 import type { Slot } from "../slot_pool/slots.ts";
 import { Channel, ChannelClosed } from "../transport/channel.ts";
 import type { Conn, ConnHandler, PeerAddress } from "../transport/conn.ts";
@@ -421,6 +427,8 @@ export class ClientLogin implements ConnHandler {
       if (node === undefined) throw allNodesDown();
       const startup = sharedStartup(request);
       const pools = this.#engine.sharedPools.of(startup, request);
+      // An earlier attempt may have counted this client.
+      if (this.#sharedPools !== undefined) this.#sharedPools.clientCount--;
       pools.clientCount++;
       this.#sharedPools = pools;
       return {
@@ -442,17 +450,51 @@ export class ClientLogin implements ConnHandler {
   ): Promise<T> {
     const engine = this.#engine;
     await this.#awaitResume(request);
-    const authenticator = await beginLogin(engine, channel, request, this.#authenticator);
-    await this.#awaitPrimary();
-    while (engine.gate.isPaused(request.pool.name)) {
-      await this.#awaitResume(request);
-      await this.#awaitPrimary();
-    }
-    this.#followAddressChange(request);
-    const result = await enter(authenticator);
+    const authenticator = await this.#retryDuringFailover(
+      request,
+      () => beginLogin(engine, channel, request, this.#authenticator),
+      // A client can be prompted only once.
+      () => !channel.hasResponded && this.#authenticator === undefined,
+    );
+    const result = await this.#retryDuringFailover(
+      request,
+      async () => {
+        await this.#awaitPrimary();
+        while (engine.gate.isPaused(request.pool.name)) {
+          await this.#awaitResume(request);
+          await this.#awaitPrimary();
+        }
+        this.#followAddressChange(request);
+        return await enter(authenticator);
+      },
+      // The authenticator does not repeat its lookup.
+      (error) => !(error instanceof AuthQueryUnavailable),
+    );
     // A failover or a drain may have begun meanwhile.
     await this.#awaitPrimary();
     return result;
+  }
+
+  /** A crashed primary stays attached until its health check fails, so logins must outlast that. */
+  async #retryDuringFailover<T>(
+    { pool, replication }: StartupRequest,
+    attempt: () => Promise<T>,
+    isRepeatable: (error: unknown) => boolean,
+  ): Promise<T> {
+    for (;;) {
+      const deadline = this.#engine.steadyClock() + this.#primaryWaitLeftMs;
+      try {
+        return await attempt();
+      } catch (error) {
+        const engine = this.#engine;
+        const mayWait = pool.target !== "standby" && !replication && isRepeatable(error);
+        const isOver = this.#abort.signal.aborted || engine.steadyClock() >= deadline;
+        if (!mayWait || isOver || !isFailoverPending(engine, error)) throw error;
+        await this.#wait(() => engine.stateChanged(RETRY_MS));
+        this.#abort.signal.throwIfAborted();
+        this.#primaryWaitLeftMs = deadline - engine.steadyClock();
+      }
+    }
   }
 
   /** The old server may be down by now. `ClientMoves` applies other changes after the login. */

@@ -7,15 +7,17 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import type { Clock } from "../../core/base/ports.ts";
 import type { BackendNode, ClusterState, NodeId } from "../../core/base/state.ts";
-import { settledPrimaryOrMain, unreplacedPrimary } from "../../core/base/state.ts";
+import { isLive, settledPrimaryOrMain, unreplacedPrimary } from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { isDraining } from "../backend/draining.ts";
 import { IdentityReplaced } from "../backend/login_identity.ts";
+import { isTooManyConnections } from "../backend/login_refused.ts";
 import { SettingsLost } from "./replay_settings.ts";
 
 /** How long a statement or login waits for a primary. */
 export const PRIMARY_WAIT_MS = 30_000;
-const RETRY_MS = 250;
+export const RETRY_MS = 250;
 /** Per connection attempt. The next one may target another node, if the primary has changed. */
 const ATTEMPT_TIMEOUT_MS = 5000;
 /** Timeout for probing whether the lost primary is back. */
@@ -118,6 +120,31 @@ export async function awaitPrimary(
     await cluster.stateChanged(RETRY_MS);
   }
   return deadline - cluster.steadyClock();
+}
+
+/**
+ * Whether a login that failed with `error` should be retried: the primary is down, and either
+ * restarts or is replaced by built-in promotion.
+ */
+export function isFailoverPending(
+  cluster: ClusterWatch & { readonly config: Config },
+  error: unknown,
+): boolean {
+  const { config, state } = cluster;
+  const primary = state.primary ?? state.lostPrimary;
+  if (primary === undefined || !isServerDown(error)) return false;
+  return (
+    cluster.promotionDelayMs?.(primary) !== undefined &&
+    config.auto_promote &&
+    config.backends[primary]?.flag.allowToFailover === true &&
+    state.nodes.some((node) => node.id !== primary && isLive(node))
+  );
+}
+
+/** Class 53 means that the server or pgpool is out of connections. */
+function isServerDown(error: unknown): boolean {
+  if (error instanceof BackendRefused) return error.isTemporary && !isTooManyConnections(error);
+  return error instanceof BackendUnavailable && !error.sqlstate.startsWith("53");
 }
 
 function isPrimaryExpected(cluster: ClusterWatch): boolean {
