@@ -30,6 +30,7 @@ import {
 import { isDraining } from "../backend/draining.ts";
 import { isDenied } from "../backend/login_refused.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
+import { needsWarnings } from "../backend/warning_level.ts";
 import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
@@ -343,6 +344,10 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   get requiresReplicatedCommits(): boolean {
     return this.#engine.cancelGuard.isEnabled;
+  }
+
+  get needsWarnings(): boolean {
+    return needsWarnings(this.#engine.config, this.#engine.server);
   }
 
   // ---------------------------------------------------------------- session tasks

@@ -1,8 +1,10 @@
 /** Maps a client's startup packet to its pool and to the startup packet for the servers. */
 import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
+import { hidesWarnings, MESSAGE_LEVEL } from "../../core/sql/syntax/message_level.ts";
 import { type ClientStartup, parseStartup, type StartupRequest } from "../auth/startup.ts";
-import { withDefaultSettings } from "../shared_pool/login/startup_settings.ts";
+import { needsWarnings } from "../backend/warning_level.ts";
+import { startupSetting, withDefaultSettings } from "../shared_pool/login/startup_settings.ts";
 
 /** Clients with the same packet share one request. */
 const cache = new WeakMap<Config, WeakMap<ClientStartup, StartupRequest>>();
@@ -14,11 +16,18 @@ export function resolveRequest(config: Config, client: ClientStartup): StartupRe
   if (cached !== undefined) return cached;
   const pool = resolvePool(config, client);
   if (pool === undefined) return undefined;
-  const server = pool.isListed ? serverStartup(client, pool) : client;
+  const startup = pool.isListed ? serverStartup(client, pool) : client;
+  const server = needsWarnings(config, pool.server) ? keepingWarnings(startup) : startup;
   const poolKey = JSON.stringify([pool.name, pool.target, pool.connectQuery]);
   const request = { ...server, key: poolKey + server.key, poolKey, client, pool };
   cache.set(config, requests.set(client, request));
   return request;
+}
+
+function keepingWarnings(startup: ClientStartup): ClientStartup {
+  if (!hidesWarnings(startupSetting(startup.parameters, MESSAGE_LEVEL))) return startup;
+  const others = [...startup.parameters].filter(([name]) => name.toLowerCase() !== MESSAGE_LEVEL);
+  return parseStartup({ ...startup, parameters: new Map(others).set(MESSAGE_LEVEL, "warning") });
 }
 
 function serverStartup(client: ClientStartup, pool: PoolSettings): ClientStartup {

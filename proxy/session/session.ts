@@ -26,6 +26,7 @@ import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
 import type { HandledSession, Releasable, RequestHandler } from "./handler/request_handler.ts";
 import { stateFlagsAfter } from "./protocol/effects.ts";
 import type { ByteSink, NodeLink } from "./protocol/pending_response.ts";
+import { keepingWarnings } from "./protocol/warning_level.ts";
 import type { NodeWait } from "./replication/node_wait.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
@@ -232,6 +233,11 @@ export class Session implements HandledSession {
       default:
         return this.protocolViolation(`invalid frontend message type ${type}`);
     }
+  }
+
+  rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined {
+    if (this.ports.needsWarnings !== true) return undefined;
+    return keepingWarnings(bytes.subarray(at, end), this.router.standardStrings);
   }
 
   /**

@@ -13,6 +13,7 @@ import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../back
 import type { Draining } from "../backend/draining.ts";
 import type { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
+import { needsWarnings, openWithWarnings } from "../backend/warning_level.ts";
 import { resourceExhausted } from "../util/resource_exhaustion.ts";
 import type { BackendSet } from "./pool.ts";
 
@@ -53,7 +54,20 @@ export interface NodeOpener {
   addressOf(node: NodeId): BackendAddress;
 }
 
-export async function openNode(
+export function openNode(
+  engine: NodeOpener,
+  log: Log,
+  node: NodeId,
+  login: BackendLogin,
+  signal: AbortSignal,
+): Promise<Backend> {
+  const open = (each: BackendLogin) => connect(engine, log, node, each, signal);
+  return needsWarnings(engine.config, engine.server) && login.isReplication !== true
+    ? openWithWarnings(open, login, signal)
+    : open(login);
+}
+
+async function connect(
   engine: NodeOpener,
   log: Log,
   node: NodeId,

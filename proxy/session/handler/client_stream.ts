@@ -67,6 +67,8 @@ interface SessionDeps {
   readonly requests: MessageReader;
   /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
   message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
+  /** The replacement for a complete message, if it needs one. */
+  rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined;
   protocolViolation(message: string): true;
 }
 
@@ -217,7 +219,7 @@ export class ClientStream {
 
   /** `isCopy`: the chunk is not borrowed. */
   #scan(chunk: Uint8Array, isCopy: boolean): void {
-    const bytes = this.#partial === undefined ? chunk : this.#partial.join(chunk);
+    let bytes = this.#partial === undefined ? chunk : this.#partial.join(chunk);
     if (bytes === undefined) return;
     const isOwned = isCopy || bytes !== chunk;
     this.#partial = undefined;
@@ -225,8 +227,8 @@ export class ClientStream {
     const { requests } = session;
     this.#state = "reading";
     requests.begin(bytes);
-    const end = bytes.length;
-    const from = this.#forwardBody(bytes);
+    let end = bytes.length;
+    let from = this.#forwardBody(bytes);
     let at = from;
     while (at < end && this.isReading) {
       const needed = this.#frameSize(bytes, at, end);
@@ -235,6 +237,15 @@ export class ClientStream {
         const awaited = this.#forwardPrefix(bytes, at, needed, end);
         if (awaited > 0) this.#partial = new PartialFrame(bytes.subarray(at), awaited);
         break;
+      }
+      const rewritten = session.rewrite(bytes, at, at + needed);
+      if (rewritten !== undefined) {
+        // Continue as if the rest had arrived in a new chunk.
+        requests.flush(bytes, from, at);
+        bytes = Buffer.concat([rewritten, bytes.subarray(at + needed)]);
+        [from, at, end] = [0, 0, bytes.length];
+        requests.begin(bytes);
+        continue;
       }
       if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
       if (!session.message(bytes[at] as number, bytes, at, at + needed, true)) {

@@ -29,6 +29,8 @@ export interface SessionPorts {
   readonly isPaused?: boolean;
   /** Built-in promotion relies on no commit being acknowledged without its synchronous standbys. */
   readonly requiresReplicatedCommits?: boolean;
+  /** The client may not raise the servers' client_min_messages above `warning`. */
+  readonly needsWarnings?: boolean;
   /** Is called at least once. */
   ended(end: SessionEnd): void;
   /** Logs the exception that terminates the session. */

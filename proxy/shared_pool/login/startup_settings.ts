@@ -59,6 +59,15 @@ function split({ poolKey, user, database, major, minor, parameters }: Startup): 
   };
 }
 
+/** The value that the packet gives to a setting. A parameter overrides `options`. */
+export function startupSetting(
+  parameters: ReadonlyMap<string, string>,
+  wanted: string,
+): string | undefined {
+  const inOptions = parseOptions(parameters.get("options") ?? "") ?? [];
+  return [...inOptions, ...parameters].findLast(([name]) => settingName(name) === wanted)?.[1];
+}
+
 /** Adds the settings that the client has set neither as a parameter nor in `options`. */
 export function withDefaultSettings(
   parameters: ReadonlyMap<string, string>,
