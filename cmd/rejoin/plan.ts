@@ -17,10 +17,11 @@ import { findRewindObstacle } from "./rewind.ts";
 import { isRunning, type Server } from "./server.ts";
 import { isWalAvailable } from "./wal.ts";
 import { findWalEnd } from "./wal_end.ts";
+import { isWalPrefix } from "./wal_prefix.ts";
 
 export type Plan = RejoinPlan & { readonly data: DataDirectory };
 
-/** The method that the WAL alone calls for. It sends no query. */
+/** The method that the WAL positions alone call for. It sends no query. */
 export async function compareWal(
   programs: Programs,
   data: DataDirectory,
@@ -36,7 +37,9 @@ export async function compareWal(
 export async function makePlan(job: Job, server: Server): Promise<Plan> {
   const { programs, primary, directory } = job;
   const data = await readDataDirectory(programs, directory);
-  const byWal = await compareWal(programs, data, primary);
+  const byPosition = await compareWal(programs, data, primary);
+  const isUnusedCopy = byPosition.isRestored && (await isWalPrefix(job, server, data));
+  const byWal: RejoinPlan = isUnusedCopy ? { method: "follow" } : byPosition;
   // Queried after the control file was read, because a running standby advances.
   const [[position, slots = ""] = []] = await programs.query(
     primary.conninfo,

@@ -45,11 +45,22 @@ export async function isArchived(
   position: bigint,
 ): Promise<boolean> {
   const name = segmentName(job.primary.history, position, segmentSize);
+  return (await withArchivedSegment(job, server, name, async () => true)) === true;
+}
+
+/** Calls `read` on a temporary copy of the segment. Undefined if restore_command cannot fetch it. */
+export async function withArchivedSegment<T>(
+  job: Job,
+  server: Server,
+  name: string,
+  read: (path: string) => Promise<T>,
+): Promise<T | undefined> {
   const probe = join(job.directory, PROBE_FILE);
   remove(probe);
   try {
     const command = await server.setting("restore_command");
-    return (await runCommand(job, command, name, PROBE_FILE)) && existsSync(probe);
+    const isFetched = (await runCommand(job, command, name, PROBE_FILE)) && existsSync(probe);
+    return isFetched ? await read(probe) : undefined;
   } finally {
     remove(probe);
   }

@@ -9,11 +9,26 @@ const ALIGNMENT = 8n;
 
 const roundUp = (value: bigint, unit: bigint): bigint => ((value + unit - 1n) / unit) * unit;
 
+/** `length` excludes the headers of the pages that the record spans. */
+type WalRecord = { readonly lsn: bigint; readonly length: bigint; readonly isSwitch: boolean };
+
 /** An upper bound that is exact unless the last record spans pages. Undefined if no record is readable. */
 export async function findWalEnd(
   programs: Programs,
   data: DataDirectory,
 ): Promise<bigint | undefined> {
+  const last = await findLastRecord(programs, data);
+  if (last === undefined) return undefined;
+  const end = last.lsn + roundUp(last.length, ALIGNMENT);
+  if (last.isSwitch) return roundUp(end, data.segmentSize);
+  const pagesCrossed = end / PAGE_BYTES - last.lsn / PAGE_BYTES;
+  return end + pagesCrossed * PAGE_HEADER_BYTES_MAX;
+}
+
+export async function findLastRecord(
+  programs: Programs,
+  data: DataDirectory,
+): Promise<WalRecord | undefined> {
   const isCurrent = ({ timeline }: { timeline: number }) => timeline === data.history.timeline;
   const segments = data.segments.filter(isCurrent);
   // The WAL since the checkpoint can be gigabytes.
@@ -32,8 +47,5 @@ export async function findWalEnd(
   const [, length = "0", position] = /\/\s*(\d+), tx: .*? lsn: ([^,]+),/.exec(lastLine) ?? [];
   const lsn = parseLsn(position);
   if (lsn === undefined) return undefined;
-  const end = lsn + roundUp(BigInt(length), ALIGNMENT);
-  if (/^rmgr: XLOG .* desc: SWITCH/.test(lastLine)) return roundUp(end, data.segmentSize);
-  const pagesCrossed = end / PAGE_BYTES - lsn / PAGE_BYTES;
-  return end + pagesCrossed * PAGE_HEADER_BYTES_MAX;
+  return { lsn, length: BigInt(length), isSwitch: /^rmgr: XLOG .* desc: SWITCH/.test(lastLine) };
 }

@@ -103,7 +103,7 @@ export type RejoinPlan = {
   readonly method: "follow" | "rewind" | "copy";
   /** Describes the data that would be discarded. */
   readonly loss?: string;
-  /** It is an earlier copy of an old primary, and may have run since. */
+  /** It is an earlier copy of an old primary, which can follow only if its WAL equals the primary's. */
   readonly isRestored?: true;
 };
 

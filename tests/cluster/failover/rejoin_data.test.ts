@@ -250,3 +250,58 @@ rejoinTest(
   },
   120_000,
 );
+
+rejoinTest(
+  "an earlier copy of an old primary follows, unless it has written WAL of its own",
+  async () => {
+    await using scope = new Scope();
+    const archive = scope.makeDir("archive");
+    scope.chownToOwner(archive);
+    const old = await Postgres.create(scope, {
+      smallWalSegments: true,
+      hba,
+      settings: {
+        archive_mode: "on",
+        archive_command: `cp %p ${archive}/%f`,
+        restore_command: `cp ${archive}/%f %p`,
+      },
+    });
+    await old.sql("CREATE TABLE t (v int)");
+    const next = await old.createStandby();
+    await old.stop();
+    await shell(scope, old, "cp -a . ../cold");
+    await old.start();
+    await old.sql(
+      "INSERT INTO t VALUES (1); CREATE TABLE wide AS SELECT generate_series(1, 30000)",
+    );
+    await old.kill();
+    await shell(scope, old, "cp -a . ../crashed");
+    await old.start();
+    await old.sql("INSERT INTO t VALUES (2); CREATE TABLE filler AS TABLE wide");
+    await next.catchUpWith(old);
+    await old.stop();
+    await next.promote();
+    const restore = (name: string) => shell(scope, old, `rm -r ./*; cp -a ../${name}/. .`);
+    const rejoinOld = () => rejoin(old.dataDir, [next], "--application-name", "old");
+
+    // Without a checkpoint, only the records after the shared one differ.
+    await restore("cold");
+    await old.start();
+    await old.sql("INSERT INTO t VALUES (9)");
+    await old.kill();
+    expect(await rejoinOld()).toMatchObject(failure("restored to an earlier state"));
+
+    await restore("crashed");
+    expect(await rejoinOld()).toMatchObject({ code: 0, stderr: "" });
+
+    await next.sql("ALTER SYSTEM SET wal_keep_size = 0");
+    await next.reload();
+    await recycleWal(next);
+    await restore("cold");
+    expect(await rejoinOld()).toMatchObject({ code: 0, stderr: "" });
+    await old.start();
+    await untilStreaming(next, "old");
+    expect(await rowsOf(old)).toBe("1,2");
+  },
+  120_000,
+);
