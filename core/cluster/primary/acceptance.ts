@@ -1,6 +1,6 @@
 /**
- * Decides whether a server has every acknowledged commit, and may therefore be the primary. Used with
- * built-in promotion and by `pgpool rejoin --before-start`.
+ * Decides whether a server has every acknowledged commit, and may therefore be the primary. Built-in
+ * promotion applies it to its candidate and to writable servers, and so does `pgpool rejoin --before-start`.
  */
 
 import type { Lineage } from "../../base/state.ts";
@@ -8,7 +8,7 @@ import { formatLsn } from "../servers/lsn.ts";
 import type { WalPosition } from "../servers/timeline.ts";
 import type { SynchronousRecord } from "../synchronous/synchronous_record.ts";
 
-/** A server that accepts writes, or would after a start. Unknown values are not compared. */
+/** A server that accepts writes, or would after a start or promotion. Unknown values are not compared. */
 export type WritableServer = Lineage & {
   /** Changes at each restart. */
   readonly serverId?: string | undefined;
@@ -16,6 +16,8 @@ export type WritableServer = Lineage & {
   readonly lsn: bigint | undefined;
   /** An upper bound of the end of its WAL when it was last started or promoted. */
   readonly startLsn?: bigint | undefined;
+  /** A standby that is about to be promoted. Its `lsn` includes any partial record. */
+  readonly isCandidate?: boolean;
   /** Where each ancestor timeline ended. */
   readonly switches?: readonly WalPosition[] | undefined;
 };
@@ -40,8 +42,8 @@ const WAL_PAGE_BYTES = 8192n;
 const PARTIAL_RECORD_BYTES = 32n * WAL_PAGE_BYTES;
 
 /** WAL that ends at a page boundary may end in a partial record, which recovery discards. */
-const reaches = (end: bigint, lsn: bigint): boolean =>
-  end >= (lsn % WAL_PAGE_BYTES === 0n ? lsn - PARTIAL_RECORD_BYTES : lsn);
+const reaches = ({ isCandidate }: WritableServer, end: bigint, lsn: bigint): boolean =>
+  end >= (lsn % WAL_PAGE_BYTES === 0n && !isCandidate ? lsn - PARTIAL_RECORD_BYTES : lsn);
 
 /** Whether it is the accepted primary, still running, so that no other evidence is needed. */
 export const isUnchanged = (server: WritableServer, last: CommitEvidence["last"]): boolean =>
@@ -74,12 +76,18 @@ export function missingCommits(
   const isFollowed = standbys.some(({ timeline }) => timeline === server.timeline);
   const oldest = last?.timeline ?? (isFollowed ? server.timeline : 0);
   for (const standby of standbys.filter(({ timeline }) => timeline >= oldest)) {
-    const gap = gapTo(standby, standby.name, endOn(server, standby.timeline));
+    const gap = gapTo(server, standby, standby.name);
     if (gap !== undefined) return gap;
   }
   const gap = last && gapToLastPrimary(server, last, evidence.maxLag ?? 0);
-  if (gap !== undefined || !evidence.isLastCommitting) return gap;
-  return "it was not a synchronous standby, and the primary still commits without it";
+  if (gap !== undefined) return gap;
+  if (evidence.isLastCommitting)
+    return "it was not a synchronous standby, and the primary still commits without it";
+  // The recorded position can be a second old, so only a standby can show what was committed since.
+  const shared = evidence.synchronous?.record;
+  const hasForked = shared !== undefined && shared.timeline === oldest && oldest < server.timeline;
+  if (!hasForked || standbys.length > 0) return undefined;
+  return `it left timeline ${oldest} without being a synchronous standby, and no standby responds`;
 }
 
 type LastPrimary = NonNullable<CommitEvidence["last"]>;
@@ -106,7 +114,7 @@ function wasSynchronousStandby(
     record.timeline === last?.timeline &&
     record.timeline < server.timeline &&
     (record.successor === name || record.standbys.includes(name)) &&
-    reaches(endOn(server, record.timeline) ?? record.lsn, record.lsn)
+    reaches(server, endOn(server, record.timeline) ?? record.lsn, record.lsn)
   );
 }
 
@@ -117,14 +125,18 @@ function gapToLastPrimary(
 ): string | undefined {
   if (lsn === undefined) return undefined;
   const end = endOn(server, timeline);
-  if (timeline < server.timeline) {
-    const isWithinLimit = end !== undefined && Number(lsn - end) <= maxLag;
-    return isWithinLimit ? undefined : gapTo({ timeline, lsn }, "the last primary", end);
+  if (timeline < server.timeline || server.isCandidate) {
+    if (end === undefined || Number(lsn - end) <= maxLag) return undefined;
+    const gap = gapTo(server, { timeline, lsn }, "the last primary");
+    const isLimited = gap !== undefined && (server.isCandidate || maxLag > 0);
+    return isLimited
+      ? `${gap}: a lag of ${lsn - end} bytes exceeds failover_max_lag (${maxLag} bytes)`
+      : gap;
   }
   // A server that restarted from an old snapshot may since have written past that position.
   const hasRestarted = serverId !== undefined && serverId !== server.serverId;
   const inherited = hasRestarted ? (server.startLsn ?? end) : end;
-  return gapTo({ timeline, lsn }, "the last primary", inherited);
+  return gapTo(server, { timeline, lsn }, "the last primary", inherited);
 }
 
 /** An upper bound of the server's WAL on its own or an older timeline. 0 if that is no ancestor. */
@@ -134,9 +146,15 @@ function endOn(server: WritableServer, timeline: number): bigint | undefined {
   return server.switches.find((each) => each.timeline === timeline)?.lsn ?? 0n;
 }
 
-function gapTo(known: WalPosition, holder: string, end: bigint | undefined): string | undefined {
-  if (end === undefined || reaches(end, known.lsn)) return undefined;
-  if (end === 0n) return `its history does not include timeline ${known.timeline} of ${holder}`;
+function gapTo(
+  server: WritableServer,
+  known: WalPosition,
+  holder: string,
+  end = endOn(server, known.timeline),
+): string | undefined {
+  if (end === undefined || reaches(server, end, known.lsn)) return undefined;
+  if (end === 0n && known.timeline !== server.timeline)
+    return `its history does not include timeline ${known.timeline} of ${holder}`;
   return `it lacks the WAL from ${formatLsn(end)} to ${formatLsn(known.lsn)} on timeline ${known.timeline}, which ${holder} had`;
 }
 

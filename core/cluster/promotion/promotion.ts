@@ -10,14 +10,13 @@ import { formatLsn } from "../servers/lsn.ts";
 import { dataLossRisk } from "../synchronous/synchronous.ts";
 import { disconnectBlocker, failoverFencingRisk } from "../synchronous/synchronous_fencing.ts";
 import { recordedLossRisk, withRecordedStandbys } from "../synchronous/synchronous_promotion.ts";
+import { candidateRefusal } from "./promotion_acceptance.ts";
 import {
   bestOf,
   chooseCandidate,
-  excludedCommitRisk,
   exclusionReason,
   isPreferred,
   isPromotable,
-  successorRisk,
 } from "./promotion_candidate.ts";
 import type {
   DetachedStandby,
@@ -26,7 +25,6 @@ import type {
   PromotionInput,
   StandbyReport,
 } from "./promotion_input.ts";
-import { excessiveLag } from "./promotion_limits.ts";
 import { serverOnNewerTimeline, startupRisk } from "./promotion_startup.ts";
 
 type PromotionDecision =
@@ -285,9 +283,8 @@ function decideUnfenced(input: PromotionInput): PromotionDecision {
   const veto = input.synchronous && recordedLossRisk(input, best);
   if (veto !== undefined) return wait(veto);
   if (requested !== undefined) return decision;
-  const loss =
-    successorRisk(input, best) ?? excludedCommitRisk(input, best) ?? excessiveLag(input, best);
-  return loss === undefined ? decision : wait(loss);
+  const refusal = candidateRefusal(input, best);
+  return refusal === undefined ? decision : wait(refusal);
 }
 
 /** A primary exists already. It may have been promoted long ago, so it is used only if the standbys follow it. */

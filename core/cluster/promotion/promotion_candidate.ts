@@ -1,5 +1,6 @@
 /** Ranks the standbys for promotion. A preference never outweighs an acknowledged commit. */
 
+import type { StandbyWal } from "../primary/acceptance.ts";
 import { parseSyncNames } from "../synchronous/synchronous.ts";
 import { recordedCandidates } from "../synchronous/synchronous_promotion.ts";
 import type { PromotionInput, StandbyReport } from "./promotion_input.ts";
@@ -69,14 +70,6 @@ function mayBeRestored(
   return hasMoreWal(other, standby) && !hasSampledWal;
 }
 
-/** Returns the reason to wait if the recorded successor can be neither promoted nor replaced safely. */
-export function successorRisk(input: PromotionInput, candidate: StandbyReport): string | undefined {
-  if (input.synchronous?.record?.successor === undefined) return undefined;
-  const ranked = chooseByRank(input, input.standbys.filter(isPromotable));
-  if (ranked === undefined || !mayBeRestored(input, candidate, ranked)) return undefined;
-  return `the promotion of node ${candidate.node} may be in progress, but node ${ranked.node} has more WAL`;
-}
-
 /** A delayed standby may need hours of replay, so it is chosen only if a commit could be lost otherwise. */
 function chooseByRank(
   input: PromotionInput,
@@ -87,21 +80,20 @@ function chooseByRank(
   return isSafe ? current : bestOf(eligible);
 }
 
-/** Returns the reason to wait if a commit may exist only on a standby with priority 0. */
-export function excludedCommitRisk(
-  input: PromotionInput,
-  candidate: StandbyReport,
-): string | undefined {
-  const ahead = [...input.standbys, ...input.detached].find(
-    (each) =>
-      each.priority === 0 &&
-      each.systemIdentifier === candidate.systemIdentifier &&
-      mayHaveMoreCommits(input, each, candidate),
-  );
-  return (
-    ahead &&
-    `${exclusionReason(ahead)}, but may hold acknowledged commits that node ${candidate.node} lacks`
-  );
+/** The standbys whose WAL `candidate` must have. That of the others is unacknowledged, or is given up. */
+export function requiredStandbys(input: PromotionInput, candidate: StandbyReport): StandbyWal[] {
+  const excluded = [...input.standbys, ...input.detached]
+    .filter((each) => each.priority === 0 && mayHaveMoreCommits(input, each, candidate))
+    .map((each) => ({
+      ...each,
+      name: `node ${each.node} (backend_failover_priority${each.node} is 0)`,
+    }));
+  // A recorded successor cannot be replaced, because its promotion may be in progress.
+  const hasSuccessor = input.synchronous?.record?.successor !== undefined;
+  const ranked = chooseByRank(input, input.standbys.filter(isPromotable));
+  if (!hasSuccessor || ranked === undefined || !mayBeRestored(input, candidate, ranked))
+    return excluded;
+  return [{ ...ranked, name: `node ${ranked.node}` }, ...excluded];
 }
 
 /**

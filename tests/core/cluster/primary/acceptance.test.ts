@@ -15,6 +15,7 @@ const promoted = (fork: bigint) => ({
   timeline: 2,
   switches: [{ timeline: 1, lsn: fork }],
 });
+const candidate = (lsn: bigint) => ({ ...lineage, lsn, isCandidate: true });
 const record = { ...lineage, primary: "s0", standbys: ["s1"], lsn: 0x200n };
 const as = (name: string, changes = {}) => ({ record: { ...record, ...changes }, name });
 const emptied = { ...restarted(0x900n), systemIdentifier: "8" };
@@ -34,6 +35,7 @@ test.each<Case>([
   ["a restart", restarted(0x500n, 0x600n), { last, standbys: [standby(0x600n)] }],
   ["a crash within a record", restarted(PAGE - 100n), { last: { ...last, lsn: PAGE } }],
   ["a record of pgpool 0.5", restarted(0x100n, 0x600n), { last: { ...last, serverId: undefined } }],
+  ["a candidate within the lag limit", candidate(0x400n), { last, maxLag: 0x100 }],
   ["a promotion without loss", promoted(0x500n), { last, standbys: [standby(0x500n)] }],
   ["a promotion within the lag limit", promoted(0x400n), { last, maxLag: 0x100 }],
   [
@@ -98,6 +100,24 @@ test.each<[...Case, reason: string]>([
     restarted(0x300n, 0x900n),
     { last, standbys: [standby(0x500n)] },
     "from 0/300",
+  ],
+  [
+    "a candidate beyond the lag limit",
+    candidate(0x300n),
+    { last, maxLag: 0x100 },
+    "failover_max_lag",
+  ],
+  [
+    "a candidate just behind a page boundary",
+    candidate(PAGE - 100n),
+    { standbys: [standby(PAGE)] },
+    "node 1 had",
+  ],
+  [
+    "a restore to a point after the last sample",
+    promoted(0x600n),
+    { last, synchronous: as("s0") },
+    "no standby responds",
   ],
   ["a snapshot with memory", { ...last, lsn: 0x300n }, { last }, "from 0/300"],
   [

@@ -559,7 +559,7 @@ describe("promotion limits", () => {
   const ahead = { ...standby(2, { lsn: 5000n }), mayAttach: false };
   test.each<Row>([
     ["at the limit", { primaryLsn: 1100n }, "promote 1"],
-    ["beyond it", { primaryLsn: 1101n }, "101 bytes behind"],
+    ["beyond it", { primaryLsn: 1101n }, "101 bytes exceeds failover_max_lag"],
     ["disabled", { primaryLsn: 5000n, maxLag: -1 }, "promote 1"],
     ["checked before fence_command", { primaryLsn: 5000n, fence: "possible" }, "4000 bytes"],
     ["seen by a detached standby", { standbys: one, detached: [ahead] }, "4000 bytes"],
@@ -709,7 +709,7 @@ const synchronous = (names: string) => ({ ...memoryWith(names), synchronousSince
 describe("priorities and delayed standbys", () => {
   const ahead = { lsn: 1001n };
   const [delayed, never] = [{ isDelayed: true }, { priority: 0 }];
-  const mayHold = "(backend_failover_priority1 is 0), but may hold acknowledged commits";
+  const mayHold = "node 1 (backend_failover_priority1 is 0)";
   test.each<[string, Partial<StandbyReport>, Partial<PromotionInput>, string]>([
     [
       "a higher priority wins a tie",
@@ -977,7 +977,7 @@ describe("synchronous_mode", () => {
     [
       "a successor that may be restored",
       { ...second({ lsn: 950n }), ...successor },
-      "node 2 may be in progress, but node 1 has more WAL",
+      "from 0/3B6 to 0/3E8 on timeline 3, which node 1 had",
     ],
     ["a broken standby is not disconnected", fence({ configError: "typo" }, {}), "disconnect 2"],
     ["the other one fences", fence({ configError: "typo" }, disconnected), "promote 2"],
