@@ -62,6 +62,7 @@ export async function createClientService(deps: ClientServiceDeps): Promise<Clie
       suspect: (node, reason) => cluster.suspect(node, reason),
       lost: (node, sign, reason) => cluster.lost(node, sign, reason),
       disagreed: (nodes, reason) => cluster.disagreed(nodes, reason),
+      checkPrimary: (node, serverId) => cluster.checkPrimary(node, serverId),
       log: (lines, severity) => destination.write(lines, severity),
       async console(text, operator, signal) {
         try {

@@ -208,6 +208,7 @@ class Worker {
         suspect: (node, reason) => main.notify("suspect", node, reason),
         lost: (node, sign, reason) => main.notify("lost", node, sign, reason),
         disagreed: (nodes, reason) => main.call("disagreed", [nodes, reason]),
+        checkPrimary: (node, serverId) => main.call("checkPrimary", [node, serverId]),
         healthOf: (node) =>
           this.#reports?.health[node] ?? { stats: undefined, isReachable: undefined },
       },

@@ -22,6 +22,7 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { resolveHost } from "../transport/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
+import type { EngineControl } from "./engine_control.ts";
 import { LoginBackoff } from "./login_backoff.ts";
 import { isDenied, noPassword } from "./login_refused.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
@@ -30,6 +31,7 @@ interface EndpointEngine {
   readonly config: Config;
   readonly state: ClusterState;
   readonly backendDeps: BackendDeps;
+  readonly control: Pick<EngineControl, "checkPrimary">;
   addressOf(node: NodeId): BackendAddress;
   serverProcesses(): Iterable<{ readonly node: NodeId }>;
   serverReplaced(node: NodeId): void;
@@ -55,8 +57,19 @@ export class Endpoints {
     this.#engine = engine;
   }
 
-  /** Like `openBackend`, and records which server the connection has reached. */
+  /** Like `openBackend`, and refuses a primary that the control plane does not accept. */
   async open(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
+    const backend = await this.#openAndIdentify(node, login, signal);
+    if (!mayLackCommits(this.#engine, node)) return backend;
+    const refusal = await this.#engine.control.checkPrimary(node, backend.serverId);
+    if (refusal === undefined && !signal.aborted) return backend;
+    backend.close();
+    if (signal.aborted) throw aborted(node, signal);
+    throw notAccepted(`DB node ${node} has restarted and is not used as the primary: ${refusal}`);
+  }
+
+  /** Records which server the connection has reached. */
+  async #openAndIdentify(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
     const engine = this.#engine;
     const startedAt = Date.now();
     let secret: BackendSecret | undefined;
@@ -70,19 +83,19 @@ export class Endpoints {
     if (login.isReplication === true || replicates(engine.state)) return backend;
     // The hosts of a list do not replace each other.
     if (address.hostList !== undefined) return backend;
-    if (backend.conn.peer.kind !== "tcp" && !tracksReplay(engine, node)) return backend;
+    const needsId = tracksReplay(engine, node) || mayLackCommits(engine, node);
+    if (backend.conn.peer.kind !== "tcp" && !needsId) return backend;
     const close = () => backend.close();
     signal.addEventListener("abort", close);
     const identity = await this.#identify(node, backend, startedAt);
     signal.removeEventListener("abort", close);
-    if (signal.aborted && backend.closed)
-      throw new BackendUnavailable(`failed to create a backend ${node} connection`, {
-        cause: signal.reason,
-      });
+    if (signal.aborted && backend.closed) throw aborted(node, signal);
     if (identity === undefined) return backend;
     if (this.#acceptsWrites(node) && this.#isFormerPrimary(node, identity)) {
       backend.close();
-      throw formerPrimary(node);
+      throw notAccepted(
+        `the address of DB node ${node} leads to a former primary on an older timeline`,
+      );
     }
     backend.server = this.#observe(node, identity);
     if (secret?.kind !== "client") this.#logins.set(node, reusableLogin(login, secret));
@@ -200,6 +213,12 @@ const tracksReplay = ({ config, state }: EndpointEngine, node: NodeId): boolean 
   state.mode === "streaming_replication" &&
   node !== primaryOrMain(state);
 
+/** A restart closes all connections, so checking new ones covers every statement. */
+const mayLackCommits = ({ config, state }: EndpointEngine, node: NodeId): boolean =>
+  config.failover_method === "promote" &&
+  state.mode === "streaming_replication" &&
+  node === primaryOrMain(state);
+
 /** A login that no longer depends on its client. */
 const reusableLogin = (
   { startup, user }: BackendLogin,
@@ -210,9 +229,11 @@ const reusableLogin = (
   secretFor: () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword())),
 });
 
+const aborted = (node: NodeId, { reason }: AbortSignal): BackendUnavailable =>
+  new BackendUnavailable(`failed to create a backend ${node} connection`, { cause: reason });
+
 /** Reported as cannot_connect_now, which is temporary and does not trigger a failover. */
-function formerPrimary(node: NodeId): BackendRefused {
-  const message = `the address of DB node ${node} leads to a former primary on an older timeline`;
+function notAccepted(message: string): BackendRefused {
   return new BackendRefused(
     message,
     message,

@@ -17,6 +17,11 @@ export interface EngineControl {
    * Resolves when they are detached or that is refused (DISALLOW_TO_FAILOVER). Never rejects.
    */
   disagreed(nodes: readonly NodeId[], why: string): Promise<AdminResult>;
+  /**
+   * With built-in promotion: resolves to why a new connection to the primary must not be used, since
+   * the server may have restarted without its commits. `serverId` is undefined if unknown. Never rejects.
+   */
+  checkPrimary(node: NodeId, serverId: string | undefined): Promise<string | undefined>;
   healthOf(node: NodeId): NodeHealth;
 }
 

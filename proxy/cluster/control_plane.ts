@@ -62,6 +62,7 @@ import { followsPrimary } from "./health/rejoin_probe.ts";
 import { CommitCheck } from "./primary/commit_check.ts";
 import { LastPrimary } from "./primary/last_primary.ts";
 import { PrimaryLease } from "./primary/primary_lease.ts";
+import { RestartCheck } from "./primary/restart_check.ts";
 import { Promotion } from "./promotion/promotion.ts";
 import { Switchover } from "./promotion/switchover.ts";
 import { queryStatsReaders, StatsReaders } from "./servers/stats_readers.ts";
@@ -112,6 +113,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
   readonly #lastPrimary: LastPrimary;
   readonly #failover: Failover;
   readonly #streaming: StreamingCheck;
+  readonly #restarts: RestartCheck;
   readonly #health: HealthChecks;
   readonly #promotion: Promotion;
   readonly #lease: PrimaryLease;
@@ -157,18 +159,23 @@ export class ControlPlane implements ClusterControl, EngineControl {
       log,
       clock,
     });
+    const commits = new CommitCheck({
+      deps,
+      state: () => controller.state,
+      lastPrimary: this.#lastPrimary,
+      synchronousStore: options.synchronousStore,
+      isLeader: () => this.#isLeader,
+      signal: this.#stop.signal,
+    });
+    this.#restarts = new RestartCheck({
+      acceptedId: (node) => commits.acceptedId(node),
+      check: (node) => this.#streaming.verifyPrimary(node),
+    });
     this.#streaming = new StreamingCheck({
       deps: { ...deps, log: logOf(log, pid, "WORKER", "sr_check_worker") },
       controller,
       lastPrimary: this.#lastPrimary,
-      commits: new CommitCheck({
-        deps,
-        state: () => controller.state,
-        lastPrimary: this.#lastPrimary,
-        synchronousStore: options.synchronousStore,
-        isLeader: () => this.#isLeader,
-        signal: this.#stop.signal,
-      }),
+      commits,
       mayCheck: () =>
         !this.#failover.busy && !this.#failover.following && peers?.isFollowing !== true,
       setStatsReaders: (users) => this.#statsReaders.set(users),
@@ -199,8 +206,9 @@ export class ControlPlane implements ClusterControl, EngineControl {
       log,
       lastPrimary: this.#lastPrimary,
       synchronousStore: options.synchronousStore,
-      verifyPrimary: (node) => this.#streaming.verifyPrimary(node),
+      verifyPrimary: async (node) => (await this.#streaming.verifyPrimary(node)) === undefined,
       lacksCommits: async (node) => (await this.#streaming.checkCommits(node)) !== undefined,
+      isRefused: (node) => this.#streaming.isRefused(node),
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
       resume: (node) =>
@@ -484,6 +492,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
     this.#controller.connected(node);
   }
 
+  checkPrimary(node: NodeId, serverId: string | undefined): Promise<string | undefined> {
+    return this.#restarts.refusalOf(node, serverId);
+  }
+
   suspect(node: NodeId, why: string): void {
     this.#health.markUnreachable(node);
     this.#checkSoon(node);
@@ -598,6 +610,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       const hint = "Use pcp_recovery_node to resynchronize and attach it.";
       this.#options.log.write("WARNING", message, { hint });
     }
+    if (this.state.primary === node) await this.#streaming.acceptPrimary(node);
     this.#streaming.allowAsPrimary(node);
     // A former primary with DISALLOW_TO_FAILOVER is still attached, so only the search remains.
     const target = this.state.nodes[node];

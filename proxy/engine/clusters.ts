@@ -13,6 +13,7 @@ const noControlPlane: EngineControl = {
   suspect() {},
   lost() {},
   disagreed: async () => ({ kind: "refused", why: "a standalone server cannot be detached" }),
+  checkPrimary: async () => undefined,
   healthOf: () => ({ stats: undefined, isReachable: undefined }),
 };
 

@@ -42,7 +42,7 @@ export type WorkersOptions = {
   readonly builtInPasswords?: string | undefined;
   readonly handlers: Pick<
     MainApi,
-    "connected" | "suspect" | "lost" | "disagreed" | "log" | "console"
+    "connected" | "suspect" | "lost" | "disagreed" | "checkPrimary" | "log" | "console"
   >;
   readonly readsAllStats: (user: string) => boolean;
   /** Passes on a cancel request for a client that no worker has. */

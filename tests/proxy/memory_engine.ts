@@ -58,6 +58,7 @@ export function memoryEngine(options: {
       connected() {},
       suspect: (node) => onFailure(node),
       lost: (node) => onFailure(node),
+      checkPrimary: async () => undefined,
       disagreed: () => Promise.reject(new Error("there is one server")),
       healthOf: () => {
         throw new Error("nobody is ill");

@@ -50,6 +50,8 @@ export type Member = {
   readonly isManaged: boolean;
   /** Undefined if it did not respond. */
   readonly server: ObservedServer | undefined;
+  /** It accepts writes, but was refused as the primary. */
+  readonly lacksCommits?: boolean;
   /** The error, if it responded with one. */
   readonly refusal?: string | undefined;
 };

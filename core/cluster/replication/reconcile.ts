@@ -11,7 +11,6 @@ import {
   type ObservedServer,
   type ObservedStandby,
   serverOf,
-  serversOf,
   type UpstreamRole,
 } from "./observed_cluster.ts";
 
@@ -38,8 +37,8 @@ export function reconcile(cluster: ObservedCluster): Reconciliation {
   const primary = serverOf(cluster, cluster.primary);
   if (primary === undefined) return wait(`the primary, node ${cluster.primary}, does not respond`);
   if (primary.standby !== undefined) return wait(`node ${primary.node} is no longer a primary`);
-  const servers = serversOf(cluster).filter(
-    (each) => each.systemIdentifier === primary.systemIdentifier,
+  const servers = cluster.members.flatMap(({ server, lacksCommits }) =>
+    server?.systemIdentifier === primary.systemIdentifier && !lacksCommits ? [server] : [],
   );
   const promoting = servers.find(({ standby }) => standby?.isPromoting);
   if (promoting !== undefined) return wait(`node ${promoting.node} is being promoted`);

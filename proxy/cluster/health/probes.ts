@@ -292,6 +292,7 @@ export type StreamingCheckPorts = {
   /** See `CommitCheck`. */
   readonly commits: {
     appliesTo(node: NodeId): boolean;
+    setPrimaryRecorded(isRecorded: boolean): void;
     missingCommits(node: NodeId, seen?: WritableServer): Promise<string | undefined>;
   };
   /** False during follow_primary_command and other transitions. */
@@ -351,6 +352,7 @@ export class StreamingCheck {
     controller.subscribe(({ primary }) => {
       if (primary === before) return;
       before = primary;
+      ports.commits.setPrimaryRecorded(false);
       if (primary === undefined) ports.lastPrimary.flush();
       else void this.#onNewPrimary(primary);
     });
@@ -378,18 +380,35 @@ export class StreamingCheck {
     const { lsn } = wal ?? probe;
     const server = serverOf(deps.addressOf(node));
     lastPrimary.update({ server, lineage, lsn, serverId: wal?.serverId });
+    this.#ports.commits.setPrimaryRecorded(true);
   }
 
-  /** Checks a primary that has restarted. Records it, or detaches it and returns false. */
-  async verifyPrimary(node: NodeId): Promise<boolean> {
+  /** Checks a primary that has restarted. Records it, or detaches it and returns the reason. */
+  async verifyPrimary(node: NodeId): Promise<string | undefined> {
     const { controller, deps } = this.#ports;
-    if (!this.#ports.commits.appliesTo(node)) return true;
+    if (!this.#ports.commits.appliesTo(node)) return undefined;
     const probe = await probeNode(deps, node, this.#stop.signal);
-    if (probe.wal !== undefined) await this.checkCommits(node, probe.wal);
-    if (controller.state.primary !== node) return false;
+    const why = probe.wal && (await this.checkCommits(node, probe.wal));
+    if (controller.state.primary !== node) return why;
+    // Connections that are opened during a point-in-time recovery would outlast it.
+    if (probe.inRecovery && controller.state.ongoing === undefined) return "it is in recovery";
     this.#recordPrimary(probe);
     this.#detachIneligible([probe], node);
-    return !this.#missingCommits.has(node);
+    return why;
+  }
+
+  /** Accepts the current primary as it is now, for an operator who has restored or upgraded it. */
+  async acceptPrimary(node: NodeId): Promise<void> {
+    this.#allowedByOperator.add(node);
+    await this.verifyPrimary(node).catch((error: unknown) => this.#logFailure(node, error));
+    // The command does not cover a later restart.
+    if (this.#ports.controller.state.primary === node) this.#allowedByOperator.delete(node);
+  }
+
+  /** Like `checkCommits`, but keeps an earlier refusal, because a hung standby delays each check. */
+  async isRefused(node: NodeId): Promise<boolean> {
+    if (!this.#missingCommits.has(node)) await this.#tryCheckCommits(node);
+    return this.#missingCommits.has(node);
   }
 
   /** Why a writable server may lack acknowledged commits. Rejects if it does not respond as a primary. */

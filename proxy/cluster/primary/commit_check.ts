@@ -31,12 +31,29 @@ export type CommitCheckPorts = {
 };
 
 const TIMEOUT_MS = 3000;
+/** A leader that keeps a refused primary for this long has accepted it, such as on an operator's command. */
+const LEADER_DECISION_MS = 10_000;
 
 export class CommitCheck {
   readonly #ports: CommitCheckPorts;
+  /** False from a change of the primary until its first probe is recorded. */
+  #isPrimaryRecorded = false;
+  #primaryRefusedAt = Number.POSITIVE_INFINITY;
 
   constructor(ports: CommitCheckPorts) {
     this.#ports = ports;
+  }
+
+  setPrimaryRecorded(isRecorded: boolean): void {
+    this.#isPrimaryRecorded = isRecorded;
+    this.#primaryRefusedAt = Number.POSITIVE_INFINITY;
+  }
+
+  /** See `RestartCheckPorts`. */
+  acceptedId(node: NodeId): string | undefined {
+    const { deps, lastPrimary, signal } = this.#ports;
+    if (!this.appliesTo(node) || this.#wasChosen(node) || signal.aborted) return undefined;
+    return lastPrimary.recordOf(deps.addressOf(node))?.serverId;
   }
 
   /** Only with built-in promotion. Otherwise another tool is responsible for the choice. */
@@ -77,7 +94,7 @@ export class CommitCheck {
     const now = lastPrimary.record;
     const isCurrent = now?.serverId === last?.serverId && now?.lineage.timeline === last?.timeline;
     if (!isCurrent || this.#wasChosen(node)) return await this.missingCommits(node);
-    return missingCommits(server, {
+    const why = missingCommits(server, {
       last: running ?? last,
       standbys,
       synchronous: shared && { record: shared, name },
@@ -89,13 +106,18 @@ export class CommitCheck {
         mayBeFailover: wasListed || standbys.some(({ timeline }) => timeline === server.timeline),
       }),
     });
+    if (why !== undefined && this.#ports.state().primary === node)
+      this.#primaryRefusedAt = Math.min(this.#primaryRefusedAt, performance.now());
+    return why;
   }
 
   /** A promotion, an operator or the watchdog leader has made it the primary. */
   #wasChosen(node: NodeId): boolean {
     const { deps, state, lastPrimary, isLeader } = this.#ports;
     if (state().primary !== node) return false;
-    return !isLeader() || lastPrimary.recordOf(deps.addressOf(node)) === undefined;
+    if (lastPrimary.recordOf(deps.addressOf(node)) === undefined) return true;
+    const isOverruled = performance.now() - this.#primaryRefusedAt >= LEADER_DECISION_MS;
+    return !isLeader() && (!this.#isPrimaryRecorded || isOverruled);
   }
 
   /** Omits standbys that an operator detached, which is how their WAL is given up. */

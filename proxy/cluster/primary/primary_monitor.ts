@@ -73,7 +73,8 @@ export class PrimaryMonitor {
       if (report === undefined) return true;
       const isVerified = isUnchanged(report, record && { ...record, ...record.lineage });
       if (!isVerified && !(await this.#verify(primary))) return false;
-      if (state().primary === primary) this.#save(report);
+      if (state().primary !== primary) return false;
+      this.#save(report);
       return true;
     } catch (error) {
       const failure = classifyFailure(error);

@@ -72,6 +72,8 @@ export type PromotionPorts = {
   readonly verifyPrimary: (node: NodeId) => Promise<boolean>;
   /** For a writable server. Rejects if it cannot be checked. */
   readonly lacksCommits: (node: NodeId) => Promise<boolean>;
+  /** See `StreamingCheck.isRefused`. */
+  readonly isRefused: (node: NodeId) => Promise<boolean>;
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
   readonly hasWatchdog: boolean;
   readonly isLeader: () => boolean;
@@ -142,7 +144,7 @@ export class Promotion {
       ports.reportWalStall,
     );
     this.#synchronous = new SynchronousStandbys(servers, ports.synchronousStore);
-    this.#reconciler = new Reconciler(servers, this.#synchronous);
+    this.#reconciler = new Reconciler(servers, this.#synchronous, ports.isRefused);
   }
 
   start(): void {

@@ -36,6 +36,7 @@ type DueStep = { readonly since: number; attempts: number; retryAt: number; erro
 export class Reconciler {
   readonly #servers: ServerAccess;
   readonly #synchronous: SynchronousStandbys;
+  readonly #isRefused: (node: NodeId) => Promise<boolean>;
   readonly #faults: FaultLog;
   #due = new Map<string, DueStep>();
   #isRunning = false;
@@ -44,7 +45,12 @@ export class Reconciler {
   /** The slot that each member last used on the primary. */
   readonly #slotNames = new Map<NodeId, string>();
 
-  constructor(servers: ServerAccess, synchronous: SynchronousStandbys) {
+  constructor(
+    servers: ServerAccess,
+    synchronous: SynchronousStandbys,
+    isRefused: (node: NodeId) => Promise<boolean>,
+  ) {
+    this.#isRefused = isRefused;
     this.#synchronous = synchronous;
     this.#servers = servers;
     this.#faults = new FaultLog(servers.log);
@@ -135,8 +141,10 @@ export class Reconciler {
           return undefined;
         });
       const server = includes(node) ? await query() : undefined;
+      const isOtherPrimary = id !== primary && server !== undefined && server.standby === undefined;
       return {
         node: id,
+        lacksCommits: isOtherPrimary && (await this.#isRefused(id)),
         applicationName: backends[id]?.application_name ?? "",
         isAttached: isLive(node),
         isManaged: command === "" && (isLive(node) || rejoinable.includes(id)),

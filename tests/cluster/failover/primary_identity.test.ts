@@ -51,8 +51,8 @@ pgTest("a node that was promoted while detached replaces the running primary", (
 const builtin = { failover_method: "promote", recovery_user: superuser };
 
 systemTest("a promoted stale standby is used only after an operator attaches it", () =>
-  withTestCluster(1, builtin, async ({ nodes, pgpool }) => {
-    const [primary, standby] = nodes as [Postgres, Postgres];
+  withTestCluster(2, builtin, async ({ nodes, pgpool }) => {
+    const [primary, standby, other] = nodes as [Postgres, Postgres, Postgres];
     await standby.sql("ALTER SYSTEM SET primary_conninfo = ''");
     await standby.reload();
     await eventually(
@@ -62,9 +62,17 @@ systemTest("a promoted stale standby is used only after an operator attaches it"
     await pgpool.sql(WRITE);
     await standby.promote();
     await pgpool.logged(/node 1 is not used as the primary: it lacks the WAL/);
-    await untilStatuses(pgpool, "up down");
+    await untilStatuses(pgpool, "up down up");
+    await other.catchUpWith(primary);
     await pgpool.sql("SELECT FROM written");
 
+    // The refused server does not block repairs.
+    await other.sql("ALTER SYSTEM SET primary_slot_name = 'other'");
+    await other.reload();
+    await pgpool.logged(/created replication slot "other" on node 0/);
+
+    await other.stop();
+    await untilStatuses(pgpool, "up down down");
     await primary.kill();
     await pgpool.logged(/no standby is promoted/);
     await eventually(() => pcp(pgpool, "attach_node", "1"));

@@ -97,3 +97,9 @@ test("a new slot reserves WAL only for a standby that changes its upstream", () 
   expect(firstStep(0)).toMatchObject({ kind: "create_slot", reservesWal: false });
   expect(firstStep(1)).toMatchObject({ kind: "create_slot", reservesWal: true });
 });
+
+test("a promoted standby that was refused is left alone, and blocks no repair", () => {
+  const refused = writable({ timeline: 3, lacksCommits: true, slots: [slot("s")] });
+  const cluster = clusterOf(writable(), refused, behind(0, { slotName: "s" }));
+  expect(stepsOf(cluster)).toEqual(["0 create_slot s"]);
+});

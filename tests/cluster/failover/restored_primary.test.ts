@@ -1,0 +1,142 @@
+/** A primary that is restored or upgraded, by mistake or with the documented steps. */
+
+import { expect } from "bun:test";
+import {
+  pcp,
+  type TestCluster,
+  untilStatuses,
+  withTestCluster,
+} from "../harness/failover_fixture.ts";
+import {
+  eventually,
+  mustRun,
+  type Postgres,
+  type Scope,
+  superuser,
+  testNeeding,
+} from "../harness/harness.ts";
+import { rejoin, untilStreaming } from "../harness/rejoin.ts";
+
+const systemTest = await testNeeding("postgres (system)", "dist/pgpool");
+const builtin = { failover_method: "promote", recovery_user: superuser };
+const synchronous = { ...builtin, synchronous_mode: "on" };
+
+const shell = (scope: Scope, { dataDir }: Postgres, script: string) =>
+  mustRun(["sh", "-ec", script], { owner: scope.owner, cwd: dataDir });
+
+const rowsOf = (server: Postgres) =>
+  server.value("SELECT string_agg(v::text, ',' ORDER BY v) FROM t");
+
+for (const [name, config] of [
+  ["session pooling", {}],
+  ["transaction pooling in workers", { pool_mode: "transaction", workers: 2 }],
+] as const) {
+  systemTest(`no statement reaches a primary that restarts from a snapshot, in ${name}`, () =>
+    withTestCluster(
+      1,
+      {
+        ...builtin,
+        ...config,
+        auto_promote: false,
+        health_check_period: 0,
+        sr_check_period: 0,
+        failover_on_backend_error: false,
+        failover_on_backend_shutdown: false,
+        backend_flag0: "DISALLOW_TO_FAILOVER",
+      },
+      async ({ nodes, pgpool, scope }) => {
+        const [primary, standby] = nodes as [Postgres, Postgres];
+        await primary.sql("CREATE TABLE t (v int)");
+        await primary.stop();
+        await shell(scope, primary, "cp -a . ../snapshot");
+        await primary.start();
+        await eventually(() => pgpool.sql("INSERT INTO t VALUES (1)"));
+        await standby.catchUpWith(primary);
+
+        await primary.kill();
+        await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+        await primary.start();
+        const errorOfWrite = () => pgpool.sql("INSERT INTO t VALUES (2)").then(String, String);
+        await eventually(errorOfWrite, (error) => /not used as the primary: it lacks/.test(error));
+        expect(await rowsOf(primary)).toBeNull();
+
+        await pcp(pgpool, "attach_node", "0");
+        await eventually(() => pgpool.sql("INSERT INTO t VALUES (3)"));
+        expect(await rowsOf(primary)).toBe("3");
+      },
+    ),
+  );
+}
+
+/** Runs the steps of the manual around `replace`, then checks that failover works again. */
+async function replacePrimary(
+  { nodes, pgpool, scope }: TestCluster,
+  replace: (primary: Postgres) => Promise<unknown>,
+): Promise<Postgres> {
+  const [primary, standby] = nodes as [Postgres, Postgres];
+  await pgpool.logged(/synchronous standbys of "server0" on timeline 1: server1/);
+  await pgpool.sql("INSERT INTO t VALUES (2)");
+  await standby.stop();
+  await primary.stop();
+  await pgpool.logged(/no standby is promoted/);
+  await replace(primary);
+  await primary.start();
+  await pgpool.logged(/node 0 is not used as the primary/);
+  await pcp(pgpool, "attach_node", "0");
+  await eventually(() => pgpool.sql("INSERT INTO t VALUES (3)"));
+
+  await shell(scope, standby, "rm -r ./*");
+  const rebuilt = await rejoin(standby.dataDir, [pgpool], `--port=${standby.port}`);
+  expect(rebuilt).toMatchObject({ code: 0 });
+  const logLength = pgpool.log().length;
+  await standby.start();
+  await untilStreaming(primary, "server1");
+  await untilStatuses(pgpool, "up up");
+  await eventually(
+    () => pgpool.log().slice(logLength),
+    (log) => /synchronous standbys of "server0" on timeline \d: server1/.test(log),
+  );
+  await primary.kill();
+  await pgpool.logged(/node 1 is promoted/);
+  return standby;
+}
+
+systemTest("a primary is used after pg_upgrade once an operator attaches it", () =>
+  withTestCluster(1, synchronous, async (cluster) => {
+    await cluster.pgpool.sql("CREATE TABLE t AS SELECT 1 AS v");
+    const promoted = await replacePrimary(cluster, ({ install: { bin }, dataDir, port }) =>
+      shell(
+        cluster.scope,
+        cluster.nodes[0] as Postgres,
+        `cd ..; mkdir upgrade; ${bin}/initdb -D new -U ${superuser} -E UTF8 --no-locale --no-sync
+         ${bin}/pg_upgrade -b ${bin} -B ${bin} -d ${dataDir} -D new -U ${superuser} -p ${port} -P ${port} -s "$PWD/upgrade" --link -O '-c fsync=off'
+         cp ${dataDir}/*.conf new; rm -r ${dataDir}; mv new ${dataDir}`,
+      ),
+    );
+    expect(await rowsOf(promoted)).toBe("1,2,3");
+  }),
+);
+
+systemTest("a primary is used after a point-in-time restore once an operator attaches it", () =>
+  withTestCluster(1, synchronous, async (cluster) => {
+    const { nodes, pgpool, scope } = cluster;
+    const primary = nodes[0] as Postgres;
+    const backup = `${primary.program("pg_basebackup")} -h ${primary.socketDir} -p ${primary.port}`;
+    await shell(scope, primary, `${backup} -U ${superuser} -c fast -N -D ../backup`);
+    await pgpool.sql("CREATE TABLE t AS SELECT 1 AS v");
+    await primary.sql("SELECT pg_create_restore_point('target')");
+    const promoted = await replacePrimary(cluster, async () => {
+      await shell(
+        scope,
+        primary,
+        "mv pg_wal ../archive; rm -r ./*; cp -a ../backup/. .; touch recovery.signal",
+      );
+      primary.configure({
+        restore_command: "cp ../archive/%f %p",
+        recovery_target_name: "target",
+        recovery_target_action: "promote",
+      });
+    });
+    expect(await rowsOf(promoted)).toBe("1,3");
+  }),
+);
