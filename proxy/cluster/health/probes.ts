@@ -348,11 +348,14 @@ export class StreamingCheck {
       },
       log: deps.log,
     });
-    let before = controller.state.primary;
-    controller.subscribe(({ primary }) => {
-      if (primary === before) return;
-      before = primary;
-      ports.commits.setPrimaryRecorded(false);
+    let before = controller.state;
+    controller.subscribe((state) => {
+      const [{ primary }, previous] = [state, before];
+      before = state;
+      if (primary === previous.primary) return;
+      // The end of a quarantine is a local decision, not the leader's choice.
+      if (primary !== undefined && primary !== previous.quarantinedPrimary)
+        ports.commits.setPrimaryRecorded(false);
       if (primary === undefined) ports.lastPrimary.flush();
       else void this.#onNewPrimary(primary);
     });
@@ -365,7 +368,11 @@ export class StreamingCheck {
     this.#ineligible.clear();
     this.#missingCommits.delete(node);
     if (!isStreamingMode(controller.state) || deps.config().sr_check_user === "") return;
-    if (lastPrimary.record?.server === serverOf(deps.addressOf(node))) return;
+    if (lastPrimary.recordOf(deps.addressOf(node)) !== undefined) {
+      // The leader may have accepted a restart that this pgpool has not recorded.
+      await this.verifyPrimary(node).catch(() => undefined);
+      return;
+    }
     const probe = await probeNode(deps, node, this.#stop.signal).catch(() => undefined);
     if (controller.state.primary === node) this.#recordPrimary(probe);
   }

@@ -1,6 +1,7 @@
 /** A primary that is restored or upgraded, by mistake or with the documented steps. */
 
 import { expect } from "bun:test";
+import { EtcdMembers } from "../harness/etcd.ts";
 import {
   pcp,
   type TestCluster,
@@ -10,14 +11,16 @@ import {
 import {
   eventually,
   mustRun,
-  type Postgres,
-  type Scope,
+  Postgres,
+  Scope,
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
-import { rejoin, untilStreaming } from "../harness/rejoin.ts";
+import { hba, rejoin, untilStreaming } from "../harness/rejoin.ts";
+import { WatchdogCluster } from "../harness/watchdog_cluster.ts";
 
 const systemTest = await testNeeding("postgres (system)", "dist/pgpool");
+const etcdTest = await testNeeding("postgres (system)", "dist/pgpool", "etcd");
 const builtin = { failover_method: "promote", recovery_user: superuser };
 const synchronous = { ...builtin, synchronous_mode: "on" };
 
@@ -67,6 +70,48 @@ for (const [name, config] of [
     ),
   );
 }
+
+etcdTest("a pgpool that is not the leader also refuses a restored primary", async () => {
+  await using scope = new Scope();
+  const primary = await Postgres.create(scope, { hba });
+  await primary.sql("CREATE TABLE t (v int)");
+  await primary.stop();
+  await shell(scope, primary, "cp -a . ../snapshot");
+  await primary.start();
+  await primary.sql("INSERT INTO t VALUES (1)");
+  const backends = [primary, await primary.createStandby()];
+  const { endpoints } = await EtcdMembers.startQuick(scope);
+  const cluster = await WatchdogCluster.create(scope, {
+    backends,
+    config: {
+      ...builtin,
+      wd_store: "etcd",
+      wd_etcd_endpoints: endpoints,
+      health_check_period: 0,
+      failover_on_backend_shutdown: false,
+    },
+  });
+  await cluster.withDiagnostics(async () => {
+    await cluster.start();
+    const { id } = await cluster.untilAgreed();
+    const [leader, other] = [cluster.pgpool(id), cluster.pgpool((id + 1) % 3)];
+    await other.logged(/if node 0 is lost/);
+    leader.signalAll("SIGSTOP");
+    try {
+      await primary.kill();
+      await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+      await primary.start();
+      // It fails, or waits until another leader has promoted the standby.
+      await other.sql("INSERT INTO t VALUES (2)").catch(() => undefined);
+      expect(await rowsOf(primary)).toBeNull();
+    } finally {
+      leader.signalAll("SIGCONT");
+    }
+    await eventually(() => other.sql("INSERT INTO t VALUES (3)"));
+    expect(await rowsOf(backends[1] as Postgres)).toMatch(/^1,(2,)?3$/);
+    expect(await rowsOf(primary)).toBeNull();
+  });
+});
 
 /** Runs the steps of the manual around `replace`, then checks that failover works again. */
 async function replacePrimary(
