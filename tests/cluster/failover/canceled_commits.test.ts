@@ -1,4 +1,4 @@
-/** With synchronous_mode, client_min_messages cannot hide that a commit's wait was canceled. */
+/** With synchronous_mode, a commit whose wait was canceled is never acknowledged. */
 import { expect } from "bun:test";
 import { withTestCluster } from "../harness/failover_fixture.ts";
 import {
@@ -20,12 +20,16 @@ const config = {
 const SET = "SET client_min_messages = error";
 const CANCEL = `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
   WHERE wait_event = 'SyncRep' AND query LIKE '%INSERT%'`;
+const BODY = "$$BEGIN INSERT INTO t VALUES (1); COMMIT; END$$";
+const timeout = { statement_timeout: "500ms", client_min_messages: "error" };
 
 type Case = {
   suffix?: string;
   parameters?: Record<string, string>;
   setUp?: (client: RawClient) => Promise<unknown>;
   commit?: string;
+  /** The statement ends its own wait. */
+  timesOut?: boolean;
 };
 
 const cases: Record<string, Case> = {
@@ -48,6 +52,8 @@ const cases: Record<string, Case> = {
     commit: "INSERT INTO t VALUES (1); COMMIT",
   },
   "SET in the same query": { commit: `${SET}; INSERT INTO t VALUES (1)` },
+  "statement_timeout in CALL": { parameters: timeout, commit: "CALL p()", timesOut: true },
+  "statement_timeout in DO": { parameters: timeout, commit: `DO ${BODY}`, timesOut: true },
 };
 
 test(
@@ -56,6 +62,7 @@ test(
     withTestCluster(1, config, async ({ nodes, pgpool, scope }) => {
       const [primary, standby] = nodes as [Postgres, Postgres];
       await primary.sql("CREATE TABLE t (a int); GRANT ALL ON t TO PUBLIC");
+      await primary.sql(`CREATE PROCEDURE p() LANGUAGE plpgsql AS ${BODY}`);
       for (const user of ["direct", "pooled"]) {
         await primary.sql(`CREATE USER ${user}; CREATE USER ${user}_quiet`);
         await primary.sql(`ALTER ROLE ${user}_quiet ${SET}`);
@@ -73,11 +80,12 @@ test(
           scope.defer(() => client.destroy());
           await each.setUp?.(client);
           const outcome = client.rows(commit).then(() => "acknowledged", String);
-          await eventually(
-            () => primary.sql(CANCEL),
-            (rows) => rows.length === 1,
-            { deadlineMs },
-          );
+          if (!each.timesOut)
+            await eventually(
+              () => primary.sql(CANCEL),
+              (rows) => rows.length === 1,
+              { deadlineMs },
+            );
           outcomes[`${user}, ${name}`] = await outcome;
         }
       }
