@@ -28,7 +28,6 @@ import { queryRows } from "../../proxy/backend/backend_query.ts";
 import { backendLoginOf, type ProbeDeps, withServer } from "../../proxy/backend/connection.ts";
 import { ControlPlane } from "../../proxy/cluster/control_plane.ts";
 import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
-import { promotionLogin } from "../../proxy/cluster/promotion/promotion_queries.ts";
 import { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
 import type { Members } from "../../proxy/cluster/servers/members.ts";
 import { fileRecordStore } from "../../proxy/cluster/synchronous/file_record_store.ts";
@@ -393,7 +392,7 @@ class Server {
       login: this.#auth.login(transport, tls, hba),
       backendDeps,
       srCheckLogin: () => backendLoginOf(deps, srCheckLogin(deps.config())),
-      promotionLogin: () => backendLoginOf(deps, promotionLogin(deps.config())),
+      monitorConnections: cluster.monitorConnections,
       createAuthQuery: (server) =>
         new AuthQuery({ ...deps, ...server, steadyClock: () => performance.now() }),
       control: cluster,

@@ -14,6 +14,7 @@ import { redactPasswords } from "../../core/log/redact.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
 import { backendLoginOf } from "../../proxy/backend/connection.ts";
+import { MonitorConnections } from "../../proxy/backend/monitor_connections.ts";
 import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
 import { promotionLogin } from "../../proxy/cluster/promotion/promotion_queries.ts";
 import { activityCounters } from "../../proxy/engine/activity.ts";
@@ -201,7 +202,7 @@ class Worker {
       state,
       parser,
       srCheckLogin: () => backendLoginOf(authQueryDeps, srCheckLogin(authQueryDeps.config())),
-      promotionLogin: () => backendLoginOf(authQueryDeps, promotionLogin(authQueryDeps.config())),
+      monitorConnections: new MonitorConnections(authQueryDeps, promotionLogin),
       createAuthQuery: (server) => new AuthQuery({ ...authQueryDeps, ...server }),
       control: {
         connected: (node) => main.notify("connected", node),

@@ -5,16 +5,18 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import {
-  hasSynchronousStandby,
   mayHaveWaitingCommits,
   requiresReplicatedCommits,
 } from "../../core/cluster/synchronous/commit_waits.ts";
+import { StandbyHistory } from "../../core/cluster/synchronous/standby_history.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { Backend, CancelCheck } from "./backend.ts";
+import type { CancelCheck } from "./backend.ts";
 import { queryRows } from "./backend_query.ts";
-import { withTimeout } from "./server_probes.ts";
+import type { MonitorConnections } from "./monitor_connections.ts";
+import { singleFlight } from "./server_probes.ts";
 
-const QUERY_TIMEOUT_MS = 3000;
+/** Never aborted: a shutdown also cancels statements. */
+const QUERY_LIMIT = { timeoutMs: 3000, signal: new AbortController().signal };
 /** A commit with a healthy standby ends well within this time. */
 const COMMIT_WAIT_MS = 1000;
 const POLL_INTERVAL_MS = 25;
@@ -30,25 +32,25 @@ const committingSql = `SELECT pid FROM pg_catalog.pg_stat_activity
 export interface GuardedCluster {
   readonly config: Config;
   readonly state: ClusterState;
-  openMonitor(node: NodeId, signal: AbortSignal): Promise<Backend>;
+  readonly monitorConnections: Pick<MonitorConnections, "query"> | undefined;
 }
 
 export class CancelGuard {
   readonly #cluster: GuardedCluster;
-  readonly #monitors = new Map<NodeId, CommitMonitor>();
-  #hasSeenStandby = false;
+  /** Concurrent checks share one query: without a standby, every commit waits. */
+  readonly #queries = new Map<NodeId, Promise<ReadonlySet<number> | undefined>>();
+  readonly #history = new StandbyHistory();
 
   constructor(cluster: GuardedCluster) {
     this.#cluster = cluster;
   }
 
-  /** A standby that has failed is no longer reported, but commits still wait for it. */
   observe(state: ClusterState): void {
-    this.#hasSeenStandby ||= hasSynchronousStandby(state);
+    this.#history.observe(state);
   }
 
   get isEnabled(): boolean {
-    return requiresReplicatedCommits(this.#cluster.config, this.#hasSeenStandby);
+    return requiresReplicatedCommits(this.#cluster.config, this.#history.hasSeenStandby);
   }
 
   /** Undefined if a cancel request to this node needs no check. */
@@ -57,60 +59,29 @@ export class CancelGuard {
     return (pid) => this.#awaitCommitEnd(node, pid);
   }
 
-  /** Resolves to false if the process is still committing after `COMMIT_WAIT_MS`. */
+  /** Resolves to false if the process is still committing after `COMMIT_WAIT_MS`, or probably is. */
   async #awaitCommitEnd(node: NodeId, pid: number): Promise<boolean> {
-    const monitor =
-      this.#monitors.get(node) ??
-      new CommitMonitor((signal) => this.#cluster.openMonitor(node, signal));
-    this.#monitors.set(node, monitor);
-    monitor.users++;
-    try {
-      const deadline = performance.now() + COMMIT_WAIT_MS;
-      while ((await monitor.committingPids()).has(pid)) {
-        if (performance.now() >= deadline) return false;
-        await delay(POLL_INTERVAL_MS);
+    const deadline = performance.now() + COMMIT_WAIT_MS;
+    for (let wasCommitting = false; ; wasCommitting = true) {
+      const pids = await singleFlight(this.#queries, node, () => this.#committingPids(node));
+      if (pids === undefined) {
+        // A full server refuses the login just when clients need to cancel.
+        const { config, state } = this.#cluster;
+        return (
+          !wasCommitting && !this.#history.isStandbyMissing(config.synchronous_mode, state, node)
+        );
       }
-      return true;
-    } finally {
-      if (--monitor.users === 0) {
-        this.#monitors.delete(node);
-        monitor.close();
-      }
-    }
-  }
-}
-
-/** Concurrent checks share one connection and one query: without a standby, every commit waits. */
-class CommitMonitor {
-  users = 0;
-  readonly #open: (signal: AbortSignal) => Promise<Backend>;
-  #backend: Backend | undefined;
-  #pending: Promise<ReadonlySet<number>> | undefined;
-
-  constructor(open: (signal: AbortSignal) => Promise<Backend>) {
-    this.#open = open;
-  }
-
-  committingPids(): Promise<ReadonlySet<number>> {
-    this.#pending ??= this.#query().finally(() => {
-      this.#pending = undefined;
-    });
-    return this.#pending;
-  }
-
-  async #query(): Promise<ReadonlySet<number>> {
-    try {
-      this.#backend ??= await withTimeout(QUERY_TIMEOUT_MS, this.#open);
-      const rows = await queryRows(this.#backend, committingSql, QUERY_TIMEOUT_MS);
-      return new Set(rows.map(([pid]) => Number(pid)));
-    } catch (error) {
-      this.close();
-      throw error;
+      if (!pids.has(pid)) return true;
+      if (performance.now() >= deadline) return false;
+      await delay(POLL_INTERVAL_MS);
     }
   }
 
-  close(): void {
-    this.#backend?.close();
-    this.#backend = undefined;
+  /** Undefined if the query fails. */
+  async #committingPids(node: NodeId): Promise<ReadonlySet<number> | undefined> {
+    const rows = await this.#cluster.monitorConnections
+      ?.query(node, QUERY_LIMIT, (backend) => queryRows(backend, committingSql))
+      .catch(() => undefined);
+    return rows && new Set(rows.map(([pid]) => Number(pid)));
   }
 }

@@ -96,7 +96,7 @@ export interface CancelDeps {
   readonly cancelGuard: Pick<CancelGuard, "checkFor">;
 }
 
-/** "withheld": the statement is committing. See `CancelGuard`. */
+/** "withheld": the statement may be committing. See `CancelGuard`. */
 export type CancelResult = "sent" | "withheld" | "failed";
 
 /** Every cancel request to a server is sent here. Resolves when the server has received it, or cannot. */
@@ -114,7 +114,7 @@ export async function cancelOn(
   try {
     if (await backend.cancel(backendDeps, CANCEL_TIMEOUT_MS, cancelGuard.checkFor(node)))
       return "sent";
-    const detail = `Process ${processId} is committing, and may be waiting for a synchronous standby.`;
+    const detail = `Process ${processId} may be waiting for a synchronous standby.`;
     log.write("LOG", failure, { detail });
     return "withheld";
   } catch (error) {

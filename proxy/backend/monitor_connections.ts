@@ -1,12 +1,23 @@
 /** Keeps one connection per server for the monitors, which would otherwise log in several times a second. */
 
+import { BackendRefused } from "../../core/auth/client.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "./backend.ts";
-import { type InternalLogin, type ProbeDeps, withBackend } from "./connection.ts";
+import { classifyFailure, type InternalLogin, type ProbeDeps, withBackend } from "./connection.ts";
 
-/** Bounds how long a connection can hide a moved DNS name or delay a smart shutdown. */
-const LIFETIME_MS = 10_000;
+/** A session blocks copying, dropping, renaming and moving its database, so no other has a kept one. */
+const MAINTENANCE_DATABASE = "postgres";
+/**
+ * Those commands wait 5 s for sessions to end, so they also work on the maintenance database.
+ * This also bounds how long a connection can hide a moved DNS name or delay a smart shutdown.
+ */
+const LIFETIME_MS = 4000;
+const TOO_MANY_CONNECTIONS = "53300";
+const INSUFFICIENT_PRIVILEGE = "42501";
+
+type Limit = { readonly timeoutMs: number; readonly signal: AbortSignal };
+type Run<T> = (backend: Backend) => Promise<T>;
 
 type IdleConnection = {
   readonly backend: Backend;
@@ -21,11 +32,14 @@ export class MonitorConnections {
   readonly #signal: AbortSignal;
   readonly #lifetimeMs: number;
   readonly #idle = new Map<NodeId, IdleConnection>();
+  /** The configuration with which only the login's own database was usable on a node. */
+  readonly #fallbacks = new Map<NodeId, Config>();
 
+  /** Once `signal` is aborted, no connection is kept. */
   constructor(
     deps: ProbeDeps,
     loginOf: (config: Config) => InternalLogin,
-    signal: AbortSignal,
+    signal = new AbortController().signal,
     lifetimeMs = LIFETIME_MS,
   ) {
     this.#deps = deps;
@@ -41,14 +55,30 @@ export class MonitorConnections {
    * Like `withBackend`, but `run` must leave no session state. An error or a timeout closes the
    * connection. A concurrent call opens its own, so that it never waits for another.
    */
-  query<T>(node: NodeId, timeoutMs: number, run: (backend: Backend) => Promise<T>): Promise<T> {
+  async query<T>(node: NodeId, limit: Limit, run: Run<T>): Promise<T> {
     const config = this.#deps.config();
     const login = this.#loginOf(config);
+    const runOnce = () => withBackend(this.#deps, node, login, limit, run);
+    if (this.#fallbacks.get(node) === config) return await runOnce();
+
     const reuse = {
       backend: this.#acquire(node, config),
-      release: (backend: Backend) => this.#release(backend, config, login),
+      release: (backend: Backend) => this.#release(backend, config),
     };
-    return withBackend(this.#deps, node, login, { timeoutMs, signal: this.#signal, reuse }, run);
+    const preferred = { ...login, database: MAINTENANCE_DATABASE };
+    let isLoggedIn = false;
+    try {
+      return await withBackend(this.#deps, node, preferred, { ...limit, reuse }, (backend) => {
+        isLoggedIn = true;
+        return run(backend);
+      });
+    } catch (error) {
+      if (login.database === preferred.database || !mayDependOnDatabase(error, isLoggedIn))
+        throw error;
+      const result = await runOnce();
+      this.#fallbacks.set(node, config);
+      return result;
+    }
   }
 
   #acquire(node: NodeId, config: Config): Backend | undefined {
@@ -56,11 +86,10 @@ export class MonitorConnections {
     return this.#take(node);
   }
 
-  #release(backend: Backend, config: Config, { database }: InternalLogin): void {
+  #release(backend: Backend, config: Config): void {
     const { node, openedAt, closed } = backend;
     const remainingMs = openedAt + this.#lifetimeMs - performance.now();
-    // A session in template1 makes CREATE DATABASE fail.
-    const isReusable = !closed && remainingMs > 0 && database !== "template1";
+    const isReusable = !closed && remainingMs > 0;
     if (!isReusable || this.#idle.has(node) || this.#signal.aborted) {
       backend.close();
       return;
@@ -82,4 +111,11 @@ export class MonitorConnections {
   #close(node: NodeId): void {
     this.#take(node)?.close();
   }
+}
+
+/** The database may be missing, and pg_hba.conf rules and function privileges are per database. */
+function mayDependOnDatabase(error: unknown, isLoggedIn: boolean): boolean {
+  const code = error instanceof BackendRefused ? error.code : undefined;
+  if (isLoggedIn) return code === INSUFFICIENT_PRIVILEGE;
+  return classifyFailure(error) === "alive" && code !== TOO_MANY_CONNECTIONS;
 }

@@ -62,7 +62,7 @@ export class ServerProbes {
 }
 
 /** Joins the node's in-flight probe, or starts one. */
-function singleFlight<T>(
+export function singleFlight<T>(
   inFlight: Map<NodeId, Promise<T>>,
   node: NodeId,
   probe: () => Promise<T>,

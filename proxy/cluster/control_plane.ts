@@ -51,6 +51,7 @@ import {
   withBackend,
 } from "../backend/connection.ts";
 import type { DisconnectKind, EngineControl } from "../backend/engine_control.ts";
+import type { MonitorConnections } from "../backend/monitor_connections.ts";
 import { runCommand } from "./command.ts";
 import { Controller, type StatusStore, type Subscriber } from "./controller.ts";
 import { Failover } from "./failover.ts";
@@ -336,6 +337,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
       },
       clock,
     });
+  }
+
+  get monitorConnections(): MonitorConnections {
+    return this.#promotion.connections;
   }
 
   get state(): ClusterState {

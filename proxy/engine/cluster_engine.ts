@@ -25,13 +25,13 @@ import { AuthQueryRouter } from "../auth/auth_query_router.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import { nodeAddress, standaloneAddress } from "../backend/address.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
-import { openBackend } from "../backend/backend_login.ts";
 import { CancelGuard } from "../backend/cancel_guard.ts";
 import type { CancelKey, CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Draining } from "../backend/draining.ts";
 import { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import { HostList } from "../backend/host_list.ts";
+import type { MonitorConnections } from "../backend/monitor_connections.ts";
 import { ServerProbes } from "../backend/server_probes.ts";
 import type { VersionedDependency } from "../cache/cached_database.ts";
 import { QueryCache } from "../cache/query_cache.ts";
@@ -80,7 +80,7 @@ export interface ProcessServices {
   readonly login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly srCheckLogin: (() => BackendLogin) | undefined;
-  readonly promotionLogin: (() => BackendLogin) | undefined;
+  readonly monitorConnections: MonitorConnections | undefined;
   readonly loginFailures: Map<string, number>;
   readonly limits: Limits;
   readonly backendDeps: BackendDeps;
@@ -262,10 +262,8 @@ export class ClusterEngine implements LoginEngine {
     this.sharedPools = new SharedPools(this, log);
   }
 
-  async openMonitor(node: NodeId, signal: AbortSignal): Promise<Backend> {
-    const login = this.#process.promotionLogin?.();
-    if (!login?.user) throw new AuthenticationFailed("recovery_user is not set");
-    return await openBackend(this.backendDeps, this.addressOf(node), login, signal);
+  get monitorConnections(): MonitorConnections | undefined {
+    return this.#process.monitorConnections;
   }
 
   #newFence(): WalFence {

@@ -21,6 +21,7 @@ import { hasServerTlsChanged } from "../backend/address.ts";
 import type { BackendDeps, BackendLogin } from "../backend/backend.ts";
 import { type CancelKey, CancelKeys, type Cancellable } from "../backend/cancel_keys.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
+import type { MonitorConnections } from "../backend/monitor_connections.ts";
 import type { VersionedDependency } from "../cache/cached_database.ts";
 import type { SharedResults } from "../cache/shared_results.ts";
 import type { Client } from "../frontend/client.ts";
@@ -56,7 +57,7 @@ export type EngineOptions = {
   /** The login for the WAL fence's connections. */
   readonly srCheckLogin?: () => BackendLogin;
   /** For `CancelGuard`, which must see the wait events of all users. */
-  readonly promotionLogin?: () => BackendLogin;
+  readonly monitorConnections?: MonitorConnections;
   readonly backendDeps: BackendDeps;
   readonly control: EngineControl;
   readonly answer: AdminHandler;
@@ -111,7 +112,7 @@ export class Engine implements ProcessServices {
   login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
   readonly srCheckLogin: (() => BackendLogin) | undefined;
-  readonly promotionLogin: (() => BackendLogin) | undefined;
+  readonly monitorConnections: MonitorConnections | undefined;
   backendDeps: BackendDeps;
   readonly parser: StatementParser;
   readonly log: Log;
@@ -164,7 +165,7 @@ export class Engine implements ProcessServices {
     this.login = options.login;
     this.createAuthQuery = options.createAuthQuery;
     this.srCheckLogin = options.srCheckLogin;
-    this.promotionLogin = options.promotionLogin;
+    this.monitorConnections = options.monitorConnections;
     this.backendDeps = options.backendDeps;
     this.parser = options.parser;
     this.log = options.log;

@@ -5,9 +5,6 @@ import type { Config } from "../../config/schema.ts";
 
 type Settings = Pick<Config, "failover_method" | "synchronous_fencing" | "synchronous_mode">;
 
-export const hasSynchronousStandby = ({ nodes }: ClusterState): boolean =>
-  nodes.some(({ replicationSyncState: state }) => state === "sync" || state === "quorum");
-
 /** Whether built-in promotion relies on commits having waited for a standby. */
 export const requiresReplicatedCommits = (config: Settings, hasSeenStandby: boolean): boolean =>
   config.synchronous_fencing ||

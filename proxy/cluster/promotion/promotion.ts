@@ -107,6 +107,7 @@ const FORCE_HINT =
 
 export class Promotion {
   readonly #ports: PromotionPorts;
+  readonly connections: MonitorConnections;
   readonly #stop = new AbortController();
   readonly #servers: ServerAccess;
   readonly #monitor: PrimaryMonitor;
@@ -127,14 +128,15 @@ export class Promotion {
 
   constructor(ports: PromotionPorts) {
     this.#ports = ports;
-    const connections = new MonitorConnections(ports.deps, promotionLogin, this.#stop.signal);
+    this.connections = new MonitorConnections(ports.deps, promotionLogin, this.#stop.signal);
+    const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: this.#stop.signal };
     const servers: ServerAccess = {
       config: ports.deps.config,
       state: ports.state,
       log: ports.log,
       signal: this.#stop.signal,
       withNode: (node, run) => this.#withNode(node, run),
-      monitor: (node, run) => connections.query(node, QUERY_TIMEOUT_MS, run),
+      monitor: (node, run) => this.connections.query(node, limit, run),
     };
     this.#servers = servers;
     this.#monitor = new PrimaryMonitor(

@@ -227,7 +227,7 @@ for (const mode of ["session", "transaction"]) {
           await request.closed();
         };
         const untilWithheld = () =>
-          pgpool.logged(new RegExp(`Process ${row?.["pid"]} is committing`), deadlineMs);
+          pgpool.logged(new RegExp(`Process ${row?.["pid"]} may be waiting`), deadlineMs);
         return { client, outcome, cancel, untilWithheld };
       };
 

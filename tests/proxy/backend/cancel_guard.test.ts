@@ -11,19 +11,20 @@ function stateOf(second: Partial<BackendNode> = {}): ClusterState {
   return { version: 1, mode: "streaming_replication", primary, nodes };
 }
 
-function guardOf(settings: Partial<Config>, state = stateOf()) {
+/** Queries fail once `results` is used up. */
+function guardOf(settings: Partial<Config>, state = stateOf(), results: string[][][] = []) {
   const defaults = {
     failover_method: "promote",
     synchronous_fencing: false,
     synchronous_mode: "off",
   };
   const config = { ...defaults, ...settings } as Config;
-  const logins: NodeId[] = [];
-  const openMonitor = (node: NodeId) => {
-    logins.push(node);
-    return Promise.reject(new Error("login failed"));
+  const queries: NodeId[] = [];
+  const query = (node: NodeId) => {
+    const rows = results[queries.push(node) - 1];
+    return rows ? Promise.resolve(rows as never) : Promise.reject(new Error("login failed"));
   };
-  return { guard: new CancelGuard({ config, state, openMonitor }), logins };
+  return { guard: new CancelGuard({ config, state, monitorConnections: { query } }), queries };
 }
 
 test("there is no check until a standby has been synchronous", () => {
@@ -51,9 +52,44 @@ test.each<[string, ClusterState, NodeId, boolean]>([
   expect(guard.checkFor(node) !== undefined).toBe(isChecked);
 });
 
-test("concurrent checks share one login, and fail with it", async () => {
-  const { guard, logins } = guardOf({ synchronous_fencing: true });
-  const results = await Promise.allSettled([1, 2].map((pid) => guard.checkFor(primary)?.(pid)));
-  expect(results.map(({ status }) => status)).toEqual(["rejected", "rejected"]);
-  expect(logins).toEqual([primary]);
+test("concurrent checks share one query", async () => {
+  const { guard, queries } = guardOf({ synchronous_fencing: true }, stateOf(), [[]]);
+  const results = await Promise.all([1, 2].map((pid) => guard.checkFor(primary)?.(pid)));
+  expect(results).toEqual([true, true]);
+  expect(queries).toEqual([primary]);
+});
+
+const sync = { replicationSyncState: "sync" };
+
+test.each<[string, Config["synchronous_mode"], Partial<BackendNode>, NodeId, boolean]>([
+  ["a healthy standby", "strict", sync, primary, true],
+  ["an unhealthy standby", "on", { ...sync, isUnhealthy: true }, primary, false],
+  ["no standby", "strict", { status: "down" }, primary, false],
+  ["a primary that commits alone", "on", { status: "down" }, primary, true],
+  ["a request to an old primary", "on", { status: "down", serverRole: "primary" }, standby, false],
+  ["a request to a standby", "on", { status: "down", serverRole: "standby" }, standby, true],
+])("a failed check with %s", async (_, mode, second, node, isSent) => {
+  const { guard } = guardOf({ synchronous_mode: mode }, stateOf(second));
+  expect(await guard.checkFor(node)?.(1)).toBe(isSent);
+});
+
+test("a failed check withholds the request if the process was just committing", async () => {
+  const { guard } = guardOf({ synchronous_mode: "on" }, stateOf(sync), [[["1"]]]);
+  expect(await guard.checkFor(primary)?.(1)).toBe(false);
+});
+
+test("a detached standby counts as missing until the primary is checked again", async () => {
+  const at = (walPosition: string, second: Partial<BackendNode>) => {
+    const state = stateOf(second);
+    return { ...state, nodes: state.nodes.map((node) => ({ ...node, walPosition })) };
+  };
+  for (const [position, isSent] of [
+    ["0/1", false],
+    ["0/2", true],
+  ] as const) {
+    const { guard } = guardOf({ synchronous_mode: "on" }, at(position, { status: "down" }));
+    guard.observe(at("0/1", sync));
+    guard.observe(at("0/1", { status: "down" }));
+    expect(await guard.checkFor(primary)?.(1)).toBe(isSent);
+  }
 });

@@ -12,7 +12,7 @@ import { acceptLogin, depsOf, receive, ServerConn } from "../server_conn.ts";
 const configOf = (host: string): Config =>
   load(`backend_hostname0 = '${host}' backend_port0 = 5432`).config;
 
-function setUp({ database = "postgres", lifetimeMs = 60_000 } = {}) {
+function setUp({ lifetimeMs = 60_000 } = {}) {
   const stop = new AbortController();
   const current = { config: configOf("db0") };
   const deps = {
@@ -20,10 +20,16 @@ function setUp({ database = "postgres", lifetimeMs = 60_000 } = {}) {
     backendDeps: () => depsOf(new ServerConn([receive(acceptLogin)])),
     addressOf: (node) => nodeAddress(current.config, node),
   } satisfies Partial<ProbeDeps> as ProbeDeps;
-  const login = { user: "u", password: "", database, applicationName: "pgpool", parameter: "" };
+  const login = {
+    user: "u",
+    password: "",
+    database: "shop",
+    applicationName: "pgpool",
+    parameter: "",
+  };
   const connections = new MonitorConnections(deps, () => login, stop.signal, lifetimeMs);
   const query = <T>(run: (backend: Backend) => Promise<T>, timeoutMs = 60_000) =>
-    connections.query(nodeId(0), timeoutMs, run);
+    connections.query(nodeId(0), { timeoutMs, signal: stop.signal }, run);
   const backend = () => query(async (each) => each);
   return { current, query, backend, [Symbol.dispose]: () => stop.abort() };
 }
@@ -70,9 +76,4 @@ test("concurrent queries use separate connections, and one is kept", async () =>
   await monitor.backend();
   const backends = await Promise.all([monitor.backend(), monitor.backend()]);
   expect(backends.map(({ closed }) => closed).sort()).toEqual([false, true]);
-});
-
-test("no connection to template1 is kept", async () => {
-  using monitor = setUp({ database: "template1" });
-  expect((await monitor.backend()).closed).toBe(true);
 });
