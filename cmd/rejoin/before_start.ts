@@ -4,16 +4,21 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
 import { decideStart, describePeers, type Peer } from "../../core/cluster/recovery/rejoin_start.ts";
-import { type Conninfo, serversOf } from "../../core/cluster/servers/conninfo.ts";
+import {
+  type Conninfo,
+  serversOf,
+  withServerAddress,
+} from "../../core/cluster/servers/conninfo.ts";
+import { Announcement } from "./announcement.ts";
 import { CONTROL_FILE, readDataDirectory } from "./data_directory.ts";
 import { isInside } from "./files.ts";
-import { type Address, isThisHost, type Primary, probeHosts } from "./find_primary.ts";
+import { type Address, isThisHost, nameOf, type Primary, probeHosts } from "./find_primary.ts";
 import type { RejoinOptions } from "./job.ts";
 import { isEmpty } from "./layout.ts";
 import { compareWal } from "./plan.ts";
 import type { Programs } from "./programs.ts";
 import { hasStandbySignal, isRunning, Server } from "./server.ts";
-import { findWalEnd } from "./wal_end.ts";
+import { findLastPageEnd, findWalEnd } from "./wal_end.ts";
 
 const POLL_INTERVAL_MS = 1000;
 
@@ -38,7 +43,19 @@ export async function checkBeforeStart(
   // Archive recovery may fetch more WAL. pgpool checks the result.
   const isRecovering = isStandby || existsSync(join(directory, "recovery.signal"));
   const lsn = data && !isRecovering ? await findWalEnd(programs, data) : undefined;
-  const addresses = await otherServers(url, port);
+  const lastPageEnd = data && lsn !== undefined ? findLastPageEnd(data, lsn) : undefined;
+  const own = await ownAddress(url, port);
+  const addresses = serversOf(url).filter(
+    (each) => own === undefined || nameOf(each) !== nameOf(own),
+  );
+  await using announcement =
+    data &&
+    own &&
+    new Announcement(programs, {
+      systemIdentifier: data.systemIdentifier,
+      timeline: data.history.timeline,
+      name: nameOf(own),
+    });
   const deadline = performance.now() + timeoutSeconds * 1000;
   for (;;) {
     // Taken first, because an unreachable host delays the results of the others.
@@ -47,6 +64,7 @@ export async function checkBeforeStart(
     const stopped = data && {
       ...data,
       lsn,
+      lastPageEnd,
       hasStandbySignal: isStandby,
       wasStandby: data.isStandby,
       downtimeMs: probedAt - statSync(join(directory, CONTROL_FILE)).mtimeMs,
@@ -66,6 +84,11 @@ export async function checkBeforeStart(
         detail: `${data ? `this server is on timeline ${data.history.timeline}; ` : ""}${describePeers(peers)}`,
         hint: "Start the other servers. To use this server regardless of their WAL, remove them from the URL.",
       });
+    }
+    for (const { host, port } of addresses) {
+      const name = nameOf({ host, port });
+      if (peers.some((peer) => peer.role === "standby" && peer.name === name))
+        announcement?.startOn(name, withServerAddress(url, host, port));
     }
     progress.show(`waiting for the other servers: ${decision.reason}`, undefined);
     await delay(POLL_INTERVAL_MS);
@@ -90,12 +113,12 @@ async function followersOf(
 }
 
 /** An address of this server that is not recognized counts as an unreachable server, which is safe. */
-async function otherServers(
+async function ownAddress(
   url: Conninfo,
   ownPort: number | undefined,
-): Promise<readonly Address[]> {
+): Promise<Address | undefined> {
   const addresses = serversOf(url);
   const isOwn = await areOwn(addresses, ownPort);
   // Servers on one host can share a port on different addresses, and then none is recognized.
-  return isOwn.filter(Boolean).length === 1 ? addresses.filter((_, at) => !isOwn[at]) : addresses;
+  return isOwn.filter(Boolean).length === 1 ? addresses[isOwn.indexOf(true)] : undefined;
 }

@@ -80,12 +80,12 @@ function listSegments(directory: string, size: bigint): readonly Segment[] {
     .filter(({ path, lsn }) => existsSync(path) && pageAddress(path) === lsn);
 }
 
-/** xlp_pageaddr of the first page. It does not match the name of a recycled or preallocated segment. */
-function pageAddress(path: string): bigint | undefined {
+/** xlp_pageaddr of a page. It does not match the position of a page that is recycled or preallocated. */
+export function pageAddress(path: string, offset = 0): bigint | undefined {
   const header = new BigUint64Array(2);
   const file = openSync(path, "r");
   try {
-    readSync(file, new Uint8Array(header.buffer));
+    readSync(file, new Uint8Array(header.buffer), 0, header.byteLength, offset);
   } finally {
     closeSync(file);
   }

@@ -15,9 +15,10 @@ import {
   withServerAddress,
 } from "../../core/cluster/servers/conninfo.ts";
 import { parseLsn } from "../../core/cluster/servers/lsn.ts";
-import { primaryTimelineSql } from "../../core/cluster/servers/timeline.ts";
+import { idleReplayLsnSql, primaryTimelineSql } from "../../core/cluster/servers/timeline.ts";
 import { fencedPrimaryOf } from "../../core/cluster/synchronous/synchronous_fencing.ts";
 import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
+import { queryWaitingServers } from "./announcement.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 
 export type Address = { readonly host: string; readonly port: number };
@@ -59,14 +60,17 @@ export function probeHosts(
   addresses: readonly Address[],
 ): Promise<Peer<Primary>[]> {
   return Promise.all(
-    addresses.map((address) =>
-      probeHost(programs, url, address).catch((error: unknown) => unknown(errorOutput(error))),
-    ),
+    addresses.map(async (address) => {
+      const peer = await probeHost(programs, url, address).catch((error: unknown) =>
+        unknown(errorOutput(error)),
+      );
+      return peer.role === "unknown" ? { ...peer, name: nameOf(address) } : peer;
+    }),
   );
 }
 
 const unknown = (reason: string): Peer<Primary> => ({ role: "unknown", reason });
-const nameOf = ({ host, port }: Address): string => `${host}:${port}`;
+export const nameOf = ({ host, port }: Address): string => `${host}:${port}`;
 const isLoopback = (host: string): boolean => /^(\/|127\.|localhost$|::1$|$)/.test(host);
 
 /** A pgpool stands for its primary. */
@@ -110,7 +114,8 @@ const standbySql = `SELECT pg_catalog.max(pg_catalog.substr(name, 1, 8) COLLATE 
   (pg_catalog.pg_stat_file('promote', true)).size IS NOT NULL,
   EXTRACT(epoch FROM pg_catalog.now() - pg_catalog.pg_postmaster_start_time()),
   pg_catalog.current_setting('primary_conninfo'),
-  GREATEST(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn())
+  GREATEST(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn()),
+  ${idleReplayLsnSql}
   FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'`;
 
 async function probeServer(
@@ -126,16 +131,16 @@ async function probeServer(
   if (isSuperuser !== "on") return unknown(`the user is not a superuser on ${name}`);
   if (major < 12) return unknown(`${name} is older than PostgreSQL 12`);
   if (!hex) {
-    const [[received = "", isPromoting, uptime, upstream = "", lsn] = []] = await programs.query(
-      conninfo,
-      standbySql,
-    );
+    const [[received = "", isPromoting, uptime, upstream = "", lsn, idleReplayLsn] = []] =
+      await programs.query(conninfo, standbySql);
     return {
       role: "standby",
       name,
       systemIdentifier,
       timeline: Number.parseInt(received, 16),
       lsn: parseLsn(lsn) ?? 0n,
+      idleReplayLsn: parseLsn(idleReplayLsn),
+      waiting: await queryWaitingServers(programs, conninfo),
       isPromoting: isPromoting === "t",
       uptimeMs: Number(uptime) * 1000,
       upstreams: upstreamsOf(parseConninfo(upstream)),

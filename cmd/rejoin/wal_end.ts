@@ -1,9 +1,8 @@
 /** Finds the end of a stopped server's WAL. */
-import { formatLsn, parseLsn } from "../../core/cluster/servers/lsn.ts";
-import { type DataDirectory, segmentsAt } from "./data_directory.ts";
+import { formatLsn, parseLsn, WAL_PAGE_BYTES } from "../../core/cluster/servers/lsn.ts";
+import { type DataDirectory, pageAddress, segmentsAt } from "./data_directory.ts";
 import type { Programs } from "./programs.ts";
 
-const PAGE_BYTES = 8192n;
 const PAGE_HEADER_BYTES_MAX = 40n;
 const ALIGNMENT = 8n;
 
@@ -21,8 +20,18 @@ export async function findWalEnd(
   if (last === undefined) return undefined;
   const end = last.lsn + roundUp(last.length, ALIGNMENT);
   if (last.isSwitch) return roundUp(end, data.segmentSize);
-  const pagesCrossed = end / PAGE_BYTES - last.lsn / PAGE_BYTES;
+  const pagesCrossed = end / WAL_PAGE_BYTES - last.lsn / WAL_PAGE_BYTES;
   return end + pagesCrossed * PAGE_HEADER_BYTES_MAX;
+}
+
+/** The end of the last written page. It covers a partial record after `walEnd`. */
+export function findLastPageEnd(data: DataDirectory, walEnd: bigint): bigint {
+  for (let page = roundUp(walEnd, WAL_PAGE_BYTES); ; page += WAL_PAGE_BYTES) {
+    const segment = segmentsAt(data, page).find(
+      ({ timeline }) => timeline === data.history.timeline,
+    );
+    if (!segment || pageAddress(segment.path, Number(page - segment.lsn)) !== page) return page;
+  }
 }
 
 export async function findLastRecord(

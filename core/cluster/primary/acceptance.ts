@@ -4,31 +4,42 @@
  */
 
 import type { Lineage } from "../../base/state.ts";
-import { formatLsn } from "../servers/lsn.ts";
+import { formatLsn, mayBeInsideRecord } from "../servers/lsn.ts";
 import type { WalPosition } from "../servers/timeline.ts";
-import type { SynchronousRecord } from "../synchronous/synchronous_record.ts";
+import { isRecordOf, type SynchronousRecord } from "../synchronous/synchronous_record.ts";
 
 /** A server that accepts writes, or would after a start or promotion. Unknown values are not compared. */
 export type WritableServer = Lineage & {
   /** Changes at each restart. */
   readonly serverId?: string | undefined;
-  /** The end of its flushed WAL. */
+  /** The end of its flushed WAL, including any partial record. */
   readonly lsn: bigint | undefined;
   /** An upper bound of the end of its WAL when it was last started or promoted. */
   readonly startLsn?: bigint | undefined;
-  /** A standby that is about to be promoted. Its `lsn` includes any partial record. */
+  /** How far it had received WAL when it was promoted. Undefined after a restart or a recovery target. */
+  readonly receivedLsn?: bigint | undefined;
+  /** A standby that is about to be promoted. */
   readonly isCandidate?: boolean;
   /** Where each ancestor timeline ended. */
   readonly switches?: readonly WalPosition[] | undefined;
 };
 
-export type StandbyWal = Lineage & { readonly name: string; readonly lsn: bigint };
+export type StandbyWal = Lineage & {
+  readonly name: string;
+  /** Its name in the record of `synchronous_mode`. */
+  readonly synchronousName?: string;
+  readonly lsn: bigint;
+  /** Its replay position, if replay is waiting for more WAL. */
+  readonly idleReplayLsn?: bigint | undefined;
+};
 
 /** Must be read before the server's position, which a standby could otherwise overtake. */
 export type CommitEvidence = {
   /** The last accepted primary, and a lower bound of the end of its WAL. */
   readonly last?: Pick<WritableServer, keyof Lineage | "serverId" | "lsn"> | undefined;
   readonly standbys: readonly StandbyWal[];
+  /** Every other server is in `standbys`, so none can be a primary. */
+  readonly areAllStandbys?: boolean;
   /** The record of `synchronous_mode`, and the server's name as it would appear there. */
   readonly synchronous?: { readonly record: SynchronousRecord; readonly name: string } | undefined;
   /** How many bytes of the last primary's WAL a promoted server may lack. 0 if undefined. */
@@ -36,14 +47,6 @@ export type CommitEvidence = {
   /** The last primary still accepts writes under `synchronous_mode`, so no position is final. */
   readonly isLastCommitting?: boolean;
 };
-
-const WAL_PAGE_BYTES = 8192n;
-/** The size of a record with the maximum of 32 page images. */
-const PARTIAL_RECORD_BYTES = 32n * WAL_PAGE_BYTES;
-
-/** WAL that ends at a page boundary may end in a partial record, which recovery discards. */
-const reaches = ({ isCandidate }: WritableServer, end: bigint, lsn: bigint): boolean =>
-  end >= (lsn % WAL_PAGE_BYTES === 0n && !isCandidate ? lsn - PARTIAL_RECORD_BYTES : lsn);
 
 /** Whether it is the accepted primary, still running, so that no other evidence is needed. */
 export const isUnchanged = (server: WritableServer, last: CommitEvidence["last"]): boolean =>
@@ -60,7 +63,8 @@ export function missingCommits(
   if (isUnchanged(server, evidence.last)) return undefined;
   const last = newestRecord(evidence);
   const standbys = evidence.standbys.filter(
-    ({ systemIdentifier }) => systemIdentifier === server.systemIdentifier,
+    (each) =>
+      each.systemIdentifier === server.systemIdentifier && !hasDiverged(each, server, evidence),
   );
   const expected = last ?? standbys[0] ?? evidence.standbys[0] ?? server;
   if (server.systemIdentifier !== expected.systemIdentifier)
@@ -76,7 +80,7 @@ export function missingCommits(
   const isFollowed = standbys.some(({ timeline }) => timeline === server.timeline);
   const oldest = last?.timeline ?? (isFollowed ? server.timeline : 0);
   for (const standby of standbys.filter(({ timeline }) => timeline >= oldest)) {
-    const gap = gapTo(server, standby, standby.name);
+    const gap = gapTo(server, { ...standby, lsn: lastRecordEnd(standby) }, standby.name);
     if (gap !== undefined) return gap;
   }
   const gap = last && gapToLastPrimary(server, last, evidence.maxLag ?? 0);
@@ -101,6 +105,27 @@ function newestRecord({ last, synchronous }: CommitEvidence): LastPrimary | unde
   return isNewer ? shared : last;
 }
 
+/** Whether a standby is on a timeline that never replaced the recorded primary, and so has no commit. */
+function hasDiverged(
+  standby: StandbyWal,
+  server: WritableServer,
+  evidence: CommitEvidence,
+): boolean {
+  const { synchronous, areAllStandbys = false } = evidence;
+  if (standby.timeline <= server.timeline || server.isCandidate) return false;
+  if (newestRecord(evidence)?.timeline !== server.timeline) return false;
+  if (synchronous === undefined || !isRecordOf(synchronous.record, synchronous.name, server))
+    return areAllStandbys;
+  const { successor, standbys } = synchronous.record;
+  // A standby that is still in the record may follow a manual promotion that pgpool has missed.
+  const wasRemoved = standbys.length > 0 && !standbys.includes(standby.synchronousName ?? "");
+  return successor === undefined && (areAllStandbys || wasRemoved);
+}
+
+/** WAL that a standby has received but cannot replay is a partial record, which holds no commit. */
+const lastRecordEnd = ({ lsn, idleReplayLsn }: StandbyWal): bigint =>
+  mayBeInsideRecord(lsn) ? (idleReplayLsn ?? lsn) : lsn;
+
 /** Every commit waited for such a standby, so any further WAL on other servers is unacknowledged. */
 function wasSynchronousStandby(
   server: WritableServer,
@@ -114,7 +139,7 @@ function wasSynchronousStandby(
     record.timeline === last?.timeline &&
     record.timeline < server.timeline &&
     (record.successor === name || record.standbys.includes(name)) &&
-    reaches(server, endOn(server, record.timeline) ?? record.lsn, record.lsn)
+    (endOn(server, record.timeline) ?? record.lsn) >= record.lsn
   );
 }
 
@@ -142,8 +167,12 @@ function gapToLastPrimary(
 /** An upper bound of the server's WAL on its own or an older timeline. 0 if that is no ancestor. */
 function endOn(server: WritableServer, timeline: number): bigint | undefined {
   if (timeline === server.timeline) return server.lsn;
-  if (server.switches === undefined) return server.startLsn ?? server.lsn;
-  return server.switches.find((each) => each.timeline === timeline)?.lsn ?? 0n;
+  const { switches, startLsn = server.lsn, receivedLsn = 0n } = server;
+  const fork = switches?.find((each) => each.timeline === timeline);
+  if (switches !== undefined && fork !== switches.at(-1)) return fork?.lsn ?? 0n;
+  const end = switches === undefined ? startLsn : (fork?.lsn ?? 0n);
+  // A promotion forks the timeline before a partial record.
+  return end && receivedLsn > end && mayBeInsideRecord(receivedLsn) ? receivedLsn : end;
 }
 
 function gapTo(
@@ -152,7 +181,7 @@ function gapTo(
   holder: string,
   end = endOn(server, known.timeline),
 ): string | undefined {
-  if (end === undefined || reaches(server, end, known.lsn)) return undefined;
+  if (end === undefined || end >= known.lsn) return undefined;
   if (end === 0n && known.timeline !== server.timeline)
     return `its history does not include timeline ${known.timeline} of ${holder}`;
   return `it lacks the WAL from ${formatLsn(end)} to ${formatLsn(known.lsn)} on timeline ${known.timeline}, which ${holder} had`;

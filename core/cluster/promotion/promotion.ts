@@ -53,9 +53,20 @@ type PromotionDecision =
 export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
 export function decidePromotion(observed: PromotionInput): PromotionDecision {
-  const input = withRecordedStandbys(withoutForeignStandbys(observed));
+  const input = withRecordedStandbys(withoutForeignStandbys(withoutStaleStreams(observed)));
   const decision = decideWithAttached(input);
   return (decision.kind === "wait" && reattachment(input)) || decision;
+}
+
+/** Streaming indicates that the old primary may be in use. One that lacks commits is not. */
+function withoutStaleStreams(input: PromotionInput): PromotionInput {
+  const { oldPrimary, standbys, detached } = input;
+  if (oldPrimary.kind !== "refused" || !oldPrimary.lacksCommits) return input;
+  return {
+    ...input,
+    standbys: standbys.map((each) => ({ ...each, streaming: false })),
+    detached: detached.map((each) => ({ ...each, streaming: false })),
+  };
 }
 
 /** A standby of another cluster counts as unreachable, unless no other is left. */

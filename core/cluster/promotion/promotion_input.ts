@@ -5,8 +5,8 @@ import type { SynchronousRecord } from "../synchronous/synchronous_record.ts";
 
 /** The state of the server at the address of the lost primary. */
 export type OldPrimary =
-  /** The connection was refused: no server listens there. */
-  | { readonly kind: "refused" }
+  /** No server listens there, or with `lacksCommits`, one that pgpool does not accept as the primary. */
+  | { readonly kind: "refused"; readonly lacksCommits?: boolean }
   /** The server responds, as a primary or a standby. */
   | { readonly kind: "primary" }
   | { readonly kind: "standby" }

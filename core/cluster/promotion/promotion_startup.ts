@@ -50,6 +50,8 @@ export function waitsForNamedStandbys({ syncNames, asyncCommit }: PrimaryInfo): 
 export function serverOnNewerTimeline(input: PromotionInput): NodeId | undefined {
   const { isStartup, primaryInfo, standbys, detached, primaries } = input;
   if (!isStartup || primaryInfo === undefined) return undefined;
+  // Without a server that could be its primary, such a standby has only diverged.
+  if (standbys.length + detached.length === input.others.length) return undefined;
   return [...primaries, ...standbys, ...detached].find(
     ({ systemIdentifier, timeline }) =>
       systemIdentifier === primaryInfo.systemIdentifier && timeline > primaryInfo.timeline,

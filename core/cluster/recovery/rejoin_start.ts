@@ -1,5 +1,7 @@
 /** Decides whether a stopped server may start, for `pgpool rejoin --before-start`. */
+import type { Lineage } from "../../base/state.ts";
 import { missingCommits } from "../primary/acceptance.ts";
+import { mayBeInsideRecord } from "../servers/lsn.ts";
 import {
   type History,
   newestPrimary,
@@ -7,6 +9,9 @@ import {
   requireSameCluster,
   type Source,
 } from "./rejoin.ts";
+
+/** A stopped server whose `rejoin --before-start` is waiting. `name` is its address in the URL. */
+export type WaitingServer = Lineage & { readonly name: string };
 
 type StandbyPeer = {
   readonly role: "standby";
@@ -16,6 +21,10 @@ type StandbyPeer = {
   readonly timeline: number;
   /** The end of its received or replayed WAL. */
   readonly lsn: bigint;
+  /** See `StandbyWal`. */
+  readonly idleReplayLsn?: bigint | undefined;
+  /** The stopped servers that have announced themselves on this standby. */
+  readonly waiting?: readonly WaitingServer[];
   /** A promotion was requested, and waits for replay. */
   readonly isPromoting: boolean;
   readonly uptimeMs: number;
@@ -27,7 +36,7 @@ type StandbyPeer = {
 export type Peer<T extends Source> =
   | ({ readonly role: "primary" } & T)
   | StandbyPeer
-  | { readonly role: "unknown"; readonly reason: string };
+  | { readonly role: "unknown"; readonly reason: string; readonly name?: string };
 
 export const primariesOf = <T extends Source>(peers: readonly Peer<T>[]): T[] =>
   peers.flatMap((peer) => (peer.role === "primary" ? [peer] : []));
@@ -42,6 +51,8 @@ export type StoppedServer = {
   readonly history: History;
   /** The end of its WAL; undefined if unknown. */
   readonly lsn: bigint | undefined;
+  /** The end of its last written WAL page, which may be inside a partial record. */
+  readonly lastPageEnd?: bigint | undefined;
   /** It would start as a primary without standby.signal, whatever it was before. */
   readonly hasStandbySignal: boolean;
   readonly wasStandby: boolean;
@@ -96,13 +107,26 @@ function decideStandbyStart<T extends Source>(
   return isSuperseded ? { action: "rejoin", primary } : { action: "start" };
 }
 
+/** A standby may have received part of the record that the server was writing when it crashed. */
+function withoutPartialRecord(standby: StandbyPeer, server: StoppedServer): StandbyPeer {
+  const { lsn = 0n, lastPageEnd = 0n } = server;
+  const isPartial =
+    standby.timeline === server.history.timeline &&
+    mayBeInsideRecord(standby.lsn) &&
+    lsn < standby.lsn &&
+    standby.lsn <= lastPageEnd;
+  return isPartial ? { ...standby, lsn } : standby;
+}
+
 /** No primary responds, but an unreachable server may have been promoted. */
 function decidePrimaryStart<T extends Source>(
-  { systemIdentifier, history, lsn, wasStandby, downtimeMs, followers }: StoppedServer,
+  server: StoppedServer,
   peers: readonly Peer<T>[],
 ): StartDecision<T> {
+  const { systemIdentifier, history, lsn, wasStandby, downtimeMs, followers } = server;
   const responding = peers.filter((peer) => peer.role === "standby");
-  const reason = missingCommits({ systemIdentifier, ...history, lsn }, { standbys: responding });
+  const positions = responding.map((peer) => withoutPartialRecord(peer, server));
+  const reason = missingCommits({ systemIdentifier, ...history, lsn }, { standbys: positions });
   if (reason !== undefined) return { action: "wait", reason };
   const standbys = responding.filter((peer) => peer.systemIdentifier === systemIdentifier);
   const promoting = standbys.find(({ isPromoting }) => isPromoting);
@@ -110,6 +134,18 @@ function decidePrimaryStart<T extends Source>(
     return { action: "wait", reason: `${promoting.name} is being promoted` };
   if (standbys.length === peers.length) return { action: "start" };
   if (wasStandby) return { action: "wait", reason: "it was a standby, and has no standby.signal" };
+  // A former primary cannot start while it sees a standby on this timeline.
+  const formerPrimaries = standbys
+    .filter(({ timeline }) => timeline === history.timeline)
+    .flatMap(({ waiting = [] }) => waiting)
+    .filter(
+      (each) => each.systemIdentifier === systemIdentifier && each.timeline < history.timeline,
+    );
+  const isKnown = (peer: Peer<T>) =>
+    peer.role === "standby"
+      ? standbys.includes(peer)
+      : formerPrimaries.some(({ name }) => name === peer.name);
+  if (peers.every(isKnown)) return { action: "start" };
   // A failover repoints the running standbys. One that was stopped may have missed it.
   const witnesses = standbys.filter(
     ({ name, timeline, uptimeMs }) =>

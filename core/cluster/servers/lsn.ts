@@ -9,3 +9,8 @@ export function parseLsn(text: string | null | undefined): bigint | undefined {
 
 export const formatLsn = (lsn: bigint): string =>
   `${(lsn >> 32n).toString(16)}/${(lsn & 0xffff_ffffn).toString(16)}`.toUpperCase();
+
+export const WAL_PAGE_BYTES = 8192n;
+
+/** WAL is flushed and sent up to the end of a record or of a page. A record can span 1 GB of pages. */
+export const mayBeInsideRecord = (lsn: bigint): boolean => lsn % WAL_PAGE_BYTES === 0n;

@@ -19,6 +19,16 @@ export const standbyTimelineSql =
   "pg_catalog.to_hex(GREATEST((pg_catalog.pg_stat_get_wal_receiver()).received_tli, " +
   "(pg_catalog.pg_control_recovery()).min_recovery_end_timeline))";
 
+/** A standby's replay position if replay is waiting for more WAL, else NULL. Requires pg_read_all_stats. */
+export const idleReplayLsnSql = `(SELECT pg_catalog.pg_last_wal_replay_lsn() FROM pg_catalog.pg_stat_activity
+  WHERE backend_type = 'startup' AND wait_event ~ '^Recovery(Wal|Retrieve)')`;
+
+const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map(
+  (suffix) => `pg_catalog.current_setting('recovery_target${suffix}')`,
+);
+
+export const hasRecoveryTargetSql = `pg_catalog.concat(${targetSettings}) <> ''`;
+
 /** Parses an LSN followed by a space and a timeline. */
 export function parseWalPosition(text: string | null | undefined): WalPosition | undefined {
   const [first, second = ""] = text?.split(" ") ?? [];

@@ -14,6 +14,7 @@ import type { RecordStore } from "../../../core/cluster/synchronous/record_store
 import { parseSyncNames } from "../../../core/cluster/synchronous/synchronous.ts";
 import { synchronousName } from "../../../core/cluster/synchronous/synchronous_mode.ts";
 import { parseSynchronousRecord } from "../../../core/cluster/synchronous/synchronous_record.ts";
+import { isUsed } from "../../../core/config/schema.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { type ProbeDeps, withBackend } from "../../backend/connection.ts";
 import { srCheckLogin } from "../health/probes.ts";
@@ -80,12 +81,15 @@ export class CommitCheck {
     if (isUnchanged(probe, last)) return undefined;
 
     const name = synchronousName(deps.config().backends[node]);
-    const needsShared = last === undefined || supersedes(probe, last);
-    const [standbys, running, shared] = await Promise.all([
+    const [standbys, running] = await Promise.all([
       this.#standbysExcept(node),
       this.#runningPrimary(record, node),
-      needsShared ? this.#synchronousRecord() : undefined,
     ]);
+    const needsShared =
+      last === undefined ||
+      supersedes(probe, last) ||
+      standbys.some((standby) => supersedes(standby, probe));
+    const shared = needsShared ? await this.#synchronousRecord() : undefined;
     const server = await this.#withHistory(node, await this.#probe(node));
     const { synchronous_mode, failover_max_lag } = deps.config();
     const rule = parseSyncNames(record?.replication?.syncNames ?? "");
@@ -97,6 +101,7 @@ export class CommitCheck {
     const why = missingCommits(server, {
       last: running ?? last,
       standbys,
+      areAllStandbys: standbys.length === deps.config().backends.filter(isUsed).length - 1,
       synchronous: shared && { record: shared, name },
       isLastCommitting: running !== undefined && synchronous_mode !== "off",
       maxLag: allowedLag({
@@ -123,11 +128,13 @@ export class CommitCheck {
   /** Omits standbys that an operator detached, which is how their WAL is given up. */
   async #standbysExcept(except: NodeId): Promise<readonly StandbyWal[]> {
     const { nodes, rejoinable = [] } = this.#ports.state();
+    const { backends } = this.#ports.deps.config();
     const reports = nodes
       .filter((node) => node.id !== except && (isLive(node) || rejoinable.includes(node.id)))
       .map(async ({ id }) => {
         const report = await this.#withNode(id, reportOf).catch(() => undefined);
-        return report?.inRecovery ? [{ ...report, name: `node ${id}` }] : [];
+        const names = { name: `node ${id}`, synchronousName: synchronousName(backends[id]) };
+        return report?.inRecovery ? [{ ...report, ...names }] : [];
       });
     return (await Promise.all(reports)).flat();
   }

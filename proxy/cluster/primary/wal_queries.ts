@@ -3,7 +3,11 @@
 import type { WritableServer } from "../../../core/cluster/primary/acceptance.ts";
 import { type History, parseHistory } from "../../../core/cluster/recovery/rejoin.ts";
 import { parseLsn } from "../../../core/cluster/servers/lsn.ts";
-import { primaryTimelineSql, serverIdSql } from "../../../core/cluster/servers/timeline.ts";
+import {
+  hasRecoveryTargetSql,
+  primaryTimelineSql,
+  serverIdSql,
+} from "../../../core/cluster/servers/timeline.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { queryRows } from "../../backend/backend_query.ts";
 
@@ -12,22 +16,28 @@ const CHECKPOINT_BYTES_MAX = 160n;
 
 /**
  * The replay position stays where crash recovery or a promotion ended. It is NULL after a clean start,
- * which continues after the shutdown checkpoint.
+ * which continues after the shutdown checkpoint. It excludes a partial record, which crash recovery
+ * keeps in the WAL before the end-of-recovery checkpoint. That checkpoint is its own redo point.
  */
 const walSql = `SELECT system_identifier, ${primaryTimelineSql}, ${serverIdSql},
-  pg_catalog.pg_current_wal_flush_lsn(), pg_catalog.pg_last_wal_replay_lsn(),
-  (pg_catalog.pg_control_checkpoint()).checkpoint_lsn FROM pg_catalog.pg_control_system()`;
+  pg_catalog.pg_current_wal_flush_lsn(),
+  CASE WHEN checkpoint_lsn = redo_lsn AND checkpoint_lsn > replay_lsn THEN checkpoint_lsn ELSE replay_lsn END,
+  checkpoint_lsn, CASE WHEN NOT (${hasRecoveryTargetSql}) THEN pg_catalog.pg_last_wal_receive_lsn() END
+  FROM pg_catalog.pg_control_system(), pg_catalog.pg_control_checkpoint(),
+    pg_catalog.pg_last_wal_replay_lsn() AS replay_lsn`;
 
 /** Rejects on a standby. */
 export async function queryWritableServer(backend: Backend): Promise<WritableServer> {
   const [row = []] = await queryRows(backend, walSql);
-  const [systemIdentifier = "", timeline = "", serverId, flushed, replayed, checkpoint] = row;
+  const [systemIdentifier = "", timeline = "", serverId, flushed, recovered, checkpoint, received] =
+    row;
   return {
     systemIdentifier,
     timeline: Number.parseInt(timeline, 16),
     serverId,
     lsn: parseLsn(flushed),
-    startLsn: parseLsn(replayed) ?? (parseLsn(checkpoint) ?? 0n) + CHECKPOINT_BYTES_MAX,
+    startLsn: parseLsn(recovered) ?? (parseLsn(checkpoint) ?? 0n) + CHECKPOINT_BYTES_MAX,
+    receivedLsn: parseLsn(received),
   };
 }
 

@@ -466,7 +466,8 @@ export class Promotion {
     const found = await this.#probe(node);
     if (found.kind !== "primary") return found;
     try {
-      return (await this.#ports.lacksCommits(node)) ? { kind: "refused" } : found;
+      const lacksCommits = await this.#ports.lacksCommits(node);
+      return lacksCommits ? { kind: "refused", lacksCommits } : found;
     } catch (error) {
       return { kind: "unclear", why: reasonOf(error), isAlive: true };
     }

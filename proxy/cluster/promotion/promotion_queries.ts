@@ -9,7 +9,11 @@ import type {
 } from "../../../core/cluster/promotion/promotion_input.ts";
 import { parseConninfo } from "../../../core/cluster/servers/conninfo.ts";
 import { parseLsn } from "../../../core/cluster/servers/lsn.ts";
-import { serverIdSql } from "../../../core/cluster/servers/timeline.ts";
+import {
+  hasRecoveryTargetSql,
+  idleReplayLsnSql,
+  serverIdSql,
+} from "../../../core/cluster/servers/timeline.ts";
 import { fencedPrimaryOf } from "../../../core/cluster/synchronous/synchronous_fencing.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { Backend } from "../../backend/backend.ts";
@@ -97,8 +101,6 @@ export async function queryWalActivity(backend: Backend): Promise<WalActivity> {
   return { lsn: parseLsn(lsn) ?? 0n, isWritingWal: isWritingWal === "t" };
 }
 
-const targetSettings = ["", "_lsn", "_name", "_time", "_xid"].map((end) => `recovery_target${end}`);
-
 /**
  * Reports the newest timeline the standby has reached. The control file lags until the next
  * restartpoint, minutes later, and an exited walreceiver shows nothing, but received WAL file names
@@ -117,14 +119,14 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   pg_catalog.has_function_privilege('pg_catalog.pg_promote(boolean, integer)', 'execute'),
   receiver.pid IS NOT NULL AND COALESCE(receiver.status, 'streaming') = 'streaming',
   receiver.sender_host, receiver.sender_port,
-  pg_catalog.concat(${targetSettings.map((name) => `pg_catalog.current_setting('${name}')`)}) <> '',
+  ${hasRecoveryTargetSql},
   pg_catalog.pg_last_wal_receive_lsn() IS NULL AND CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
     THEN pg_catalog.current_setting('primary_conninfo') <> '' ELSE true END,
   receiver.latest_end_lsn,
   CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused()
     OR pg_catalog.current_setting('recovery_min_apply_delay') <> '0' END,
   (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn),
-  pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql})
+  pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql}), ${idleReplayLsnSql}
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 /** pg_stat_wal_receiver omits a walreceiver that is still connecting. */
@@ -147,6 +149,8 @@ const configErrorSql = `WITH files AS (SELECT * FROM pg_catalog.pg_file_settings
 export type ServerReport = StandbyReport & { readonly inRecovery: boolean };
 
 type RawReport = Omit<ServerReport, "streaming"> & {
+  /** See `StandbyWal`. */
+  readonly idleReplayLsn: bigint | undefined;
   /** The upstream server; undefined if not streaming, "hidden" if the user lacks the privilege. */
   readonly source: Address | "hidden" | undefined;
 };
@@ -178,6 +182,7 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
     shutdownCheckpoint: parseLsn(row[12]),
     replayLsn: parseLsn(row[13]),
     isReplayBlocked: row[14] === "t",
+    idleReplayLsn: parseLsn(row[15]),
     applicationName: conninfo?.get("application_name") || receiver[1] || "walreceiver",
     mayDisconnect,
     configError,

@@ -19,6 +19,7 @@ const candidate = (lsn: bigint) => ({ ...lineage, lsn, isCandidate: true });
 const record = { ...lineage, primary: "s0", standbys: ["s1"], lsn: 0x200n };
 const as = (name: string, changes = {}) => ({ record: { ...record, ...changes }, name });
 const emptied = { ...restarted(0x900n), systemIdentifier: "8" };
+const diverged = { ...standby(0x900n, 2), synchronousName: "s2" };
 const PAGE = 0x100_0000n;
 
 type Case = [name: string, server: WritableServer, evidence: Partial<CommitEvidence>];
@@ -33,7 +34,26 @@ test.each<Case>([
     { last, standbys: [standby(0x900n)] },
   ],
   ["a restart", restarted(0x500n, 0x600n), { last, standbys: [standby(0x600n)] }],
-  ["a crash within a record", restarted(PAGE - 100n), { last: { ...last, lsn: PAGE } }],
+  [
+    "a promotion before a partial record that it had received",
+    { ...promoted(0x500n), receivedLsn: PAGE },
+    { last: { ...last, lsn: PAGE }, standbys: [standby(PAGE)] },
+  ],
+  [
+    "a promotion before a partial record that a standby cannot replay",
+    promoted(0x500n),
+    { last, standbys: [{ ...standby(PAGE), idleReplayLsn: 0x500n }] },
+  ],
+  [
+    "a restart beside a standby on a timeline without a primary",
+    restarted(0x500n),
+    { last, standbys: [diverged], areAllStandbys: true },
+  ],
+  [
+    "a restart beside a diverged standby that has left the record",
+    restarted(0x500n),
+    { last, standbys: [diverged], synchronous: as("s0") },
+  ],
   ["a record of pgpool 0.5", restarted(0x100n, 0x600n), { last: { ...last, serverId: undefined } }],
   ["a candidate within the lag limit", candidate(0x400n), { last, maxLag: 0x100 }],
   ["a promotion without loss", promoted(0x500n), { last, standbys: [standby(0x500n)] }],
@@ -87,6 +107,47 @@ test.each<[...Case, reason: string]>([
     restarted(0x900n),
     { standbys: [standby(1n, 2)] },
     "was promoted",
+  ],
+  [
+    "a restart while the primary of a newer timeline may be down",
+    restarted(0x500n),
+    { last, standbys: [diverged] },
+    "was promoted",
+  ],
+  [
+    "a restart after a recorded standby has changed its timeline",
+    restarted(0x500n),
+    { last, standbys: [diverged], synchronous: as("s0", { standbys: ["s1", "s2"] }) },
+    "was promoted",
+  ],
+  [
+    "a restart after a successor was recorded",
+    restarted(0x500n),
+    {
+      last,
+      standbys: [diverged],
+      areAllStandbys: true,
+      synchronous: as("s0", { successor: "s1" }),
+    },
+    "was promoted",
+  ],
+  [
+    "a snapshot just behind a page boundary",
+    restarted(PAGE - 0x100n),
+    { last: { ...last, lsn: PAGE } },
+    "last primary had",
+  ],
+  [
+    "a promotion behind a standby that is still replaying",
+    promoted(0x500n),
+    { last, standbys: [standby(PAGE)] },
+    "node 1 had",
+  ],
+  [
+    "a promotion that discarded complete records",
+    { ...promoted(0x300n), receivedLsn: 0x500n },
+    { last },
+    "from 0/300",
   ],
   ["an old snapshot", restarted(0x300n), { last }, "from 0/300 to 0/500"],
   [

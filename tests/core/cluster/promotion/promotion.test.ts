@@ -126,6 +126,14 @@ describe("candidate selection", () => {
       "soon: node 2 is still streaming from the old primary",
     ],
     [
+      "a standby that streams from a primary that lacks commits",
+      {
+        oldPrimary: { kind: "refused", lacksCommits: true },
+        standbys: [standby(1, { streaming: true }), standby(2, { streaming: true })],
+      },
+      "promote 1",
+    ],
+    [
       "nobody while one does not say from whom it receives",
       { standbys: [standby(1), standby(2, { streaming: true, isSourceHidden: true })] },
       /soon: node 2 may still be streaming from the old primary: checking requires pg_read_all_stats/,
@@ -894,7 +902,17 @@ describe("a primary that failed before pgpool started", () => {
     ],
     ["is fenced if it is silent", fencing(false), "disconnect 1,2"],
     ["but not while it serves standbys", fencing(true), "settings may have changed"],
+    [
+      "unless it lacks commits",
+      { ...fencing(true), oldPrimary: { kind: "refused", lacksCommits: true } },
+      "disconnect 1,2",
+    ],
     ["is used if it returns", { oldPrimary: { kind: "primary" } }, "return"],
+    [
+      "also beside a diverged standby",
+      { oldPrimary: { kind: "primary" }, standbys: [standby(1), standby(2, { timeline: 4 })] },
+      "return",
+    ],
     [
       "unless it was replaced",
       { oldPrimary: { kind: "primary" }, standbys: [standby(2, { timeline: 4 })] },

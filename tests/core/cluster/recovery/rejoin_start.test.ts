@@ -36,8 +36,44 @@ const wasPrimary = {
 };
 const wasStandby = { ...wasPrimary, hasStandbySignal: true, wasStandby: true };
 const lostSignal = { ...wasStandby, hasStandbySignal: false };
+const crashed = { ...wasPrimary, lastPageEnd: 0x100_0000n };
+const oldPrimary = { ...down, name: "old:5432" };
+const announcing = (changes = {}, timeline = 2) => ({
+  ...restarted,
+  timeline,
+  waiting: [{ name: "old:5432", systemIdentifier: "7", timeline: 1, ...changes }],
+});
 
 test.each([
+  ["a crash in a large record", crashed, [{ ...standby(2), lsn: 0x100_0000n }], "start"],
+  ["a snapshot that ends before a page", crashed, [{ ...standby(2), lsn: 0x100_2000n }], "wait"],
+  ["a snapshot that ends within a page", crashed, [{ ...standby(2), lsn: 600n }], "wait"],
+  ["a site restart with the old primary waiting", wasPrimary, [announcing(), oldPrimary], "start"],
+  ["a waiting successor", wasPrimary, [announcing({ timeline: 3 }), oldPrimary], "wait"],
+  [
+    "a waiting server on this timeline",
+    wasPrimary,
+    [announcing({ timeline: 2 }), oldPrimary],
+    "wait",
+  ],
+  [
+    "a waiting server of another cluster",
+    wasPrimary,
+    [announcing({ systemIdentifier: "8" }), oldPrimary],
+    "wait",
+  ],
+  [
+    "an old primary that its own standby may let start",
+    wasPrimary,
+    [announcing({}, 1), oldPrimary],
+    "wait",
+  ],
+  [
+    "a waiting old primary and a missing server",
+    wasPrimary,
+    [announcing(), oldPrimary, down],
+    "wait",
+  ],
   ["a primary without other servers", wasPrimary, [], "start"],
   ["a primary with all its standbys", wasPrimary, [standby(1), standby(1)], "start"],
   ["a primary with a majority", wasPrimary, [standby(2), down], "start"],
