@@ -61,6 +61,7 @@ import {
   type WithNode,
 } from "./promotion_queries.ts";
 import { unblockReplay } from "./promotion_replay.ts";
+import { terminateIdleSenders, terminateIdleSendersUntil } from "./wal_senders.ts";
 
 export type PromotionPorts = {
   readonly deps: ProbeDeps;
@@ -187,6 +188,7 @@ export class Promotion {
       // A primary that an operator detached kept running without being sampled.
       if (input.oldPrimary.kind === "refused" && lost.mayReturn)
         this.#monitor.markStopped(lost.node);
+      const lacksCommits = input.oldPrimary.kind === "refused" && input.oldPrimary.lacksCommits;
       switch (decision.kind) {
         case "return":
           this.#ports.log.write("LOG", `the primary is reachable again: node ${lost.node}`);
@@ -215,7 +217,7 @@ export class Promotion {
           if (tries >= FAST_RETRIES) return undefined;
           await sleep(FAST_RETRY_MS, this.#stop.signal);
           continue;
-        case "promote":
+        case "promote": {
           if (decision.mayServeReads && mayHaveLeases) {
             mayHaveLeases = false;
             await sleep(PRIMARY_LEASE_MS + LEASE_MARGIN_MS, this.#stop.signal);
@@ -227,9 +229,16 @@ export class Promotion {
             continue;
           }
           this.#lastWaitReason = "";
-          return await this.promote(decision.node, decision.why, setSuccessor);
+          const promoted = this.promote(decision.node, decision.why, setSuccessor);
+          if (lacksCommits) {
+            const repointed = promoted.then(() => this.untilRepointed());
+            void terminateIdleSendersUntil(this.#servers, lost.node, repointed);
+          }
+          return await promoted;
+        }
         case "wait":
           if (decision.soon && tries < FAST_RETRIES) {
+            if (lacksCommits) await terminateIdleSenders(this.#servers, lost.node);
             waitingSince ??= performance.now();
             await sleep(FAST_RETRY_MS, this.#stop.signal);
             continue;

@@ -71,6 +71,38 @@ for (const [name, config] of [
   );
 }
 
+systemTest("a restored primary is replaced although the standby stays connected to it", () =>
+  withTestCluster(
+    1,
+    {
+      ...builtin,
+      failover_max_lag: -1,
+      health_check_max_retries0: 4,
+      health_check_retry_delay0: 1,
+    },
+    async ({ nodes, pgpool, scope }) => {
+      const [primary, standby] = nodes as [Postgres, Postgres];
+      await standby.sql("ALTER SYSTEM SET wal_retrieve_retry_interval = 100");
+      await standby.sql("SELECT pg_reload_conf()");
+      await primary.sql("CREATE TABLE t (v int)");
+      await primary.stop();
+      await shell(scope, primary, "cp -a . ../snapshot");
+      await primary.start();
+      // A WAL receiver waits for its upstream if it requests a later segment.
+      await primary.sql("SELECT pg_switch_wal()");
+      await eventually(() => pgpool.sql("INSERT INTO t VALUES (1)"));
+      await standby.catchUpWith(primary);
+
+      await primary.kill();
+      await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+      await primary.start();
+      await pgpool.logged(/node 1 is promoted/);
+      await eventually(() => pgpool.sql("INSERT INTO t VALUES (2)"));
+      expect(await rowsOf(standby)).toBe("1,2");
+    },
+  ),
+);
+
 etcdTest("a pgpool that is not the leader also refuses a restored primary", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope, { hba });
