@@ -12,7 +12,7 @@ const ROOT = join(import.meta.dir, "..");
 const LAYERS: Record<string, string> = {
   core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
     cluster/* routing admin pcp`,
-  proxy: `util transport/* parser stats backend/* auth/* cluster/* fence routing cache
+  proxy: `util transport/* parser stats backend/* auth/* cluster/* fence routing catalog cache
     session/protocol session/statements session/routing session/cache session/handler
     session/forwarding/* session/replication/* session
     slot_pool client_state/* shared_pool/* frontend engine workers`,

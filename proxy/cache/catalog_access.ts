@@ -1,14 +1,15 @@
 /**
- * Tracks whether a session can read pg_proc and the relation catalogs. Without the privilege, any
+ * Tracks whether a session can read the catalogs. Without the privilege, any
  * query that names a catalog fails and aborts the client's transaction. So privileges are checked
  * first, once per database if PUBLIC has them.
  */
 import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/analysis/tree_scan.ts";
+import { codeCatalogs, relationCatalogs } from "../catalog/catalog_filters.ts";
 import type { DatabaseMetadata } from "./database_metadata.ts";
 
 /**
- * In order: PUBLIC has access; the current role has; it lacks only pg_proc or pg_get_functiondef();
+ * In order: PUBLIC has access; the current role has; it lacks only pg_get_functiondef() or `codeCatalogs`;
  * it lacks one of `relationCatalogs`.
  */
 export const accessCodes = {
@@ -18,16 +19,13 @@ export const accessCodes = {
   withoutRelations: "@n",
 } as const;
 
-/** Function lookups need these too. */
-const relationCatalogs = ["pg_class", "pg_namespace", "pg_depend", "pg_rewrite", "pg_inherits"];
-
 const areGranted = (role: string, catalogs: readonly string[]): string =>
   catalogs
     .map((catalog) => `pg_catalog.has_table_privilege(${role}, 'pg_catalog.${catalog}', 'SELECT')`)
     .join(" AND ");
 
 const readsFunctions = (role: string): string =>
-  `${areGranted(role, ["pg_proc"])} AND pg_catalog.has_function_privilege(${role}, 'pg_catalog.pg_get_functiondef(pg_catalog.oid)', 'EXECUTE')`;
+  `${areGranted(role, codeCatalogs)} AND pg_catalog.has_function_privilege(${role}, 'pg_catalog.pg_get_functiondef(pg_catalog.oid)', 'EXECUTE')`;
 
 export const catalogAccessSql =
   `CASE WHEN ${readsFunctions("'public'")} AND ${areGranted("'public'", relationCatalogs)} THEN '${accessCodes.all}' ` +
@@ -56,7 +54,7 @@ export class CatalogAccess {
       : this.#roleAccess === accessCodes.currentRole;
   }
 
-  /** Whether relation lookups are known to be unavailable. */
+  /** Whether the relation catalogs are known to be unreadable. */
   get lacksRelations(): boolean {
     if (this.isSuspended) return true;
     return this.#roleAccess === accessCodes.withoutRelations && !this.#database.catalogsArePublic;

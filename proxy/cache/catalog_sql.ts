@@ -1,4 +1,4 @@
-import { primaryFunctions } from "../../core/sql/analysis/builtin_functions.ts";
+/** The queries for what is private to a session: temporary objects, the isolation level and columns. */
 import { columnsSql } from "../../core/sql/rewrite/table_columns.ts";
 import { versionSql } from "../../core/sql/rewrite/table_version.ts";
 import { convertNames } from "../../core/sql/syntax/any_encoding.ts";
@@ -6,15 +6,14 @@ import type { RelationName } from "../../core/sql/syntax/parse_tree.ts";
 import { nameLiteral } from "../../core/sql/syntax/quoting.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
-import type { CatalogLookup, RelationInfo } from "../routing/catalog_lookups.ts";
+import type { CatalogLookup } from "../routing/catalog_lookups.ts";
 import { catalogAccessSql } from "./catalog_access.ts";
-import { catalogOid, EQUALS, indexLookup, relationExists, relationFrom } from "./catalog_names.ts";
-import { functionSql } from "./function_lookup.ts";
 
-const SYSTEM = "s";
-const UNLOGGED = "u";
-const VOLATILE = "v";
-const SEQUENCE = "q";
+export const EQUALS = "OPERATOR(pg_catalog.=)";
+
+export const catalogOid = (name: string): string =>
+  `'pg_catalog.${name}'::pg_catalog.regclass::pg_catalog.oid`;
+
 export const PRESENT = "e";
 export const ABSENT = "-";
 /** Results of the quick check for any temporary objects. */
@@ -25,30 +24,11 @@ export const AS_BEFORE = "=";
 /** Prefix of a version lookup result. */
 export const ONLY_VERSION = "!";
 
-/**
- * A version lookup may replace a columns lookup, and a privilege check any lookup that reads
- * pg_proc. Without the privilege, relations are looked up without their functions.
- */
+/** A version lookup may replace a columns lookup, and a privilege check any lookup that reads the catalogs. */
 export type SentLookup =
   | CatalogLookup
-  | { readonly kind: "version" | "relation_alone"; readonly relation: RelationName }
+  | { readonly kind: "version"; readonly relation: RelationName }
   | { readonly kind: "catalog_access" };
-
-/** The code has one flag character per property. */
-export function parseRelationInfo(code: string): RelationInfo {
-  return {
-    systemCatalog: code.includes(SYSTEM),
-    unlogged: code.includes(UNLOGGED),
-    sequence: code.includes(SEQUENCE),
-    callsVolatile: code.includes(VOLATILE),
-  };
-}
-
-/** Assumed when the user cannot read the catalogs. */
-export const unreadableRelation: RelationInfo = {
-  ...parseRelationInfo(VOLATILE),
-  isUnreadable: true,
-};
 
 /**
  * Runs these lookups in one row. Schema-qualified, so that user objects cannot shadow anything.
@@ -88,22 +68,21 @@ const ifAnyTemporary = (then: string, otherwise: string): string =>
 
 function expressionOf(lookup: SentLookup, encoding: string): string {
   switch (lookup.kind) {
+    // The model needs queries of its own.
+    case "model":
     case "relation":
-      return relationSql(lookup.relation, volatileCallsSql);
-    case "relation_alone":
-      return relationSql(lookup.relation, `FROM below WHERE below.relkind ${EQUALS} 'v'`);
+    case "function":
+      return `'${ABSENT}'`;
     case "catalog_access":
       return catalogAccessSql;
     case "temporary": {
       // This includes the parent of such a table, since a read of the parent includes its rows.
-      const found = `EXISTS (WITH RECURSIVE ${underlyingRelationsSql(lookup.name, undefined)} SELECT 1 FROM below`;
+      const found = `EXISTS (WITH RECURSIVE ${underlyingRelationsSql(lookup.name)} SELECT 1 FROM below`;
       const temporary = `below.relpersistence ${EQUALS} 't'`;
       return `CASE WHEN ${found} WHERE ${temporary}) THEN '${PRESENT}' ELSE '${ABSENT}' END`;
     }
     case "any_temporary":
       return ifAnyTemporary(PRESENT, ABSENT);
-    case "function":
-      return functionSql(lookup.function);
     case "columns":
       return `pg_catalog.concat(${versionSql(lookup.relation)}, ${columnsSql(lookup.relation, encoding)})`;
     case "version":
@@ -117,59 +96,16 @@ function expressionOf(lookup: SentLookup, encoding: string): string {
 }
 
 /**
- * Matches a user view over a system view, such as the statistics views. pg_depend omits system
- * tables, but standbys have their rows too.
+ * The relations of this name, and all that they read. The planner overestimates recursive queries, so
+ * OFFSET forces index lookups.
  */
-const readsSystemView =
-  `below.relkind ${EQUALS} 'v' AND below.oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid AND EXISTS (SELECT 1 ` +
-  `FROM pg_catalog.pg_rewrite AS r JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid ` +
-  `WHERE r.ev_class ${EQUALS} below.oid AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
-  `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} AND d.refobjid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid OFFSET 0)`;
-
-/**
- * The properties include those of all relations and functions that a view uses, at any depth, and of
- * partitions and children of a table. A materialized view has its own rows. `fromVolatile` has rows when a view may call a volatile function.
- */
-function relationSql({ schema, name }: RelationName, fromVolatile: string): string {
-  const inCatalog = `${relationExists(name)} AND n.nspname ${EQUALS} 'pg_catalog'`;
-  return (
-    `CASE WHEN ${inCatalog}) THEN '${SYSTEM}' ELSE (WITH RECURSIVE ${underlyingRelationsSql(name, schema)} ` +
-    `SELECT pg_catalog.concat(COALESCE((SELECT '${PRESENT}' FROM below LIMIT 1), '${ABSENT}'), ` +
-    `(SELECT '${SYSTEM}' FROM below WHERE ${readsSystemView} LIMIT 1), ` +
-    `(SELECT '${UNLOGGED}' FROM below WHERE below.relpersistence ${EQUALS} 'u' LIMIT 1), ` +
-    `(SELECT '${SEQUENCE}' FROM below WHERE below.relkind ${EQUALS} 'S' LIMIT 1), ` +
-    `(SELECT '${VOLATILE}' ${fromVolatile} LIMIT 1))) END`
-  );
-}
-
-/** The relations of this name, and all that they read. `more` is a query for further OIDs that `b.oid` reads. */
-export function underlyingRelationsSql(
-  name: string,
-  schema: string | undefined,
-  more?: string,
-): string {
-  const schemaFilter =
-    schema === undefined ? "" : ` AND n.nspname ${EQUALS} ${nameLiteral(schema)}`;
-  return (
-    "below (oid, relkind, relpersistence) AS (SELECT c.oid, c.relkind, c.relpersistence " +
-    `${relationFrom(name)}${schemaFilter} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
-    "FROM (SELECT pg_catalog.unnest(ARRAY(SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
-    `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
-    `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
-    `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
-    `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid${more ? ` UNION ALL ${more}` : ""})) ` +
-    `FROM below AS b) AS next (oid), ${indexLookup("pg_class", "oid", "next.oid")} AS c)`
-  );
-}
-
-/**
- * Extracts function OIDs from the view's stored parse tree, because pg_depend omits built-in
- * functions.
- */
-const volatileCallsSql =
-  "FROM (SELECT pg_catalog.regexp_matches(r.ev_action::pg_catalog.text, ':(?:funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') " +
-  `FROM below, ${indexLookup("pg_rewrite", "ev_class", "below.oid")} AS r ` +
-  `WHERE below.relkind ${EQUALS} 'v') AS call (number), ` +
-  `${indexLookup("pg_proc", "oid", "call.number[1]::pg_catalog.oid")} AS p ` +
-  `WHERE p.provolatile ${EQUALS} 'v' OR (p.oid OPERATOR(pg_catalog.<) 16384::pg_catalog.oid ` +
-  `AND p.proname ${EQUALS} ANY ('{${[...primaryFunctions].join()}}'::pg_catalog.name[]))`;
+const underlyingRelationsSql = (name: string): string =>
+  "below (oid, relkind, relpersistence) AS (SELECT c.oid, c.relkind, c.relpersistence " +
+  `FROM pg_catalog.pg_class AS c WHERE c.relname ${EQUALS} ${nameLiteral(name)} UNION SELECT c.oid, c.relkind, c.relpersistence ` +
+  "FROM (SELECT pg_catalog.unnest(ARRAY(SELECT d.refobjid FROM pg_catalog.pg_rewrite AS r " +
+  `JOIN pg_catalog.pg_depend AS d ON d.objid ${EQUALS} r.oid WHERE r.ev_class ${EQUALS} b.oid ` +
+  `AND b.relkind ${EQUALS} 'v' AND d.classid ${EQUALS} ${catalogOid("pg_rewrite")} ` +
+  `AND d.refclassid ${EQUALS} ${catalogOid("pg_class")} UNION ALL ` +
+  `SELECT i.inhrelid FROM pg_catalog.pg_inherits AS i WHERE i.inhparent ${EQUALS} b.oid)) ` +
+  "FROM below AS b) AS next (oid), LATERAL (SELECT oid, relkind, relpersistence FROM pg_catalog.pg_class " +
+  `WHERE oid ${EQUALS} next.oid OFFSET 0) AS c)`;

@@ -1,7 +1,6 @@
 /** Per-database entries of the relation cache. */
 
 import type { ColumnsInfo, TableColumns } from "../../core/sql/rewrite/table_columns.ts";
-import type { FunctionInfo, RelationInfo } from "../routing/catalog_lookups.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 
 /** Bounds the GIDs left over when prepared transactions end on another engine. */
@@ -9,18 +8,14 @@ const DDL_FREE_GIDS_MAX = 4096;
 
 export type Entry<T> = { readonly value: T; readonly expiresAt: number };
 
-/** `generation` is incremented on each invalidation. */
+/** What the model of the database does not cover. `generation` follows that of its `DatabaseCatalog`. */
 export class DatabaseMetadata {
-  readonly relations: GenerationalCache<Entry<RelationInfo>>;
-  readonly functions: GenerationalCache<Entry<FunctionInfo>>;
   readonly columns: GenerationalCache<Entry<TableColumns>>;
   /**
    * Columns that are valid only while a server confirms their version (core/sql/rewrite/table_version.ts), by the table's key with
    * that version. An entry under the key without a version shows that some version of the table is known.
    */
   readonly versions: GenerationalCache<Entry<ColumnsInfo>>;
-  /** Functions that ran before their source was looked up. They may be uncommitted, so this survives invalidation. */
-  readonly uncheckedCalls: GenerationalCache<true>;
   readonly name: string;
   generation = 0;
   /** When a standby's error last caused an invalidation. */
@@ -37,19 +32,11 @@ export class DatabaseMetadata {
 
   constructor(name: string, sizeMax: number) {
     this.name = name;
-    this.relations = new GenerationalCache({ countMax: sizeMax });
-    this.functions = new GenerationalCache({ countMax: sizeMax });
-    this.uncheckedCalls = new GenerationalCache({ countMax: sizeMax });
     this.columns = new GenerationalCache({ countMax: sizeMax });
     this.versions = new GenerationalCache({ countMax: 2 * sizeMax });
   }
 
-  invalidate(): void {
-    this.generation++;
-    this.#clear();
-  }
-
-  /** Clears a session's private entries if the shared ones were invalidated. */
+  /** Clears the entries if they are from another generation. */
   syncGeneration(generation: number): void {
     if (this.generation === generation) return;
     this.generation = generation;
@@ -77,8 +64,6 @@ export class DatabaseMetadata {
   #clear(): void {
     this.#ddlFreeGids = undefined;
     this.hasDeferredKeys = undefined;
-    this.relations.clear();
-    this.functions.clear();
     this.columns.clear();
     this.versions.clear();
   }

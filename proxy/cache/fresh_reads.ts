@@ -7,9 +7,10 @@
 import type { NodeId } from "../../core/base/state.ts";
 import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName, tableKey } from "../../core/sql/syntax/parse_tree.ts";
-import type { CacheLookup } from "../routing/catalog_lookups.ts";
+import type { Analyzer } from "../catalog/cache_facts.ts";
+import type { CatalogLookup } from "../routing/catalog_lookups.ts";
 import type { FreshnessLookups, TrackedFreshness } from "../routing/freshness.ts";
-import type { CachedDatabase, DatabaseCatalog, ReadSet } from "./cached_database.ts";
+import type { CachedCatalog, CachedDatabase, ReadSet } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";
 import type { ServerKey } from "./standby_progress.ts";
@@ -24,10 +25,11 @@ export type ReadingSession = {
   readonly reportsWalPosition: (node: NodeId) => boolean;
   /** Whether a query can be sent now; else the read waits and is decided on again. */
   readonly canQuery: () => boolean;
-  /**
-   * Whether the session can read pg_proc and the relation catalogs; undefined if not checked yet.
-   */
-  readonly mayReadCatalogs: () => boolean | undefined;
+  /** The catalog for this statement, or the lookups that it needs; undefined if the session can get none. */
+  readonly catalogFor: (
+    analysis: StatementAnalysis | undefined,
+  ) => CachedCatalog | readonly CatalogLookup[] | undefined;
+  readonly analyzer: Analyzer;
   /** Changes made by the current transaction. */
   readonly uncommitted: () => Changes;
   /** Whether the transaction uses one snapshot for all statements. */
@@ -87,7 +89,7 @@ export class FreshReads implements TrackedFreshness {
     if (changes.kind === "database" || changes.kind === "all") return "stale";
     // The snapshot taken now serves all reads of the transaction.
     const reads = this.#session.keepsSnapshot() ? "anything" : this.#dependenciesOf(analysis);
-    if (isLookupList(reads)) return { lookups: reads, node: undefined };
+    if (reads !== "anything" && "lookups" in reads) return reads;
     if (
       reads !== "anything" &&
       reads.tables.length === 0 &&
@@ -121,8 +123,8 @@ export class FreshReads implements TrackedFreshness {
   isFresh(analysis: StatementAnalysis, node: NodeId): boolean {
     const { uncommitted, keepsSnapshot } = this.#session;
     if (uncommitted().kind !== "nothing" || keepsSnapshot() || this.#hasSnapshot) return false;
-    const { catalog } = this.#database;
-    if (catalog === undefined || this.#cache.needsLookup(catalog)) return false;
+    const catalog = this.#cache.currentCatalog(this.#database);
+    if (catalog === undefined || this.#cache.hasOrphans) return false;
     const reads = catalog.dependencies.get(analysis);
     const needed = reads && this.#requiredVersion(reads, node);
     if (reads === undefined || needed === undefined || !this.#hasReplayed(node, needed))
@@ -212,87 +214,51 @@ export class FreshReads implements TrackedFreshness {
   }
 
   /** The statement's read set, or the lookups needed to determine it. */
-  #dependenciesOf(analysis: StatementAnalysis | undefined): Dependencies | readonly CacheLookup[] {
-    const { catalog } = this.#database;
-    const cached = analysis === undefined ? "anything" : catalog?.dependencies.get(analysis);
-    if (cached !== undefined && catalog !== undefined && !this.#cache.needsLookup(catalog))
-      return cached;
-    if (this.#cache.isReloadDelayed(this.#database)) return "anything";
-    const mayRead = this.#session.mayReadCatalogs();
-    if (!mayRead) return mayRead === false ? "anything" : [{ kind: "catalog_access" }];
+  #dependenciesOf(analysis: StatementAnalysis | undefined): Dependencies | FreshnessLookups {
     const pids = this.#cache.orphans();
-    const isOld = catalog !== undefined && this.#cache.claimRefresh(catalog);
-    const lookups = lookupsFor(analysis, catalog);
-    if (isOld) lookups.unshift({ kind: "database" });
-    if (pids !== undefined) lookups.unshift({ kind: "processes", pids });
-    if (lookups.length > 0 || catalog === undefined) return lookups.slice(0, LOOKUPS_MAX);
-    const names = analysis && namesRead(analysis, catalog);
+    if (pids !== undefined) return { lookups: [{ kind: "processes", pids }], node: undefined };
+    const cached =
+      analysis && this.#cache.currentCatalog(this.#database)?.dependencies.get(analysis);
+    if (cached !== undefined) return cached;
+    // Even a read of unknown tables loads the catalog, without which each write affects all tables.
+    const catalog = this.#session.catalogFor(analysis);
+    if (catalog !== undefined && !("facts" in catalog))
+      return { lookups: [], node: undefined, catalog };
+    if (catalog === undefined || analysis === undefined) return "anything";
+    const names = namesRead(analysis, catalog, this.#session.analyzer);
     const reads =
       names === undefined ? "anything" : this.#cache.versions.reads(this.#database, names);
-    if (analysis !== undefined) catalog.dependencies.set(analysis, reads);
+    catalog.dependencies.set(analysis, reads);
     return reads;
   }
 }
 
-function lookupsFor(
-  analysis: StatementAnalysis | undefined,
-  catalog: DatabaseCatalog | undefined,
-): CacheLookup[] {
-  const lookups: CacheLookup[] = catalog === undefined ? [{ kind: "database" }] : [];
-  for (const relation of analysis?.cache.reads ?? []) {
-    if (catalog?.relations.get(relation.key) === undefined)
-      lookups.push({ kind: "relation", relation });
-  }
-  for (const called of analysis ? functionsCalled(analysis, catalog) : []) {
-    if (catalog?.functions.get(called.key) === undefined)
-      lookups.push({ kind: "function", function: called });
-  }
-  return lookups;
-}
-
-/** Includes calls by the views and policies that have been looked up. */
-function functionsCalled(
-  { cache }: StatementAnalysis,
-  catalog: DatabaseCatalog | undefined,
-): Iterable<FunctionName> {
-  const indirect = cache.reads.flatMap(({ key }) => catalog?.relations.get(key)?.functions ?? []);
-  return new Map([...cache.functions, ...indirect].map((each) => [each.key, each])).values();
-}
-
-const isLookupList = (
-  reads: Dependencies | readonly CacheLookup[],
-): reads is readonly CacheLookup[] => Array.isArray(reads);
-
 /**
- * After this many rounds the read goes to the primary: DDL may outpace the lookups, or the
- * statement has more names than the cache holds.
+ * After this many rounds the read goes to the primary, since DDL may outpace the lookups.
  */
-const ROUNDS_MAX = 10;
-
-/** Per query; each lookup is a column. */
-const LOOKUPS_MAX = 500;
+const ROUNDS_MAX = 20;
 
 /**
  * The `tableKey` of each table that the statement reads; undefined when they are unknown.
  */
 function namesRead(
-  analysis: StatementAnalysis,
-  catalog: DatabaseCatalog,
+  { cache }: StatementAnalysis,
+  catalog: CachedCatalog,
+  analyzer: Analyzer,
 ): readonly string[] | undefined {
-  const { cache } = analysis;
-  if (!cache.isForceCacheable || catalog.overridesBuiltins || catalog.mayCallByField(cache))
-    return undefined;
+  if (!cache.isForceCacheable || catalog.mayHideCalls(cache)) return undefined;
   const names = new Set<string>();
+  const functions = [...cache.functions];
   for (const relation of cache.reads) {
-    const traits = catalog.relations.get(relation.key);
-    if (traits === undefined || !isComparableName(relation.key)) return undefined;
-    if (traits.isSystem || traits.functions === undefined) return undefined;
+    const traits = catalog.facts.relation(relation);
+    if (traits.isSystem || !isComparableName(relation.key)) return undefined;
     names.add(tableKey(relation));
     for (const name of traits.names) names.add(name);
+    functions.push(...traits.functions);
   }
-  for (const called of functionsCalled(analysis, catalog)) {
-    const traits = catalog.functions.get(called.key);
-    if (traits !== "plain" && (traits !== "reads" || mayReadTables(called))) return undefined;
+  for (const called of functions) {
+    const effect = catalog.facts.function(called, analyzer);
+    if (effect !== "plain" && (effect !== "reads" || mayReadTables(called))) return undefined;
   }
   return [...names];
 }

@@ -8,12 +8,10 @@ import type { Clock } from "../../core/base/ports.ts";
 import { anchoredPattern } from "../../core/base/posix_regex.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { Changes, RelationName } from "../../core/sql/analysis/analyze.ts";
-import type { DatabaseInfo, RelationTraits } from "./cache_lookups.ts";
-import {
-  type CachedDatabase,
-  DatabaseCatalog,
-  type VersionedDependency,
-} from "./cached_database.ts";
+import type { RelationTraits } from "../catalog/cache_facts.ts";
+import type { DatabaseModel } from "../catalog/database_model.ts";
+import type { ModelSource } from "../catalog/model_source.ts";
+import { CachedCatalog, type CachedDatabase, type VersionedDependency } from "./cached_database.ts";
 import { RequestCache } from "./request_cache.ts";
 import { CachedResult, ResultSpace, ResultStore } from "./result_store.ts";
 import type { SharedResults } from "./shared_results.ts";
@@ -35,7 +33,6 @@ export type QueryCacheParams = Pick<
   | "memqcache_auto_cache_invalidation"
   | "cache_safe_memqcache_table_list"
   | "cache_unsafe_memqcache_table_list"
-  | "relcache_size"
   | "memory_cache_enabled"
   | "read_consistency"
 >;
@@ -52,14 +49,6 @@ type Orphan = {
   readonly counted: readonly VersionedDependency[];
 };
 
-/** Minimum per-database cache capacity for table and function metadata. */
-const TRAITS_MIN = 1000;
-const CATALOG_TTL_MS = 60_000;
-/** After this, another session retries the refresh. */
-const REFRESH_TIMEOUT_MS = 5000;
-/** A trigger may run DDL on every write, so reloading the catalog after that is rate-limited. */
-const RELOAD_DELAY_MS = 1000;
-const UNCHECKED_NAMES_MAX = 10_000;
 /** Poll interval for the backends of orphaned writers. */
 const ORPHAN_CHECK_MS = 1000;
 
@@ -77,7 +66,6 @@ export class QueryCache {
   readonly #countMax: number;
   readonly #bytesMax: number;
   readonly #expireMs: number;
-  readonly #traitsMax: number;
   #enforcesConsistency = false;
   readonly #isStrict: boolean;
   readonly resultMax: number;
@@ -92,7 +80,6 @@ export class QueryCache {
   selects = 0;
   #orphans: readonly Orphan[] = [];
   #orphansCheckedAt = Number.NEGATIVE_INFINITY;
-  readonly #onCatalogChanged: ((database: string) => void) | undefined;
 
   /** `clock` must be monotonic, in milliseconds. */
   constructor(options: {
@@ -103,12 +90,9 @@ export class QueryCache {
      * something.
      */
     readonly shared?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
-    /** Called when a refresh detects DDL that bypassed pgpool. */
-    readonly onCatalogChanged?: (database: string) => void;
   }) {
     const { params, clock } = options;
     this.clock = clock;
-    this.#onCatalogChanged = options.onCatalogChanged;
     this.coarseNow = clock();
     this.#bytesMax = params.memqcache_total_size;
     this.#countMax = params.memqcache_max_num_cache;
@@ -117,7 +101,6 @@ export class QueryCache {
     this.#isStrict = params.read_consistency === "strict";
     // Writes that did not come through pgpool are unknown here.
     this.cachesResults = params.memory_cache_enabled && !this.#isStrict;
-    this.#traitsMax = Math.max(TRAITS_MIN, params.relcache_size);
     this.store = new ResultStore({ bytesMax: this.#bytesMax, countMax: this.#countMax });
     // Other pgpools that share memcached publish their changes by unqualified name.
     this.versions = new TableVersions(this.store, { tracksSchemas: options.shared === undefined });
@@ -153,26 +136,25 @@ export class QueryCache {
     return this.#unsafe.length > 0 && matches(this.#unsafe, relation);
   }
 
-  /** Stores a database lookup result, unless DDL ran since the lookup was sent. */
-  updateCatalog(database: CachedDatabase, info: DatabaseInfo, generation: number): void {
-    if (database.generation !== generation) return;
+  /** `model` must be up to date. */
+  useModel(database: CachedDatabase, model: DatabaseModel, source: ModelSource): CachedCatalog {
     const before = database.catalog;
-    if (before !== undefined && this.coarseNow < before.refreshAt - REFRESH_TIMEOUT_MS) return;
-    const isSame = before?.matches(info);
-    // A new catalog has no function entries, so calls would invalidate results. read_consistency
-    // needs a new one to detect changed views.
-    const reused = isSame === true && !this.#enforcesConsistency ? before : undefined;
-    database.catalog = reused ?? new DatabaseCatalog(info, this.#traitsMax);
-    database.catalog.refreshAt = this.coarseNow + CATALOG_TTL_MS;
+    if (before?.model === model) return before;
+    const catalog = new CachedCatalog(model, source);
+    database.catalog = catalog;
+    database.source = source;
     this.versions.extendCommits(database);
-    // Recent writes may have affected more tables than the old catalog showed.
-    if (isSame === false) this.versions.invalidate(database, wholeDatabase, "definition");
-    this.invalidateIfDdl(database, database.uncheckedNames);
-    database.uncheckedNames.clear();
-    if (isSame === false) this.#onCatalogChanged?.(database.name);
+    // Recent writes may have affected more tables than the old model showed.
+    if (before !== undefined) this.versions.invalidate(database, wholeDatabase, "definition");
+    return catalog;
   }
 
-  /** Another cache has detected DDL that bypassed pgpool. */
+  /** The database's catalog, unless a session must check its version first. */
+  currentCatalog({ catalog }: CachedDatabase): CachedCatalog | undefined {
+    return catalog?.source.isCurrent(catalog.model, this.coarseNow) ? catalog : undefined;
+  }
+
+  /** Called after DDL that bypassed pgpool. */
   onExternalDdl(name: string): void {
     const database = this.versions.database(name);
     this.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
@@ -180,35 +162,14 @@ export class QueryCache {
 
   /** A committed transaction has called or written objects with these names. Returns whether it may have run DDL. */
   invalidateIfDdl(database: CachedDatabase, names: ReadonlySet<string>): boolean {
-    const { catalog, uncheckedNames } = database;
-    if (catalog === undefined) {
-      for (const name of names) uncheckedNames.add(name);
-      if (uncheckedNames.size <= UNCHECKED_NAMES_MAX) return false;
-      uncheckedNames.clear();
-    } else if (catalog.ddlNames.isDisjointFrom(names)) return false;
+    const facts = database.source?.isolation;
+    if (!names.values().some((name) => facts?.mayDefineObjects(name))) return false;
     this.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
-    database.reloadAt = this.clock() + RELOAD_DELAY_MS;
     return true;
   }
 
-  /** Meanwhile no result is cached, and each read depends on all tables. */
-  isReloadDelayed({ catalog, reloadAt }: CachedDatabase): boolean {
-    return catalog === undefined && this.clock() < reloadAt;
-  }
-
-  /**
-   * Periodic refreshes detect DDL that bypassed pgpool. Returns true for one session; the others
-   * keep using the cached catalog.
-   */
-  claimRefresh(catalog: DatabaseCatalog): boolean {
-    if (this.coarseNow < catalog.refreshAt) return false;
-    catalog.refreshAt = this.coarseNow + REFRESH_TIMEOUT_MS;
-    return true;
-  }
-
-  /** Whether the next read must first refresh the catalog or check orphaned writers. */
-  needsLookup({ refreshAt }: DatabaseCatalog): boolean {
-    return this.coarseNow >= refreshAt || this.#orphans.length > 0;
+  get hasOrphans(): boolean {
+    return this.#orphans.length > 0;
   }
 
   // ---------------------------------------------------------------- results

@@ -1,16 +1,17 @@
 /**
- * The relation cache: catalog metadata about tables and functions.
+ * The relation cache: the model of each database, and the columns of its tables.
  *
- * Entries are shared by all users of a database, since lookups ignore search_path and privileges.
- * An unqualified name matches any schema, which can only route more to the primary. Only temporary
+ * Models are shared by all users of a database, since they ignore search_path and privileges. An
+ * unqualified name matches any schema, which can only route more to the primary. Only temporary
  * tables, and what a transaction sees after its own DDL or with an older snapshot, are per session.
  * Columns may depend on search_path; the server must then confirm their version.
  */
 
 import type { Clock } from "../../core/base/ports.ts";
-import { UTF8 } from "../../core/wire/encodings.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import { DatabaseMetadata } from "./database_metadata.ts";
-import { type Client, SessionCatalog } from "./session_catalog.ts";
+import { type Client, type Database, SessionCatalog } from "./session_catalog.ts";
 
 /** A statement may fail on every call, which must not keep the caches empty. */
 const SUSPECTED_DDL_INTERVAL_MS = 10_000;
@@ -20,25 +21,29 @@ const RECENT_DATABASES_MAX = 500;
 
 /** The relation cache of one engine. */
 export class RelationCache {
-  readonly #databases = new Map<string, WeakRef<DatabaseMetadata>>();
+  readonly #databases = new Map<string, WeakRef<Database>>();
   /** In order of last use. Other entries last only while a session refers to them. */
-  readonly #recent = new Set<DatabaseMetadata>();
+  readonly #recent = new Set<Database>();
   readonly sizeMax: number;
   readonly expireMs: number;
   readonly clock: Clock;
+  readonly steadyClock: Clock;
+  readonly #primary: () => NodeId | undefined;
   readonly #shared: boolean;
   readonly #onDdl: ((database: string | undefined) => void) | undefined;
   readonly #onExternalDdl: ((database: string) => void) | undefined;
 
   /**
-   * `sizeMax` is relcache_size, for tables and functions each. `expireMs`: 0 for never. `shared` is
-   * enable_shared_relcache; when off, each session has private entries, like a Pgpool-II child.
+   * `sizeMax` is relcache_size. `expireMs`: 0 for never. `shared` is
+   * enable_shared_relcache; when off, each session has private columns, like a Pgpool-II child.
    * Invalidation always applies to all sessions.
    */
   constructor(options: {
     readonly sizeMax: number;
     readonly expireMs: number;
     readonly clock: Clock;
+    readonly steadyClock?: Clock;
+    readonly primary?: () => NodeId | undefined;
     readonly shared?: boolean;
     /** Called after DDL in a database; undefined means all databases. */
     readonly onDdl?: (database: string | undefined) => void;
@@ -48,16 +53,24 @@ export class RelationCache {
     this.sizeMax = options.sizeMax;
     this.expireMs = options.expireMs;
     this.clock = options.clock;
+    this.steadyClock = options.steadyClock ?? options.clock;
+    this.#primary = options.primary ?? (() => undefined);
     this.#shared = options.shared ?? true;
     this.#onDdl = options.onDdl;
     this.#onExternalDdl = options.onExternalDdl;
   }
 
   /** Creates a session's view of the cache. */
-  session(database: string, client: Client = { encoding: UTF8 }): SessionCatalog {
-    const metadata = this.#metadata(database);
-    const persistent = this.#shared ? metadata : new DatabaseMetadata(database, this.sizeMax);
-    return new SessionCatalog(this, metadata, persistent, client);
+  session(database: string, client: Client): SessionCatalog {
+    const shared = this.#database(database);
+    const persistent = this.#shared
+      ? shared.metadata
+      : new DatabaseMetadata(database, this.sizeMax);
+    return new SessionCatalog(this, shared, persistent, client);
+  }
+
+  catalogOf(database: string): DatabaseCatalog {
+    return this.#database(database).catalog;
   }
 
   /** A session of this engine ran DDL; undefined means all databases. */
@@ -74,7 +87,7 @@ export class RelationCache {
 
   /** Like `recordExternalDdl`, but rate-limited, for an error that may have another cause. */
   suspectExternalDdl(database: string): void {
-    const metadata = this.#metadata(database);
+    const { metadata } = this.#database(database);
     const now = this.clock();
     if (now - metadata.ddlSuspectedAt < SUSPECTED_DDL_INTERVAL_MS) return;
     metadata.ddlSuspectedAt = now;
@@ -83,20 +96,34 @@ export class RelationCache {
 
   /** Undefined means all databases. */
   invalidate(database: string | undefined): void {
-    if (database !== undefined) this.#databases.get(database)?.deref()?.invalidate();
-    else for (const metadata of this.#databases.values()) metadata.deref()?.invalidate();
+    if (database !== undefined) this.#databases.get(database)?.deref()?.catalog.invalidate();
+    else for (const each of this.#databases.values()) each.deref()?.catalog.invalidate();
   }
 
-  #metadata(database: string): DatabaseMetadata {
-    let metadata = this.#databases.get(database)?.deref();
-    if (metadata === undefined) {
-      for (const [name, each] of this.#databases) if (!each.deref()) this.#databases.delete(name);
-      metadata = new DatabaseMetadata(database, this.sizeMax);
-      this.#databases.set(database, new WeakRef(metadata));
+  #database(name: string): Database {
+    let database = this.#databases.get(name)?.deref();
+    if (database === undefined) {
+      for (const [key, each] of this.#databases) if (!each.deref()) this.#databases.delete(key);
+      database = this.#newDatabase(name);
+      this.#databases.set(name, new WeakRef(database));
     }
-    this.#recent.delete(metadata);
-    const [oldest] = this.#recent.add(metadata);
+    this.#recent.delete(database);
+    const [oldest] = this.#recent.add(database);
     if (oldest && this.#recent.size > RECENT_DATABASES_MAX) this.#recent.delete(oldest);
-    return metadata;
+    return database;
+  }
+
+  /** The catalog refers to the result, which therefore lasts while either is in use. */
+  #newDatabase(name: string): Database {
+    const database: Database = {
+      metadata: new DatabaseMetadata(name, this.sizeMax),
+      catalog: new DatabaseCatalog({
+        clock: this.steadyClock,
+        primary: this.#primary,
+        onInvalidated: () => database.metadata.syncGeneration(database.catalog.generation),
+        onExternalDdl: () => this.recordExternalDdl(name),
+      }),
+    };
+    return database;
   }
 }

@@ -5,6 +5,7 @@
 
 import type { Clock } from "../../core/base/ports.ts";
 import { emptyMap, writableMap } from "../../core/base/shared_empty.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isRollbackTo, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import {
@@ -17,12 +18,17 @@ import { splitVersion } from "../../core/sql/rewrite/table_version.ts";
 import type { FunctionName, RelationName } from "../../core/sql/syntax/parse_tree.ts";
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import { UTF8 } from "../../core/wire/encodings.ts";
+import { aroundQuery } from "../catalog/catalog_read.ts";
+import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
+import type { DatabaseModel } from "../catalog/database_model.ts";
+import { absentRelation, routingFactsOf } from "../catalog/routing_facts.ts";
 import type {
   CatalogLookup,
   CatalogLookups,
   FunctionInfo,
   RelationInfo,
 } from "../routing/catalog_lookups.ts";
+import { acquiresSnapshot } from "../routing/snapshot_routing.ts";
 import { CatalogAccess } from "./catalog_access.ts";
 import {
   ABSENT,
@@ -31,34 +37,62 @@ import {
   NO_TEMPORARIES,
   ONLY_VERSION,
   PRESENT,
-  parseRelationInfo,
   type SentLookup,
   SOME_TEMPORARIES,
-  unreadableRelation,
 } from "./catalog_sql.ts";
 import type { DatabaseMetadata, Entry } from "./database_metadata.ts";
-import { isUserDefined, parseFunctionInfo, unreadableFunction } from "./function_lookup.ts";
+import { isModelLookup, type ModelClient, type NameKind, SessionModel } from "./session_model.ts";
 
-/**
- * TTL of negative entries and of those from a standby or an old snapshot. Short enough to notice
- * DDL that bypasses pgpool, while avoiding repeated lookups of CTE names.
- */
+/** TTL of negative entries and of those from a standby or an old snapshot. */
 const SHORT_TTL_MS = 10_000;
 
-export type Client = { readonly encoding: string };
+export type Client = ModelClient & {
+  readonly encoding: string;
+  /** Whether the transaction's snapshot may lack recent commits of others. */
+  readonly snapshotIsOld: boolean;
+  /** Whether routes or cached results depend on the model. */
+  readonly routesByCatalog: boolean;
+};
+
+/** What the sessions of a database share. */
+export type Database = { readonly catalog: DatabaseCatalog; readonly metadata: DatabaseMetadata };
+
+/** An internal query for one row, with the statements that must surround it. */
+export type LookupQuery = {
+  readonly before?: string;
+  readonly sql: string;
+  readonly after?: string;
+};
+
+const unknownRelation: RelationInfo = {
+  ...absentRelation,
+  callsVolatile: true,
+  isUnreadable: true,
+};
+/** Assumed when the user cannot read pg_proc. */
+const unreadableFunction: FunctionInfo = {
+  volatile: true,
+  sessionEffect: "nothing",
+  mayHideSettings: true,
+};
+/** Assumed during a scan. A session keeps track of such calls until it knows better. */
+const pendingFunction: FunctionInfo = {
+  ...unreadableFunction,
+  sessionEffect: "settings",
+  maySetRole: true,
+};
 
 /** The parts of the relation cache that a session uses. */
 interface SharedCache {
   readonly sizeMax: number;
   readonly expireMs: number;
   readonly clock: Clock;
+  readonly steadyClock: Clock;
   recordDdl(database: string | undefined): void;
 }
 
 /** Entries scoped to one routing decision or transaction. */
 class LookupResults {
-  readonly relations = new Map<string, RelationInfo>();
-  readonly functions = new Map<string, FunctionInfo>();
   readonly temporaries = new Map<string, boolean>();
   readonly columns = new Map<string, TableColumns>();
   /** `needed`: some columns are valid only with the settings at lookup time. */
@@ -71,7 +105,6 @@ type Stores = {
   transaction: LookupResults | undefined;
   persistent: DatabaseMetadata | undefined;
   readonly ttlMs: number;
-  readonly needsCurrentFunctions: boolean;
 };
 
 type LookupSource = {
@@ -79,11 +112,6 @@ type LookupSource = {
   readonly oldSnapshot: boolean;
   /** A standby may lag, so the result gets a short TTL. */
   readonly standby: boolean;
-  /**
-   * Set if it matters that a function was changed to write after the snapshot: the call would fail
-   * on a standby or reach only one replica.
-   */
-  readonly needsCurrentFunctions?: boolean;
 };
 
 /** Getters never block. On a miss, the session must run a catalog query. */
@@ -107,6 +135,15 @@ export class SessionCatalog implements CatalogLookups {
   #temporariesChanged = false;
   #requestGeneration = 0;
   #isLookupPending = false;
+  /** `poll`: the pending query of the model runs on a standby. */
+  #modelQuery: "none" | "read" | "poll" = "none";
+  /** The transaction has called a function that may have run DDL, for all that is known. */
+  #mayHaveRunDdl = false;
+  /** An earlier statement of the transaction has taken a snapshot. */
+  #hasSnapshot = false;
+  readonly model: SessionModel;
+  /** The object with `generation` that all sessions of the database share. */
+  readonly database: DatabaseCatalog;
   readonly catalogAccess: CatalogAccess;
   /**
    * The generation at the last lookup result. Statements wait for a lookup, so later transactions
@@ -118,7 +155,7 @@ export class SessionCatalog implements CatalogLookups {
 
   constructor(
     cache: SharedCache,
-    shared: DatabaseMetadata,
+    { catalog, metadata: shared }: Database,
     persistent: DatabaseMetadata,
     client: Client,
   ) {
@@ -126,29 +163,61 @@ export class SessionCatalog implements CatalogLookups {
     this.#cache = cache;
     this.#shared = shared;
     this.#persistent = persistent;
+    this.database = catalog;
+    this.model = new SessionModel(catalog, client, this, cache.steadyClock);
     this.catalogAccess = new CatalogAccess(shared);
     this.#responseGeneration = shared.generation;
     this.#snapshotGeneration = shared.generation;
   }
 
   relation(name: RelationName): RelationInfo | undefined {
-    if (this.catalogAccess.lacksRelations) return unreadableRelation;
-    const local =
-      this.#decision?.relations.get(name.key) ?? this.#transaction?.relations.get(name.key);
-    if (local !== undefined || this.#ranDdl) return local;
-    this.#persistent.syncGeneration(this.#shared.generation);
-    return this.#unexpired(this.#persistent.relations.get(name.key));
+    const model = this.catalogAccess.lacksRelations ? "pending" : this.#modelFor("relation", name);
+    return model === "pending" ? unknownRelation : model && routingFactsOf(model).relation(name);
   }
 
   function(name: FunctionName): FunctionInfo | undefined {
-    const local =
-      this.#decision?.functions.get(name.key) ?? this.#transaction?.functions.get(name.key);
-    if (local !== undefined) return local;
-    this.#persistent.syncGeneration(this.#shared.generation);
-    const cached = this.#ranDdl
-      ? undefined
-      : this.#unexpired(this.#persistent.functions.get(name.key));
-    return cached ?? (this.catalogAccess.isGranted === false ? unreadableFunction : undefined);
+    if (this.catalogAccess.isGranted === false) return unreadableFunction;
+    const model = this.#modelFor("function", name);
+    return model === "pending" ? pendingFunction : model && routingFactsOf(model).function(name);
+  }
+
+  #modelFor(kind: NameKind, name: RelationName): DatabaseModel | "pending" | undefined {
+    const shared = this.model.shared(kind, name);
+    const { expireMs, clock } = this.#cache;
+    if (expireMs > 0) this.#firstExpiry = Math.min(this.#firstExpiry, clock() + expireMs);
+    if (shared !== undefined) return shared;
+    const { own } = this.model;
+    if (own !== undefined) this.#firstExpiry = Number.NEGATIVE_INFINITY;
+    // No lookup will show that the next transaction's snapshot is newer.
+    if (own === "pending") this.#responseGeneration = this.#shared.generation;
+    return own;
+  }
+
+  /**
+   * The shared model if it is up to date for these names, or else the lookups that update it. Undefined
+   * if the session cannot do so.
+   */
+  sharedModel(
+    relations: readonly RelationName[],
+    functions: readonly FunctionName[],
+  ): DatabaseModel | readonly CatalogLookup[] | undefined {
+    if (this.catalogAccess.isGranted === false || this.#ranDdl) return undefined;
+    const { model } = this;
+    model.isDeciding = true;
+    const lookups: CatalogLookup[] = [];
+    const shared = model.shared();
+    if (shared === undefined) lookups.push({ kind: "model" });
+    for (const relation of relations)
+      if (!model.shared("relation", relation)) lookups.push({ kind: "relation", relation });
+    for (const called of functions)
+      if (!model.shared("function", called)) lookups.push({ kind: "function", function: called });
+    if (lookups.length === 0) return shared;
+    return model.own === undefined ? lookups : undefined;
+  }
+
+  get seesOwnCatalogs(): boolean {
+    const mayMissDdl = this.#hasSnapshot || this.mayHaveConcurrentDdl;
+    return this.#ranDdl || (this.#client.snapshotIsOld && mayMissDdl);
   }
 
   /** Undefined if the main node must be queried. */
@@ -161,11 +230,6 @@ export class SessionCatalog implements CatalogLookups {
     this.#responseGeneration = generation;
     if (!this.mayHaveChanged(generation) && !(oldSnapshot && this.mayHaveConcurrentDdl))
       this.#shared.hasDeferredKeys = this.#entry(hasKeys, 0);
-  }
-
-  /** The object with `generation` that all sessions of the database share. */
-  get database(): { readonly generation: number } {
-    return this.#shared;
   }
 
   /** Incremented on each invalidation of the shared entries. */
@@ -266,11 +330,12 @@ export class SessionCatalog implements CatalogLookups {
   /** Called when a routing decision starts, or restarts after a lookup. */
   beginDecision(): void {
     this.#usedColumns = emptyMap;
+    this.model.isDeciding = true;
   }
 
   /** Whether some entries are valid only in the current transaction. */
   get hasTransactionEntries(): boolean {
-    return this.#transaction !== undefined || this.#ranDdl;
+    return this.#transaction !== undefined || this.#ranDdl || this.model.isPrivate;
   }
 
   get dependsOnSettings(): boolean {
@@ -322,15 +387,26 @@ export class SessionCatalog implements CatalogLookups {
     return !this.#ranDdl;
   }
 
-  /** Returns a one-row SELECT with a column per lookup. Call when sending it. */
-  beginLookup(lookups: readonly CatalogLookup[], mayTakeSnapshot = false): string {
+  /** The next query for these lookups, with a column for each unless it reads the model. Call when sending it. */
+  beginLookup(
+    lookups: readonly CatalogLookup[],
+    node: NodeId,
+    mayTakeSnapshot = false,
+  ): LookupQuery {
     this.#requestGeneration = this.#shared.generation;
     this.#isLookupPending = true;
+    this.#modelQuery = "none";
+    // The lookups of the session's own state come first.
+    if (this.catalogAccess.isGranted !== undefined && lookups.every(isModelLookup)) {
+      const isPoll = node !== this.#client.modelNode && this.model.isOnlyDue(lookups);
+      this.#modelQuery = isPoll ? "poll" : "read";
+      return { ...aroundQuery, sql: this.model.nextQuery(node, isPoll) };
+    }
     // Where columns are stored depends on whether their table is temporary.
     const hasColumns = lookups.some(({ kind }) => kind === "columns");
     const isQuick = this.#tempObjects !== "some" && !hasColumns;
     const sent = lookups.map((lookup) => this.#asSent(lookup, hasColumns));
-    return catalogSql(sent, mayTakeSnapshot, isQuick, this.#client.encoding);
+    return { sql: catalogSql(sent, mayTakeSnapshot, isQuick, this.#client.encoding) };
   }
 
   #asSent(lookup: CatalogLookup, hasColumns: boolean): SentLookup {
@@ -338,10 +414,7 @@ export class SessionCatalog implements CatalogLookups {
     const isOfTemporaries = lookup.kind === "temporary" || lookup.kind === "any_temporary";
     if (isGranted === undefined && isOfTemporaries && !hasColumns)
       return { kind: "catalog_access" };
-    if (!isGranted && (lookup.kind === "relation" || lookup.kind === "function")) {
-      const isAlone = isGranted === false && lookup.kind === "relation";
-      return isAlone ? { ...lookup, kind: "relation_alone" } : { kind: "catalog_access" };
-    }
+    if (isGranted === undefined && isModelLookup(lookup)) return { kind: "catalog_access" };
     if (lookup.kind !== "columns") return lookup;
     const { relation } = lookup;
     return this.#versioned(this.#columnsKey(relation)) ? { kind: "version", relation } : lookup;
@@ -359,19 +432,22 @@ export class SessionCatalog implements CatalogLookups {
     source: LookupSource,
   ): boolean {
     this.#isLookupPending = false;
+    this.#responseGeneration = this.#requestGeneration;
+    if (this.#modelQuery !== "none") {
+      this.model.onResult(lookups, row[0] ?? "", this.#modelQuery === "poll");
+      return this.model.shared() !== undefined && this.#modelQuery === "read";
+    }
     this.#decision ??= new LookupResults();
     const stores: Stores = {
       decision: this.#decision,
       transaction: undefined,
       persistent: undefined,
-      needsCurrentFunctions: source.needsCurrentFunctions === true,
       ttlMs: source.standby || source.oldSnapshot ? SHORT_TTL_MS : 0,
     };
     if (source.oldSnapshot || this.#ranDdl) {
       this.#transaction ??= new LookupResults();
       stores.transaction = this.#transaction;
     }
-    this.#responseGeneration = this.#requestGeneration;
     // Share a result only if it is newer than the last DDL.
     const seen = source.oldSnapshot ? this.#snapshotGeneration : this.#requestGeneration;
     if (seen === this.#shared.generation && !this.#ranDdl) {
@@ -381,40 +457,12 @@ export class SessionCatalog implements CatalogLookups {
     for (const [index, lookup] of lookups.entries()) {
       this.#store(lookup, row[index] ?? ABSENT, stores);
     }
-    return (
-      stores.persistent === this.#shared && lookups.some(({ kind }) => shareableKinds.has(kind))
-    );
+    return stores.persistent === this.#shared && lookups.some(({ kind }) => kind === "columns");
   }
 
   #store(lookup: CatalogLookup, code: string, stores: Stores): void {
     if (this.catalogAccess.record(code)) return;
     switch (lookup.kind) {
-      case "relation": {
-        const { key } = lookup.relation;
-        const record = parseRelationInfo(code);
-        stores.decision.relations.set(key, record);
-        stores.transaction?.relations.set(key, record);
-        // Other users may find that the view calls no such function.
-        if (record.callsVolatile && this.catalogAccess.isGranted === false) return;
-        const ttlMs = code === ABSENT ? SHORT_TTL_MS : stores.ttlMs;
-        stores.persistent?.relations.set(key, this.#entry(record, ttlMs));
-        return;
-      }
-      case "function": {
-        const { key, schema } = lookup.function;
-        const record = parseFunctionInfo(code);
-        this.#checkCall(key, record);
-        stores.decision.functions.set(key, record);
-        stores.transaction?.functions.set(key, record);
-        const mayBeStale = code === ABSENT && schema !== "pg_catalog";
-        // A writing function may have been created or substituted since the snapshot.
-        const mayWrite =
-          mayBeStale || (stores.needsCurrentFunctions && isUserDefined(code) && !record.volatile);
-        if (mayWrite && stores.transaction !== undefined) return;
-        const ttlMs = mayBeStale ? SHORT_TTL_MS : stores.ttlMs;
-        stores.persistent?.functions.set(key, this.#entry(record, ttlMs));
-        return;
-      }
       case "columns":
         this.#storeColumns(lookup.relation, code, stores);
         return;
@@ -424,7 +472,7 @@ export class SessionCatalog implements CatalogLookups {
       case "any_temporary":
         this.#anyTemporary = code === PRESENT;
         return;
-      case "isolation":
+      default:
         return;
     }
   }
@@ -494,8 +542,10 @@ export class SessionCatalog implements CatalogLookups {
   }
 
   /** The server releases locks before it responds to COMMIT, so blocked statements can complete first. */
-  onSent({ statement }: StatementAnalysis): void {
-    if (this.#ranDdl && transactionEndOf(statement) === "commit") this.invalidate();
+  onSent(analysis: StatementAnalysis): void {
+    this.model.onSent();
+    this.#hasSnapshot ||= acquiresSnapshot(analysis);
+    if (this.#ranDdl && transactionEndOf(analysis.statement) === "commit") this.invalidate();
   }
 
   /** The statement may have run DDL or ended the transaction. */
@@ -516,6 +566,7 @@ export class SessionCatalog implements CatalogLookups {
     if (this.#temporariesChanged && (analysis.multiStatement || isRollbackTo(analysis.statement))) {
       // ROLLBACK TO may have undone DDL.
       this.#transaction = undefined;
+      this.model.reset();
       this.clearTemporaries();
     }
     const runsDdl = analysis.userFunctions.length > 0 && this.#recordCalls(analysis.userFunctions);
@@ -529,6 +580,7 @@ export class SessionCatalog implements CatalogLookups {
     // invalidate now and again at transaction end.
     this.#ranDdl = true;
     this.#ranDdlSincePrepare = true;
+    this.model.reset();
     this.#transaction = undefined;
     if (!inTransaction) this.#cache.recordDdl(this.#shared.name);
   }
@@ -553,20 +605,15 @@ export class SessionCatalog implements CatalogLookups {
 
   /** Returns whether one of these functions is known to run DDL. */
   #recordCalls(calls: readonly FunctionName[]): boolean {
+    // Otherwise only isolation uses the model, and functions that create partitions must not outdate it.
+    if (!this.#client.routesByCatalog) return false;
+    const { model } = this.model.source;
     for (const called of calls) {
-      const record = this.function(called);
-      if (record?.mayRunDdl) return true;
-      if (record === undefined) this.#shared.uncheckedCalls.set(called.key, true);
+      const info = model && routingFactsOf(model).function(called);
+      if (info?.mayRunDdl) return true;
+      this.#mayHaveRunDdl ||= this.model.shared("function", called) === undefined;
     }
     return false;
-  }
-
-  #checkCall(key: string, { mayRunDdl }: FunctionInfo): void {
-    const { uncheckedCalls } = this.#shared;
-    if (!mayRunDdl || !uncheckedCalls.get(key)) return;
-    uncheckedCalls.delete(key);
-    this.#ranDdl = true; // the call may be uncommitted
-    this.invalidate();
   }
 
   /** Invalidates the entries of this database in all sessions. */
@@ -593,6 +640,9 @@ export class SessionCatalog implements CatalogLookups {
     this.#isLookupPending = false;
     this.#snapshotGeneration = this.#responseGeneration;
     this.#transaction = undefined;
+    if (this.model.isPrivate) this.model.onTransactionEnd();
+    if (this.#mayHaveRunDdl) this.database.suspect();
+    this.#mayHaveRunDdl = this.#hasSnapshot = false;
     if (this.#temporariesChanged) this.clearTemporaries();
     this.#temporariesChanged = false;
     if (!this.#ranDdl) return;
@@ -603,8 +653,3 @@ export class SessionCatalog implements CatalogLookups {
 
 const mayImportSnapshot = ({ reason, multiStatement }: StatementAnalysis): boolean =>
   multiStatement || reason === "snapshot_setting";
-
-/** Lookups whose results are valid beyond this session and transaction. */
-const shareableKinds: ReadonlySet<CatalogLookup["kind"]> = new Set([
-  ...(["relation", "function", "columns"] as const),
-]);

@@ -12,8 +12,8 @@ import { type Changes, inAnySchema, includesDdl } from "../../core/sql/analysis/
 import { unqualified } from "../../core/sql/syntax/parse_tree.ts";
 import { ChangingSet, type Member } from "../util/changing_set.ts";
 import {
+  type CachedCatalog,
   CachedDatabase,
-  type DatabaseCatalog,
   type ReadSet,
   VersionedDependency,
 } from "./cached_database.ts";
@@ -39,7 +39,7 @@ export type PendingCommit = Member & {
   targets: readonly VersionedDependency[];
   readonly changes: Changes;
   /** The catalog used to compute `targets`. */
-  readonly catalog: DatabaseCatalog | undefined;
+  readonly catalog: CachedCatalog | undefined;
   isDone: boolean;
 };
 
@@ -272,7 +272,7 @@ export class TableVersions {
         if (database.catalog === undefined) return [database];
         // Writes that never commit must not grow the map either.
         if (database.tables.size > TABLES_MAX) return [database];
-        const keys = database.catalog.affectedTables(changes.names);
+        const keys = database.catalog.facts.affectedTables(changes.names);
         if (keys === "unknown") return [database];
         const targets: VersionedDependency[] = [];
         for (const key of keys) {
@@ -308,4 +308,5 @@ const affects = (commit: PendingCommit, database: CachedDatabase): boolean =>
 function invalidateCatalog(database: CachedDatabase): void {
   database.generation++;
   database.catalog = undefined;
+  database.source?.suspect();
 }

@@ -9,11 +9,11 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { PoolMode } from "../../core/config/pool_modes.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { changedParameters } from "../backend/backend.ts";
+import { unscanned } from "../catalog/code_effects.ts";
+import { mayUseTables } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
-import { unscanned } from "./code/code_effects.ts";
-import { mayUseTables } from "./code/statement_reach.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
 import { describePin } from "./inspection/pin_reason.ts";
@@ -234,7 +234,7 @@ export class ClientState implements PooledState {
     connection.ddl.reset(implicitCode.pendingDdl);
     if (connection.codeUse.onTransactionEnd(implicitCode)) {
       // The catalogs may have been checked before the commit.
-      if (implicitCode.pendingDdl.isCommitting) implicitCode.codeOn(node).requestCheck();
+      if (implicitCode.pendingDdl.isCommitting) implicitCode.catalog.sourceOn(node).requestCheck();
       this.ensureTracker().requireInspection(node, unscanned.cause);
     }
     this.deferredInspection?.onIdle(node, connection);

@@ -5,8 +5,8 @@
  */
 import type { NodeId } from "../../core/base/state.ts";
 import { skipUntilSync } from "../backend/backend_query.ts";
+import { unscanned } from "../catalog/code_effects.ts";
 import type { ClientState } from "./client_state.ts";
-import { unscanned } from "./code/code_effects.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { QUERY_TIMEOUT_MS } from "./internal_query.ts";
 import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";

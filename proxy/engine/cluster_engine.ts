@@ -225,10 +225,9 @@ export class ClusterEngine implements LoginEngine {
       expireMs: config.relcache_expire * 1000,
       shared: config.enable_shared_relcache,
       clock,
-      onDdl: (database) => {
-        this.#invalidateImplicitCode(database);
-        process.broadcastDdl(database, this);
-      },
+      steadyClock,
+      primary: () => primaryOrMain(this.#state),
+      onDdl: (database) => process.broadcastDdl(database, this),
       onExternalDdl: (database) => this.changes?.onExternalDdl(database),
     });
     this.sharedRoutes = config.enable_shared_relcache ? new SharedRouteCaches() : undefined;
@@ -248,7 +247,6 @@ export class ClusterEngine implements LoginEngine {
         ? new QueryCache({
             params: { ...config, read_consistency: this.readConsistency },
             clock: steadyClock,
-            onCatalogChanged: (database) => this.relcache.recordDdl(database),
             ...(options.sharedResults && { shared: options.sharedResults }),
           })
         : undefined;
@@ -412,14 +410,6 @@ export class ClusterEngine implements LoginEngine {
   /** DDL ran elsewhere in a database (undefined: all). */
   onExternalDdl(database: string | undefined): void {
     this.relcache.invalidate(database);
-    this.#invalidateImplicitCode(database);
-  }
-
-  /** A trigger that one user creates also runs for the others. */
-  #invalidateImplicitCode(database: string | undefined): void {
-    for (const { pools } of this.sharedPools.all()) {
-      if (database === undefined || pools.database === database) pools.implicitCode.invalidate();
-    }
   }
 
   discard(set: BackendSet): void {

@@ -205,7 +205,13 @@ export class Reconnection {
     const { settingStatements = [], router } = session;
     const backend = await openNode(this.#engine, log, node, additionalLogin(this.#client), signal);
     await this.#verifyIdentity(backend);
-    await replaySettings(backend, settingStatements, router.session, signal);
+    await replaySettings(
+      backend,
+      settingStatements,
+      router.session,
+      router.catalog.database,
+      signal,
+    );
     return backend;
   }
 
@@ -228,8 +234,9 @@ export class Reconnection {
       throw error;
     });
     this.#untrack(backend);
+    const { router } = this.#client.session;
     if (isNextPrimary)
-      await replaySettings(backend, [], this.#client.session.router.session, signal);
+      await replaySettings(backend, [], router.session, router.catalog.database, signal);
     return backend;
   }
 

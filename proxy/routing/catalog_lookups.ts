@@ -1,7 +1,4 @@
-/**
- * Catalog metadata for routing, served from the relation cache. Misses are looked up on the
- * session's connection, since the object may be uncommitted.
- */
+/** What routing knows about the catalogs. A miss makes the session run a lookup and decide again. */
 
 import type { FunctionName, RelationName } from "../../core/sql/analysis/analyze.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
@@ -17,9 +14,9 @@ export type RelationInfo = {
   readonly unlogged: boolean;
   /** Whether a sequence has this name, or a view of this name reads one. */
   readonly sequence: boolean;
-  /** Whether it is a view that calls a volatile function, directly or through another view. */
+  /** Whether its views call a volatile function, or its views or policies reach code that needs the primary. */
   readonly callsVolatile: boolean;
-  /** The user may not read the catalogs, so the relation may be anything. */
+  /** The catalogs are unreadable or not yet read, so the relation may be anything. */
   readonly isUnreadable?: true;
 };
 
@@ -59,10 +56,12 @@ export interface CatalogLookups {
 }
 
 export type CatalogLookup =
+  /** The first three need an up-to-date model of the database. */
+  | { readonly kind: "model" }
   | { readonly kind: "relation"; readonly relation: RelationName }
+  | { readonly kind: "function"; readonly function: FunctionName }
   | { readonly kind: "temporary"; readonly name: string }
   | { readonly kind: "any_temporary" }
-  | { readonly kind: "function"; readonly function: FunctionName }
   | { readonly kind: "columns"; readonly relation: WrittenTable }
   /** The current transaction's isolation level and, if reported, its read-only flag. */
   | { readonly kind: "isolation" };
@@ -70,12 +69,6 @@ export type CatalogLookup =
 export type CacheLookup =
   /** The user and the settings of the session, on the node for the read. */
   | { readonly kind: "settings" }
-  /** Database-wide metadata. */
-  | { readonly kind: "database" }
-  | { readonly kind: "relation"; readonly relation: RelationName }
-  | { readonly kind: "function"; readonly function: FunctionName }
-  /** Whether the session can read pg_proc, which database and function lookups need. */
-  | { readonly kind: "catalog_access" }
   /** The end of the primary's WAL, or the replay position of a standby. PostgreSQL 10 and later. */
   | { readonly kind: "position" }
   | { readonly kind: "replayed" }

@@ -1,11 +1,13 @@
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import type { CacheLookup } from "./catalog_lookups.ts";
+import type { CacheLookup, CatalogLookup } from "./catalog_lookups.ts";
 
 /** Lookups that must run first, and their node: a standby, or the primary by default. */
 export type FreshnessLookups = {
   readonly lookups: readonly CacheLookup[];
   readonly node: NodeId | undefined;
+  /** Set instead of `lookups` if the model of the database is needed. */
+  readonly catalog?: readonly CatalogLookup[];
 };
 
 /**

@@ -5,7 +5,7 @@ import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
-import { catalogPreamble, type Row } from "../client_state/code/catalog_filters.ts";
+import { inOwnTransaction } from "../catalog/catalog_read.ts";
 import { isPermissionDenied } from "../client_state/internal_query.ts";
 import type { SessionSettings } from "../client_state/settings/session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
@@ -23,7 +23,7 @@ export async function queryCatalog(
   users: () => readonly UserPools[],
   node: NodeId,
   sql: string,
-): Promise<readonly Row[]> {
+): Promise<string> {
   const denied = new Map<UserPools, BackendRefused>();
   for (;;) {
     const pools = await choosePools(() => users().filter((each) => !denied.has(each)), node);
@@ -88,8 +88,8 @@ function lastAcquireId(users: readonly UserPools[], node: NodeId): number {
 const runOn = (pools: UserPools, node: NodeId, sql: string) =>
   pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), async (backend) => {
     try {
-      const query = catalogPreamble(STATEMENT_TIMEOUT_MS) + sql;
-      return (await queryRows(backend, query, 2 * STATEMENT_TIMEOUT_MS)).slice(1);
+      const query = inOwnTransaction(sql, STATEMENT_TIMEOUT_MS);
+      return (await queryRows(backend, query, 2 * STATEMENT_TIMEOUT_MS))[0]?.[0] ?? "";
     } catch (error) {
       if (error instanceof BackendRefused) return error;
       throw error;

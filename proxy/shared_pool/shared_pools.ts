@@ -2,7 +2,7 @@
 
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
-import { type ClusterState, isLive, type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
@@ -86,24 +86,17 @@ export class SharedPools {
     await withTimeoutOr(Promise.all(this.#cancels), CANCEL_WAIT_MS, []);
   }
 
-  #implicitCodeOf({ dbname: database, target }: PoolSettings): ImplicitCode {
-    const isShared = target !== "standby"; // a lagging standby may lack a new trigger
-    const known = isShared ? this.#implicitCode.get(database) : undefined;
+  #implicitCodeOf({ dbname: database }: PoolSettings): ImplicitCode {
+    const known = this.#implicitCode.get(database);
     if (known !== undefined) return known;
-    const engine = this.#engine;
     const users = () => [...this.#all.values()].filter((pools) => pools.implicitCode === code);
     const code: ImplicitCode = new ImplicitCode({
       database,
+      catalog: this.#engine.relcache.catalogOf(database),
       log: this.#log,
-      clock: () => engine.steadyClock(),
       query: (node, sql) => queryCatalog(users, node, sql),
-      onExternalDdl: (node) => {
-        // On a standby the change may be the replay of known DDL.
-        if (!isShared || node === primaryOrMain(engine.state))
-          engine.relcache.recordExternalDdl(database);
-      },
     });
-    if (isShared) this.#implicitCode.set(database, code);
+    this.#implicitCode.set(database, code);
     return code;
   }
 
@@ -127,9 +120,9 @@ export class SharedPools {
       user: pools.user,
       clients: pools.clientCount,
       size: pools.totalSize,
-      inUse: pool.leasedCount,
+      inUse: pool.leasedCount - internalCount(pool),
       pinned: pool.borrowers.filter(({ isPinned }) => isPinned).length,
-      idle: pool.idleCount,
+      idle: pool.idleCount + internalCount(pool),
       opening: pool.size - pool.leasedCount - pool.idleCount,
       waiting: pool.waitingCount,
       waitingInternal: pool.waitingInternalCount,
@@ -178,7 +171,13 @@ export class SharedPools {
       this.#all.delete(key);
       for (const pool of pools.pools) if (pool !== undefined) this.#caps.remove(pool);
     }
-    for (const database of unused) this.#implicitCode.delete(database);
+    for (const [database, { catalog }] of this.#implicitCode) {
+      if (!unused.has(database)) catalog.tick();
+      else {
+        catalog.pools = undefined;
+        this.#implicitCode.delete(database);
+      }
+    }
     this.#caps.tick();
   }
 
@@ -233,6 +232,10 @@ export class SharedPools {
     }
   }
 }
+
+/** Brief internal queries, such as the poll of the catalogs, do not count as use. */
+const internalCount = ({ borrowers }: ServerPool): number =>
+  borrowers.filter(({ isInternal }) => isInternal).length;
 
 /** During shutdown, frees server connections that the new process of an upgrade may need. */
 function closeSpare(pool: ServerPool, clientCount: number): void {

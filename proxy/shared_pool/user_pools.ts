@@ -595,7 +595,7 @@ export class UserPools implements PoolContext {
       const mayBeToken = demand === "password" && secret?.kind !== "external";
       const expiresAt = mayBeToken ? this.engine.steadyClock() + UNVERIFIABLE_TTL_MS : Infinity;
       // A new user often comes with new policies, which may have been created on the server.
-      if (this.#access === undefined) this.implicitCode.expire();
+      if (this.#access === undefined) this.implicitCode.catalog.expire();
       this.#access = { authMethod: demand, secret, expiresAt };
       if (this.#recordRole(server) === "changed" || this.#mustReauthenticate) this.#recycle();
       this.#mustReauthenticate = false;

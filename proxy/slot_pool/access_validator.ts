@@ -11,7 +11,7 @@ import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import { type QueryRunner, queryRow } from "../backend/backend_query.ts";
-import { EQUALS } from "../cache/catalog_names.ts";
+import { EQUALS } from "../cache/catalog_sql.ts";
 
 /** The result of the last checks for a user and a database. */
 type CheckResult = {

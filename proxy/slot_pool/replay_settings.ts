@@ -3,7 +3,9 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
-import { functionSql, parseFunctionInfo } from "../cache/function_lookup.ts";
+import { inOwnTransaction } from "../catalog/catalog_read.ts";
+import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
+import { routingFactsOf } from "../catalog/routing_facts.ts";
 import {
   endFunctionEffects,
   functionEffects,
@@ -27,12 +29,13 @@ export async function replaySettings(
   backend: Backend,
   statements: readonly string[],
   made: PrimaryOnlyState,
+  catalog: DatabaseCatalog,
   signal: AbortSignal,
 ): Promise<void> {
   const close = () => backend.close();
   signal.addEventListener("abort", close);
   try {
-    await checkExecutedFunctions(backend, made);
+    await checkExecutedFunctions(backend, made, catalog);
     if (statements.length === 0) return;
     // The server parses a whole query string with the settings in effect at its start.
     await queryRows(backend, setParserSettings, QUERY_TIMEOUT_MS);
@@ -51,8 +54,9 @@ export async function replaySettings(
 export async function checkExecutedFunctions(
   backend: Backend,
   made: PrimaryOnlyState,
+  catalog: DatabaseCatalog,
 ): Promise<void> {
-  if (await mayHaveSetInFunctions(backend, made))
+  if (await mayHaveSetInFunctions(backend, made, catalog))
     throw new SettingsLost("A function or DO block that it has run may have changed them.");
 }
 
@@ -60,19 +64,24 @@ export async function checkExecutedFunctions(
  * A session that read only on the primary has not looked these functions up yet. Dropped or
  * unreadable functions count as stateless.
  */
-async function mayHaveSetInFunctions(backend: Backend, made: PrimaryOnlyState): Promise<boolean> {
+async function mayHaveSetInFunctions(
+  backend: Backend,
+  made: PrimaryOnlyState,
+  catalog: DatabaseCatalog,
+): Promise<boolean> {
   endFunctionEffects(made); // their transaction may have ended by an error
   if (made.executedFunctions.size === 0) return false;
-  const calls = [...made.executedFunctions.values()].flatMap(({ called, info }) =>
-    info ? [] : [called],
-  );
-  const query = `SELECT ${calls.map(functionSql).join(", ")}`;
-  const [row = []] = await queryRows(backend, query, QUERY_TIMEOUT_MS).catch(noneIfForbidden);
-  const results = new Map(calls.map(({ key }, at) => [key, parseFunctionInfo(row[at] ?? "")]));
-  return functionEffects(made, { function: ({ key }) => results.get(key) }) === "settings";
+  const query = async (sql: string) =>
+    (
+      await queryRows(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS), 2 * QUERY_TIMEOUT_MS)
+    )[0]?.[0] ?? "";
+  const model = await catalog.sourceOn(backend.node).load(query).catch(noneIfForbidden);
+  return functionEffects(made, model ? routingFactsOf(model) : noFunctions) === "settings";
 }
 
-function noneIfForbidden(error: unknown): readonly never[] {
-  if (error instanceof BackendRefused && error.code === "42501") return [];
+const noFunctions = { function: () => undefined };
+
+function noneIfForbidden(error: unknown): undefined {
+  if (error instanceof BackendRefused && error.code === "42501") return undefined;
   throw error;
 }

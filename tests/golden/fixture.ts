@@ -32,6 +32,7 @@ import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { InternalQueryWaits } from "../../proxy/stats/internal_query_waits.ts";
 import { parameterStatus } from "../core/wire/messages.ts";
+import { runOn } from "../proxy/catalog/fake_catalogs.ts";
 import { clusterOf, configOf, rulesOf, type Settings, trackingOf } from "../proxy/routing/rules.ts";
 import { MockLeases } from "./mock_leases.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
@@ -231,7 +232,8 @@ export class Fixture {
       reset: false,
       releasesConnections: options.shares === true,
     });
-    // An earlier session has found that all users may read pg_proc.
+    // An earlier session has found that all users may read the catalogs, and has read them.
+    runOn({}, this.router.catalog.model.source.read(true));
     this.router.catalog.catalogAccess.record(accessCodes.all);
     this.client = new FixtureSink((bytes) => {
       this.#seen.push(bytes.slice());

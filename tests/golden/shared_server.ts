@@ -92,11 +92,10 @@ export class SharedServer {
   #internalResponse(text: string): readonly Uint8Array[] | undefined {
     const { sql } = this.#model;
     const done = encodeBackend({ kind: "CommandComplete", tag: "SELECT 1" });
-    // The database has no user-defined code. The first row is the result of a setting for the
-    // query.
+    // The database has no user-defined code.
     const codeRow = noCodeRow(text);
     if (codeRow !== undefined) {
-      const rows = [[null], codeRow.map(encodeText)];
+      const rows = [codeRow.map(encodeText)];
       return [...rows.map((values) => encodeBackend({ kind: "DataRow", values })), done];
     }
     const calls = [...text.matchAll(setName), ...text.matchAll(setConfig)];

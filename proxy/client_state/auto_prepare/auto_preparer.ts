@@ -240,7 +240,7 @@ export class AutoPreparer implements AutoPreparing {
     const lease = this.#client.leaseOf(link.id);
     const cache = lease?.canGuard === true ? lease.connection?.statements : undefined;
     if (cache === undefined || entry.parse === undefined) return "pipelined";
-    entry.onGeneration(this.#generation + pool.implicitCode.versionChanges);
+    entry.onGeneration(this.#generation + pool.implicitCode.catalog.versionChanges);
     const substitution = substitutionFor(
       {
         entry,

@@ -15,28 +15,28 @@ export class CodeUse {
   #changesCode = false;
 
   /** Returns whether the previous client may have run code that pgpool did not know at the time. */
-  onAcquire({ generation, pendingDdl }: ImplicitCode): boolean {
+  onAcquire({ catalog: { generation }, pendingDdl }: ImplicitCode): boolean {
     const previous = this.#acquiredGeneration;
     this.#acquiredGeneration = generation;
     return previous !== UNUSED && (previous !== generation || !pendingDdl.isEmpty);
   }
 
-  onUse({ generation }: ImplicitCode): void {
-    if (this.#generation === UNUSED) this.#generation = generation;
+  onUse({ catalog }: ImplicitCode): void {
+    if (this.#generation === UNUSED) this.#generation = catalog.generation;
   }
 
   /** Others may check the catalogs before the commit, so the code is invalidated again then. */
   onChange(code: ImplicitCode): void {
     this.#changesCode = true;
-    code.invalidate();
+    code.catalog.invalidate();
   }
 
   /** Returns whether the code may have changed while the transaction used it. */
   onTransactionEnd(code: ImplicitCode): boolean {
-    if (this.#changesCode) code.invalidate();
+    if (this.#changesCode) code.catalog.invalidate();
     const hasChanged =
       this.#generation !== UNUSED &&
-      (this.#generation !== code.generation || code.pendingDdl.isCommitting);
+      (this.#generation !== code.catalog.generation || code.pendingDdl.isCommitting);
     this.#generation = UNUSED;
     this.#changesCode = false;
     return hasChanged;

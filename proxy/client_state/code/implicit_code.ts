@@ -6,23 +6,21 @@ import type { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { settingClass } from "../plans/setting_classes.ts";
-import type { Row } from "./catalog_filters.ts";
-import { type CodeEffect, unscanned, worseOf } from "./code_effects.ts";
-import type { CodeScan } from "./code_scan.ts";
+import { type CodeEffect, unscanned, worseOf } from "../../catalog/code_effects.ts";
+import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
+import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
+import type { ModelSource } from "../../catalog/model_source.ts";
+import type { PlanRisk } from "../../catalog/plan_risk.ts";
+import { settingClass } from "../../catalog/setting_classes.ts";
+import { effectOfStatement, isDoBlock, mayUseTables } from "../../catalog/statement_reach.ts";
 import { PendingDdl } from "./pending_ddl.ts";
-import type { PlanRisk } from "./plan_risk.ts";
-import { ServerCode } from "./server_code.ts";
-import { effectOfStatement, isDoBlock, mayUseTables } from "./statement_reach.ts";
 
 export interface ImplicitCodeDeps {
   readonly database: string;
+  readonly catalog: DatabaseCatalog;
   readonly log: Pick<Log, "write">;
-  clock(): number;
   /** Runs a catalog query on a pooled connection. */
-  query(node: NodeId, sql: string): Promise<readonly Row[]>;
-  /** Reports DDL that bypassed pgpool. May call `invalidate`. */
-  onExternalDdl(node: NodeId): void;
+  query(node: NodeId, sql: string): Promise<string>;
 }
 
 const { cause } = unscanned;
@@ -40,66 +38,27 @@ const pendingRisk: PlanRisk = { ...unknownRisk, isPerClient: true };
 
 export class ImplicitCode {
   readonly #deps: ImplicitCodeDeps;
-  /** By node id, as a standby may have older code. */
-  readonly #byNode: (ServerCode | undefined)[] = [];
-  readonly #servers: ServerCode[] = [];
-  /** The custom settings that stored code may set, on any server. */
-  settings: readonly string[] = [];
-  /** Incremented on possible DDL. */
-  generation = 0;
+  readonly catalog: DatabaseCatalog;
   readonly pendingDdl = new PendingDdl();
   #loggedRisk: string | undefined;
 
   constructor(deps: ImplicitCodeDeps) {
     this.#deps = deps;
-  }
-
-  codeOn(node: NodeId): ServerCode {
-    return this.#byNode[node] ?? this.#addServer(node);
-  }
-
-  #addServer(node: NodeId): ServerCode {
-    const deps = this.#deps;
-    const server = new ServerCode({
-      clock: deps.clock,
-      query: (sql) => deps.query(node, sql),
-      onExternalDdl: () => deps.onExternalDdl(node),
-      onSettingsChanged: () => {
-        this.settings = [...new Set(this.#servers.flatMap(({ settings }) => settings))];
-      },
-      onScanned: (scan) => this.#onScanned(node, scan),
+    this.catalog = deps.catalog;
+    deps.catalog.pools = {
+      query: deps.query,
+      onScanned: (node, facts) => this.#onScanned(node, facts),
       onRefused: (error) => this.#warnUnreadable(error),
-    });
-    this.#byNode[node] = server;
-    this.#servers.push(server);
-    return server;
-  }
-
-  /** Makes the next statement on each server check for DDL that bypassed pgpool. */
-  expire(): void {
-    for (const server of this.#servers) server.expire();
-  }
-
-  /** Increases whenever a server is found to have applied DDL. */
-  get versionChanges(): number {
-    let count = 0;
-    for (const server of this.#servers) count += server.versionChanges;
-    return count;
-  }
-
-  /** Called on possible DDL. */
-  invalidate(): void {
-    this.generation++;
-    for (const server of this.#servers) server.invalidate();
+    };
   }
 
   // ---------------------------------------------------------------- session state
 
   /** Whether reading any relation may change session state. */
   get readsChangeState(): boolean {
-    for (const server of this.#servers) {
-      const { scan, changes } = server;
-      if (scan?.effects.reads.worst !== undefined) return true;
+    for (const server of this.catalog.sources) {
+      const { isolation: facts, changes } = server;
+      if (facts?.effects.reads.worst !== undefined) return true;
       if (changes === "none") continue;
       if ((typeof changes === "string" || changes.reads.worst) && server.isInUse) return true;
     }
@@ -110,7 +69,7 @@ export class ImplicitCode {
   effectOf(node: NodeId, analysis: StatementAnalysis): CodeEffect | undefined {
     const hasCalls = analysis.userFunctions.length > 0;
     if (!hasCalls && !mayUseTables(analysis)) return undefined;
-    const own = this.codeOn(node);
+    const own = this.catalog.sourceOn(node);
     own.onUse();
     const { changes } = own;
     if (changes === "unknown") return mustCheck;
@@ -123,7 +82,7 @@ export class ImplicitCode {
     }
     let effect = changes === "all" ? unscanned : undefined;
     // A standby may have replayed DDL after its own check, so the other servers count too.
-    for (const server of this.#servers) {
+    for (const server of this.catalog.sources) {
       const found = effectOn(server, analysis);
       if (found !== undefined && (server === own || server.isInUse))
         effect = worseOf(found, effect);
@@ -133,14 +92,14 @@ export class ImplicitCode {
 
   /** Whether any stored code, which a dynamic query could call, may change a built-in setting for the session. */
   mayChangeBuiltin(node: NodeId): boolean {
-    const { scan, changes } = this.codeOn(node);
-    return changes !== "none" || scan?.changesBuiltin !== false;
+    const { isolation: facts, changes } = this.catalog.sourceOn(node);
+    return changes !== "none" || facts?.changesBuiltin !== false;
   }
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
   callsSql(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
-    const { scan } = this.codeOn(node);
-    return userFunctions.some(({ name }) => scan?.kindOf(name) !== "computes");
+    const { isolation: facts } = this.catalog.sourceOn(node);
+    return userFunctions.some(({ name }) => facts?.kindOf(name) !== "computes");
   }
 
   /**
@@ -148,10 +107,10 @@ export class ImplicitCode {
    * called ones create partitions, so only a DO block counts for DDL in general.
    */
   changesCode(node: NodeId, analysis: StatementAnalysis): boolean {
-    const { scan, changes } = this.codeOn(node);
+    const { isolation: facts, changes } = this.catalog.sourceOn(node);
     const isBlock = isDoBlock(analysis);
     for (const { name } of analysis.userFunctions) {
-      const kind = scan?.kindOf(name);
+      const kind = facts?.kindOf(name);
       if (
         kind === "adds_effects" ||
         (isBlock && (kind === "defines_objects" || changes !== "none"))
@@ -165,27 +124,27 @@ export class ImplicitCode {
 
   /** The cause, if no client may use another's plans. */
   get perClientRisk(): PlanRisk | undefined {
-    for (const server of this.#servers) {
-      const risk = server.scan?.planRisk;
+    for (const server of this.catalog.sources) {
+      const risk = server.isolation?.planRisk;
       // The old scan of an unused server must not outlast the fix.
-      if (risk?.isPerClient && (server.isInUse || !this.#servers.some(isInUse))) return risk;
+      if (risk?.isPerClient && (server.isInUse || !this.catalog.sources.some(isInUse))) return risk;
     }
     return undefined;
   }
 
   planRiskOn(node: NodeId): PlanRisk {
-    const server = this.codeOn(node);
-    const { scan, changes } = server;
-    if (scan?.planRisk.isPerClient) return scan.planRisk;
+    const server = this.catalog.sourceOn(node);
+    const { isolation: facts, changes } = server;
+    if (facts?.planRisk.isPerClient) return facts.planRisk;
     const { perClientRisk } = this;
     if (perClientRisk !== undefined) return perClientRisk;
-    if (changes === "none") return scan?.planRisk ?? unknownRisk;
+    if (changes === "none") return facts?.planRisk ?? unknownRisk;
     return server.isInUse && !server.wasRefused ? pendingRisk : unknownRisk;
   }
 
   // ---------------------------------------------------------------- log
 
-  #onScanned(node: NodeId, { planRisk }: CodeScan): void {
+  #onScanned(node: NodeId, { planRisk }: IsolationFacts): void {
     const { log, database } = this.#deps;
     log.write("DEBUG1", `scanned the stored code of database "${database}" on DB node ${node}`);
     const { isPerClient, cause } = planRisk;
@@ -216,23 +175,26 @@ export class ImplicitCode {
   }
 }
 
-const isInUse = (server: ServerCode): boolean => server.isInUse;
+const isInUse = (server: ModelSource): boolean => server.isInUse;
 
 function effectOn(
-  { scan, changes }: ServerCode,
+  { isolation: facts, changes }: ModelSource,
   analysis: StatementAnalysis,
 ): CodeEffect | undefined {
-  const effect = scan && effectOfStatement(scan.effects, analysis);
+  const effect = facts && effectOfStatement(facts.effects, analysis);
   return typeof changes === "string"
     ? effect
     : worseOf(effect, effectOfStatement(changes, analysis));
 }
 
-function callsUnknown({ scan, changes }: ServerCode, analysis: StatementAnalysis): boolean {
+function callsUnknown(
+  { isolation: facts, changes }: ModelSource,
+  analysis: StatementAnalysis,
+): boolean {
   // The names found in a DO block may be keywords or types.
-  if (scan === undefined || isDoBlock(analysis)) return false;
+  if (facts === undefined || isDoBlock(analysis)) return false;
   for (const { name, schema } of analysis.userFunctions) {
-    if (schema === "pg_temp" || scan.kindOf(name) !== undefined) continue;
+    if (schema === "pg_temp" || facts.kindOf(name) !== undefined) continue;
     if (typeof changes === "string" || changes.calls.of(name) === undefined) return true;
   }
   return false;

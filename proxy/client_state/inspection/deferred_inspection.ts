@@ -105,7 +105,8 @@ export class DeferredInspection {
   async checkLostState(replacement: ConnectionState): Promise<void> {
     if (this.#uninspected === undefined || !this.isLost) return;
     try {
-      await checkExecutedFunctions(replacement.backend, this.#uninspected.routing);
+      const { catalog } = this.#client.pool.implicitCode;
+      await checkExecutedFunctions(replacement.backend, this.#uninspected.routing, catalog);
     } catch (error) {
       if (error instanceof SettingsLost) this.#client.host.terminate(error);
       throw error;

@@ -1,5 +1,5 @@
 /** Queries all session state of a connection, which takes milliseconds. */
-import { catalogPreamble } from "../code/catalog_filters.ts";
+import { inOwnTransaction } from "../../catalog/catalog_read.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import { internalQuery, isPermissionDenied, QUERY_TIMEOUT_MS } from "../internal_query.ts";
 import type { PoolContext } from "../pool_context.ts";
@@ -25,13 +25,13 @@ export async function inspectClient(
   { own, assignments }: InspectedClient,
 ): Promise<SessionState> {
   const { backend, settings } = connection;
-  const code = implicitCode.codeOn(backend.node);
+  const code = implicitCode.catalog.sourceOn(backend.node);
   await code.checkChanges(async (sql) => {
     // The server must time out before pgpool does, or the connection is lost.
-    const { row } = await internalQuery(backend, catalogPreamble(QUERY_TIMEOUT_MS / 2) + sql);
-    return row === undefined ? [] : [row];
+    const { row } = await internalQuery(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS / 2));
+    return row?.[0] ?? "";
   });
-  const names = new Set([...customNamesOf(settings.values), ...implicitCode.settings]);
+  const names = new Set([...customNamesOf(settings.values), ...implicitCode.catalog.settings]);
   const suspected = [...names].filter((name) => !own.has(name));
   return inspect(connection, { own: [...own], suspected }, user, assignments);
 }

@@ -7,7 +7,7 @@ import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { queryPrepared, queryRows } from "../../backend/backend_query.ts";
-import { EQUALS } from "../../cache/catalog_names.ts";
+import { EQUALS } from "../../cache/catalog_sql.ts";
 import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../internal_query.ts";
 import {
   AUTHORIZATION,

@@ -1,5 +1,5 @@
 /** Queries the backend-local objects that pin a connection or must be removed from it. */
-import { catalogOid, EQUALS } from "../../cache/catalog_names.ts";
+import { catalogOid, EQUALS } from "../../cache/catalog_sql.ts";
 import type { PinReason } from "./pin_reason.ts";
 
 export type SessionObjects = {

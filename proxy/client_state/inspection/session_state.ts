@@ -14,7 +14,7 @@ import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
 import { decodeText } from "../../../core/wire/text.ts";
-import { EQUALS } from "../../cache/catalog_names.ts";
+import { EQUALS } from "../../cache/catalog_sql.ts";
 import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
 import {
   AUTHORIZATION,

@@ -63,7 +63,11 @@ async function probe(query: StateQuery): Promise<FoundState> {
   pool.isolation.record("probe", cause);
   connection.suspectUnlisted();
   const { implicitCode } = pool;
-  const custom = new Set([...own, ...customNamesOf(settings.values), ...implicitCode.settings]);
+  const custom = new Set([
+    ...own,
+    ...customNamesOf(settings.values),
+    ...implicitCode.catalog.settings,
+  ]);
   const allBuiltin = implicitCode.mayChangeBuiltin(connection.backend.node);
   const result = await connection.probe.run(connection, { custom, allBuiltin });
   if (result === undefined || !connection.probe.confirms(result, settings))

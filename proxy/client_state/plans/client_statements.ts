@@ -34,7 +34,7 @@ export class ClientStatements implements StatementSharing {
   }
 
   get versionChanges(): number {
-    return this.#user.pool.implicitCode.versionChanges;
+    return this.#user.pool.implicitCode.catalog.versionChanges;
   }
 
   of(parse: Uint8Array): StatementEntry {

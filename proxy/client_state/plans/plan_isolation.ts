@@ -2,16 +2,16 @@
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { isDoBlock } from "../code/statement_reach.ts";
-import type { ConnectionState } from "../connection_state.ts";
-import type { PoolContext } from "../pool_context.ts";
-import type { SessionSettings } from "../settings/session_settings.ts";
 import {
   type SettingClasses,
   sessionClassOf,
   settingClass,
   settingClassOf,
-} from "./setting_classes.ts";
+} from "../../catalog/setting_classes.ts";
+import { isDoBlock } from "../../catalog/statement_reach.ts";
+import type { ConnectionState } from "../connection_state.ts";
+import type { PoolContext } from "../pool_context.ts";
+import type { SessionSettings } from "../settings/session_settings.ts";
 
 const sessionTenants: IsolationCause = { reason: "session_tenant" };
 

@@ -2,8 +2,13 @@
  * Tracks for which clients and settings a connection may have cached plans, in prepared statements
  * or inside functions.
  */
+
+import {
+  differingClasses,
+  type SettingClasses,
+  settingClass,
+} from "../../catalog/setting_classes.ts";
 import type { SessionSettings } from "../settings/session_settings.ts";
-import { differingClasses, type SettingClasses, settingClass } from "./setting_classes.ts";
 
 export class PlanOrigin {
   #clients: "none" | "one" | "several" = "none";

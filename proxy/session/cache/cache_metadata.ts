@@ -7,17 +7,8 @@ import { parseWalPosition } from "../../../core/cluster/servers/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
 import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
-import {
-  cacheSql,
-  decodeColumn,
-  exitedProcesses,
-  mayReadDatabase,
-  parseDatabaseInfo,
-  parseFunctionEffect,
-  parseRelationTraits,
-  settingsKey,
-} from "../../cache/cache_lookups.ts";
-import type { Cacheability, CachedDatabase, DatabaseCatalog } from "../../cache/cached_database.ts";
+import { cacheSql, exitedProcesses, settingsKey } from "../../cache/cache_lookups.ts";
+import type { Cacheability, CachedCatalog, CachedDatabase } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
@@ -48,15 +39,6 @@ export type LookupRunner = {
 /** Cached session settings expire because the server may reload its configuration. */
 const SETTINGS_TTL_MS = 30_000;
 
-/** Whether the effects of all called functions are cached, as `SessionCache.onSent` needs them. */
-const hasFunctionInfo = (
-  catalog: DatabaseCatalog | undefined,
-  { cache }: StatementAnalysis,
-): boolean => cache.functions.every(({ key }) => catalog?.functions.get(key) !== undefined);
-
-/** Lookups per query. Each is a result column. */
-const LOOKUPS_MAX = 500;
-
 export class CacheMetadata {
   readonly #cache: QueryCache;
   readonly #database: CachedDatabase;
@@ -69,7 +51,6 @@ export class CacheMetadata {
     | {
         readonly space: ResultSpace | undefined;
         readonly expiresAt: number;
-        readonly mayRefresh: boolean;
       }
     | undefined
   )[] = [];
@@ -100,15 +81,14 @@ export class CacheMetadata {
     return cached.space;
   }
 
-  /** Whether this session must reload the database's metadata. */
-  mustRefresh(link: NodeLink): boolean {
-    const { catalog } = this.#database;
-    return (
-      catalog !== undefined &&
-      this.spaces[link.id]?.mayRefresh === true &&
-      !this.#session.router.catalog.catalogAccess.isSuspended &&
-      this.#cache.claimRefresh(catalog)
-    );
+  /** The catalog for this statement, or the lookups that it needs; undefined if the session can get none. */
+  catalogFor(
+    analysis: StatementAnalysis | undefined,
+  ): CachedCatalog | readonly CatalogLookup[] | undefined {
+    const { catalog } = this.#session.router;
+    const model = catalog.sharedModel(analysis?.cache.reads ?? [], analysis?.cache.functions ?? []);
+    if (model === undefined || !("objects" in model)) return model;
+    return this.#cache.useModel(this.#database, model, catalog.model.source);
   }
 
   /**
@@ -146,63 +126,28 @@ export class CacheMetadata {
     hint: CacheHint,
     protocol: Protocol,
   ): Cacheability | "stall" {
-    if (this.#cache.isReloadDelayed(this.#database)) return "never";
-    const { catalog } = this.#database;
     const pids = this.#cache.orphans();
-    const cached = catalog?.cacheability[hint].get(analysis);
-    if (cached !== undefined && pids === undefined && hasFunctionInfo(catalog, analysis))
-      return cached;
-    const missing = this.#missingLookups(analysis, hint, pids);
-    const { isGranted, lacksRelations } = this.#session.router.catalog.catalogAccess;
-    if (isGranted === undefined && missing.length > 0)
-      return this.runLookups([{ kind: "catalog_access" }], protocol);
-    const readsProc = missing.some(({ kind }) => kind === "database" || kind === "function");
-    if (lacksRelations || (!isGranted && readsProc)) return "never";
-    if (catalog === undefined || missing.length > 0) return this.runLookups(missing, protocol);
+    if (pids !== undefined) return this.runLookups([{ kind: "processes", pids }], protocol);
+    const cached = this.#cache.currentCatalog(this.#database)?.cacheability[hint].get(analysis);
+    if (cached !== undefined) return cached;
+    const catalog = this.catalogFor(analysis);
+    if (catalog === undefined) return "never";
+    if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "stall";
     const cacheability = this.#checkCacheability(analysis, hint, catalog);
     catalog.cacheability[hint].set(analysis, cacheability);
     return cacheability;
   }
 
-  /**
-   * The lookups needed to decide whether the result is cacheable, or whether the statement changes
-   * nothing.
-   */
-  #missingLookups(
-    analysis: StatementAnalysis,
-    hint: CacheHint,
-    pids: readonly number[] | undefined,
-  ): readonly CacheLookup[] {
-    const { reads, functions } = analysis.cache;
-    const { catalog } = this.#database;
-    const lookups: CacheLookup[] = [];
-    if (catalog === undefined) lookups.push({ kind: "database" });
-    for (const relation of reads) {
-      if (hint !== "force" && this.#cache.isUnsafe(relation)) continue;
-      if (catalog?.relations.get(relation.key) === undefined) {
-        lookups.push({ kind: "relation", relation });
-      }
-    }
-    for (const called of functions) {
-      if (catalog?.functions.get(called.key) === undefined) {
-        lookups.push({ kind: "function", function: called });
-      }
-    }
-    if (pids !== undefined) lookups.push({ kind: "processes", pids });
-    return lookups.length > LOOKUPS_MAX ? lookups.slice(0, LOOKUPS_MAX) : lookups;
-  }
-
   #checkCacheability(
     { cache }: StatementAnalysis,
     hint: CacheHint,
-    catalog: DatabaseCatalog,
+    catalog: CachedCatalog,
   ): Cacheability {
     const isForced = hint === "force";
     if (hint === "no" || !(isForced ? cache.isForceCacheable : cache.isCacheable)) return "never";
     const names = new Set<string>();
     for (const relation of cache.reads) {
-      const traits = catalog.relations.get(relation.key);
-      if (traits === undefined) return "never";
+      const traits = catalog.facts.relation(relation);
       const isCacheable =
         !this.#cache.isUnsafe(relation) && this.#cache.isCacheable(relation, traits);
       if (!isForced && !isCacheable) return "never";
@@ -210,27 +155,25 @@ export class CacheMetadata {
       for (const name of traits.names) names.add(unqualified(name));
     }
     if (!isForced) {
-      if (catalog.overridesBuiltins || catalog.mayCallByField(cache)) return "never";
-      for (const { key } of cache.functions) {
-        if (catalog.functions.get(key) !== "plain") return "never";
+      if (catalog.mayHideCalls(cache)) return "never";
+      for (const called of cache.functions) {
+        if (catalog.facts.function(called, this.#session.router) !== "plain") return "never";
       }
     }
     return this.#cache.versions.reads(this.#database, names);
   }
 
-  /** Uses the primary by default, since a standby may lack recent DDL. */
   runLookups(
     lookups: readonly CacheLookup[],
     protocol: Protocol,
     link = this.#session.primaryLink,
   ): "stall" {
-    const { generation } = this.#database;
     const version = this.#cache.versions.now;
-    const sql = cacheSql(lookups, this.#session.router.encoding);
+    const sql = cacheSql(lookups);
     const onResult = (values: readonly (string | null)[] | undefined) => {
       if (values === undefined) return; // connection lost; the lookup will be retried
       for (const [index, lookup] of lookups.entries()) {
-        this.#applyResult(lookup, values?.[index], { generation, version, link });
+        this.#applyResult(lookup, values?.[index], { version, link });
       }
     };
     this.#runner.row(link, sql, protocol, onResult, () => this.#onFailed(lookups, link));
@@ -244,51 +187,23 @@ export class CacheMetadata {
       this.spaces[link.id] = {
         space: undefined,
         expiresAt: now + RETRY_AFTER_MS,
-        mayRefresh: false,
       };
-    else this.#session.router.lookups.suspend();
   }
 
   #applyResult(
     lookup: CacheLookup,
-    column: string | null | undefined,
-    { generation, version, link }: { generation: number; version: number; link: NodeLink },
+    result: string | null | undefined,
+    { version, link }: { version: number; link: NodeLink },
   ): void {
     const database = this.#database;
-    const result = decodeColumn(column);
     switch (lookup.kind) {
       case "settings": {
         const key = settingsKey(result);
         const space = key === undefined ? undefined : this.#cache.space(database, key);
         const expiresAt = this.#cache.coarseNow + SETTINGS_TTL_MS;
-        this.spaces[link.id] = { space, expiresAt, mayRefresh: mayReadDatabase(result) };
+        this.spaces[link.id] = { space, expiresAt };
         return;
       }
-      case "database": {
-        const cached = parseDatabaseInfo(result) ?? {
-          overridesBuiltins: true,
-          opaqueTables: [],
-          inheritance: [],
-          cascades: [],
-          rowFunctions: [],
-        };
-        this.#cache.updateCatalog(database, cached, generation);
-        return;
-      }
-      case "relation":
-        if (database.generation !== generation) return;
-        database.catalog?.relations.set(lookup.relation.key, parseRelationTraits(result));
-        return;
-      case "function":
-        if (database.generation !== generation) return;
-        database.catalog?.functions.set(
-          lookup.function.key,
-          parseFunctionEffect(result, (sql) => this.#session.router.analysis(sql)),
-        );
-        return;
-      case "catalog_access":
-        this.#session.router.catalog.catalogAccess.record(result);
-        return;
       case "position":
         this.#cache.standbys.recordPosition(version, parseWalPosition(result));
         return;

@@ -108,6 +108,7 @@ export class SessionCache {
     this.#database = deps.cache.versions.database(deps.database);
     this.#session = session;
     this.#runner = runner;
+    session.router.tracksChanges = true;
     this.#metadata = new CacheMetadata(deps.cache, this.#database, session, runner, (link) =>
       this.#serverOf(link),
     );
@@ -132,7 +133,8 @@ export class SessionCache {
         return link !== undefined && this.#reportsWalPosition(link);
       },
       canQuery: () => this.#session.responses.empty,
-      mayReadCatalogs: () => this.#session.router.catalog.catalogAccess.isGranted,
+      catalogFor: (analysis) => this.#metadata.catalogFor(analysis),
+      analyzer: this.#session.router,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => this.#session.router.lookups.snapshotIsOld,
     };
@@ -190,8 +192,11 @@ export class SessionCache {
     if (space === undefined) return "pass";
     const shadowed = this.#metadata.isShadowed(analysis, protocol);
     if (shadowed !== false) return shadowed;
-    if (this.#metadata.mustRefresh(lookup.link))
-      return this.#metadata.runLookups([{ kind: "database" }], protocol);
+    if (this.#cache.currentCatalog(this.#database) === undefined) {
+      const catalog = this.#metadata.catalogFor(analysis);
+      if (catalog === undefined) return "pass";
+      if (!("facts" in catalog)) return this.#runner.catalog(catalog, protocol) || "stall";
+    }
     const result = this.#cache.find(space, lookup.key);
     if (result !== undefined) return this.#hit(result, lookup.sql);
     const verdict = this.#metadata.cacheability(analysis, hint, protocol);
@@ -224,7 +229,8 @@ export class SessionCache {
     const cache = this.#cache;
     const state = this.#metadata.spaces[node];
     if (state?.space !== result.space || cache.coarseNow >= state.expiresAt) return undefined;
-    if (this.#metadata.mayBeShadowed(analysis)) return undefined;
+    if (this.#metadata.mayBeShadowed(analysis) || !cache.currentCatalog(this.#database))
+      return undefined;
     return cache.store.use(result, cache.clock) ? this.#hit(result, sql).bytes : undefined;
   }
 
@@ -328,7 +334,8 @@ export class SessionCache {
       });
       return;
     }
-    const { lookups, node } = request;
+    const { lookups, node, catalog } = request;
+    if (catalog !== undefined) return void this.#runner.catalog(catalog, protocol);
     const link = node === undefined ? undefined : this.#session.responses.links[node];
     this.#metadata.runLookups(lookups, protocol, link);
   }

@@ -18,6 +18,7 @@ import type { CachedDatabase, VersionedDependency } from "../../cache/cached_dat
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { SharedResults } from "../../cache/shared_results.ts";
 import type { PendingCommit } from "../../cache/table_versions.ts";
+import { routingFactsOf } from "../../catalog/routing_facts.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
@@ -239,7 +240,7 @@ export class SessionChanges {
   #allChangesOf(analysis: StatementAnalysis): Changes {
     const { cache, statement } = analysis;
     const { catalog } = this.#database;
-    let { changes } = cache.dml?.calls.every((each) => catalog?.isTableFree(each))
+    let { changes } = cache.dml?.calls.every((each) => catalog?.facts.isTableFree(each))
       ? cache.dml
       : cache;
     if (this.functionEffect(analysis) === "writes") changes = mergedChanges(changes, unknownWrite);
@@ -251,11 +252,11 @@ export class SessionChanges {
     return changes;
   }
 
-  /** Whether a view in the statement calls a function that may write, as far as routing knows. */
+  /** Whether a view in the statement calls a function that may write, as far as the last model shows. */
   #writesByView({ cache }: StatementAnalysis): boolean {
     if (cache.reads.length === 0) return false;
-    const { catalog } = this.#session.router;
-    return cache.reads.some((each) => catalog.relation(each)?.callsVolatile === true);
+    const { model } = this.#session.router.catalog.model.source;
+    return cache.reads.some((each) => model && routingFactsOf(model).relation(each).callsVolatile);
   }
 
   /** The strongest effect of the functions that the statement calls. */
@@ -263,9 +264,10 @@ export class SessionChanges {
     const { catalog } = this.#database;
     let worst: "runs" | "reads" = "reads";
     for (const called of cache.functions) {
-      if (catalog?.isTableFree(called)) continue;
+      if (catalog?.facts.isTableFree(called)) continue;
       const effect =
-        catalog?.functions.get(called.key) ?? (isReadOnlyBuiltin(called) ? "reads" : "writes");
+        catalog?.facts.function(called, this.#session.router) ??
+        (isReadOnlyBuiltin(called) ? "reads" : "writes");
       if (effect === "writes") return "writes";
       if (effect === "runs") worst = "runs";
     }

@@ -136,6 +136,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     router.statements.locator = this.#extended.locations;
   }
 
+  get defersPrimary(): boolean {
+    return this.nodes.deferred?.has(this.primaryLink) === true;
+  }
+
   get isPinnedToNode(): boolean {
     const isUnderWay =
       !this.responses.empty || this.transaction.isOpen || this.primaryLink.inSegment;

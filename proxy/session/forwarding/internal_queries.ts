@@ -5,6 +5,8 @@
 
 import { emptySet, writableSet } from "../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../core/base/state.ts";
+import type { LookupQuery } from "../../cache/session_catalog.ts";
+import { isModelLookup } from "../../cache/session_model.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import { isFenceStep } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -65,8 +67,10 @@ export class InternalQueries {
    */
   catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
     const { nodes, primaryLink } = this.#session;
+    if (lookups.every(isModelLookup))
+      return this.#lookup(this.#modelLink(lookups), lookups, protocol, true);
     if (nodes.deferred?.has(primaryLink) === true) return this.#lookupOnReader(lookups, protocol);
-    return this.#lookup(this.#lookupLink(lookups), lookups, protocol, mayTakeSnapshot);
+    return this.#lookup(primaryLink, lookups, protocol, mayTakeSnapshot);
   }
 
   #lookup(
@@ -81,7 +85,7 @@ export class InternalQueries {
     const readsCatalogs = lookups.some(({ kind }) => kind !== "isolation");
     return this.row(
       link,
-      router.lookups.sqlOf(lookups, mayTakeSnapshot),
+      router.lookups.queryOf(lookups, link.id, mayTakeSnapshot),
       protocol,
       (values) => router.lookups.onResult(lookups, values, link.id),
       readsCatalogs ? () => router.lookups.suspend() : undefined,
@@ -128,13 +132,14 @@ export class InternalQueries {
    */
   row(
     link: NodeLink,
-    sql: string,
+    query: string | LookupQuery,
     protocol: Protocol,
     onResult: (values: readonly (string | null)[] | undefined) => void,
     fallback?: () => void,
   ): false {
     const session = this.#session;
     if (!this.#isFree(link)) return session.waitDrained();
+    const { before = [], sql, after = [] } = typeof query === "string" ? { sql: query } : query;
     const { waits } = session.ports.recorder;
     waits.begin();
     this.#state = "running";
@@ -145,8 +150,9 @@ export class InternalQueries {
     });
     session.observer?.toNode(link.id, sql);
     this.#onError = fallback && { method: recoveryMethod(session, link), fallback };
+    const body = [before, sql, after].flat();
     const statements =
-      this.#onError?.method === "savepoint" ? [savepointSql, sql, releaseSql] : [sql];
+      this.#onError?.method === "savepoint" ? [savepointSql, ...body, releaseSql] : body;
     for (const statement of statements) {
       if (statement === sql) this.#expect(link, marker).collect = (row) => rows.push(row.slice());
       else this.#expect(link, queryMarker(session, protocol));
@@ -272,10 +278,9 @@ export class InternalQueries {
     out.send(link, closeInternal);
   }
 
-  #lookupLink(lookups: readonly CatalogLookup[]): NodeLink {
+  #modelLink(lookups: readonly CatalogLookup[]): NodeLink {
     const { router, responses, primaryLink } = this.#session;
-    const node = lookupNode(router, lookups);
-    const link = node === undefined ? undefined : responses.links[node];
+    const link = responses.links[modelQueryNode(router, lookups)];
     return link === undefined || link.skipping || link.status === FAILED ? primaryLink : link;
   }
 }
@@ -284,13 +289,11 @@ export class InternalQueries {
 const mayTakeStaleSnapshot = (router: SessionRouter): boolean =>
   router.checksFreshness && router.lookups.snapshotIsOld;
 
-/**
- * The node for catalog lookups (relcache_query_target); undefined for the primary. Only the primary
- * sees uncommitted changes and temporary tables.
- */
-function lookupNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId | undefined {
-  if (!router.rules.looksUpOnReadNode || !router.catalog.canUseStandby) return undefined;
-  if (mayTakeStaleSnapshot(router)) return undefined;
-  const needsPrimary = lookups.some(({ kind }) => kind !== "relation" && kind !== "function");
-  return needsPrimary ? undefined : router.loadBalanceNode;
+/** A mere poll uses the standby on which the session reads, which keeps serving while the primary is down. */
+function modelQueryNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId {
+  if (mayTakeStaleSnapshot(router)) return router.routedPrimary;
+  const { loadBalanceNode, session, modelNode } = router;
+  const isReading = session.status === "I" || (session.begunOn === "all" && !session.writing);
+  const pollsStandby = isReading && router.replaysWal && router.catalog.model.isOnlyDue(lookups);
+  return pollsStandby && loadBalanceNode !== undefined ? loadBalanceNode : modelNode;
 }

@@ -52,6 +52,6 @@ export const closeAndRunKinds = ["Close", "Close", ...runKinds] as const;
 export const closeAndRun = (sql: string): Uint8Array =>
   Buffer.concat([closeInternal, runInternal(sql)]);
 
-/** `closeAndRun` followed by Sync. */
-export const runInternalWithSync = (sql: string): Uint8Array =>
-  Buffer.concat([closeAndRun(sql), syncMessage]);
+/** `closeAndRun` for each statement, followed by Sync. */
+export const runInternalWithSync = (...statements: readonly string[]): Uint8Array =>
+  Buffer.concat([closeInternal, ...statements.map(runInternal), syncMessage]);

@@ -147,7 +147,7 @@ export class Destinations {
       const { main } = group;
       if (main === undefined) return yield* group.terminateNoNodes();
       waits.begin();
-      let response = yield* group.queryRow(main, router.lookups.sqlOf(lookups));
+      let response = yield* group.queryRow(main, router.lookups.queryOf(lookups, main.id));
       if (
         response?.values &&
         !response.error &&

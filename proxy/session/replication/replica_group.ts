@@ -1,6 +1,7 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
+import type { LookupQuery } from "../../cache/session_catalog.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
 import { maySetTransactionMode } from "../protocol/effects.ts";
@@ -447,7 +448,7 @@ export class ReplicaGroup {
     sql: string,
     protocol: Protocol = "extended",
   ): Script<readonly InternalResult[]> {
-    const exchanges = replicas.map((replica) => sendInternal(replica, requestOf(sql, protocol)));
+    const exchanges = replicas.map((replica) => sendInternal(replica, requestOf([sql], protocol)));
     yield "responses";
     return exchanges.map(({ rows, exchange }) => ({
       rows,
@@ -459,14 +460,19 @@ export class ReplicaGroup {
   /** Queries one node for one row. Undefined if the node was lost. */
   *queryRow(
     replica: Replica,
-    sql: string,
+    query: string | LookupQuery,
     protocol: Protocol = "extended",
   ): Script<Row | undefined> {
-    const { rows, exchange } = sendInternal(replica, requestOf(sql, protocol));
+    const { before = [], sql, after = [] } = typeof query === "string" ? { sql: query } : query;
+    const statements = [before, sql, after].flat();
+    const { rows, exchange } = sendInternal(replica, requestOf(statements, protocol));
     yield "responses";
     return exchange.lost
       ? undefined
-      : { values: this.#host.router.decodeRow(rows[0]), error: exchange.failure };
+      : {
+          values: this.#host.router.decodeRow(rows[statements.indexOf(sql)]),
+          error: exchange.failure,
+        };
   }
 }
 
@@ -477,8 +483,8 @@ export type InternalExchange = {
   readonly exchange: Exchange;
 };
 
-const requestOf = (sql: string, protocol: Protocol): Uint8Array =>
-  protocol === "simple" ? queryMessage(sql) : runInternalWithSync(sql);
+const requestOf = (statements: readonly string[], protocol: Protocol): Uint8Array =>
+  protocol === "simple" ? queryMessage(statements.join(";")) : runInternalWithSync(...statements);
 
 /** Sends an internal query and collects its rows. */
 export function sendInternal(replica: Replica, message: Uint8Array): InternalExchange {

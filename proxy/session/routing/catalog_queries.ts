@@ -4,9 +4,9 @@
  */
 
 import type { Log } from "../../../core/base/ports.ts";
-import { type NodeId, replicates } from "../../../core/base/state.ts";
+import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { SessionCatalog } from "../../cache/session_catalog.ts";
+import type { LookupQuery, SessionCatalog } from "../../cache/session_catalog.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";
 import { mayChangeSettings } from "../../routing/replicated.ts";
@@ -52,13 +52,14 @@ export class CatalogQueries {
   }
 
   /**
-   * Builds one query that returns all lookups in one row. `mayTakeSnapshot`: the waiting statement
-   * takes a snapshot, so this query may too.
+   * Builds the next query for these lookups, which returns one row. `mayTakeSnapshot`: the waiting
+   * statement takes a snapshot, so this query may too.
    */
-  sqlOf(lookups: readonly CatalogLookup[], mayTakeSnapshot = false): string {
+  queryOf(lookups: readonly CatalogLookup[], node: NodeId, mayTakeSnapshot = false): LookupQuery {
     this.#queried = true;
-    this.#sql = this.#catalog.beginLookup(lookups, mayTakeSnapshot);
-    return this.#sql;
+    const query = this.#catalog.beginLookup(lookups, node, mayTakeSnapshot);
+    this.#sql = query.sql;
+    return query;
   }
 
   /** `row` is undefined if the query failed. */
@@ -75,13 +76,7 @@ export class CatalogQueries {
     }
     const { state, primary } = this.#cluster;
     const standby = node !== primary || state.isStandbyView === true;
-    // For the first statement, the lookup itself takes the snapshot.
-    const hasSnapshot = this.#session.snapshotNode !== undefined;
-    const source = {
-      oldSnapshot: this.snapshotIsOld,
-      standby,
-      needsCurrentFunctions: replicates(state) || (hasSnapshot && state.nodes.length > 1),
-    };
+    const source = { oldSnapshot: this.snapshotIsOld, standby };
     if (this.#catalog.record(lookups, row, source) && this.#log?.enabled("DEBUG1")) {
       const detail = `Query="${this.#sql}"`;
       this.#log.write("DEBUG1", "committing relation cache to cache storage", { detail });
@@ -108,6 +103,7 @@ export class CatalogQueries {
 
   /** A catalog query has failed. For a while, the session is routed like one that cannot read the catalogs. */
   suspend(): void {
+    this.#catalog.model.reset();
     this.#catalog.catalogAccess.invalidate();
     this.#catalog.catalogAccess.isSuspended = true;
     this.#retryAt = this.#clock() + RETRY_AFTER_MS;
@@ -141,6 +137,7 @@ export class CatalogQueries {
   /** Discards results fetched only for EXPLAIN ROUTE. */
   afterPreview(): void {
     this.#queried = false;
+    this.#catalog.model.onSent();
     this.#catalog.endDecision();
   }
 

@@ -80,6 +80,8 @@ export interface RoutingEngine {
 interface RoutedRequests {
   /** True while an in-flight message may begin a transaction. */
   readonly isPinnedToNode: boolean;
+  /** True while the primary has not received the BEGIN of the transaction. */
+  readonly defersPrimary?: boolean;
 }
 
 export class SessionRouter extends SqlDecoder {
@@ -229,6 +231,32 @@ export class SessionRouter extends SqlDecoder {
     return primaryOf(this.#cluster.state);
   }
 
+  /** A standby serves only for routing, since the query cache needs the latest definitions. */
+  get modelNode(): NodeId {
+    const { loadBalanceNode } = this.session;
+    const usesReader =
+      (this.rules.looksUpOnReadNode || this.requests?.defersPrimary === true) &&
+      this.replaysWal &&
+      this.catalog.canUseStandby &&
+      !this.tracksChanges;
+    return usesReader && loadBalanceNode !== undefined ? loadBalanceNode : this.routedPrimary;
+  }
+
+  /** Set if the session reports its changes to the query cache. */
+  tracksChanges = false;
+
+  get needsModel(): boolean {
+    return this.rules.replicates;
+  }
+
+  get routesByCatalog(): boolean {
+    return this.#cluster.state.nodes.length > 1 || this.tracksChanges;
+  }
+
+  get snapshotIsOld(): boolean {
+    return this.lookups.snapshotIsOld;
+  }
+
   /** Whether the last decision has used the latest state of the cluster. */
   get hasFollowedCluster(): boolean {
     return this.#cluster.state === this.#engine.state;
@@ -347,6 +375,7 @@ export class SessionRouter extends SqlDecoder {
    * `decide`.
    */
   preview(analysis: StatementAnalysis, sql: string, protocol: Protocol): RoutePreview {
+    this.catalog.model.isDeciding = true;
     this.#checkTempTables();
     const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
     const routeOverride = this.#routeOverride(analysis, protocol);

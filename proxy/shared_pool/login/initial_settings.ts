@@ -13,7 +13,7 @@ export async function readInitialSettings(
   own: readonly string[],
 ): Promise<SessionSettings> {
   // Custom setting names come from function source, which may have just changed.
-  pools.implicitCode.codeOn(server.backend.node).requestCheck();
+  pools.implicitCode.catalog.sourceOn(server.backend.node).requestCheck();
   const client = { own: new Set(own), assignments: undefined };
   const { settings, nonTransferable } = await inspectClient(server.state, pools, client);
   // The login must fail if one of them cannot be applied.

@@ -4,7 +4,6 @@
  */
 
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "bun:test";
-import { cacheSql, mayReadDatabase } from "../../../proxy/cache/cache_lookups.ts";
 import {
   cString,
   describeStatement,
@@ -557,15 +556,4 @@ test("lists and memqcache_auto_cache_invalidation are reloadable", async () => {
   await own.sql("REVOKE SELECT ON again FROM alice");
   expect((await client.query("TABLE again")).errors.map(({ C }) => C)).toEqual(["42501"]);
   client.destroy();
-});
-
-test.each([
-  ["SET statement_timeout = '5s'", true],
-  ["SET statement_timeout = '900ms'", false],
-  ["REVOKE SELECT ON pg_proc FROM public; SET ROLE pg_monitor", false],
-])("after %s a session may refresh the cache's metadata: %p", async (sql, may) => {
-  const rows = await server.sql(
-    `BEGIN; ${sql}; ${cacheSql([{ kind: "settings" }])} AS answer; ROLLBACK`,
-  );
-  expect(rows.map(({ answer: response }) => mayReadDatabase(response))).toEqual([may]);
 });

@@ -1,14 +1,14 @@
 /** Helpers for tests of the background scan of stored code. */
-import { catalogPreamble } from "../../../proxy/client_state/code/catalog_filters.ts";
-import { scanCode } from "../../../proxy/client_state/code/code_scan.ts";
+import { inOwnTransaction, runRead } from "../../../proxy/catalog/catalog_read.ts";
+import { readModel } from "../../../proxy/catalog/database_model.ts";
 import { eventually, type RawClient } from "./harness.ts";
 
 /** Scans the client's database as pgpool does. */
 export const scanThrough = (client: RawClient) =>
-  scanCode(async (sql) => {
-    const { rows, errors } = await client.query(catalogPreamble(60_000) + sql);
+  runRead(readModel(), async (sql) => {
+    const { rows, errors } = await client.query(inOwnTransaction(sql, 60_000));
     if (errors.length > 0) throw new Error(JSON.stringify(errors));
-    return rows.slice(1).map((row) => row.map((value) => value ?? undefined));
+    return rows[0]?.[0] ?? "";
   });
 
 /**

@@ -1,5 +1,6 @@
 /** The scan of stored code: what it finds, and what clients see while it runs. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { isolationFactsOf } from "../../../proxy/catalog/isolation_facts.ts";
 import { scanThrough, untilUninspected } from "../harness/code_scan.ts";
 import { defaultChecks, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
@@ -36,7 +37,7 @@ afterAll(async () => {
 
 async function scanOf(...definitions: string[]) {
   await direct.rows(`DROP SCHEMA public CASCADE; CREATE SCHEMA public; ${definitions.join(";")}`);
-  return await scanThrough(direct);
+  return isolationFactsOf(await scanThrough(direct));
 }
 
 test("the cost of dynamic SQL depends on which parts can vary", async () => {

@@ -1,7 +1,7 @@
 /** Compares the analysis of function source, for pooling and for routing, with what PostgreSQL does. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
-import { functionSql, parseFunctionInfo } from "../../../proxy/cache/function_lookup.ts";
+import { routingFactsOf } from "../../../proxy/catalog/routing_facts.ts";
 import { codeCases } from "../../core/sql/analysis/code_bodies.ts";
 import { scanThrough } from "../harness/code_scan.ts";
 import { Postgres, RawClient, Scope } from "../harness/harness.ts";
@@ -30,13 +30,15 @@ test.each(codeCases)("session setting in %j: %s", async (code, likelihood) => {
     SET work_mem = '7MB'; SELECT f()`);
   const hasChanged = (await query("SHOW work_mem"))[0]?.[0] !== "7MB";
   expect(hasChanged).toBe(likelihood !== "no");
-  const [stored] = (await scanThrough(client)).functions.values();
+  const model = await scanThrough(client);
+  const [stored] = model.functions.values();
   expect(stored?.effect?.isVisible).toBe(
     { no: undefined, possible: false, likely: true }[likelihood],
   );
 
-  const [row] = await query(`SELECT ${functionSql(qualifiedName(undefined, "f"))}`);
-  const { sessionEffect, mayHideSettings } = parseFunctionInfo(row?.[0] ?? "");
+  const { sessionEffect, mayHideSettings } = routingFactsOf(model).function(
+    qualifiedName(undefined, "f"),
+  );
   expect(sessionEffect === "settings").toBe(likelihood === "likely");
   if (likelihood !== "likely") expect(mayHideSettings ?? false).toBe(likelihood === "possible");
 });

@@ -1,6 +1,7 @@
 /** Which functions may leave session state. pgpool queries the server only after those. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { isolationFactsOf } from "../../../proxy/catalog/isolation_facts.ts";
 import { scanThrough, untilUninspected } from "../harness/code_scan.ts";
 import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
 
@@ -74,7 +75,7 @@ test("a function has the effects of all code that it can reach", async () => {
     }
   }
   await RawClient.session(server, login, async (client) => {
-    const { effects, kindOf } = await scanThrough(client);
+    const { effects, kindOf } = isolationFactsOf(await scanThrough(client));
     const effectOf = (name: string) =>
       effects.calls.of(name) ? "stateful" : kindOf(name) === "computes" ? "nothing" : "stateless";
     const names = Object.keys(expected);

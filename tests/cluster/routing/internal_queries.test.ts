@@ -2,6 +2,8 @@
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import { cacheSql } from "../../../proxy/cache/cache_lookups.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
+import { readVersion } from "../../../proxy/catalog/code_version.ts";
+import { readModel } from "../../../proxy/catalog/database_model.ts";
 import { sessionStateSql } from "../../../proxy/client_state/inspection/session_state.ts";
 import { Pgpool, Postgres, RawClient, Scope, superuser } from "../harness/harness.ts";
 import { run } from "../harness/replicated_fixture.ts";
@@ -40,15 +42,13 @@ test.each([
   "enable_sort",
 ])("with %s = off catalog queries stay far below jit_above_cost", async (setting) => {
   const relation = { schema: undefined, name: "t", key: "t" };
-  const table = { kind: "relation", relation } as const;
-  const called = { kind: "function", function: relation } as const;
   const everything = { own: ["a.b"], suspected: ["a.c"], hidden: true, functions: true };
   const lookups = {
-    table: catalogSql([table]),
-    function: catalogSql([called]),
+    version: readVersion().next().value as string,
+    objects: readModel().next().value as string,
     temporary: catalogSql([{ kind: "temporary", name: "t" }, { kind: "any_temporary" }]),
     columns: catalogSql([{ kind: "columns", relation }]),
-    cache: cacheSql([table, called, { kind: "database" }, { kind: "settings" }], "UTF8"),
+    cache: cacheSql([{ kind: "settings" }]),
     sessionState: sessionStateSql(everything).replace(/^SET [^;]*;/, ""),
   };
   const costly: string[] = [];
@@ -58,14 +58,6 @@ test.each([
     if (JSON.parse(plan ?? "")[0].Plan["Total Cost"] > 100) costly.push(name);
   }
   expect(costly).toEqual([]);
-});
-
-test("functions that take a row are found without scanning all relations for each function", async () => {
-  const plan = await primary.sql(`EXPLAIN ${cacheSql([{ kind: "database" }])}`);
-  // The server hashes a subquery under an OR only while that fits in work_mem.
-  const conditions = plan.flatMap(Object.values).filter((line) => line.includes("proargtypes"));
-  expect(conditions).not.toBeEmpty();
-  expect(conditions.join()).not.toContain("SubPlan");
 });
 
 /** User-defined operators for each common pair of types, and some functions, that all fail. */

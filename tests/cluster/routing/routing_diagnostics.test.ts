@@ -237,20 +237,12 @@ describe("the log", () => {
   test("records backend messages in full or with repeat counts", async () => {
     const client = await clientAs("listener");
     await client.query("PGPOOL SET log_backend_messages TO verbose");
-    await client.query("SELECT generate_series(1, 2)");
+    await client.query("SELECT * FROM (VALUES (1), (2)) AS v");
     await client.query("PGPOOL SET log_backend_messages TO terse");
-    await client.query("SELECT generate_series(1, 1000)");
+    await client.query(`SELECT * FROM (VALUES ${Array(1000).fill("(1)")}) AS v`);
     await client.terminate();
     const lines = await linesOf("listener", /repeated/);
     expect(lines).toEqual([
-      // Whether the function is volatile has been asked: Parse, Bind, Execute, two Closes, Sync.
-      "LOG:  ParseComplete message from backend 0",
-      "LOG:  BindComplete message from backend 0",
-      "LOG:  DataRow message from backend 0",
-      "LOG:  CommandComplete message from backend 0",
-      "LOG:  CloseComplete message from backend 0",
-      "LOG:  CloseComplete message from backend 0",
-      "LOG:  ReadyForQuery message from backend 0",
       "LOG:  RowDescription message from backend 1",
       "LOG:  DataRow message from backend 1",
       "LOG:  DataRow message from backend 1",

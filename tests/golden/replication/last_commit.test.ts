@@ -33,8 +33,8 @@ test.each([
   [`${write} | ${run(insert(1))} | ${run(insert(2))} | S`, 9, "12Ci12C12Ci", 3],
   [`${write} | ${run("BEGIN")} | S | ${write} | Q COMMIT`, 7, "12Ci12Ct12CtCi", 2],
   [`Q ${insert(1)} | Q ${read} | Q ${insert(1)}`, 8, "CiTDCiCi", 2],
-  [`${write} | Q SELECT nextval('s')`, 8, "12CiTDCi", 1],
-  [`${write} | ${run("SELECT nextval('s')")} | S`, 8, "12Ci12DCi", 1],
+  [`${write} | Q SELECT nextval('s')`, 7, "12CiTDCi", 1],
+  [`${write} | ${run("SELECT nextval('s')")} | S`, 7, "12Ci12DCi", 1],
   [`Q BEGIN | ${write} | ${run("COMMIT")} | ${reading}`, 4, "Ct12Ct12C12DCi", 1],
 ])("%s takes %d round trips", (line, exchanges, response, rows) => {
   const cluster = new Cluster("native_replication", onMain);

@@ -11,5 +11,4 @@ export const cacheParams: QueryCacheParams = {
   memqcache_auto_cache_invalidation: true,
   cache_safe_memqcache_table_list: [],
   cache_unsafe_memqcache_table_list: [],
-  relcache_size: 256,
 };

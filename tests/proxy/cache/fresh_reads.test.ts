@@ -1,30 +1,27 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import type { Changes } from "../../../core/sql/analysis/analyze.ts";
-import type { FunctionEffect, RelationTraits } from "../../../proxy/cache/cache_lookups.ts";
-import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { FreshReads } from "../../../proxy/cache/fresh_reads.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
+import { loaded } from "../catalog/fake_catalogs.ts";
 import { cacheParams } from "./cache_params.ts";
 
 const [first, second] = [nodeId(1), nodeId(2)];
-const nature = (names: readonly string[], more = {}) => ({
-  isSystem: false,
-  isForeign: false,
-  hasRowSecurity: false,
-  functions: [],
-  needsSafeList: false,
-  names,
-  ...more,
-});
 
 let parser: StatementParser;
 beforeAll(async () => {
   parser = await StatementParser.load();
 });
 
-/** A database with tables a and b, a view v of b, and a view w that calls a function. */
+const schema = {
+  relations: { a: {}, b: {}, v: { kind: "v", reads: ["b"] }, w: { kind: "v", calls: ["f"] } },
+  functions: {
+    f: { takesRow: true, volatility: "s", source: "BEGIN RETURN (SELECT 1 FROM a); END" },
+    made: { volatility: "i", language: "sql", source: "SELECT $1" },
+  },
+};
+
 function scene(scope: "session" | "global") {
   let now = 0;
   const cache = new QueryCache({
@@ -32,24 +29,8 @@ function scene(scope: "session" | "global") {
     clock: () => now,
   });
   const database = cache.versions.database("db");
-  const catalog = new DatabaseCatalog(
-    {
-      overridesBuiltins: false,
-      opaqueTables: [],
-      inheritance: [],
-      cascades: [],
-      rowFunctions: ["f"],
-    },
-    100,
-  );
-  database.catalog = catalog;
-  const relations: Record<string, RelationTraits> = {
-    a: nature(["a"]),
-    b: nature(["b"]),
-    v: nature(["v", "b"]),
-    "gr\ufffd\ufffde": nature([]),
-  };
-  for (const [name, known] of Object.entries(relations)) catalog.relations.set(`.${name}`, known);
+  const load = () => cache.useModel(database, ...loaded(schema, () => now));
+  load();
   let connection = {};
   let uncommitted: Changes = { kind: "nothing" };
   let keepsSnapshot = false;
@@ -63,19 +44,14 @@ function scene(scope: "session" | "global") {
       openSince: () => cache.standbys.since(connection),
       reportsWalPosition: () => true,
       canQuery: () => true,
-      mayReadCatalogs: () => true,
+      catalogFor: (analysis) =>
+        analysis?.readTables[0]?.name === "unknown" ? [{ kind: "model" }] : database.catalog,
+      analyzer: parser,
       uncommitted: () => uncommitted,
       keepsSnapshot: () => keepsSnapshot,
     },
   });
-  const info = (sql: string) => {
-    const found = parser.analysis(sql);
-    for (const { key, name } of found.cache.reads) {
-      const known = name === "w" ? nature(["w"], { functions: undefined }) : relations[name];
-      if (known !== undefined) database.catalog?.relations.set(key, known);
-    }
-    return found;
-  };
+  const info = (sql: string) => parser.analysis(sql);
   return {
     cache,
     fresh,
@@ -86,10 +62,6 @@ function scene(scope: "session" | "global") {
       return found;
     },
     shows: (sql: string, node = first) => fresh.isFresh(info(sql), node),
-    /** What the catalogs say of a function. */
-    natures(name: string, nature: FunctionEffect): void {
-      catalog.functions.set(name, nature);
-    },
     write(name: string): void {
       const flux = cache.versions.beginCommit(database, { kind: "tables", names: [name] });
       cache.versions.endCommit(database, flux);
@@ -114,7 +86,7 @@ function scene(scope: "session" | "global") {
     /** Somebody has changed definitions. */
     redefine(): void {
       cache.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
-      database.catalog = catalog;
+      load();
     },
     /** The standbys were started again, and the session has new connections. */
     restart(): void {
@@ -200,9 +172,7 @@ describe("changes unavailable on a standby", () => {
     "SELECT made(1)",
     "SELECT 'a'::mood",
   ])("unreplayed DDL: %s", (sql) => {
-    const { of, replay, redefine, natures } = scene("global");
-    natures("to_regclass", "reads");
-    natures("made", "plain");
+    const { of, replay, redefine } = scene("global");
     replay();
     expect(of(sql)).toBe("fresh");
     redefine();
@@ -270,41 +240,6 @@ describe.each(["session", "global"] as const)(
     });
   },
 );
-
-test("one read checks for external DDL after a minute", () => {
-  const { of, replay, later, cache } = scene("global");
-  const database = cache.versions.database("db");
-  const response = {
-    overridesBuiltins: false,
-    opaqueTables: [],
-    inheritance: [],
-    cascades: [],
-    rowFunctions: [],
-  };
-  const learn = (more = {}) =>
-    cache.updateCatalog(database, { ...response, ...more }, database.generation);
-  const lookup = { kind: "database" } as const;
-  const pass = (seconds: number) => {
-    for (let i = 0; i < seconds; i++) later();
-    cache.tick();
-  };
-  database.catalog = undefined;
-  learn();
-  expect(of("SELECT 1 FROM a")).not.toBe("fresh");
-  replay();
-  expect(of("SELECT 1 FROM a")).toBe("fresh");
-  pass(59);
-  expect(of("SELECT 1 FROM a")).toBe("fresh");
-  pass(1);
-  expect(of("SELECT 1 FROM a")).toEqual({ lookups: [lookup], node: undefined });
-  expect(of("SELECT 1 FROM a")).toBe("fresh");
-  learn();
-  expect(of("SELECT 1 FROM a")).toBe("fresh");
-  pass(60);
-  expect(of("SELECT 1 FROM a")).toMatchObject({ lookups: [lookup] });
-  learn({ cascades: [["b", "a"]] });
-  expect(of("SELECT 1 FROM a")).toEqual({ lookups: [{ kind: "position" }], node: undefined });
-});
 
 test("the snapshot of a replay LSN query may be too old", () => {
   const { of, write, replay, repeatable, fresh, cache } = scene("global");

@@ -1,14 +1,17 @@
 import { beforeEach, describe, expect, test } from "bun:test";
+import { nodeId } from "../../../core/base/state.ts";
 import {
   analyzeSql,
   type DdlScope,
   type StatementAnalysis,
 } from "../../../core/sql/analysis/analyze.ts";
 import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
+import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
 import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import type { SessionCatalog } from "../../../proxy/cache/session_catalog.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
+import { catalogValue, type Schema } from "../catalog/fake_catalogs.ts";
 
 const table = qualifiedName(undefined, "t");
 const called = qualifiedName(undefined, "f");
@@ -21,44 +24,211 @@ const succeeded = (redefines: DdlScope): StatementAnalysis => ({
   ddlScope: redefines,
 });
 
-const primary = { oldSnapshot: false, standby: false };
+const [primary, standby] = [nodeId(0), nodeId(1)];
+const stable: Schema = { relations: { t: {} }, functions: { f: { volatility: "s" } } };
+const volatile: Schema = { relations: { t: { unlogged: true } }, functions: { f: {} } };
 
 let now = 0;
 let cache: RelationCache;
 let mine: SessionCatalog;
 let other: SessionCatalog;
-beforeEach(() => {
-  now = 1000;
-  cache = new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => now });
-  mine = cache.session("db");
-  other = cache.session("db");
-});
+/** Applies to `mine`. */
+let hasOldSnapshot = false;
 
-function learn(session: SessionCatalog, lookup: CatalogLookup, code: string, old = false) {
-  session.beginLookup([lookup]);
-  session.record([lookup], [code], { oldSnapshot: old, standby: false });
+function newSession(database = "db", isOld = () => false, needsModel = false): SessionCatalog {
+  const session = cache.session(database, {
+    ...{ encoding: "UTF8", modelNode: primary, needsModel, routesByCatalog: true },
+    get snapshotIsOld() {
+      return isOld();
+    },
+  });
+  session.catalogAccess.record(accessCodes.all);
+  return session;
+}
+
+function start(options = {}): void {
+  now = 1000;
+  hasOldSnapshot = false;
+  cache = new RelationCache({ sizeMax: 256, expireMs: 0, clock: () => now, ...options });
+  mine = newSession("db", () => hasOldSnapshot);
+  other = newSession();
+}
+beforeEach(() => start());
+
+function learn(session: SessionCatalog, lookup: CatalogLookup, code: string) {
+  session.beginLookup([lookup], primary);
+  session.record([lookup], [code], { oldSnapshot: false, standby: false });
   session.endDecision();
 }
 
-describe("the relation cache", () => {
+/** Runs one query of the model on a server with this schema. `meanwhile` runs before its response. */
+function step(session: SessionCatalog, schema: Schema, node = primary, meanwhile = () => {}): void {
+  const lookups = [askTable, askFunction];
+  const { sql } = session.beginLookup(lookups, node);
+  meanwhile();
+  session.record(lookups, [catalogValue(sql, schema) ?? ""], {
+    oldSnapshot: false,
+    standby: false,
+  });
+}
+
+/** Decides on a statement that calls f, and sends it. Returns whether f is volatile, and the number of queries. */
+function call(session: SessionCatalog, schema: Schema, meanwhile = () => {}) {
+  let queries = 0;
+  for (; session.function(called) === undefined; queries++) {
+    expect(queries).toBeLessThan(10);
+    step(session, schema, primary, meanwhile);
+  }
+  const result = [session.function(called)?.volatile, queries];
+  session.onSent(succeeded("nothing"));
+  return result;
+}
+
+const known = () => [mine.function(called)?.volatile, other.function(called)?.volatile];
+
+describe("the model", () => {
   test("is shared by all sessions of a database", () => {
-    learn(mine, askTable, "u");
-    learn(mine, askFunction, "v");
+    expect(call(mine, volatile)).toEqual([true, 3]);
     expect(other.relation(table)).toEqual({
       systemCatalog: false,
       unlogged: true,
       callsVolatile: false,
       sequence: false,
     });
-    expect(other.function(called)?.volatile).toBe(true);
-    expect(cache.session("another").relation(table)).toBeUndefined();
+    expect(call(other, volatile)).toEqual([true, 0]);
+    expect(newSession("another").relation(table)).toBeUndefined();
   });
+
+  test("is checked after DDL, and read again only if it has changed", () => {
+    call(mine, stable);
+    mine.onSuccess(succeeded("catalog"), false);
+    mine.transactionEnded();
+    expect(known()).toEqual([undefined, undefined]);
+    expect(call(other, stable)).toEqual([false, 1]);
+    cache.invalidate("db");
+    expect(call(other, volatile)).toEqual([true, 3]);
+  });
+
+  test("is checked once a second, by one session", () => {
+    call(mine, stable);
+    now += 999;
+    expect(known()).toEqual([false, false]);
+    now += 1;
+    expect(known()).toEqual([undefined, undefined]);
+    step(mine, stable, primary, () => expect(other.function(called)?.volatile).toBe(false));
+    now += 1000;
+    const { generation } = mine;
+    expect(call(mine, volatile)).toEqual([true, 3]);
+    expect(mine.generation).toBe(generation + 1);
+  });
+
+  test("is polled on a standby, and read on the primary if they differ", () => {
+    call(mine, stable);
+    now += 60_000;
+    expect(mine.model.isOnlyDue([askFunction])).toBe(true);
+    step(mine, stable, standby);
+    expect(known()).toEqual([false, false]);
+    now += 60_000;
+    step(mine, volatile, standby);
+    expect([...known(), mine.model.isOnlyDue([askFunction])]).toEqual([
+      undefined,
+      undefined,
+      false,
+    ]);
+  });
+
+  test("is checked at the first use of an unknown name, which may be new", () => {
+    expect(call(mine, {})).toEqual([false, 2]);
+    expect(call(other, {})).toEqual([false, 0]);
+    expect(other.relation(qualifiedName(undefined, "new"))).toBeUndefined();
+  });
+
+  test("is private in a transaction that ran DDL", () => {
+    call(mine, stable);
+    mine.onSuccess(succeeded("catalog"), true);
+    expect([...known(), mine.canUseStandby]).toEqual([undefined, false, false]);
+    call(mine, volatile);
+    expect(known()).toEqual([true, false]);
+    mine.transactionEnded();
+    expect([...known(), mine.canUseStandby]).toEqual([undefined, undefined, true]);
+  });
+
+  test("is private in a snapshot that may lack DDL, and shared from the next one", () => {
+    hasOldSnapshot = true;
+    cache.invalidate("db");
+    mine.transactionEnded(); // in a pipeline the next transaction may have begun long before
+    call(mine, stable);
+    expect(known()).toEqual([false, undefined]);
+    mine.transactionEnded();
+    call(mine, volatile);
+    expect(known()).toEqual([true, true]);
+  });
+
+  test.each([{ reason: "snapshot_setting" }, { multiStatement: true }])(
+    "is private in a snapshot that may be imported: %j",
+    (info) => {
+      hasOldSnapshot = true;
+      mine.onSuccess({ ...succeeded("nothing"), ...info }, true);
+      call(mine, stable);
+      expect(known()).toEqual([false, undefined]);
+    },
+  );
+
+  test("serves only the waiting statement if DDL overlaps each query", () => {
+    expect(call(mine, stable, () => cache.invalidate("db"))).toEqual([false, 3]);
+    expect(known()).toEqual([undefined, undefined]);
+  });
+
+  test("is not replaced by a read that started earlier", () => {
+    step(mine, stable);
+    step(mine, stable);
+    cache.invalidate("db");
+    call(other, volatile);
+    step(mine, stable);
+    expect(known()).toEqual([true, true]);
+  });
+
+  test("is invalidated again at the Sync that commits pipelined DDL", () => {
+    mine.onSuccess(succeeded("catalog"), false);
+    mine.onSuccess(succeeded("nothing"), false);
+    call(mine, volatile);
+    expect(other.function(called)).toBeUndefined();
+    call(other, stable);
+    mine.transactionEnded();
+    expect(other.function(called)).toBeUndefined();
+  });
+
+  test("is invalidated when any database is created or dropped, since names can be reused", () => {
+    const elsewhere = newSession("elsewhere");
+    call(elsewhere, stable);
+    mine.onSuccess(succeeded("catalog"), false);
+    expect(elsewhere.relation(table)).toBeDefined();
+    mine.onSuccess(succeeded("databases"), false);
+    expect(elsewhere.relation(table)).toBeUndefined();
+  });
+
+  test("of a large database is read by one session, while the others assume the worst", () => {
+    const large = { ...stable, size: 50_000 };
+    step(mine, large);
+    expect([other.relation(table)?.isUnreadable, other.function(called)?.volatile]).toEqual([
+      true,
+      true,
+    ]);
+    expect(other.takeExpiry()).toBeLessThan(now);
+    expect(newSession("db", undefined, true).function(called)).toBeUndefined();
+    call(mine, large);
+    expect(known()).toEqual([false, false]);
+  });
+});
+
+describe("a session's own entries", () => {
+  const askColumns: CatalogLookup = { kind: "columns", relation: table };
 
   test.each([
     ["expire", () => (now += 10_000)],
     ["are removed", () => cache.invalidate("db")],
-  ])("keeps the columns of a decision until the next one, although they %s", (_, lose) => {
-    learn(other, { kind: "columns", relation: table }, "[]");
+  ])("keep the columns of a decision until the next one, although they %s", (_, lose) => {
+    learn(other, askColumns, "[]");
     mine.temporariesPossible = false;
     expect(mine.columns(table)).toBeDefined();
     lose();
@@ -67,260 +237,56 @@ describe("the relation cache", () => {
     expect(mine.columns(table)).toBeUndefined();
   });
 
-  test("caches temporary tables per session", () => {
+  test("include the columns with enable_shared_relcache = off, until any DDL", () => {
+    start({ shared: false });
+    mine.temporariesPossible = other.temporariesPossible = false;
+    learn(mine, askColumns, "[]");
+    expect([mine.columns(table) !== undefined, other.columns(table)]).toEqual([true, undefined]);
+    other.onSuccess(succeeded("catalog"), false);
+    mine.beginDecision();
+    expect(mine.columns(table)).toBeUndefined();
+  });
+
+  test("include temporary tables", () => {
     learn(mine, askTemporary, "e");
     expect([mine.temporary("t"), other.temporary("t")]).toEqual([true, undefined]);
   });
 
-  test("is invalidated immediately by DDL outside a transaction", () => {
-    learn(mine, askFunction, "e");
-    mine.onSuccess(succeeded("catalog"), false);
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      undefined,
-      undefined,
-    ]);
-  });
-
-  test("shares nothing from a transaction that ran DDL", () => {
-    learn(mine, askFunction, "e");
-    mine.onSuccess(succeeded("catalog"), true);
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      undefined,
-      false,
-    ]);
-    learn(mine, askFunction, "v");
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      true,
-      false,
-    ]);
-    mine.transactionEnded();
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      undefined,
-      undefined,
-    ]);
-  });
-
-  test("shares results from a snapshot newer than all changes for ten seconds", () => {
-    cache.invalidate("db");
-    learn(mine, askTable, "e", true);
-    mine.transactionEnded();
-    learn(mine, askFunction, "v", true);
-    expect([other.relation(table), other.function(called)?.volatile]).toEqual([undefined, true]);
-    now += 10_000;
-    expect(other.function(called)).toBeUndefined();
-  });
-
-  test("does not share that a snapshot lacks a function", () => {
-    learn(mine, askFunction, "-", true);
-    expect(other.function(called)).toBeUndefined();
-  });
-
-  test.each([{ reason: "snapshot_setting" }, { multiStatement: true }])(
-    "shares nothing from a snapshot that may be imported: %j",
-    (info) => {
-      mine.onSuccess({ ...succeeded("nothing"), ...info }, true);
-      learn(mine, askFunction, "e", true);
-      expect(other.function(called)).toBeUndefined();
-    },
-  );
-
-  test("shares nothing from a snapshot that may lack a change, and discards it with the transaction", () => {
-    cache.invalidate("db");
-    mine.transactionEnded(); // in a pipeline the next transaction may have begun long before
-    learn(mine, askFunction, "e", true);
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      false,
-      undefined,
-    ]);
-    mine.transactionEnded();
-    expect(mine.function(called)?.volatile).toBeUndefined();
-  });
-
-  test("does not share a result that was in flight during DDL", () => {
-    mine.beginLookup([askFunction]);
-    other.onSuccess(succeeded("catalog"), false);
-    mine.record([askFunction], ["e"], primary);
-    expect(mine.function(called)?.volatile).toBe(false);
-    mine.endDecision();
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      undefined,
-      undefined,
-    ]);
-  });
-
-  test("is invalidated again at the Sync that commits pipelined DDL", () => {
-    mine.onSuccess(succeeded("catalog"), false);
-    learn(other, askFunction, "e");
-    mine.transactionEnded();
-    expect(other.function(called)?.volatile).toBeUndefined();
-  });
-
-  test("a further statement before that Sync does not end the transaction", () => {
-    mine.onSuccess(succeeded("catalog"), false);
-    mine.onSuccess(succeeded("nothing"), false);
-    learn(mine, askFunction, "v");
-    expect(other.function(called)).toBeUndefined();
-    learn(other, askFunction, "e");
-    mine.transactionEnded();
-    expect(other.function(called)).toBeUndefined();
-  });
-
-  test("a temporary table that a pipeline has dropped may be back after its Sync", () => {
-    mine.onSuccess(succeeded("temporary"), false);
-    learn(mine, askTemporary, "-");
+  test.each([
+    ["dropped in a pipeline may be back after its Sync", false, "-"],
+    ["created in a transaction may be gone after it", true, "e"],
+  ])("a temporary table %s", (_, inTransaction, code) => {
+    mine.onSuccess(succeeded("temporary"), inTransaction);
+    learn(mine, askTemporary, code);
     mine.transactionEnded();
     expect(mine.temporary("t")).toBeUndefined();
   });
 
-  test("is cleared when a database is created or dropped, since names can be reused", () => {
-    const elsewhere = cache.session("elsewhere");
-    learn(elsewhere, askTable, "e");
-    mine.onSuccess(succeeded("catalog"), false);
-    expect(elsewhere.relation(table)).toBeDefined();
-    mine.onSuccess(succeeded("databases"), false);
-    expect(elsewhere.relation(table)).toBeUndefined();
-  });
-
-  test("a new temporary table invalidates only the session's temporary entries", () => {
+  test("a new temporary table does not invalidate the model", () => {
     learn(mine, askTemporary, "-");
-    learn(mine, askTable, "e");
+    call(mine, stable);
     learn(mine, { kind: "any_temporary" }, "-");
     expect(mine.anyTemporary()).toBe(false);
     mine.onSuccess(succeeded("temporary"), false);
-    expect(mine.anyTemporary()).toBeUndefined();
-    expect(mine.temporary("t")).toBeUndefined();
-    expect(mine.relation(table)).toEqual({
-      systemCatalog: false,
-      unlogged: false,
-      callsVolatile: false,
-      sequence: false,
-    });
-  });
-
-  test("a temporary table created in a transaction may be gone after it", () => {
-    mine.onSuccess(succeeded("temporary"), true);
-    learn(mine, askTemporary, "e");
-    mine.transactionEnded();
-    expect(mine.temporary("t")).toBeUndefined();
-  });
-
-  test("negative entries expire after ten seconds, except in pg_catalog", () => {
-    const builtIn = qualifiedName("pg_catalog", "extract");
-    learn(mine, askFunction, "-");
-    learn(mine, { kind: "function", function: builtIn }, "-");
-    now += 9_999;
-    expect(mine.function(called)?.volatile).toBe(false);
-    now += 1;
-    expect([mine.function(called)?.volatile, mine.function(builtIn)?.volatile]).toEqual([
-      undefined,
-      false,
-    ]);
-  });
-
-  test("obeys relcache_expire", () => {
-    const brief = new RelationCache({ sizeMax: 256, expireMs: 5000, clock: () => now });
-    const session = brief.session("db");
-    learn(session, askTable, "e");
-    now += 4_999;
-    expect(session.relation(table)).toBeDefined();
-    now += 1;
-    expect(session.relation(table)).toBeUndefined();
+    expect([mine.anyTemporary(), mine.temporary("t")]).toEqual([undefined, undefined]);
+    expect(mine.relation(table)).toBeDefined();
   });
 
   test("a decision sees all its lookup results, however small the cache", () => {
-    const tiny = new RelationCache({ sizeMax: 1, expireMs: 0, clock: () => now }).session("db");
-    const names = Array.from({ length: 50 }, (_, i) => qualifiedName(undefined, `t${i}`));
-    const lookups = names.flatMap((relation): CatalogLookup[] => [
-      { kind: "relation", relation },
-      { kind: "temporary", name: relation.name },
-    ]);
-    tiny.beginLookup(lookups);
-    tiny.record(
+    start({ sizeMax: 1 });
+    const names = Array.from({ length: 50 }, (_, i) => `t${i}`);
+    const lookups = names.map((name): CatalogLookup => ({ kind: "temporary", name }));
+    mine.beginLookup(lookups, primary);
+    mine.record(
       lookups,
       lookups.map(() => "e"),
-      primary,
+      { oldSnapshot: false, standby: false },
     );
-    for (const name of names) {
-      expect(tiny.relation(name)).toBeDefined();
-      expect(tiny.temporary(name.name)).toBe(true);
-    }
+    for (const name of names) expect(mine.temporary(name)).toBe(true);
   });
-});
-
-describe("with enable_shared_relcache = off", () => {
-  beforeEach(() => {
-    cache = new RelationCache({ sizeMax: 256, expireMs: 0, shared: false, clock: () => now });
-    mine = cache.session("db");
-    other = cache.session("db");
-  });
-
-  test("each session has its own cache", () => {
-    learn(mine, askTable, "u");
-    expect(mine.relation(table)?.unlogged).toBe(true);
-    expect(other.relation(table)).toBeUndefined();
-  });
-
-  test("DDL invalidates all of them", () => {
-    learn(mine, askFunction, "e");
-    learn(other, askFunction, "e");
-    other.onSuccess(succeeded("catalog"), false);
-    expect([mine.function(called)?.volatile, other.function(called)?.volatile]).toEqual([
-      undefined,
-      undefined,
-    ]);
-    learn(mine, askFunction, "v");
-    expect(mine.function(called)?.volatile).toBe(true);
-  });
-});
-
-describe("metadata from a standby", () => {
-  test.each([
-    [0, 10_000],
-    [5000, 5000],
-  ])("with relcache_expire %i ms is valid for %i ms", (expireMs, lifeMs) => {
-    cache = new RelationCache({ sizeMax: 256, expireMs, clock: () => now });
-    mine = cache.session("db");
-    mine.beginLookup([askTable, askFunction]);
-    mine.record([askTable, askFunction], ["e", "v"], { oldSnapshot: false, standby: true });
-    mine.endDecision();
-    now += lifeMs - 1;
-    expect([mine.relation(table) !== undefined, mine.function(called)?.volatile]).toEqual([
-      true,
-      true,
-    ]);
-    now += 1;
-    expect([mine.relation(table), mine.function(called)?.volatile]).toEqual([undefined, undefined]);
-  });
-
-  test("is not requested while the transaction has uncommitted DDL", () => {
-    expect(mine.canUseStandby).toBe(true);
-    mine.onSuccess(succeeded("catalog"), true);
-    expect(mine.canUseStandby).toBe(false);
-    mine.transactionEnded();
-    expect(mine.canUseStandby).toBe(true);
-  });
-});
-
-test.each([
-  ["s", { systemCatalog: true, unlogged: false, callsVolatile: false, sequence: false }],
-  ["e", { systemCatalog: false, unlogged: false, callsVolatile: false, sequence: false }],
-  ["eu", { systemCatalog: false, unlogged: true, callsVolatile: false, sequence: false }],
-  ["ev", { systemCatalog: false, unlogged: false, callsVolatile: true, sequence: false }],
-  ["euv", { systemCatalog: false, unlogged: true, callsVolatile: true, sequence: false }],
-  ["eq", { systemCatalog: false, unlogged: false, callsVolatile: false, sequence: true }],
-])("the code %s of a relation is read", (code, response) => {
-  learn(mine, askTable, code);
-  expect(mine.relation(table)).toEqual(response);
 });
 
 describe("catalogSql", () => {
-  test("returns one row with a column per lookup", () => {
-    const sql = catalogSql([askTable, askFunction, askTemporary, { kind: "isolation" }]);
-    const tops = sql.match(/(?:SELECT |, )(?:CASE WHEN EXISTS|\(WITH RECURSIVE calls)/g);
-    expect(tops).toHaveLength(3);
-    expect(sql).toContain(", pg_catalog.current_setting('transaction_read_only'))");
-  });
-
   test("takes no snapshot for the level alone, which the client may still be about to set", () => {
     expect(catalogSql([{ kind: "isolation" }])).toBe("SHOW transaction_isolation");
     expect(catalogSql([{ kind: "isolation" }], true)).toStartWith("SELECT ");

@@ -1,24 +1,15 @@
 import { describe, expect, test } from "bun:test";
 import { analyzeSql, type Changes } from "../../../core/sql/analysis/analyze.ts";
-import type { DatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
-import { DatabaseCatalog } from "../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { TABLES_MAX } from "../../../proxy/cache/table_versions.ts";
+import { loaded, type Schema } from "../catalog/fake_catalogs.ts";
 import { cacheParams } from "./cache_params.ts";
 
-const nothing: DatabaseInfo = {
-  overridesBuiltins: false,
-  opaqueTables: [],
-  inheritance: [],
-  cascades: [],
-  rowFunctions: [],
-};
-
-function fixture(response: Partial<DatabaseInfo> = {}) {
+function fixture(schema: Schema = {}) {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const { versions } = cache;
   const database = versions.database("db");
-  cache.updateCatalog(database, { ...nothing, ...response }, database.generation);
+  cache.useModel(database, ...loaded(schema));
   const space = cache.space(database, "settings");
   const read = (key: string, tables: readonly string[]) => {
     const mark = versions.begin(versions.reads(database, tables));
@@ -67,7 +58,7 @@ test("tables with in-flight writes are neither served nor cached until the outco
 });
 
 describe("tables written together with a table", () => {
-  const rows: [title: string, answer: Partial<DatabaseInfo>, written: string, void_: string[]][] = [
+  const rows: [title: string, answer: Schema, written: string, void_: string[]][] = [
     ["itself", {}, "t", ["t"]],
     [
       "its parents and children",
@@ -103,10 +94,15 @@ describe("tables written together with a table", () => {
       ["p", "t", "u"],
     ],
     ["not what it refers to", { cascades: [["t", "u"]] }, "u", ["u"]],
-    ["anything, where code of a user's runs", { opaqueTables: ["t"] }, "t", ["c", "p", "t", "u"]],
+    [
+      "anything, where code of a user's runs",
+      { relations: { t: { kind: "f" } } },
+      "t",
+      ["c", "p", "t", "u"],
+    ],
     [
       "anything, also further on",
-      { cascades: [["t", "u"]], opaqueTables: ["u"] },
+      { cascades: [["t", "u"]], relations: { u: { kind: "f" } } },
       "t",
       ["c", "p", "t", "u"],
     ],
@@ -139,18 +135,22 @@ test("changed table lists and DDL cause re-evaluation", () => {
   expect(verdict()).toBeUndefined();
   database.catalog?.cacheability.none.set(info, "never");
   versions.invalidate(database, { kind: "all" }, "definition");
-  cache.updateCatalog(database, nothing, database.generation);
+  cache.useModel(database, ...loaded({}));
   expect(verdict()).toBeUndefined();
 });
 
-test("a lookup result from before DDL is discarded", () => {
+test("after DDL the same model must be confirmed again", () => {
   const { cache, versions, database } = fixture();
-  const { generation } = database;
+  const { model, source } = cache.currentCatalog(database) ?? {};
   versions.invalidate(database, { kind: "all" }, "definition");
-  cache.updateCatalog(database, nothing, generation);
-  expect(database.catalog).toBeUndefined();
-  cache.updateCatalog(database, nothing, database.generation);
-  expect(database.catalog).toBeInstanceOf(DatabaseCatalog);
+  expect(model && source?.isCurrent(model, 0)).toBe(false);
+});
+
+test("a new model invalidates results, since writes may have affected more tables", () => {
+  const { cache, database, keep, has } = fixture();
+  keep("a", "u");
+  cache.useModel(database, ...loaded({ cascades: [["t", "u"]] }));
+  expect(has("a")).toBe(false);
 });
 
 test("a disconnected writer's tables stay uncacheable until its process exits", () => {

@@ -9,6 +9,8 @@ import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { LookupRoute } from "../../../proxy/routing/routes.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
+import type { Schema } from "../catalog/fake_catalogs.ts";
+import { answer } from "../session/routed.ts";
 import groups from "./routing_cases.json";
 import { clusterOf, rulesOf, type Settings, trackingOf } from "./rules.ts";
 
@@ -17,28 +19,14 @@ beforeAll(async () => {
   parser = await StatementParser.load();
 });
 
-/** Mock catalog: every object exists and has no side effects, except these. */
-const responses: { readonly [name: string]: string } = {
-  logs: "u",
-  pg_class: "s",
-  f_vol: "v",
-  tmp: "e",
+const schema: Schema = {
+  relations: { logs: { unlogged: true }, "pg_catalog.pg_class": {} },
+  functions: { f_vol: {} },
 };
 
 function responseOf(lookup: CatalogLookup): string {
-  switch (lookup.kind) {
-    case "relation":
-      return lookup.relation.name === "tmp" ? "e" : (responses[lookup.relation.name] ?? "e");
-    case "function":
-      return responses[lookup.function.name] ?? "e";
-    case "temporary":
-      return lookup.name === "tmp" ? "e" : "-";
-    case "any_temporary":
-    case "columns":
-      return "-";
-    case "isolation":
-      return "read committed";
-  }
+  if (lookup.kind === "isolation") return "read committed";
+  return lookup.kind === "temporary" && lookup.name === "tmp" ? "e" : "-";
 }
 
 type Setup = {
@@ -79,8 +67,7 @@ function answering<T extends { readonly kind: string }>(
     const outcome = decide();
     if (outcome.kind !== "lookup") return outcome as T;
     const { lookups } = outcome as LookupRoute;
-    router.lookups.sqlOf(lookups);
-    router.lookups.onResult(lookups, lookups.map(responseOf));
+    answer(router, lookups, schema, responseOf);
   }
   throw new Error("asks without end");
 }

@@ -1,11 +1,25 @@
 /** Routes statements for a session, with a catalog that answers immediately. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
 import type { SessionRouter } from "../../../proxy/session/routing/router.ts";
+import { catalogValue, type Schema } from "../catalog/fake_catalogs.ts";
 
-/** All tables are ordinary ones, and no function writes. */
-const harmless = ({ kind }: CatalogLookup): string => (kind === "temporary" ? "-" : "e");
+/** Runs the next query for these lookups. By default all tables are ordinary ones, and none is temporary. */
+export function answer(
+  router: SessionRouter,
+  lookups: readonly CatalogLookup[],
+  schema: Schema = {},
+  ofSession = (_: CatalogLookup) => "-",
+): void {
+  const { sql } = router.lookups.queryOf(lookups, router.modelNode);
+  const value = sql.includes("has_table_privilege") ? accessCodes.all : catalogValue(sql, schema);
+  router.lookups.onResult(
+    lookups,
+    lookups.map((each) => value ?? ofSession(each)),
+  );
+}
 
 /** Decides on a statement, and notes that it was sent and has succeeded outside of a transaction. */
 export function routed(
@@ -17,8 +31,7 @@ export function routed(
   let route = router.decide(analysis, sql, "simple");
   while (route.kind === "lookup") {
     onAsk();
-    router.lookups.sqlOf(route.lookups);
-    router.lookups.onResult(route.lookups, route.lookups.map(harmless));
+    answer(router, route.lookups);
     route = router.decide(analysis, sql, "simple");
   }
   router.onSent(analysis);

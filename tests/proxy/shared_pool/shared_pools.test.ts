@@ -25,6 +25,8 @@ import { acceptLogin, depsOf, receive, ServerConn } from "../server_conn.ts";
 beforeEach(() => void jest.useFakeTimers());
 afterEach(() => void jest.useRealTimers());
 
+import { newCatalog } from "../catalog/fake_catalogs.ts";
+
 const nothingLeft = Buffer.from('{"role":"none","own":{}}').toString("hex");
 const examined = Buffer.concat([
   encodeBackend({ kind: "DataRow", values: [encodeText(nothingLeft)] }),
@@ -73,6 +75,7 @@ class Fixture {
       gate: { isPaused: () => false },
       accessValidator: { capture: async () => undefined },
       login: {},
+      relcache: { catalogOf: () => newCatalog() },
       control: { connected() {}, lost() {} },
       backendDeps: { ...deps, transport: { ...deps.transport, connect } },
       addressOf: (id: number) => ({

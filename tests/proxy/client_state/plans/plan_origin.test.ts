@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
+import { settingClass } from "../../../../proxy/catalog/setting_classes.ts";
 import { PlanOrigin } from "../../../../proxy/client_state/plans/plan_origin.ts";
-import { settingClass } from "../../../../proxy/client_state/plans/setting_classes.ts";
 import {
   noSettings,
   settingsOf,

@@ -5,6 +5,7 @@ import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/fron
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
 import { Fixture, type FixtureOptions } from "../../../golden/fixture.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
+import { runOn } from "../../catalog/fake_catalogs.ts";
 
 /** A session with a primary and a standby that has replayed everything. */
 function sceneOf(more: Partial<FixtureOptions> = {}, memory_cache_enabled = false) {
@@ -123,18 +124,22 @@ test("strict: nothing is answered from the cache", () => {
 
 test("no catalog lookup runs on a standby if it would take the transaction's snapshot", () => {
   const requested: number[] = [];
-  const { fixture, send } = sceneOf({
-    settings: { relcache_query_target: "load_balance_node", check_temp_table: "none" },
+  let now = 0;
+  const { cache, fixture, send } = sceneOf({
+    settings: { check_temp_table: "none" },
+    clock: () => now,
     onNode: (node, bytes) => {
-      if (Buffer.from(bytes).includes("pg_catalog.pg_class")) requested.push(node);
+      if (Buffer.from(bytes).includes("'checksum'")) requested.push(node);
     },
   });
   const run = (sql: string) => {
+    cache.coarseNow = now += 5000;
     send({ kind: "Query", sql });
     fixture.settle();
   };
   run("SELECT n FROM t");
-  expect(requested).toContain(1);
+  run("SELECT n FROM t");
+  expect(requested).toEqual([0, 1]);
   requested.length = 0;
   const { session } = fixture.router;
   for (const table of ["u", "w"]) {
@@ -156,31 +161,20 @@ test("a read survives an internal query lost with the primary", () => {
   expect(Buffer.from(fixture.seen).toString("latin1")).toBe("");
 });
 
-test("the query cache detects external DDL after a minute", () => {
-  const { cache, database, fixture, send, sent } = sceneOf(
-    { nodes: 1, readConsistency: "eventual" },
+test("the query cache detects external DDL after a second", () => {
+  let now = 0;
+  const { cache, fixture, send, sent } = sceneOf(
+    { nodes: 1, readConsistency: "eventual", clock: () => now },
     true,
   );
-  const read = (now: number) => {
-    cache.coarseNow = now;
+  const read = (at: number) => {
+    cache.coarseNow = now = at;
     send({ kind: "Query", sql: "SELECT n FROM t" });
     fixture.settle();
     return sent.length;
   };
-  // The server knows of no such partition.
-  cache.updateCatalog(
-    database,
-    {
-      overridesBuiltins: false,
-      opaqueTables: [],
-      inheritance: [["t", "u"]],
-      cascades: [],
-      rowFunctions: [],
-    },
-    database.generation,
-  );
-  expect([0, 1000, 61_000, 62_000].map(read)).toEqual([1, 1, 2, 2]);
-  const { catalog } = database;
-  expect(read(130_000)).toBe(2);
-  expect(database.catalog).toBe(catalog);
+  // The server no longer has this partition.
+  const before = { relations: { t: {} }, inheritance: [["t", "u"]] as const };
+  runOn(before, fixture.router.catalog.model.source.read(true));
+  expect([0, 900, 1100, 1200, 5000].map(read)).toEqual([1, 1, 2, 2, 2]);
 });

@@ -1,9 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import type { RelationName } from "../../../../core/sql/analysis/analyze.ts";
-import {
-  DatabaseCatalog,
-  type VersionedDependency,
-} from "../../../../proxy/cache/cached_database.ts";
+import type { VersionedDependency } from "../../../../proxy/cache/cached_database.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
 import type { SharedResults } from "../../../../proxy/cache/shared_results.ts";
 import { StatementParser } from "../../../../proxy/parser/parser.ts";
@@ -12,12 +8,12 @@ import {
   SessionChanges,
 } from "../../../../proxy/session/cache/session_changes.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
+import { loaded } from "../../catalog/fake_catalogs.ts";
 
 const parser = await StatementParser.load();
 
-const catalog = {
-  relation: ({ name }: RelationName) => ({ callsVolatile: name === "calling" }),
-};
+const [model, source] = loaded({ relations: { calling: { kind: "v", calls: ["nextval"] } } });
+const catalog = { model: { source } };
 
 /** "I", "T" and "E": all is answered, and that is the server's status. Others are sent. */
 type Step = "I" | "T" | "E" | "a function by its number" | "the server is lost" | (string & {});
@@ -27,14 +23,7 @@ function runScenario(steps: readonly Step[]): string {
   const cache = new QueryCache({ params: cacheParams, clock: () => 0 });
   const { versions } = cache;
   const database = versions.database("db");
-  const none = {
-    overridesBuiltins: false,
-    opaqueTables: [],
-    inheritance: [],
-    cascades: [],
-    rowFunctions: [],
-  };
-  database.catalog = new DatabaseCatalog(none, 100);
+  cache.useModel(database, model, source);
   const space = cache.space(database, "settings");
   const mark = versions.begin(versions.reads(database, ["t"]));
   if (mark !== undefined) cache.put(space, "t", new Uint8Array(6), mark);

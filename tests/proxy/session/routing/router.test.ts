@@ -8,7 +8,7 @@ import { SharedRouteCaches } from "../../../../proxy/session/routing/route_cache
 import { SessionRouter } from "../../../../proxy/session/routing/router.ts";
 import { parser } from "../../../golden/fixture.ts";
 import { clusterOf, rulesOf, trackingOf } from "../../routing/rules.ts";
-import { routed } from "../routed.ts";
+import { answer, routed } from "../routed.ts";
 
 const nodes = [nodeId(0), nodeId(1)];
 
@@ -51,7 +51,7 @@ class RouterFixture {
   }
 }
 
-test("a table or function is looked up once across sessions", () => {
+test("the catalogs are read once across sessions", () => {
   const fixture = new RouterFixture();
   for (let client = 0; client < 20; client++) {
     const router = fixture.session();
@@ -61,7 +61,8 @@ test("a table or function is looked up once across sessions", () => {
       fixture.run(router, "SELECT 1");
     }
   }
-  expect(fixture.requested).toBe(2);
+  // Privileges, the version and the objects for the first statement, then the version for `c`.
+  expect(fixture.requested).toBe(4);
 });
 
 test("temporary objects that a function may have created are looked up once per session", () => {
@@ -74,7 +75,7 @@ test("temporary objects that a function may have created are looked up once per 
     }
   }
   // a and b with f, c with g, all with the first session; then the temporary ones, once a session.
-  expect(fixture.requested).toBe(2 + 1 + 19 * 2);
+  expect(fixture.requested).toBe(4 + 1 + 19 * 2);
 });
 
 test("new sessions share the routes of simple reads until their state changes", () => {
@@ -99,11 +100,11 @@ test("new sessions share the routes of simple reads until their state changes", 
   expect(route(third)).toBe(known);
 });
 
-test("a statement needs only one lookup", () => {
+test("the number of queries does not depend on the number of names", () => {
   const fixture = new RouterFixture();
   const tables = Array.from({ length: 100 }, (_, i) => `t${i}`).join(", ");
   fixture.run(fixture.session(), `SELECT f(1), g(2), h(3) FROM ${tables}`);
-  expect(fixture.requested).toBe(1);
+  expect(fixture.requested).toBe(3);
 });
 
 test("debug1 logs the chosen node, newly shared metadata, and why a read is not balanced", () => {
@@ -133,22 +134,18 @@ test("after a view whose function may have created a table, a cached route is re
     const analysis = router.analysis(sql);
     let route = router.stateless.decide(analysis, sql, "simple");
     while (route.kind === "lookup") {
-      const { lookups } = route;
-      router.lookups.sqlOf(lookups);
-      router.lookups.onResult(
-        lookups,
-        lookups.map(() => response),
-      );
+      const schema = { relations: { v: { kind: "v", calls: ["nextval"] } } };
+      answer(router, route.lookups, schema, () => response);
       route = router.decide(analysis, sql, "simple");
     }
     return route.kind === "nodes" ? route.why : route.kind;
   };
   for (let i = 0; i < 3; i++) expect(decided("SELECT * FROM t", "-")).toBe("load_balanced");
-  expect(decided("SELECT * FROM v", "v")).toBe("writing_function");
+  expect(decided("SELECT * FROM v", "-")).toBe("writing_function");
   expect(decided("SELECT * FROM t", "e")).toBe("temporary_table");
 });
 
-test("a route expires with the catalog entries it used", () => {
+test("a route expires after relcache_expire", () => {
   let now = 0;
   const relcache = new RelationCache({ sizeMax: 256, expireMs: 2000, clock: () => now });
   const fixture = new RouterFixture(undefined, relcache);
@@ -156,10 +153,10 @@ test("a route expires with the catalog entries it used", () => {
   const sql = "SELECT * FROM a";
   const decided = () => router.stateless.decide(router.analysis(sql), sql, "simple").kind;
   fixture.run(router, sql);
-  now = 1500;
+  now = 500;
   expect(decided()).toBe("nodes");
-  now = 1999;
+  now = 2499;
   expect(router.stateless.cachedNode(router.analysis(sql))).toBe(nodeId(1));
-  now = 2000;
+  now = 2500;
   expect(decided()).toBe("lookup");
 });

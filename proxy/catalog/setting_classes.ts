@@ -1,7 +1,6 @@
 /** Groups settings by how a cached plan can embed them. */
-import { parserSettings } from "../../../core/sql/analysis/code_analysis.ts";
-import { isTransactionMode } from "../../../core/sql/analysis/tree_scan.ts";
-import { isRoleSetting, type SessionSettings } from "../settings/session_settings.ts";
+import { parserSettings, roleSettings } from "../../core/sql/analysis/code_analysis.ts";
+import { isTransactionMode } from "../../core/sql/analysis/tree_scan.ts";
 
 /** A bit mask of `settingClass` values. */
 export type SettingClasses = number;
@@ -30,7 +29,7 @@ const formatSettings: ReadonlySet<string> = new Set([
 /** A computed name, given as undefined, may be in any class. */
 export function settingClassOf(name: string | undefined): SettingClasses {
   if (name === undefined) return settingClass.all & ~settingClass.sessionTenant;
-  if (isRoleSetting(name)) return settingClass.tenant | settingClass.role;
+  if (roleSettings.has(name)) return settingClass.tenant | settingClass.role;
   if (name.includes(".")) return settingClass.tenant;
   if (name === "application_name" || name.endsWith("_timeout") || isTransactionMode(name))
     return settingClass.none;
@@ -44,8 +43,10 @@ export function sessionClassOf(name: string | undefined): SettingClasses {
   return classes & settingClass.tenant ? classes | settingClass.sessionTenant : classes;
 }
 
+type Settings = { readonly values: ReadonlyMap<string, string> };
+
 /** The classes of the settings whose values differ. */
-export function differingClasses(a: SessionSettings, b: SessionSettings): SettingClasses {
+export function differingClasses(a: Settings, b: Settings): SettingClasses {
   let classes: SettingClasses = settingClass.none;
   for (const [name, value] of a.values)
     if (b.values.get(name) !== value) classes |= sessionClassOf(name);

@@ -2,7 +2,7 @@
  * Analyzes the stored parse trees of views, expressions and SQL-standard function bodies. pg_depend
  * omits built-in functions, but their OIDs are stable across versions.
  */
-import { parserSettings } from "../../../core/sql/analysis/code_analysis.ts";
+import { parserSettings } from "../../core/sql/analysis/code_analysis.ts";
 import {
   areCustom,
   type CodeProperties,
@@ -35,6 +35,11 @@ export const functionTrees = (row: string): string =>
 
 const containsAny = (tree: string, parts: readonly string[]): string =>
   parts.map((part) => `strpos(${tree}, '${part}') > 0`).join(" OR ");
+
+/** An SQL expression: the OIDs of the called functions. Much quicker than a regular expression. */
+export const calledInTree = (tree: string): string =>
+  `ARRAY(SELECT DISTINCT split_part(left(part, 11), ' ', 1)::oid
+    FROM unnest((string_to_array(${tree}, ':funcid '))[2:]) AS part WHERE left(part, 11) ~ '^[0-9]+ ')`;
 
 export const callsSetConfig = (tree: string): string => containsAny(tree, [SET_CONFIG]);
 

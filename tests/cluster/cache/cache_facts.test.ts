@@ -1,7 +1,12 @@
-/** Catalog lookups of the query cache. */
+/** What the query cache derives from the catalogs of a real server. */
 import { expect, test } from "bun:test";
-import { cacheSql, parseDatabaseInfo } from "../../../proxy/cache/cache_lookups.ts";
-import { Postgres, Scope } from "../harness/harness.ts";
+import { cacheFactsOf } from "../../../proxy/catalog/cache_facts.ts";
+import { isolationFactsOf } from "../../../proxy/catalog/isolation_facts.ts";
+import { scanThrough } from "../harness/code_scan.ts";
+import { Postgres, RawClient, Scope } from "../harness/harness.ts";
+
+const modelOn = (server: Postgres) =>
+  RawClient.session(server, { user: "postgres", database: "test" }, scanThrough);
 
 test("a C trigger may write to any table, with and without PL/pgSQL in the database", async () => {
   await using scope = new Scope();
@@ -10,11 +15,13 @@ test("a C trigger may write to any table, with and without PL/pgSQL in the datab
     `CREATE EXTENSION lo; CREATE TABLE t (a int); CREATE TRIGGER c BEFORE UPDATE ON t
      FOR EACH ROW EXECUTE FUNCTION lo_manage(a)`,
   );
-  const response = async () =>
-    parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));
-  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["public\0t"] });
+  const affected = async () => {
+    const { affectedTables } = cacheFactsOf(await modelOn(server));
+    return [affectedTables(["t"]), affectedTables(["u"])];
+  };
+  expect(await affected()).toEqual(["unknown", ["u"]]);
   await server.sql("DROP EXTENSION plpgsql");
-  expect(await response()).toMatchObject({ overridesBuiltins: false, opaqueTables: ["public\0t"] });
+  expect(await affected()).toEqual(["unknown", ["u"]]);
 }, 60_000);
 
 test("functions that define objects are found with their callers and tables", async () => {
@@ -29,6 +36,7 @@ test("functions that define objects are found with their callers and tables", as
     CREATE TABLE tenants (name text); CREATE TABLE items (name text);
     CREATE TRIGGER t AFTER INSERT ON tenants FOR EACH ROW EXECUTE FUNCTION on_tenant();
     CREATE TRIGGER t AFTER INSERT ON items FOR EACH ROW EXECUTE FUNCTION on_item()`);
-  const info = parseDatabaseInfo(await server.value(cacheSql([{ kind: "database" }])));
-  expect(info?.ddlNames).toEqual(["add_table", "on_tenant", "tenants"]);
+  const { mayDefineObjects } = isolationFactsOf(await modelOn(server));
+  const names = ["add_table", "on_tenant", "tenants", "on_item", "items"];
+  expect(names.filter(mayDefineObjects)).toEqual(["add_table", "on_tenant", "tenants"]);
 }, 60_000);

@@ -1,9 +1,6 @@
 /** The effect on session state of calling each function, and of reading or writing each relation. */
-import type { IsolationCause } from "../../../core/admin/isolation.ts";
-import {
-  pinningFunctions,
-  writingFunctions,
-} from "../../../core/sql/analysis/builtin_functions.ts";
+import type { IsolationCause } from "../../core/admin/isolation.ts";
+import { pinningFunctions, writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { nameKey } from "./catalog_filters.ts";
 import type { Causes, CodeGraph, CodeNode } from "./code_graph.ts";
 import type { OwnEffect } from "./code_properties.ts";

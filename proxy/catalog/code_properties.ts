@@ -1,6 +1,6 @@
 /** What a function or a stored expression does itself, without the code that it calls. */
-import type { IsolationReason } from "../../../core/admin/isolation.ts";
-import type { CodeAnalysis } from "../../../core/sql/analysis/code_analysis.ts";
+import type { IsolationReason } from "../../core/admin/isolation.ts";
+import type { CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 
 /** A setting's name in lowercase; undefined if it is computed. */
 export type SettingName = string | undefined;

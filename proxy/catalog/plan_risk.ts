@@ -2,10 +2,10 @@
  * Finds the settings that cached plans can embed. A plan contains the results of IMMUTABLE functions
  * and the values of date and time literals, and either can depend on a setting.
  */
-import type { IsolationCause, IsolationReason } from "../../../core/admin/isolation.ts";
-import { type SettingClasses, settingClass, settingClassOf } from "../plans/setting_classes.ts";
+import type { IsolationCause, IsolationReason } from "../../core/admin/isolation.ts";
 import { type Causes, type CodeGraph, type CodeUnit, nodeOf } from "./code_graph.ts";
 import type { SettingName } from "./code_properties.ts";
+import { type SettingClasses, settingClass, settingClassOf } from "./setting_classes.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
 export type PlanRisk = {
@@ -25,7 +25,7 @@ const allEdges = { extensionCalls: true, computedTables: true };
 const dateFunctions = /^(?:to_char|to_date|to_timestamp|date_trunc|date_part|extract)$/;
 
 export function planRiskOf(graph: CodeGraph): PlanRisk {
-  const own = graph.functions.filter(({ isInExtension }) => !isInExtension);
+  const own = graph.functions.filter(({ extension }) => !extension);
   const restricted = own.find(({ isRestricted }) => isRestricted);
   const roleCause =
     restricted && ({ reason: "restricted_function", function: restricted.label } as const);
@@ -76,7 +76,7 @@ function dateSettingChange(
   graph: CodeGraph,
   own: readonly StoredFunction[],
 ): IsolationCause | undefined {
-  const inExtensions = new Set(graph.functions.filter((each) => each.isInExtension).map(nodeOf));
+  const inExtensions = new Set(graph.functions.filter((each) => each.extension).map(nodeOf));
   const changing = (matches: (name: SettingName) => boolean) =>
     graph.units.find(
       ({ node, properties }) => !inExtensions.has(node) && properties.changedSettings.some(matches),

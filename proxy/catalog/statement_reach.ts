@@ -1,5 +1,5 @@
 /** Determines which stored code a client's statement may reach. Runs for each statement. */
-import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { type CodeEffect, type CodeEffects, worseOf } from "./code_effects.ts";
 
 export function effectOfStatement(

@@ -1,16 +1,16 @@
-/** Two queries that show whether stored code has changed since a scan. Both cost much less than a scan. */
-import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
-import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
-import { literal } from "../settings/session_settings.ts";
+/** Two queries that show whether the catalogs have changed since a model was read. Both cost much less than a new one. */
+import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
+import { inHex } from "../../core/sql/syntax/any_encoding.ts";
+import { literal } from "../../core/sql/syntax/quoting.ts";
 import {
-  asAscii,
-  type CatalogQuery,
   isPermanentRelation,
   isPermanentSchema,
   isUserObject,
-  nameKeySql,
+  nameKey,
 } from "./catalog_filters.ts";
+import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
+import type { DatabaseModel } from "./database_model.ts";
 import { analyzeTree, callsSetConfig, functionTrees } from "./stored_trees.ts";
 
 type Catalog = {
@@ -28,13 +28,13 @@ type Owner =
   | readonly [kind: "domains" | "unnamed"];
 
 const ownerOf = (access: string, oid: string): string =>
-  `ARRAY['${access}', ${oid}::text, (SELECT ${nameKeySql("relname")} FROM pg_class AS c WHERE c.oid = ${oid})]`;
+  `ARRAY['${access}', ${oid}::text, (SELECT relname FROM pg_class AS c WHERE c.oid = ${oid})]`;
 
 const catalogs: readonly Catalog[] = [
   {
     name: "pg_proc",
     filter: `${isUserObject} AND ${isPermanentSchema("pronamespace")}`,
-    owner: `ARRAY['call', oid::text, ${nameKeySql("proname")}]`,
+    owner: `ARRAY['call', oid::text, proname]`,
     trees: functionTrees("pg_proc"),
   },
   {
@@ -66,7 +66,7 @@ const catalogs: readonly Catalog[] = [
   },
   {
     name: "pg_trigger",
-    filter: `(tgfoid >= 16384 OR tgqual IS NOT NULL) AND ${isPermanentRelation("tgrelid")}`,
+    filter: `(NOT tgisinternal OR tgfoid >= 16384) AND ${isPermanentRelation("tgrelid")}`,
     owner: ownerOf("write", "tgrelid"),
     trees: "tgqual",
   },
@@ -83,19 +83,28 @@ const catalogs: readonly Catalog[] = [
   },
 ];
 
-/** The graph refers to relations by name, so renaming one with code changes it. */
+/**
+ * The model assumes that an unknown name is an ordinary table without code, so applications can
+ * create and drop those without a new scan. It needs the names and properties of all others.
+ */
 const relations: Catalog = {
   name: "pg_class",
-  filter: `${isUserObject} AND relpersistence <> 't' AND (relhasrules OR relrowsecurity OR relhastriggers
-    OR relhassubclass OR relchecks > 0 OR oid IN (SELECT adrelid FROM pg_attrdef))`,
-  owner: `ARRAY[CASE WHEN relhasrules OR relrowsecurity THEN 'read' ELSE 'write' END, oid::text, ${nameKeySql("relname")}]`,
+  filter: `${isUserObject} AND relpersistence <> 't' AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
+    AND (relkind <> 'r' OR relpersistence = 'u' OR relhasrules OR relrowsecurity OR relhastriggers
+      OR relhassubclass OR relchecks > 0 OR oid IN (SELECT adrelid FROM pg_attrdef)
+      OR oid IN (SELECT inhrelid FROM pg_inherits)
+      OR oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
+        AND classid IN ('pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)))`,
+  owner: "ARRAY['read', oid::text, relname]",
 };
 
 export type CodeVersion = {
-  /** Changes with any permanent object that a scan reads, or that outdates prepared statements. */
+  /** Changes with any permanent object that the model needs, or that outdates prepared statements. */
   readonly checksum: string;
   /** All transactions before this one had ended. */
   readonly xmin: number;
+  /** The number of rows of pg_class, which determines the cost of catalog queries. */
+  readonly size: number;
 };
 
 const checksums = [
@@ -104,19 +113,18 @@ const checksums = [
       `(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM ${name} WHERE ${filter})`,
   ),
   // The xmin of pg_class would also change with each TRUNCATE.
-  `(SELECT sum(hashtext(concat(oid, relname))) FROM pg_class WHERE ${relations.filter})`,
+  `(SELECT sum(hashtext(concat(oid, relname, relnamespace, relpersistence, relrowsecurity)))
+    FROM pg_class WHERE ${relations.filter})`,
+  `(SELECT sum(hashtext(concat(oid, nspname))) FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp_')`,
   // PostgreSQL does not parse a prepared statement again when a table hides another, or for a new enum label.
   `(SELECT sum(oids) FROM (SELECT sum(oid::int8) FROM pg_class WHERE ${isUserObject} AND relpersistence <> 't'
     AND relkind <> ALL ('{i,I,t}') GROUP BY relname HAVING count(*) > 1) AS homonyms (oids))`,
   "(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM pg_enum)",
 ];
-const versionSql = `SELECT concat(${checksums.join(", ")}) AS code_version,
-  txid_snapshot_xmin(txid_current_snapshot()) % 4294967296`;
+const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join(", ")}),
+  'xmin', txid_snapshot_xmin(txid_current_snapshot()) % 4294967296, 'size', (SELECT count(*) FROM pg_class))`;
 
-export async function readVersion(query: CatalogQuery): Promise<CodeVersion> {
-  const [[checksum = "", xmin] = []] = await query(versionSql);
-  return { checksum, xmin: Number(xmin) };
-}
+export const readVersion = (): CatalogRead<CodeVersion> => queryJson(versionSql);
 
 export type CodeChanges = {
   /** The nodes with new code; undefined if there are too many. */
@@ -145,7 +153,7 @@ function changesSql(since: CodeVersion | undefined): string {
     'changedOwners', ARRAY(SELECT to_json(owner) FROM (${owners.join(" UNION ALL ")} LIMIT ${limit}) AS owners (owner)),
     'sources', ARRAY(SELECT DISTINCT ${inHex("prosrc")} FROM pg_proc
       WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${mayNameSetting} END),
-    'trees', ARRAY(SELECT ${asAscii("tree")} FROM (${trees.join(" UNION ALL ")} OFFSET 0) AS trees (tree)
+    'trees', ARRAY(SELECT tree FROM (${trees.join(" UNION ALL ")} OFFSET 0) AS trees (tree)
       WHERE ${callsSetConfig("tree")}))`;
 }
 
@@ -155,17 +163,12 @@ type ChangesJson = {
   readonly trees: readonly string[];
 };
 
-/**
- * Finds new and altered objects. Dropped ones do not matter, since they only remove code.
- * `relationNames` are those of the last scan, by OID.
- */
-export async function readChanges(
-  query: CatalogQuery,
+/** Finds new and altered objects. Dropped ones do not matter, since they only remove code. */
+export function* readChanges(
   since: CodeVersion | undefined,
-  relationNames: Readonly<Record<string, string>>,
-): Promise<CodeChanges> {
-  const [[json = ""] = []] = await query(changesSql(since));
-  const { changedOwners, sources, trees } = JSON.parse(json) as ChangesJson;
+  model: DatabaseModel | undefined,
+): CatalogRead<CodeChanges> {
+  const { changedOwners, sources, trees } = yield* queryJson<ChangesJson>(changesSql(since));
   const analyses = [
     ...sources.map((hex) => analyzeCode(Buffer.from(hex, "hex").toString())),
     ...trees.map(analyzeTree),
@@ -173,8 +176,9 @@ export async function readChanges(
   const nodes = changedOwners.flatMap((owner): CodeNode[] => {
     if (owner.length === 1) return [owner[0]];
     const [kind, oid, name] = owner;
-    if (kind === "call") return [`call:${name}`, `function:${oid}`];
-    return [`${kind}:${name}`, `${kind}:${relationNames[oid] ?? name}`];
+    if (kind === "call") return [`call:${nameKey(name)}`, `function:${oid}`];
+    const before = model?.objects.relations.get(Number(oid))?.name ?? name;
+    return [`${kind}:${nameKey(name)}`, `${kind}:${nameKey(before)}`];
   });
   return {
     nodes: since === undefined || changedOwners.length === CHANGES_MAX ? undefined : nodes,

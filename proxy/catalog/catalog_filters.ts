@@ -1,0 +1,49 @@
+/** SQL fragments for the queries that read the catalogs. They rely on the search_path of catalog_read.ts. */
+
+/** The OIDs of the objects that initdb creates end below this. */
+export const FIRST_USER_OID = 16384;
+export const isUserObject = `oid >= ${FIRST_USER_OID}`;
+
+export const isPermanentSchema = (oid: string): string =>
+  `${oid} NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_temp_')`;
+
+/** True for 0, which stands for no relation. */
+export const isPermanentRelation = (oid: string): string =>
+  `(SELECT relpersistence FROM pg_class WHERE pg_class.oid = ${oid}) IS DISTINCT FROM 't'`;
+
+/** The name of the extension that owns the object, or NULL. */
+export const extensionOf = (catalog: string, oid: string): string =>
+  `(SELECT (SELECT extname FROM pg_extension WHERE oid = refobjid) FROM pg_depend
+    WHERE classid = '${catalog}'::regclass AND objid = ${oid} AND deptype = 'e' LIMIT 1)`;
+
+/** A JSON array with an array for each row. */
+export const rowsOf = (columns: string, from: string): string =>
+  `ARRAY(SELECT json_build_array(${columns}) FROM ${from})`;
+
+/**
+ * Names that are not ASCII share the key "", since a statement may spell them in another encoding.
+ * PostgreSQL truncates names at 63 bytes.
+ */
+export const nameKey = (name: string): string =>
+  /^[ -~]+$/.test(name.slice(0, 63)) ? name.slice(0, 63) : "";
+
+/** The catalogs that describe relations, and the others that the model needs. */
+export const relationCatalogs = [
+  "pg_class",
+  "pg_namespace",
+  "pg_depend",
+  "pg_rewrite",
+  "pg_inherits",
+];
+export const codeCatalogs =
+  "attrdef cast constraint enum extension language operator policy proc trigger type"
+    .split(" ")
+    .map((name) => `pg_${name}`);
+
+/** Precedes each query of a user who may read only `relationCatalogs`, and hides the others. */
+export const withoutCode = `WITH ${codeCatalogs
+  .map(
+    (name) =>
+      `${name} AS (SELECT (NULL::pg_catalog.${name}).*, 0::oid AS tableoid, '0'::xid AS xmin WHERE false)`,
+  )
+  .join(", ")} `;

@@ -1,0 +1,74 @@
+/** Derives from the model what the isolation of clients needs. */
+import { nameKey } from "./catalog_filters.ts";
+import { type CodeEffects, effectsOf } from "./code_effects.ts";
+import { type Causes, type CodeGraph, nodeOf } from "./code_graph.ts";
+import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
+import { type DatabaseModel, derived } from "./database_model.ts";
+import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
+import type { StoredFunction } from "./stored_functions.ts";
+
+export type FunctionKind =
+  | "computes"
+  | "runs_sql"
+  /** May create or alter a permanent object. */
+  | "defines_objects"
+  /** May create a trigger, and some trigger function can change session state. */
+  | "adds_effects";
+
+export type IsolationFacts = {
+  readonly effects: CodeEffects;
+  readonly planRisk: PlanRisk;
+  /** The settings that the code may set for the session. Those of extensions come last. */
+  readonly settings: readonly SettingName[];
+  /** Whether some code may change a built-in setting for the session. */
+  readonly changesBuiltin: boolean;
+  /** The worst case of all overloads; undefined if the model has no such function. */
+  kindOf(name: string): FunctionKind | undefined;
+  /** Whether a call of a function or a write to a table of this name may create or alter a permanent object. */
+  mayDefineObjects(name: string): boolean;
+};
+
+export const isolationFactsOf = derived((model): IsolationFacts => {
+  const { graph } = model;
+  const effects = effectsOf(graph);
+  const defining = callersOf(graph, ({ definesObject }) => definesObject);
+  return {
+    effects,
+    planRisk: planRiskOf(graph),
+    settings: graph.units.flatMap(({ properties }) => properties.sessionSettings),
+    changesBuiltin: graph.units.some(({ properties }) => mayChangeBuiltin(properties)),
+    kindOf: kindsOf(model, effects, defining),
+    mayDefineObjects: (name) =>
+      defining.size > 0 &&
+      (defining.has(`write:${nameKey(name)}`) || defining.has(`call:${nameKey(name)}`)),
+  };
+});
+
+const callersOf = (graph: CodeGraph, matches: (each: StoredFunction) => boolean): Causes =>
+  graph.dependentsOf(
+    graph.functions.filter(matches).map((each) => [nodeOf(each), { reason: "utility_statement" }]),
+    { extensionCalls: false, computedTables: false },
+  );
+
+function kindsOf(
+  { graph, objects }: DatabaseModel,
+  { calls }: CodeEffects,
+  defining: Causes,
+): IsolationFacts["kindOf"] {
+  const hasStatefulTrigger = graph.functions.some(
+    ({ isTrigger, name }) => isTrigger && calls.of(name),
+  );
+  const addingEffects = callersOf(
+    graph,
+    ({ createsTrigger }) => createsTrigger && hasStatefulTrigger,
+  );
+  const kinds = new Map<string, FunctionKind>();
+  for (const each of graph.functions) {
+    const name = nameKey(each.name);
+    if (addingEffects.has(`call:${name}`)) kinds.set(name, "adds_effects");
+    else if (defining.has(`call:${name}`)) kinds.set(name, "defines_objects");
+    else kinds.set(name, each.runsSql ? "runs_sql" : (kinds.get(name) ?? "computes"));
+  }
+  const builtins = objects.builtins.byName;
+  return (name) => kinds.get(name) ?? (builtins.has(name) ? "computes" : kinds.get(nameKey(name)));
+}

@@ -1,0 +1,371 @@
+/**
+ * Keeps the model of one database on one server up to date. Its poll of the version is the only
+ * detector of DDL that bypasses pgpool.
+ *
+ * After DDL the changes are unknown. The quick `readChanges` then finds the affected objects, and a
+ * scan replaces the model. Until it ends, statements that may reach those objects are probed for
+ * session state, and use the primary unless they wait for it.
+ */
+import { setTimeout } from "node:timers/promises";
+import { BackendRefused } from "../../core/auth/client.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
+import { type CatalogQuery, type CatalogRead, PAUSE, runRead } from "./catalog_read.ts";
+import { type CodeEffects, effectsOfChanges } from "./code_effects.ts";
+import type { SettingName } from "./code_properties.ts";
+import { type CodeVersion, readChanges, readVersion } from "./code_version.ts";
+import { type DatabaseModel, readModel } from "./database_model.ts";
+import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
+
+const POLL_INTERVAL_MS = 1000;
+const POLL_INTERVAL_MAX_MS = 10_000;
+/** The interval grows with `CodeVersion.size`, so that polls take about 1% of a CPU at most. */
+const SIZE_PER_INTERVAL = 10_000;
+/** Above this size, a scan takes too long for statements to wait for it. */
+const LARGE_SIZE = 4000;
+/** Polls end after this time without use. It exceeds the lifetime of a cached route, whose use is not seen. */
+const IDLE_MS = 12_000;
+const RETRY_AFTER_REFUSAL_MS = 60_000;
+const RETRY_INTERVAL_MS = 1000;
+/** After this time, another session may read the catalogs of a large database. */
+const READ_TIMEOUT_MS = 5000;
+/** The pause after a scan, relative to its duration. It coalesces the statements of a migration. */
+const PAUSE_FACTOR = 3;
+const PAUSE_MAX_MS = 5000;
+const SETTINGS_MAX = 200;
+const ABSENT_NAMES_MAX = 10_000;
+const NEVER = Number.NEGATIVE_INFINITY;
+
+/** What the model does not cover: no statement, those with these effects, or any. */
+export type Changes = "none" | CodeEffects | "all";
+
+export interface ModelSourceDeps {
+  clock(): number;
+  /** Incremented on possible DDL. */
+  generation(): number;
+  /** Runs on a pooled connection, which it holds only for that query. Undefined without shared pools. */
+  backgroundQuery(): CatalogQuery | undefined;
+  /** The version has changed without an invalidation. */
+  onExternalDdl(): void;
+  onSettingsChanged(): void;
+  onScanned(facts: IsolationFacts): void;
+  onRefused(error: BackendRefused): void;
+}
+
+export class ModelSource {
+  readonly #deps: ModelSourceDeps;
+  /** The last model, which may be outdated. */
+  model: DatabaseModel | undefined;
+  isolation: IsolationFacts | undefined;
+  /** The custom settings that stored code may set. Complete unless `changes` is `unknown`. */
+  settings: readonly string[] = [];
+  /** Names that were not in the model at a check. The poll notices if one becomes more than an ordinary table. */
+  readonly absentNames = new GenerationalCache<true>({ countMax: ABSENT_NAMES_MAX });
+  /** How often the version has changed. Unlike an invalidation, this follows a standby's replay. */
+  versionChanges = 0;
+  /** Whether the server refused the last refresh, so that no scan is expected soon. */
+  wasRefused = false;
+  /** The version of `model`, and the generation at which it was last read. */
+  #version: CodeVersion | undefined;
+  #versionGeneration = 0;
+  /** Ahead of `#version` during a scan. */
+  #latest: CodeVersion | undefined;
+  #changes: Changes = "all";
+  #areChangesKnown = false;
+  #changesExpireAt = NEVER;
+  /** The version is confirmed if it was read after the last of these events, and is not due for a poll. */
+  #suspicions = 1;
+  #checkedSuspicions = 0;
+  #confirmedUntil = NEVER;
+  /** Reads are numbered, so that a slow one does not replace the result of a later one. */
+  #startedReads = 0;
+  #installedRead = 0;
+  #readStartedAt = NEVER;
+  #polledAt = NEVER;
+  #usedAt = NEVER;
+  #pausedUntil = NEVER;
+  #retryAt = NEVER;
+  #isCheckRequested = false;
+  #check: { readonly generation: number; readonly done: Promise<void> } | undefined;
+  #isRefreshing = false;
+  #loading: Promise<DatabaseModel | undefined> | undefined;
+
+  constructor(deps: ModelSourceDeps) {
+    this.#deps = deps;
+  }
+
+  get isInUse(): boolean {
+    return this.#deps.clock() - this.#usedAt < IDLE_MS;
+  }
+
+  get isLarge(): boolean {
+    return (this.#latest?.size ?? 0) > LARGE_SIZE;
+  }
+
+  get #pollIntervalMs(): number {
+    const intervals = Math.ceil((this.#latest?.size ?? 1) / SIZE_PER_INTERVAL);
+    return Math.min(intervals * POLL_INTERVAL_MS, POLL_INTERVAL_MAX_MS);
+  }
+
+  /** Called on possible DDL. */
+  invalidate(): void {
+    this.#areChangesKnown = false;
+    this.suspect();
+  }
+
+  // ---------------------------------------------------------------- isolation
+
+  get changes(): Changes | "unknown" {
+    return this.#areChangesKnown ? this.#changes : "unknown";
+  }
+
+  /** Called for each statement that may reach stored code. */
+  onUse(): void {
+    this.#usedAt = this.#deps.clock();
+    if (this.#usedAt >= this.#changesExpireAt) this.#areChangesKnown = false;
+    if (this.#areChangesKnown && this.#changes !== "none") this.refresh();
+  }
+
+  /** Makes the next `checkChanges` run, without affecting other clients' statements. */
+  requestCheck(): void {
+    this.#isCheckRequested = true;
+  }
+
+  /** Completes `settings` if necessary, through a connection that the caller holds. */
+  async checkChanges(query: CatalogQuery): Promise<void> {
+    const generation = this.#deps.generation();
+    // If another client's check fails, the changes are still unknown.
+    while (this.#check?.generation === generation) await this.#check.done.catch(() => {});
+    if (this.#areChangesKnown && !this.#isCheckRequested) return;
+    this.#isCheckRequested = false;
+    const done = runRead(this.#readChanges(), query)
+      .catch((error: unknown) => {
+        if (!(error instanceof BackendRefused)) throw error;
+        if (generation === this.#deps.generation()) this.#setChanges("all");
+      })
+      .finally(() => {
+        if (this.#check?.done === done) this.#check = undefined;
+      });
+    this.#check = { generation, done };
+    await done;
+    if (this.changes !== "none") this.refresh();
+  }
+
+  // ---------------------------------------------------------------- routing and the query cache
+
+  /** Makes the next use of the model check its version. Cheaper than `invalidate`. */
+  suspect(): void {
+    this.#suspicions++;
+  }
+
+  get isSuspected(): boolean {
+    return this.#checkedSuspicions !== this.#suspicions;
+  }
+
+  /** What the model does not cover; undefined if its version must be checked first. Counts as a use. */
+  confirmedChanges(mayBeDue = false): Changes | undefined {
+    this.#usedAt = this.#deps.clock();
+    if (this.isSuspected || (!mayBeDue && this.#usedAt >= this.#confirmedUntil)) return undefined;
+    if (this.#changes !== "none") this.refresh();
+    return this.#changes;
+  }
+
+  isCurrent(model: DatabaseModel, now: number): boolean {
+    const isConfirmed = !this.isSuspected && now < this.#confirmedUntil;
+    return isConfirmed && this.#changes === "none" && model === this.model;
+  }
+
+  /** Whether a session's `read` is in progress. */
+  get isBeingRead(): boolean {
+    return this.#deps.clock() - this.#readStartedAt < READ_TIMEOUT_MS;
+  }
+
+  get scansInBackground(): boolean {
+    return this.#deps.backgroundQuery() !== undefined && !this.wasRefused;
+  }
+
+  /**
+   * Updates the model through a session's connection. Undefined if it leaves the scan of a large
+   * database to the background.
+   */
+  *read(mustScan: boolean): CatalogRead<DatabaseModel | undefined> {
+    this.#readStartedAt = this.#deps.clock();
+    this.#extendDuringPoll();
+    try {
+      return yield* this.#update(() => mustScan || !this.isLarge || !this.scansInBackground);
+    } finally {
+      this.#readStartedAt = NEVER;
+    }
+  }
+
+  /** The current model, through a connection that the caller holds. After a failover, many sessions share one scan. */
+  async load(query: CatalogQuery): Promise<DatabaseModel | undefined> {
+    while (this.#loading !== undefined) await this.#loading.catch(() => {});
+    if (this.model && this.isCurrent(this.model, this.#deps.clock())) return this.model;
+    this.#loading = runRead(this.read(true), query).finally(() => {
+      this.#loading = undefined;
+    });
+    return await this.#loading;
+  }
+
+  /** Polls through a standby, whose catalog rows are copies, so that reads do not depend on the primary. */
+  *pollStandby(): CatalogRead<undefined> {
+    const startedAt = this.#deps.clock();
+    this.#extendDuringPoll();
+    const { checksum } = yield* readVersion();
+    if (checksum === this.#latest?.checksum) this.#confirm(startedAt);
+    else this.suspect();
+  }
+
+  /** For a transaction that sees other catalogs than the rest: after its own DDL, or in an old snapshot. */
+  *readPrivately(): CatalogRead<DatabaseModel> {
+    const [model, version] = [this.model, this.#version];
+    const { checksum } = yield* readVersion();
+    return model && checksum === version?.checksum ? model : yield* readModel(model);
+  }
+
+  /** Other sessions continue with the model while one polls, unless the database was idle. */
+  #extendDuringPoll(): void {
+    const now = this.#deps.clock();
+    if (now < this.#confirmedUntil + this.#pollIntervalMs) this.#confirm(now);
+  }
+
+  /** A background poll starts at a tick, up to a second after it is due. */
+  #confirm(at: number): void {
+    const slackMs = this.scansInBackground ? 2 * POLL_INTERVAL_MS : 0;
+    this.#confirmedUntil = Math.max(this.#confirmedUntil, at + this.#pollIntervalMs + slackMs);
+  }
+
+  // ---------------------------------------------------------------- background
+
+  /** Must be called once a second. */
+  tick(): void {
+    const now = this.#deps.clock();
+    // A poll may wait for a busy pool. Inspecting all statements meanwhile would add to the load.
+    if (this.#isRefreshing && now < this.#changesExpireAt) this.#extendChanges();
+    const isDue = now - this.#polledAt > this.#pollIntervalMs - POLL_INTERVAL_MS / 2;
+    if (isDue && this.isInUse) this.refresh();
+  }
+
+  /** Polls the version in the background, and scans if it has changed. */
+  refresh(): void {
+    if (this.#isRefreshing || this.#deps.clock() < this.#retryAt) return;
+    const query = this.#deps.backgroundQuery();
+    if (query === undefined) return;
+    this.#isRefreshing = true;
+    void this.#refresh(query)
+      .catch((error: unknown) => this.#onFailure(error))
+      .finally(() => {
+        this.#isRefreshing = false;
+      });
+  }
+
+  async #refresh(query: CatalogQuery): Promise<void> {
+    const pauseMs = this.#pausedUntil - this.#deps.clock();
+    if (pauseMs > 0) await setTimeout(pauseMs, undefined, { ref: false });
+    this.#polledAt = this.#deps.clock();
+    await runRead(
+      this.#update(() => true),
+      query,
+    );
+  }
+
+  #onFailure(error: unknown): void {
+    const isRefused = error instanceof BackendRefused;
+    this.#retryAt = this.#deps.clock() + (isRefused ? RETRY_AFTER_REFUSAL_MS : RETRY_INTERVAL_MS);
+    if (!isRefused) return;
+    if (!this.wasRefused) this.#deps.onRefused(error);
+    this.wasRefused = true;
+    this.#extendChanges();
+  }
+
+  // ---------------------------------------------------------------- reads
+
+  *#update(mustScan: () => boolean): CatalogRead<DatabaseModel | undefined> {
+    const deps = this.#deps;
+    const [read, startedAt] = [++this.#startedReads, deps.clock()];
+    let [generation, suspicions] = [deps.generation(), this.#suspicions];
+    const confirm = () => {
+      if (generation !== deps.generation()) return;
+      this.#checkedSuspicions = Math.max(this.#checkedSuspicions, suspicions);
+      this.#confirm(deps.clock());
+    };
+    const version = yield* readVersion();
+    if (read < this.#installedRead) return this.model;
+    const isNew = this.#latest !== undefined && version.checksum !== this.#latest.checksum;
+    this.#latest = version;
+    if (isNew) {
+      this.versionChanges++;
+      const isUndisturbed = generation === deps.generation() && suspicions === this.#suspicions;
+      if (deps.generation() === this.#versionGeneration) deps.onExternalDdl();
+      this.suspect();
+      if (isUndisturbed) [generation, suspicions] = [deps.generation(), this.#suspicions];
+    }
+    let { model } = this;
+    if (model === undefined || version.checksum !== this.#version?.checksum) {
+      // No client may have seen these changes yet, as after a standby's replay.
+      const isOutdated = this.changes === "none" || this.changes === "unknown";
+      if (this.isLarge || (isOutdated && this.scansInBackground)) yield* this.#readChanges();
+      // Statements wait for the scan of a small database, which also finds dropped objects.
+      if (this.isLarge) confirm();
+      if (!mustScan()) return void this.refresh();
+      model = yield* readModel(model);
+      yield PAUSE;
+      if (read < this.#installedRead) return this.model;
+      this.#install(model, generation, startedAt);
+    }
+    this.#installedRead = read;
+    this.#version = version;
+    this.#versionGeneration = generation;
+    this.wasRefused = false;
+    confirm();
+    if (generation === deps.generation()) this.#setChanges("none");
+    // Check again against this model, so that only affected statements are probed.
+    else if (this.#changes === "all") this.#areChangesKnown = false;
+    return model;
+  }
+
+  #install(model: DatabaseModel, generation: number, startedAt: number): void {
+    const deps = this.#deps;
+    const isolation = isolationFactsOf(model);
+    this.model = model;
+    this.isolation = isolation;
+    const now = deps.clock();
+    this.#pausedUntil = now + Math.min((now - startedAt) * PAUSE_FACTOR, PAUSE_MAX_MS);
+    // Later DDL may have added names that the model lacks.
+    const later = generation === deps.generation() ? [] : this.settings;
+    this.#setSettings([...isolation.settings, ...later]);
+    deps.onScanned(isolation);
+  }
+
+  *#readChanges(): CatalogRead<void> {
+    const [generation, installed] = [this.#deps.generation(), this.model];
+    const { nodes, settings } = yield* readChanges(this.#version, installed);
+    this.#setSettings([...settings, ...this.settings]);
+    if (generation !== this.#deps.generation()) return;
+    // A scan has ended meanwhile, and confirmed a newer model.
+    if (installed !== this.model && this.changes === "none") return;
+    if (nodes === undefined || this.model === undefined) this.#setChanges("all");
+    else this.#setChanges(nodes.length === 0 ? "none" : effectsOfChanges(this.model.graph, nodes));
+  }
+
+  #setChanges(changes: Changes): void {
+    this.#changes = changes;
+    this.#areChangesKnown = true;
+    this.#extendChanges();
+  }
+
+  #extendChanges(): void {
+    const expiresAt = this.#deps.clock() + this.#pollIntervalMs + 2 * POLL_INTERVAL_MS;
+    this.#changesExpireAt = Math.max(expiresAt, this.wasRefused ? this.#retryAt : NEVER);
+  }
+
+  #setSettings(names: readonly SettingName[]): void {
+    const settings = [...new Set(names)].filter(isCustomName).slice(0, SETTINGS_MAX).sort();
+    if (settings.join() === this.settings.join()) return;
+    this.settings = settings;
+    this.#deps.onSettingsChanged();
+  }
+}
+
+const isCustomName = (name: SettingName): name is string =>
+  /^[a-z_][a-z0-9_$]*(?:\.[a-z_][a-z0-9_$]*)+$/.test(name ?? "");

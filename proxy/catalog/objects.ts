@@ -1,0 +1,192 @@
+/** Reads the relations of a database, the code that is attached to them, and the built-in functions. */
+import {
+  extensionOf,
+  FIRST_USER_OID,
+  isPermanentSchema,
+  isUserObject,
+  rowsOf,
+} from "./catalog_filters.ts";
+import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
+import type { CodeProperties } from "./code_properties.ts";
+import { functionKeysSql, type Volatility } from "./stored_functions.ts";
+import { analyzeTree, calledInTree, functionTrees, needsAnalysis } from "./stored_trees.ts";
+
+export type Oid = number;
+
+/** The values of pg_class.relkind for relations that a statement can read. */
+export type RelationKind = "r" | "p" | "v" | "m" | "f" | "S";
+
+export type Relation = {
+  readonly oid: Oid;
+  readonly schema: string;
+  readonly name: string;
+  readonly kind: RelationKind;
+  readonly isUnlogged: boolean;
+  readonly hasRowSecurity: boolean;
+  readonly isInExtension: boolean;
+};
+
+/**
+ * The owner of the first kinds is a relation. A `body` is the SQL-standard body and the parameter
+ * defaults of its owner, a function, and an `aggregate` its support functions. The rest own themselves.
+ */
+export type CodeKind =
+  | ("view" | "select_policy" | "update_policy" | "write_policy")
+  | ("rule" | "trigger" | "default" | "constraint")
+  | ("body" | "aggregate")
+  | ("domain" | "operator" | "cast");
+
+/** Code that the server stores as a parse tree or as a reference to a function. */
+export type AttachedCode = {
+  readonly kind: CodeKind;
+  readonly owner: Oid;
+  /** Empty if it has none. */
+  readonly name: string;
+  /** Includes those of the operators that it uses. Built-in ones are omitted if only a write runs them. */
+  readonly functions: readonly Oid[];
+  /** Those that a view, rule, policy or body refers to. */
+  readonly relations: readonly Oid[];
+  /** Whether it refers to a user-defined type. */
+  readonly usesType: boolean;
+  /** Undefined if the tree has nothing of interest. */
+  readonly properties: CodeProperties | undefined;
+};
+
+export type BuiltinFunction = {
+  readonly oid: Oid;
+  readonly name: string;
+  readonly volatility: Volatility;
+};
+
+export type Builtins = {
+  readonly byOid: ReadonlyMap<Oid, BuiltinFunction>;
+  readonly byName: ReadonlyMap<string, readonly BuiltinFunction[]>;
+};
+
+export type CatalogObjects = {
+  readonly schemas: ReadonlyMap<Oid, string>;
+  /** Includes the system catalogs and views, but no temporary relations. */
+  readonly relations: ReadonlyMap<Oid, Relation>;
+  readonly attached: readonly AttachedCode[];
+  readonly inheritance: readonly (readonly [parent: Oid, child: Oid])[];
+  /** Foreign keys whose action writes the referencing table. */
+  readonly cascades: readonly (readonly [referenced: Oid, referencing: Oid])[];
+  readonly builtins: Builtins;
+  /** The keys of `StoredFunctions`. */
+  readonly functionKeys: readonly string[];
+};
+
+/** Each object with code: its address in pg_depend, `CodeKind`, owner, name, parse trees and function. */
+const objects = `
+  SELECT tableoid, oid, CASE ev_type WHEN '1' THEN 'view' ELSE 'rule' END, ev_class, rulename,
+      concat(ev_action, ev_qual), 0::oid FROM pg_rewrite WHERE ${isUserObject}
+  UNION ALL SELECT tableoid, oid, CASE WHEN polcmd IN ('r', '*') THEN 'select_policy'
+      WHEN polcmd = 'w' THEN 'update_policy' ELSE 'write_policy' END,
+      polrelid, polname, concat(polqual, polwithcheck), 0 FROM pg_policy
+  UNION ALL SELECT tableoid, oid, 'trigger', tgrelid, tgname, concat(tgqual), tgfoid FROM pg_trigger
+    WHERE NOT tgisinternal OR tgfoid >= ${FIRST_USER_OID}
+  UNION ALL SELECT tableoid, oid, 'default', adrelid, '', concat(adbin), 0 FROM pg_attrdef
+  UNION ALL SELECT tableoid, oid, CASE conrelid WHEN 0 THEN 'domain' ELSE 'constraint' END,
+      greatest(conrelid, contypid), conname, concat(conbin), 0
+    FROM pg_constraint WHERE contype = 'c' AND ${isUserObject}
+  UNION ALL SELECT tableoid, oid, 'domain', oid, typname, concat(typdefaultbin), 0
+    FROM pg_type WHERE typtype = 'd' AND ${isUserObject} AND typdefaultbin IS NOT NULL
+  UNION ALL SELECT tableoid, oid, CASE prosrc WHEN 'aggregate_dummy' THEN 'aggregate' ELSE 'body' END, oid, proname,
+      ${functionTrees("pg_proc")}, 0 FROM pg_proc
+    WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")} AND (prosrc = 'aggregate_dummy' OR
+      (prosrc = '' OR proargdefaults IS NOT NULL) AND (provolatile <> 'i' OR ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL))
+  UNION ALL SELECT tableoid, 0, 'operator', oid, oprname, '', oprcode::oid FROM pg_operator WHERE ${isUserObject}
+  UNION ALL SELECT tableoid, 0, 'cast', oid, '', '', castfunc FROM pg_cast WHERE ${isUserObject}`;
+
+const readsRelations = "kind IN ('view', 'rule', 'body') OR kind LIKE '%policy'";
+const refersTo = (catalog: string): string => `refclassid = '${catalog}'::regclass`;
+
+/** OFFSET forces index lookups, as catalog statistics are often stale. */
+const attached = `(SELECT kind, owner, name, uses_type, relations,
+    CASE WHEN ${needsAnalysis("tree")} THEN tree END AS tree,
+    array_remove(function || functions || CASE WHEN ${readsRelations} THEN ${calledInTree("tree")} END, 0::oid) AS functions
+  FROM (${objects} OFFSET 0) AS objects (catalog, id, kind, owner, name, tree, function), LATERAL (
+    SELECT bool_or(${refersTo("pg_type")} AND refobjid >= ${FIRST_USER_OID}) AS uses_type,
+      array_agg(refobjid) FILTER (WHERE ${refersTo("pg_class")} AND (${readsRelations})) AS relations,
+      array_agg(CASE WHEN ${refersTo("pg_proc")} THEN refobjid
+        ELSE (SELECT oprcode::oid FROM pg_operator WHERE oid = refobjid) END)
+        FILTER (WHERE ${refersTo("pg_proc")} OR ${refersTo("pg_operator")}) AS functions
+    FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'n') AS used OFFSET 0) AS attached
+  WHERE kind = 'rule' OR functions <> '{}' OR relations IS NOT NULL OR uses_type OR tree IS NOT NULL`;
+
+/** JSON has OIDs as strings unless they are cast. */
+const objectsSql = `SELECT json_build_object(
+  'schemas', ${rowsOf("oid::int8, nspname", "pg_namespace")},
+  'relations', ${rowsOf(
+    "oid::int8, relnamespace::int8, relname, relkind, relpersistence = 'u', relrowsecurity",
+    "pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't'",
+  )},
+  'extensionRelations', ARRAY(SELECT objid::int8 FROM pg_depend
+    WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass AND deptype = 'e'),
+  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], uses_type, tree", attached)},
+  'inheritance', ${rowsOf("inhparent::int8, inhrelid::int8", "pg_inherits")},
+  'cascades', ${rowsOf(
+    "confrelid::int8, conrelid::int8",
+    "pg_constraint WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')",
+  )},
+  'functionKeys', ${functionKeysSql},
+  'builtins', (SELECT string_agg(concat(oid, ':', provolatile, ':', proname), ' ') FROM pg_proc WHERE NOT ${isUserObject}))`;
+
+export type ObjectsJson = Pick<CatalogObjects, "inheritance" | "cascades" | "functionKeys"> & {
+  readonly schemas: readonly (readonly [Oid, string])[];
+  readonly relations: readonly (readonly [Oid, Oid, string, RelationKind, boolean, boolean])[];
+  readonly extensionRelations: readonly Oid[];
+  readonly attached: readonly (readonly [
+    kind: CodeKind,
+    owner: Oid,
+    name: string,
+    functions: readonly Oid[],
+    relations: readonly Oid[] | null,
+    usesType: boolean | null,
+    tree: string | null,
+  ])[];
+  readonly builtins: string | null;
+};
+
+export function* readObjects(): CatalogRead<CatalogObjects> {
+  const json = yield* queryJson<ObjectsJson>(objectsSql);
+  yield PAUSE;
+  const schemas = new Map(json.schemas);
+  const inExtensions = new Set(json.extensionRelations);
+  const relations = new Map<Oid, Relation>();
+  for (const [oid, namespace, name, kind, isUnlogged, hasRowSecurity] of json.relations) {
+    const [schema = "", isInExtension] = [schemas.get(namespace), inExtensions.has(oid)];
+    relations.set(oid, { oid, schema, name, kind, isUnlogged, hasRowSecurity, isInExtension });
+  }
+  const attached = json.attached.map(
+    ([kind, owner, name, functions, used, usesType, tree]): AttachedCode => ({
+      ...{ kind, owner, name },
+      functions: [...new Set(functions)],
+      relations: [...new Set(used)].filter((oid) => oid !== owner),
+      usesType: usesType === true,
+      properties: tree === null ? undefined : analyzeTree(tree),
+    }),
+  );
+  const { inheritance, cascades, functionKeys } = json;
+  const builtins = builtinsOf(json.builtins ?? "");
+  return { schemas, relations, attached, inheritance, cascades, builtins, functionKeys };
+}
+
+/** The list has thousands of functions and depends only on the server version, so models share it. */
+const builtinLists = new Map<string, Builtins>();
+
+function builtinsOf(list: string): Builtins {
+  const known = builtinLists.get(list);
+  if (known !== undefined) return known;
+  const all = [...list.matchAll(/(\d+):(\w):(\S+)/g)].map(([, oid, volatility, name = ""]) => ({
+    oid: Number(oid),
+    name,
+    volatility: volatility as Volatility,
+  }));
+  const builtins = {
+    byOid: new Map(all.map((each) => [each.oid, each])),
+    byName: Map.groupBy(all, ({ name }) => name),
+  };
+  builtinLists.set(list, builtins);
+  return builtins;
+}

@@ -1,0 +1,203 @@
+/** Loads and analyzes the user-defined functions of a database, including those of extensions. */
+import { analyzeCode, type CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
+import { inHex } from "../../core/sql/syntax/any_encoding.ts";
+import { extensionOf, isPermanentSchema, isUserObject, nameKey } from "./catalog_filters.ts";
+import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
+import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
+
+/** As in pg_proc: immutable, stable or volatile. */
+export type Volatility = "i" | "s" | "v";
+
+/** What pg_proc has about a function, besides its code. */
+type Declaration = {
+  readonly oid: number;
+  readonly namespace: number;
+  readonly name: string;
+  /** With its schema, for messages. */
+  readonly label: string;
+  readonly extension: string | null;
+  readonly language: string;
+  readonly volatility: Volatility;
+  readonly isTrigger: boolean;
+  readonly isAggregate: boolean;
+  readonly isSecurityDefiner: boolean;
+  /** The settings in its SET clauses. */
+  readonly setClauses: readonly string[];
+  /** Whether it takes or returns a cursor. */
+  readonly usesCursor: boolean;
+  /** Whether it takes a row, and so can be called like a column: `t.f`. */
+  readonly takesRow: boolean;
+  /** Whether a parameter has a default that is not a constant. */
+  readonly hasComputedDefault: boolean;
+};
+
+/** The names of relations and called functions are `nameKey`s. */
+export type StoredFunction = CodeProperties &
+  Declaration & {
+    readonly isCompiled: boolean;
+    /** Empty for compiled code, and for an SQL-standard body that uses a table. */
+    readonly source: string;
+    /** The analysis of the source. */
+    readonly code: CodeAnalysis;
+    /** Whether it is IMMUTABLE and the planner can replace a call with its result. */
+    readonly isFoldable: boolean;
+    /** Whether the planner may inline or fold it although not every role may execute it. */
+    readonly isRestricted: boolean;
+    readonly createsTrigger: boolean;
+    /** Whether it may reach operators, casts and domains. */
+    readonly runsSql: boolean;
+    readonly definesObject: boolean;
+    readonly calls: readonly string[];
+    readonly readTables: readonly string[];
+    readonly writtenTables: readonly string[];
+    readonly readsComputedTable: boolean;
+    readonly writesComputedTable: boolean;
+  };
+
+/** By OID and xmin, so that a later scan loads only the changed ones. */
+export type StoredFunctions = ReadonlyMap<string, StoredFunction>;
+
+/** An SQL expression: the keys of `StoredFunctions`. */
+export const functionKeysSql = `ARRAY(SELECT concat(oid, ':', xmin) FROM pg_proc
+  WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")})`;
+
+const BATCH_SIZE = 200;
+/** The analysis yields to the event loop after this time. */
+const TIME_SLICE_MS = 4;
+
+type FunctionJson = Declaration & {
+  readonly key: string;
+  readonly isPublic: boolean;
+  /** Whether its search_path begins with pg_temp. */
+  readonly createsInTemp: boolean;
+  /** In hex. */
+  readonly parameters: string | null;
+  readonly source: string | null;
+  readonly definition: string | null;
+};
+
+const REFCURSOR = "'refcursor'::regtype";
+/** record, "any", anyelement, anynonarray, anycompatible and anycompatiblenonarray. */
+const ROW_TYPES = "2249, 2276, 2283, 2776, 5077, 5079";
+
+/** pg_get_functiondef() would wait for the locks on the body's tables. */
+const hasTableFreeBody = `prosrc = '' AND provolatile <> 'v' AND NOT EXISTS (SELECT FROM pg_depend
+  WHERE classid = p.tableoid AND objid = p.oid AND refclassid = 'pg_class'::regclass)`;
+
+const functionsSql = (
+  oids: readonly string[],
+): string => `SELECT to_json(ARRAY(SELECT json_build_object(
+    'key', concat(p.oid, ':', p.xmin), 'oid', p.oid::int8, 'namespace', pronamespace::int8, 'name', proname,
+    'label', concat(pronamespace::regnamespace, '.', quote_ident(proname)),
+    'extension', ${extensionOf("pg_proc", "p.oid")}, 'language', lanname, 'volatility', provolatile,
+    'isTrigger', prorettype = 'trigger'::regtype, 'isAggregate', prosrc = 'aggregate_dummy',
+    'isPublic', has_function_privilege('public', p.oid, 'EXECUTE'), 'isSecurityDefiner', prosecdef,
+    'setClauses', ARRAY(SELECT lower(split_part(clause, '=', 1)) FROM unnest(proconfig) AS clause),
+    'createsInTemp', concat(proconfig) ~ 'search_path=[^[:alnum:]_]*pg_temp',
+    'usesCursor', ${REFCURSOR} = ANY (prorettype || coalesce(proallargtypes, proargtypes::oid[])),
+    'takesRow', EXISTS (SELECT FROM pg_type WHERE oid = proargtypes[0] AND (typtype = 'c' OR oid IN (${ROW_TYPES}))),
+    'hasComputedDefault', concat(proargdefaults) ~ '[{](?!CONST )',
+    'parameters', CASE WHEN lanname = 'plpgsql' THEN ${inHex("pg_get_function_identity_arguments(p.oid)")} END,
+    'source', CASE WHEN lanname NOT IN ('internal', 'c') THEN ${inHex("prosrc")} END,
+    'definition', CASE WHEN ${hasTableFreeBody} THEN ${inHex("pg_get_functiondef(p.oid)")} END)
+  FROM pg_proc AS p JOIN pg_language AS l ON l.oid = prolang WHERE p.oid = ANY ('{${oids.join(",")}}'::oid[])))`;
+
+const oidOf = (key: string): string => key.slice(0, key.indexOf(":"));
+
+export function* readFunctions(
+  keys: readonly string[],
+  previous: StoredFunctions,
+): CatalogRead<StoredFunctions> {
+  const functions = new Map<string, StoredFunction>();
+  const missing: string[] = [];
+  for (const key of keys) {
+    const known = previous.get(key);
+    if (known === undefined) missing.push(oidOf(key));
+    else functions.set(key, known);
+  }
+  // With a schema per tenant, many functions have the same source.
+  const sources = new Map<string, Source>();
+  for (let from = 0; from < missing.length; from += BATCH_SIZE) {
+    const batch = missing.slice(from, from + BATCH_SIZE);
+    const rows = yield* queryJson<readonly FunctionJson[]>(functionsSql(batch));
+    let yieldAt = performance.now() + TIME_SLICE_MS;
+    for (const json of rows) {
+      const text = `${json.parameters} ${json.source} ${json.definition}`;
+      const source = sources.get(text) ?? sourceOf(json);
+      sources.set(text, source);
+      functions.set(json.key, functionOf(json, source));
+      if (performance.now() < yieldAt) continue;
+      yield PAUSE;
+      yieldAt = performance.now() + TIME_SLICE_MS;
+    }
+  }
+  return functions;
+}
+
+const decode = (hex: string | null): string => Buffer.from(hex ?? "", "hex").toString();
+
+type Source = Pick<StoredFunction, "source" | "code">;
+
+/** An SQL-standard body is analyzed as a parse tree, in `AttachedCode`. */
+function sourceOf({ source: hex, definition, parameters }: FunctionJson): Source {
+  const [, returned, block] =
+    /\n(?:RETURN (.*)|BEGIN ATOMIC\n(.*)\nEND)\s*$/s.exec(decode(definition)) ?? [];
+  const source = decode(hex);
+  return {
+    source: block ?? (returned === undefined ? source : `SELECT ${returned}`),
+    code: analyzeCode(source, decode(parameters)),
+  };
+}
+
+const temporaryObject: OwnEffect = {
+  reason: "session_object",
+  needsFullInspection: false,
+  isVisible: false,
+};
+
+function functionOf(json: FunctionJson, { source, code }: Source): StoredFunction {
+  const { key, isPublic, createsInTemp, parameters, definition, ...declaration } = json;
+  const { language, volatility, extension } = json;
+  const isSql = language === "sql" || language === "plpgsql";
+  const isCompiled = language === "c" || language === "internal";
+  // By name alone, the calls of an extension's IMMUTABLE function would reach overloads that it never
+  // uses, as those of PostGIS reach volatile ones of postgis_topology.
+  const followsCalls = !(extension && volatility === "i");
+  const isInlinable = language === "sql" && !json.isSecurityDefiner && json.setClauses.length === 0;
+  const properties = propertiesOf(code);
+  const ofDdl = createsInTemp && code.runsDdl ? temporaryObject : undefined;
+  const effect = isSql
+    ? (properties.effect ?? ofDdl)
+    : opaqueEffect(json, isCompiled, properties.effect);
+  return {
+    ...properties,
+    ...declaration,
+    ...{ isCompiled, source, code, effect },
+    isFoldable: volatility === "i" && !json.isTrigger && !isCompiled,
+    isRestricted: !isPublic && (volatility === "i" || isInlinable),
+    createsTrigger: code.createsTrigger,
+    runsSql: !isCompiled || json.isAggregate || effect !== undefined,
+    definesObject: code.definesObject,
+    calls: followsCalls ? [...code.calls].map(nameKey) : [],
+    readTables: [...code.readTables].map(nameKey),
+    writtenTables: [...code.writtenTables].map(nameKey),
+    readsComputedTable: code.readsComputedTable,
+    writesComputedTable: code.writesComputedTable,
+  };
+}
+
+/** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
+const statelessCFunctions = /^(?:uuid_generate_v|gen_random_|gen_salt$|pgp_)/;
+
+function opaqueEffect(
+  { name, volatility, isTrigger, isAggregate }: FunctionJson,
+  isCompiled: boolean,
+  inSource: OwnEffect | undefined,
+): OwnEffect | undefined {
+  const isStateless =
+    volatility !== "v" || isTrigger || isAggregate || statelessCFunctions.test(name);
+  if (isCompiled && isStateless) return undefined;
+  const isVisible = inSource?.isVisible === true;
+  // A probe does not read the settings of libraries, such as the one that set_limit() changes.
+  return { reason: "opaque_code", needsFullInspection: true, isVisible };
+}
