@@ -123,9 +123,6 @@ const nothingLeft = rowOf(
  * The response to the code scan: no user-defined code. The first row is the result of a setting for
  * the query.
  */
-const codeResponse = (values: string[]) =>
-  Buffer.concat([row.subarray(0, -readyForQuery("I").length), rowOf(...values)]);
-
 /** The server's response to each extended protocol message. */
 const responses: { readonly [type: number]: Uint8Array } = {
   [FRONTEND.Parse]: encodeBackend({ kind: "ParseComplete" }),
@@ -148,18 +145,16 @@ const oneInteger = encodeBackend({ kind: "ParameterDescription", parameterTypes:
 
 /** Responses to the query cache's catalog lookups, keyed by a substring of their SQL. */
 const cacheAnswers = [
-  [`SELECT ${catalogAccessSql}\0`, rowOf(accessCodes.all)],
+  [catalogAccessSql, rowOf(accessCodes.all)],
   ["pg_client_encoding", rowOf("UTF8 settings")],
-  [
-    "json_build_object('overridesBuiltins'",
-    rowOf('{"overridesBuiltins": false}', ' ["pgbench_accounts"]'),
-  ],
 ] as const;
 const READY_SIZE = readyForQuery("I").length;
 
 /** The response to the Execute in these messages. */
 function executed(bytes: Uint8Array): Uint8Array {
   const requested = bytes.length > catalogAccessSql.length ? Buffer.from(bytes) : undefined;
+  const ofModel = requested && noCodeRow(requested.toString());
+  if (ofModel) return rowOf(...ofModel).subarray(0, -READY_SIZE);
   const [, response = row] = cacheAnswers.find(([part]) => requested?.includes(part)) ?? [];
   return response.subarray(0, -READY_SIZE);
 }
@@ -169,7 +164,7 @@ export function responseTo(bytes: Uint8Array): Uint8Array {
   if (first === FRONTEND.Query) {
     if (bytes.length > 500 && Buffer.from(bytes).includes("pg_my_temp_schema")) return nothingLeft;
     const codeRow = bytes.length > 500 && noCodeRow(Buffer.from(bytes).toString());
-    if (codeRow) return codeResponse(codeRow);
+    if (codeRow) return rowOf(...codeRow);
     if (bytes[5] === 0x44) return done; // DISCARD ALL
     if (bytes.length < 400 || !Buffer.from(bytes).includes("get_xact_numscans")) return row;
     return Buffer.from(bytes).includes("to_regrole") ? firstFacts : presentFacts;

@@ -17,6 +17,7 @@ import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { InternalQueryWaits } from "../../proxy/stats/internal_query_waits.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
+import { runOn } from "../proxy/catalog/fake_catalogs.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { type Exchange, longRun, medianOfLongRuns } from "./long_run.ts";
 import { percentile } from "./table.ts";
@@ -49,16 +50,9 @@ function sessionOf(nodes: number, cache?: QueryCache) {
     reset: true,
   });
   router.session.loadBalanceNode = nodeId(nodes - 1);
-  // The catalogs' answers are known, as after the first statements of a session.
+  // The catalogs have been read, as after the first statements of a session.
   router.catalog.catalogAccess.record(accessCodes.all);
-  for (const text of [`${sql}1`, `${sql}$1`]) {
-    const route = router.decide(parser.analysis(text), text, "simple");
-    if (route.kind === "lookup")
-      router.lookups.onResult(
-        route.lookups,
-        route.lookups.map(() => "-"),
-      );
-  }
+  runOn({ relations: { pgbench_accounts: {} } }, router.catalog.model.source.read(true));
   const session = new Session({
     commonRequests: new SharedFastPathCache(),
     ports: {
@@ -104,23 +98,19 @@ function sessionOf(nodes: number, cache?: QueryCache) {
   return session;
 }
 
-/** The answers to the first questions of the query cache. */
+/** Answers the query cache's first query, for the session's settings. */
 function respondToLookups(session: Session): void {
   session.fromClient(encodeFrontend({ kind: "Query", sql: `${sql}0` }));
-  const nothing =
-    '{"overridesBuiltins": false, "opaqueTables": null, "inheritance": null, "cascades": null}';
-  for (const values of [["UTF8 settings"], [nothing, ' ["pgbench_accounts"]']]) {
-    const received = [
-      encodeBackend({ kind: "ParseComplete" }),
-      encodeBackend({ kind: "BindComplete" }),
-      encodeBackend({ kind: "DataRow", values: values.map((value) => Buffer.from(value)) }),
-      commandComplete("SELECT 1"),
-      encodeBackend({ kind: "CloseComplete" }),
-      encodeBackend({ kind: "CloseComplete" }),
-      readyForQuery("I"),
-    ];
-    session.fromNode(session.primaryLink, Buffer.concat(received));
-  }
+  const received = [
+    encodeBackend({ kind: "ParseComplete" }),
+    encodeBackend({ kind: "BindComplete" }),
+    encodeBackend({ kind: "DataRow", values: [Buffer.from("UTF8 settings")] }),
+    commandComplete("SELECT 1"),
+    encodeBackend({ kind: "CloseComplete" }),
+    encodeBackend({ kind: "CloseComplete" }),
+    readyForQuery("I"),
+  ];
+  session.fromNode(session.primaryLink, Buffer.concat(received));
   response(session, 1, simpleResponse);
 }
 
@@ -171,7 +161,7 @@ const bindToSync = (statement: string) =>
   ]);
 
 function cachingSession(): Session {
-  const clock = performance.now.bind(performance);
+  const clock = () => 0;
   const session = sessionOf(1, new QueryCache({ params: cacheParams, clock }));
   respondToLookups(session);
   return session;

@@ -233,7 +233,7 @@ export class Fixture {
       releasesConnections: options.shares === true,
     });
     // An earlier session has found that all users may read the catalogs, and has read them.
-    runOn({}, this.router.catalog.model.source.read(true));
+    for (const id of ids) runOn({}, this.router.catalog.database.sourceOn(id).read(true));
     this.router.catalog.catalogAccess.record(accessCodes.all);
     this.client = new FixtureSink((bytes) => {
       this.#seen.push(bytes.slice());

@@ -75,6 +75,7 @@ function step(session: SessionCatalog, schema: Schema, node = primary, meanwhile
 /** Decides on a statement that calls f, and sends it. Returns whether f is volatile, and the number of queries. */
 function call(session: SessionCatalog, schema: Schema, meanwhile = () => {}) {
   let queries = 0;
+  session.beginDecision();
   for (; session.function(called) === undefined; queries++) {
     expect(queries).toBeLessThan(10);
     step(session, schema, primary, meanwhile);
@@ -114,6 +115,7 @@ describe("the model", () => {
     now += 999;
     expect(known()).toEqual([false, false]);
     now += 1;
+    for (const session of [mine, other]) session.beginDecision();
     expect(known()).toEqual([undefined, undefined]);
     step(mine, stable, primary, () => expect(other.function(called)?.volatile).toBe(false));
     now += 1000;
@@ -122,9 +124,16 @@ describe("the model", () => {
     expect(mine.generation).toBe(generation + 1);
   });
 
+  test("does not expire for a statement that has run", () => {
+    call(mine, stable);
+    now += 60_000;
+    expect(known()).toEqual([false, undefined]);
+  });
+
   test("is polled on a standby, and read on the primary if they differ", () => {
     call(mine, stable);
     now += 60_000;
+    mine.beginDecision();
     expect(mine.model.isOnlyDue([askFunction])).toBe(true);
     step(mine, stable, standby);
     expect(known()).toEqual([false, false]);

@@ -74,8 +74,8 @@ test("temporary objects that a function may have created are looked up once per 
       fixture.run(router, `SELECT * FROM c WHERE id = ${i} AND g(${client}) > 0`);
     }
   }
-  // a and b with f, c with g, all with the first session; then the temporary ones, once a session.
-  expect(fixture.requested).toBe(4 + 1 + 19 * 2);
+  // Four for the model, and two a session for temporary objects.
+  expect(fixture.requested).toBe(4 + 20 * 2);
 });
 
 test("new sessions share the routes of simple reads until their state changes", () => {
