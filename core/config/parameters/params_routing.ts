@@ -316,14 +316,14 @@ export const relcacheParams = {
     min: 0,
     unit: "s",
     context: "restart",
-    brief: "Lifetime of relation cache entries; 0 means no limit",
+    brief: "Maximum age of cached routes and columns; 0 means no limit",
   },
   relcache_size: {
     type: "int",
     initial: 256,
     min: 0,
     context: "restart",
-    brief: "Number of relation cache entries",
+    brief: "Number of tables whose columns are cached",
   },
   relcache_query_target: {
     type: "enum",
@@ -352,7 +352,7 @@ export const relcacheParams = {
     type: "bool",
     initial: true,
     context: "restart",
-    brief: "Share the relation cache between sessions",
+    brief: "Share cached routes and columns between sessions",
   },
 } as const satisfies ParamDefs;
 

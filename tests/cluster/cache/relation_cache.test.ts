@@ -45,6 +45,13 @@ const objects = [
   "CREATE TRIGGER make AFTER INSERT ON making FOR EACH ROW WHEN (NEW.i = 1) EXECUTE FUNCTION make_v()",
   "CREATE FUNCTION run(text) RETURNS int LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; RETURN 1; END'",
   "CREATE VIEW v_making AS SELECT run('INSERT INTO making VALUES (1)')",
+  "CREATE VIEW v_lock AS SELECT pg_advisory_xact_lock(1)::text",
+  "CREATE FUNCTION f_lock() RETURNS text LANGUAGE sql STABLE AS 'SELECT * FROM v_lock'",
+  "CREATE FUNCTION f_atomic() RETURNS text STABLE RETURN (TABLE v_lock)",
+  `CREATE TABLE locking AS TABLE t; ALTER TABLE locking ENABLE ROW LEVEL SECURITY;
+     CREATE POLICY p ON locking USING (pg_try_advisory_xact_lock(i))`,
+  `CREATE TABLE guarded AS TABLE t; ALTER TABLE guarded ENABLE ROW LEVEL SECURITY;
+     CREATE POLICY p ON guarded USING (i = f_vol())`,
   "CREATE ROLE u1 LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO u1",
   "GRANT USAGE ON SCHEMA hidden TO u1; GRANT ALL ON ALL TABLES IN SCHEMA hidden TO u1",
 ];
@@ -88,11 +95,11 @@ for (const install of await everyPostgres()) {
       return [primary, standby].findIndex(({ port }) => String(port) === rows[0]?.[0]);
     }
 
-    /** How often the catalogs of a server were asked while `body` ran. */
+    /** Counts the internal queries on a server while `body` runs, by default without polls of the version. */
     async function lookups(
       server: Postgres,
       body: () => Promise<unknown>,
-      pattern = /execute pgpool_ask/,
+      pattern = /execute pgpool_ask(?!.*(?:saved_|'checksum'))/,
     ): Promise<number> {
       const requested = () => server.log().split(pattern).length - 1;
       const before = requested();
@@ -125,6 +132,10 @@ for (const install of await everyPostgres()) {
       ["information_schema", "information_schema.tables LIMIT 1", 0],
       ["a volatile function", "f_vol()", 0],
       ["a stable function", "f_stable()", 1],
+      ["a stable function that reads a view with a lock", "f_lock()", 0],
+      ["such a function with an SQL-standard body", "f_atomic()", 0],
+      ["a table whose policy takes a lock", "locking", 0],
+      ["one whose policy calls a function that is only declared volatile", "guarded", 1],
       ["a name of a WITH query", "(WITH w AS (SELECT 1) SELECT * FROM w) AS x", 1],
     ];
     test.each(rows)("%s is routed to a node that can read it: %s", async (_, from, node) => {
@@ -277,7 +288,6 @@ for (const install of await everyPostgres()) {
         }
       });
       // Each session asks once whether it has temporary tables, and of four names whether one is that.
-      console.log(`80 reads in 8 sessions of known tables asked ${again} questions`);
       expect(again).toBeLessThanOrEqual(8 * (1 + 4));
       const longSession = await session(async (client) => {
         for (let i = 0; i < 2; i++) await read(client);
@@ -463,7 +473,7 @@ for (const install of await everyPostgres()) {
           const later = await lookups(primary, async () => {
             await eventually(async () => {
               await client.rows("ALTER TABLE b SET (fillfactor = 90)"); // nothing is known any more
-              return await lookups(primary, () => where(client, "p"));
+              return await lookups(primary, () => where(client, "p"), /execute pgpool_ask/);
             });
           });
           expect(later).toBeGreaterThan(0);

@@ -174,7 +174,7 @@ valuesTest(
         );
         expect(gatherResult(await client.until("Z")).errors).toEqual([]);
       });
-      expect(nodes[0]?.log().match(/execute .*pg_attrdef/g)).toHaveLength(1);
+      expect(nodes[0]?.log().match(/execute .*pg_catalog\.pg_attrdef/g)).toHaveLength(1);
     });
   },
 );

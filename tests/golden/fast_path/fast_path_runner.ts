@@ -185,6 +185,9 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
     onClient: (bytes) => note("client", bytes),
   });
   const { session } = fixture;
+  // Otherwise each variant would check the name when it first uses a node's model.
+  for (const { absentNames } of fixture.router.catalog.database.sources)
+    absentNames.set("relationt", true);
   if (variant === "single") session.observer = { fromClient() {}, fromNode() {}, toNode() {} };
   const states: string[] = [];
   let relayed = 0;
