@@ -52,6 +52,11 @@ function relativeImports(source: string): string[] {
   return [...matches].flatMap((match) => match.slice(1));
 }
 
+const read = (file: string) => readFileSync(join(ROOT, file), "utf8");
+
+const importsOf = (file: string) =>
+  relativeImports(read(file)).map((specifier) => join(dirname(file), specifier));
+
 test("every source file is in a layer", () => {
   expect(sources.filter((file) => layerOf(file) === undefined)).toEqual([]);
 });
@@ -63,12 +68,46 @@ test("every layer has source files", () => {
 
 test("no file imports a higher layer", () => {
   const violations = sources.flatMap((file) =>
-    relativeImports(readFileSync(join(ROOT, file), "utf8"))
-      .map((specifier) => join(dirname(file), specifier))
+    importsOf(file)
       .filter((imported) => !mayImport(file, imported))
       .map((imported) => `${file} imports ${imported}`),
   );
   expect(violations).toEqual([]);
+});
+
+/** The interface of `client_state`. Its other modules are private. */
+const CLIENT_STATE_INTERFACE = [
+  "client_state",
+  "connection_setup",
+  "connection_state",
+  "pool_state",
+].map((name) => `proxy/client_state/${name}.ts`);
+
+test("other layers import only the interface of client_state", () => {
+  const isInside = (file: string) => file.startsWith("proxy/client_state/");
+  const violations = sources
+    .filter((file) => !isInside(file))
+    .flatMap((file) =>
+      importsOf(file)
+        .filter((imported) => isInside(imported) && !CLIENT_STATE_INTERFACE.includes(imported))
+        .map((imported) => `${file} imports ${imported}`),
+    );
+  expect(violations).toEqual([]);
+});
+
+/** The modules of `client_state` share some fields, which TypeScript cannot hide from the pool. */
+test("the pool uses no field of client state", () => {
+  const fields = ["client_state", "connection_state"]
+    .flatMap((name) => [
+      ...read(`proxy/client_state/${name}.ts`).matchAll(/^export class .*?^}/gms),
+    ])
+    .flatMap(([body]) =>
+      [...body.matchAll(/^ {2}(?:readonly )?(\w+)(?::| =) /gm)].map(([, name]) => name),
+    );
+  expect(fields).toContain("planOrigin");
+  const access = new RegExp(`\\b(?:state|connection)\\??\\.(?:${fields.join("|")})\\b`);
+  const pool = sources.filter((file) => file.startsWith("proxy/shared_pool/"));
+  expect(pool.filter((file) => access.test(read(file)))).toEqual([]);
 });
 
 test.each([

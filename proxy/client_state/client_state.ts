@@ -3,12 +3,15 @@
  * connection, and the objects that pin one. The pool reports statements and idle connections, and
  * this layer says what must be applied, inspected or reset.
  */
+
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { PoolMode } from "../../core/config/pool_modes.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { changedParameters } from "../backend/backend.ts";
+import type { ReportedParameters } from "../backend/reported_parameters.ts";
+import { createsInTemp, ISOLATION, type SessionSettings } from "../backend/session_settings.ts";
 import { unscanned } from "../catalog/code_effects.ts";
 import { mayUseTables } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
@@ -18,17 +21,16 @@ import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
 import { describePin } from "./inspection/pin_reason.ts";
 import { sessionEffectOf } from "./inspection/session_effect.ts";
-import { mayDeallocateAll } from "./inspection/session_state.ts";
+import { mayDeallocateAll, SessionStateLost } from "./inspection/session_state.ts";
 import { SessionStateTracker } from "./inspection/session_state_tracker.ts";
 import { ClientStatements } from "./plans/client_statements.ts";
 import { needsOwnPlans, recordPlannedStatement } from "./plans/plan_isolation.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { LocalSettings } from "./settings/local_settings.ts";
+import { type ConnectionChange, mergeSettings } from "./settings/merge_settings.ts";
 import type { NamedChanges } from "./settings/named_changes.ts";
-import type { ReportedParameters } from "./settings/reported_parameters.ts";
 import { restorationAfter, type StartupState } from "./settings/restored_settings.ts";
-import { createsInTemp, ISOLATION, type SessionSettings } from "./settings/session_settings.ts";
-import { isCacheableSet, type SetCache } from "./settings/set_cache.ts";
+import { isCacheableSet } from "./settings/set_cache.ts";
 
 export interface ClientHost {
   readonly log: Log;
@@ -39,6 +41,17 @@ export interface ClientHost {
   readonly awaitsMove?: boolean;
   readonly tracker?: OutcomeTracker | undefined;
   terminate(error: PgpoolError): void;
+}
+
+/** Carries a lease's traffic while a request may be retried, or its response must be rewritten. */
+export interface RequestGuard {
+  /** Whether client messages may still have to be sent or resent. */
+  readonly isUnconfirmed: boolean;
+  readonly isFinished: boolean;
+  /** Returns false for backpressure. */
+  send(bytes: Uint8Array): boolean;
+  /** Returns the bytes for the session. */
+  read(chunk: Uint8Array): Uint8Array;
 }
 
 /** The client's claim to a connection to one server. */
@@ -63,7 +76,6 @@ export interface ClientConnections {
   /** Whether the client keeps this connection even without session state. */
   retains(node: NodeId): boolean;
   poolOf(node: NodeId): {
-    readonly setCache: SetCache | undefined;
     hasIdleWith(settings: SessionSettings): boolean;
   };
 }
@@ -76,15 +88,15 @@ export class ClientState implements PooledState {
   readonly #connections: ClientConnections;
   readonly #startup: StartupState;
   /** Applied to each connection that the client acquires. */
-  settings: SessionSettings;
+  #settings: SessionSettings;
   /** The ParameterStatus values that the client has received. */
-  reported: ReportedParameters;
+  #reported: ReportedParameters;
   /** The running query for the client's session state, if any. */
-  pendingInspection: Promise<void> | undefined;
+  #pendingInspection: Promise<void> | undefined;
   readonly localSettings = new LocalSettings();
   readonly statements = new ClientStatements(this);
   /** Created lazily, since most clients have no session state. */
-  tracker: SessionStateTracker | undefined;
+  #tracker: SessionStateTracker | undefined;
   /** Defined in session mode. */
   readonly deferredInspection: DeferredInspection | undefined;
 
@@ -92,16 +104,26 @@ export class ClientState implements PooledState {
     this.pool = pool;
     this.#connections = connections;
     this.#startup = startup;
-    this.settings = startup.settings;
-    this.reported = startup.reported;
+    this.#settings = startup.settings;
+    this.#reported = startup.reported;
     if (connections.mode === "session") this.deferredInspection = new DeferredInspection(this);
   }
 
   /** Continues a client that has moved here from other pools. */
-  inherit({ settings, tracker, deferredInspection }: ClientState): void {
-    this.settings = settings;
-    if (tracker !== undefined) this.ensureTracker().inherit(tracker);
+  inherit(from: ClientState): void {
+    const tracker = from.#tracker;
+    const { deferredInspection } = from;
+    this.#settings = from.#settings;
+    if (tracker !== undefined) this.#ensureTracker().inherit(tracker);
     if (deferredInspection !== undefined) this.deferredInspection?.inherit(deferredInspection);
+  }
+
+  get settings(): SessionSettings {
+    return this.#settings;
+  }
+
+  get reported(): ReportedParameters {
+    return this.#reported;
   }
 
   get mode(): PoolMode {
@@ -124,15 +146,15 @@ export class ClientState implements PooledState {
     return this.#connections.leaseOf(node)?.connection;
   }
 
-  ensureTracker(): SessionStateTracker {
+  #ensureTracker(): SessionStateTracker {
     const { host, pool } = this;
-    this.tracker ??= new SessionStateTracker({
+    this.#tracker ??= new SessionStateTracker({
       client: this,
       host,
       pool,
       startup: this.#startup,
     });
-    return this.tracker;
+    return this.#tracker;
   }
 
   // ---------------------------------------------------------------- statements
@@ -142,8 +164,8 @@ export class ClientState implements PooledState {
   }
 
   mayParseDifferently(node: NodeId): boolean {
-    const { localSettings, tracker } = this;
-    if (localSettings.affectsParsingOn(node)) return true;
+    const tracker = this.#tracker;
+    if (this.localSettings.affectsParsingOn(node)) return true;
     if (tracker?.hasUnnamedChanges(node) || tracker?.mayBePinnedByTemporaries(node)) return true;
     return this.connectionOf(node)?.driftAffectsParsing === true;
   }
@@ -165,12 +187,12 @@ export class ClientState implements PooledState {
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
     if (runsNow) this.localSettings.record(node, analysis);
     const hasCalls = analysis.userFunctions.length > 0;
-    const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.settings));
+    const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
     if (runsNow && connection !== undefined) this.#recordCodeUse(node, connection, analysis);
-    if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.ensureTracker();
-    this.tracker?.record(node, label, sql, analysis, effect);
-    const hasUntracked = this.localSettings.hasChanges || this.tracker?.isDirty === true;
+    if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.#ensureTracker();
+    this.#tracker?.record(node, label, sql, analysis, effect);
+    const hasUntracked = this.localSettings.hasChanges || this.#tracker?.isDirty === true;
     if (connection !== undefined) recordPlannedStatement(connection, analysis, hasUntracked);
   }
 
@@ -184,7 +206,7 @@ export class ClientState implements PooledState {
   }
 
   ranUnknown(node: NodeId): void {
-    this.ensureTracker().ranUnknown(node);
+    this.#ensureTracker().ranUnknown(node);
     this.connectionOf(node)?.planOrigin.onSettingChange();
   }
 
@@ -208,7 +230,7 @@ export class ClientState implements PooledState {
   isUnchanged(node: NodeId, connection: ConnectionState): boolean {
     if (connection.hasParameterDrift) return false;
     this.#onIdle(node, connection);
-    if (this.tracker?.isDirty === true) return false;
+    if (this.#tracker?.isDirty === true) return false;
     this.localSettings.onTransactionEnd(node);
     return !this.localSettings.hasChanges;
   }
@@ -222,7 +244,7 @@ export class ClientState implements PooledState {
   ): StateChange {
     this.#onIdle(node, connection);
     this.localSettings.onTransactionEnd(node);
-    const { tracker } = this;
+    const tracker = this.#tracker;
     const mayHaveChanged =
       tracker?.onIdle(node) === true || (connection.hasParameterDrift && !this.isPinned(node));
     if (!mayHaveChanged) return "none";
@@ -235,37 +257,110 @@ export class ClientState implements PooledState {
     if (connection.codeUse.onTransactionEnd(implicitCode)) {
       // The catalogs may have been checked before the commit.
       if (implicitCode.pendingDdl.isCommitting) implicitCode.catalog.sourceOn(node).requestCheck();
-      this.ensureTracker().requireInspection(node, unscanned.cause);
+      this.#ensureTracker().requireInspection(node, unscanned.cause);
     }
-    this.deferredInspection?.onIdle(node, connection);
+    this.deferredInspection?.onIdle(node, connection, this.#tracker);
   }
 
   /** Counts a reset that the client's last inspected statement has made necessary. */
   countReset(node: NodeId): void {
-    this.pool.isolation.record("reset", this.tracker?.lastCauseOn(node));
+    this.pool.isolation.record("reset", this.#tracker?.lastCauseOn(node));
+  }
+
+  // ---------------------------------------------------------------- inspection
+
+  needsInspection(node: NodeId): boolean {
+    return this.#tracker?.needsInspection(node) === true;
+  }
+
+  /** Whether changes that must be inspected on this node were also made on others. */
+  needsMultiNodeInspection(node: NodeId): boolean {
+    return this.#tracker?.needsMultiNodeInspection(node) === true;
+  }
+
+  /** Whether a session-mode client's deferred inspection must run now. */
+  get isInspectionDue(): boolean {
+    return this.deferredInspection?.isDue === true;
+  }
+
+  /** Keeps the connection until its next inspection. */
+  requireInspection(node: NodeId): void {
+    this.#tracker?.requireInspection(node);
+  }
+
+  /** Queries an idle connection, and updates the client's settings and pin reason. */
+  async inspect(node: NodeId, connection: ConnectionState, isPrimary: boolean): Promise<void> {
+    const tracker = this.#ensureTracker();
+    const hadTemporaries = tracker.mayBePinnedByTemporaries(node);
+    await tracker.inspect(node, connection, isPrimary);
+    if (hadTemporaries || !tracker.mayBePinnedByTemporaries(node)) return;
+    const { session } = this.host;
+    // `run` leaves the fast path, which may have queued a read for a standby.
+    session.run(() => session.router.invalidateTempTables());
+  }
+
+  get pendingInspection(): Promise<void> | undefined {
+    return this.#pendingInspection;
+  }
+
+  /** Delays the setup of the client's next connections until `inspection` ends. */
+  onInspectionStarted(inspection: Promise<void>): void {
+    const pending = Promise.allSettled([this.#pendingInspection, inspection]).then(() => {
+      if (this.#pendingInspection === pending) this.#pendingInspection = undefined;
+    });
+    this.#pendingInspection = pending;
   }
 
   awaitsInspection(node: NodeId): boolean {
-    if (this.deferredInspection?.isDue === true && this.retains(node)) return true;
+    if (this.isInspectionDue && this.retains(node)) return true;
     const lease = this.#connections.leaseOf(node);
-    if (this.pendingInspection !== undefined && lease?.isCleaning) return true;
-    return this.tracker?.needsInspection(node) === true && lease?.connection !== undefined;
+    if (this.#pendingInspection !== undefined && lease?.isCleaning) return true;
+    return this.needsInspection(node) && lease?.connection !== undefined;
   }
 
   // ---------------------------------------------------------------- pinning
 
   isPinned(node: NodeId): boolean {
-    return this.tracker?.isPinned(node) === true;
+    return this.#tracker?.isPinned(node) === true;
+  }
+
+  isPinnedOnlyByChannels(node: NodeId): boolean {
+    return this.#tracker?.isPinnedOnlyByChannels(node) === true;
+  }
+
+  /** The client's channels are back on its own connection. */
+  pinChannels(node: NodeId): void {
+    this.#ensureTracker().pinChannels(node);
+  }
+
+  /** The client's channels move to a shared connection, unless other state pins this one. */
+  unpinChannels(node: NodeId): void {
+    if (this.isPinnedOnlyByChannels(node)) this.#tracker?.unpinChannels(node);
+  }
+
+  /** Whether the connection has state that DISCARD ALL does not remove. */
+  hasPermanentState(node: NodeId): boolean {
+    return this.#tracker?.hasPermanentState(node) === true;
+  }
+
+  /** Whether the client's role lacks the privileges for an inspection. */
+  get hasUnreadableSettings(): boolean {
+    return this.#tracker?.pinReason === "unreadable_settings";
+  }
+
+  /** Terminates the client if the connection had state that cannot be restored. */
+  onConnectionLost(node: NodeId): void {
+    if (this.isPinned(node)) this.host.terminate(new SessionStateLost(node));
   }
 
   /** For SHOW and the log. */
   get pinReason(): string | undefined {
-    const reason = this.tracker?.pinReason;
+    const reason = this.#tracker?.pinReason;
     return reason && describePin(reason);
   }
 
   get stateLevel(): SessionStateLevel {
-    return this.tracker?.pinReason === undefined ? "nothing" : "state";
+    return this.#tracker?.pinReason === undefined ? "nothing" : "state";
   }
 
   /** Temporary objects pin their connection, so the last inspection has already checked for them. */
@@ -273,20 +368,27 @@ export class ClientState implements PooledState {
     const { id, isQuiescent } = this.host.session.primaryLink;
     if (this.#connections.leaseOf(id)?.isFree === true) return false;
     if (this.mode === "session" || !isQuiescent || this.awaitsInspection(id)) return true;
-    return this.tracker?.mayBePinnedByTemporaries(id) === true;
+    return this.#tracker?.mayBePinnedByTemporaries(id) === true;
   }
 
   // ---------------------------------------------------------------- settings
 
+  /** Adopts the changes that the client has made on a connection. */
+  mergeSettings(change: ConnectionChange): void {
+    this.#settings = mergeSettings(this.#settings, this.#startup.settings, change);
+  }
+
   get setsIsolation(): boolean {
-    return this.settings.values.has(ISOLATION);
+    return this.#settings.values.has(ISOLATION);
   }
 
   get isInLoginState(): boolean {
     const { listener, isWaiting, nodesInUse } = this.#connections;
     if (listener?.isShared === true || isWaiting || nodesInUse.length > 0) return false;
     if (needsOwnPlans(this.pool)) return false; // cached plans may embed earlier setting values
-    return this.settings.key === this.#startup.settings.key && this.pendingInspection === undefined;
+    return (
+      this.#settings.key === this.#startup.settings.key && this.#pendingInspection === undefined
+    );
   }
 
   get canDeferSettings(): boolean {
@@ -302,16 +404,16 @@ export class ClientState implements PooledState {
     const { id } = this.host.session.primaryLink;
     if (connections.leaseOf(id)?.isFree !== true || connections.isWaiting) return undefined;
     const pool = connections.poolOf(id);
-    const after = pool.setCache?.get(sql, this);
+    const after = this.pool.nodeOf(id).settings.sets.get(sql, this);
     if (after === undefined || !isCacheableSet(analysis, sql, this.#startup)) return undefined;
     // One statement now costs less than a setup transaction before the next. A RESET is usually
     // followed by the same SET, so the connections should keep that value.
-    const isReset = after.settings.values.size < this.settings.values.size;
-    if (!isReset && pool.hasIdleWith(this.settings) && !pool.hasIdleWith(after.settings))
+    const isReset = after.settings.values.size < this.#settings.values.size;
+    if (!isReset && pool.hasIdleWith(this.#settings) && !pool.hasIdleWith(after.settings))
       return undefined;
-    const reports = changedParameters(this.reported.frames, after.reported.frames);
-    this.settings = after.settings;
-    this.reported = after.reported;
+    const reports = changedParameters(this.#reported.frames, after.reported.frames);
+    this.#settings = after.settings;
+    this.#reported = after.reported;
     return reports;
   }
 
@@ -325,14 +427,19 @@ export class ClientState implements PooledState {
 
   /** Whether `sendChangedParameters` must run before the client uses this node's connection. */
   hasUnreported(node: NodeId, { text }: ReportedParameters): boolean {
-    return text !== this.reported.text && this.host.activeSession?.primaryLink.id === node;
+    return text !== this.#reported.text && this.host.activeSession?.primaryLink.id === node;
+  }
+
+  /** The session has forwarded this connection's ParameterStatus messages to the client. */
+  onParametersForwarded({ reported }: ConnectionState): void {
+    this.#reported = reported;
   }
 
   /** Sends the client the parameters whose values differ from those of its last connection. */
   sendChangedParameters(session: Session, { reported }: ConnectionState): void {
-    const before = this.reported;
-    if (reported.text === before.text) return;
-    this.reported = reported;
+    const before = this.#reported;
+    if (reported === before || reported.text === before.text) return;
+    this.#reported = reported;
     for (const frame of changedParameters(before.frames, reported.frames)) session.sendAsync(frame);
   }
 }

@@ -3,26 +3,36 @@
  * of the previous client. Usually there is nothing to do, or the statements are pipelined with the
  * client's first request.
  */
+
 import type { NodeId } from "../../core/base/state.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { skipUntilSync } from "../backend/backend_query.ts";
+import { QUERY_TIMEOUT_MS } from "../backend/internal_query.ts";
+import type { ReportedParameters } from "../backend/reported_parameters.ts";
 import { unscanned } from "../catalog/code_effects.ts";
 import type { ClientState } from "./client_state.ts";
 import type { ConnectionState } from "./connection_state.ts";
-import { QUERY_TIMEOUT_MS } from "./internal_query.ts";
 import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";
-import { type SequencePool, SequenceUse } from "./sequences/sequence_use.ts";
+import { SequenceUse } from "./sequences/sequence_use.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
-import type { ReportedParameters } from "./settings/reported_parameters.ts";
 
 const noDiscards: readonly string[] = [];
 const forCurrval = { reason: "sequence_state" } as const;
 
+/** The lease whose traffic a pipelined setup carries. */
+export interface SetupObserver {
+  /** The server skipped these client messages. They must be resent after `run`. */
+  onSetupFailed(skipped: Uint8Array[]): void;
+  /** The session may send more. */
+  onDrain(): void;
+}
+
 export class ConnectionSetup {
   readonly #client: ClientState;
   readonly #node: NodeId;
-  readonly sequences: SequenceUse;
+  readonly #sequences: SequenceUse;
   /** Carries all traffic until the first request on the connection completes. */
-  pipelined: PipelinedSetup | undefined;
+  #pipelined: PipelinedSetup | undefined;
   /** Statements that remove the previous client's state. */
   #discards = noDiscards;
   /** Whether the client sent a cancel request since the setup began, or one must be ignored. */
@@ -30,15 +40,15 @@ export class ConnectionSetup {
   /** The last connection's parameters when it was acquired. */
   #reported: ReportedParameters | undefined;
 
-  constructor(client: ClientState, node: NodeId, pool: SequencePool) {
+  constructor(client: ClientState, node: NodeId) {
     this.#client = client;
     this.#node = node;
-    this.sequences = new SequenceUse(pool);
+    this.#sequences = new SequenceUse(client.pool.nodeOf(node));
   }
 
   /** Whether the client's last connection is better than any other. */
   get prefersLastConnection(): boolean {
-    return this.sequences.usesCurrval || needsOwnPlans(this.#client.pool);
+    return this.#sequences.usesCurrval || needsOwnPlans(this.#client.pool);
   }
 
   /** Called on acquire. `start` or `run` must follow. */
@@ -49,7 +59,7 @@ export class ConnectionSetup {
     const isFinal = pendingInspection === undefined;
     const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
     this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
-    if (!isOtherClient || !this.sequences.takeOver(connection)) return;
+    if (!isOtherClient || !this.#sequences.takeOver(connection)) return;
     this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
     pool.isolation.record("reset", forCurrval);
   }
@@ -66,7 +76,7 @@ export class ConnectionSetup {
       connection.endSetup(setup);
       return false;
     }
-    this.pipelined = setup;
+    this.#pipelined = setup;
     this.#cancel = "none";
     return true;
   }
@@ -89,19 +99,61 @@ export class ConnectionSetup {
     await client.deferredInspection?.checkLostState(connection);
   }
 
-  /** Called when the pipelined setup has finished, or will not be used any more. */
-  endPipelined(connection: ConnectionState | undefined): void {
-    const { pipelined } = this;
-    this.pipelined = undefined;
-    if (pipelined === undefined) return;
-    connection?.endSetup(pipelined);
+  // ---------------------------------------------------------------- pipelined setup
+
+  /** If true, all traffic must pass through `send` and `read`. */
+  get isPipelined(): boolean {
+    return this.#pipelined !== undefined;
+  }
+
+  /** Whether client messages may still have to be sent or resent. */
+  get isUnconfirmed(): boolean {
+    return this.#pipelined?.isUnconfirmed === true;
+  }
+
+  /** Returns false for backpressure. */
+  send(bytes: Uint8Array): boolean {
+    return (this.#pipelined as PipelinedSetup).send(bytes);
+  }
+
+  /** Returns the bytes for the session, or undefined if the setup has failed. */
+  read(
+    connection: ConnectionState,
+    chunk: Uint8Array,
+    observer: SetupObserver,
+  ): Uint8Array | undefined {
+    const pipelined = this.#pipelined as PipelinedSetup;
+    const responses = pipelined.read(chunk);
+    if (pipelined.isFinished) {
+      this.#endPipelined(connection, pipelined);
+      if (pipelined.state !== "done") {
+        observer.onSetupFailed(pipelined.skipped);
+        return undefined;
+      }
+    }
+    if (pipelined.takeDrain()) observer.onDrain();
+    return responses;
+  }
+
+  #endPipelined(connection: ConnectionState, pipelined: PipelinedSetup): void {
+    this.#pipelined = undefined;
+    connection.endSetup(pipelined);
     if (pipelined.state === "failed_in_transaction")
       this.#discards = ["ROLLBACK", ...this.#discards];
   }
 
-  onRelease(connection: ConnectionState): void {
+  /** The connection will be closed, so its state does not matter. */
+  abandon(): void {
+    this.#pipelined = undefined;
+  }
+
+  /** Returns false if the setup had not completed. */
+  onRelease(connection: ConnectionState): boolean {
     connection.ddl.reset(this.#client.pool.implicitCode.pendingDdl);
     if (connection.onRelease()) this.#client.countReset(this.#node);
+    if (this.#pipelined === undefined) return true;
+    this.#endPipelined(connection, this.#pipelined);
+    return false;
   }
 
   /** The discards may not have run. */
@@ -129,5 +181,34 @@ export class ConnectionSetup {
     unsent.splice(0, unsent.length, ...rest);
     await skipUntilSync(connection.backend, QUERY_TIMEOUT_MS);
     return true;
+  }
+
+  // ---------------------------------------------------------------- sequences
+
+  /** Whether currval() or lastval() may need the client's last connection. */
+  get needsLastConnection(): boolean {
+    return this.#sequences.usesCurrval;
+  }
+
+  /** Whether the connection can hold only other clients' sequence state. */
+  get hasForeignSequenceState(): boolean {
+    return this.#sequences.hasNoState;
+  }
+
+  /** Called when a statement is sent for execution. Says whether to reserve the connection for currval(). */
+  onExecute(
+    analysis: StatementAnalysis,
+    connection: ConnectionState | undefined,
+  ): "reserve" | "end" | undefined {
+    return this.#sequences.record(analysis, connection);
+  }
+
+  /** Returns whether the sequence state on the client's last connection is another client's. */
+  beforeCurrval(): boolean {
+    return this.#sequences.beforeCurrval();
+  }
+
+  onReservationExpired(): void {
+    this.#sequences.onReservationExpired();
   }
 }

@@ -3,20 +3,36 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { isParseNeutral } from "../../core/sql/analysis/set_values.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
+import {
+  internalQuery,
+  isPermissionDenied,
+  QUERY_TIMEOUT_MS,
+  rowUnlessRefused,
+} from "../backend/internal_query.ts";
 import { RepeatedQuery } from "../backend/repeated_query.ts";
+import {
+  changedBetween,
+  internParameters,
+  matchesParameters,
+  type ReportedParameters,
+} from "../backend/reported_parameters.ts";
+import {
+  AUTHORIZATION,
+  hasRole,
+  hasShortTimeout,
+  noSettings,
+  ROLE,
+  type SessionSettings,
+  settingsOf,
+} from "../backend/session_settings.ts";
 import { StatementCache } from "../session/statements/statement_cache.ts";
 import { CodeUse } from "./code/code_use.ts";
 import { DdlTracker } from "./code/pending_ddl.ts";
 import type { Probe } from "./inspection/probe.ts";
 import type { SessionObjects } from "./inspection/session_objects.ts";
 import type { SessionState } from "./inspection/session_state.ts";
-import {
-  internalQuery,
-  isPermissionDenied,
-  QUERY_TIMEOUT_MS,
-  rowUnlessRefused,
-} from "./internal_query.ts";
 import { PlanOrigin } from "./plans/plan_origin.ts";
+import { changeAsRoleSql, changeStatements, RESET_USER } from "./settings/change_statements.ts";
 import { DeferredReports } from "./settings/deferred_reports.ts";
 import {
   NamedChanges,
@@ -25,25 +41,6 @@ import {
   parseNamedState,
 } from "./settings/named_changes.ts";
 import { PipelinedSetup } from "./settings/pipelined_setup.ts";
-import {
-  changedBetween,
-  internParameters,
-  matchesParameters,
-  type ReportedParameters,
-} from "./settings/reported_parameters.ts";
-import {
-  AUTHORIZATION,
-  changeAsRoleSql,
-  changeStatements,
-  hasRole,
-  hasShortTimeout,
-  noSettings,
-  RESET_USER,
-  ROLE,
-  type SessionSettings,
-  settingsOf,
-} from "./settings/session_settings.ts";
-import type { SetCache } from "./settings/set_cache.ts";
 import { SettingsCache } from "./settings/settings_cache.ts";
 
 /** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
@@ -56,7 +53,7 @@ const isParseIndependent = (name: string): boolean =>
 
 export class ConnectionState {
   readonly backend: Backend;
-  settings: SessionSettings = noSettings;
+  #settings = noSettings;
   /** Named changes since `settings` was last determined, if any. */
   changes: NamedChanges | undefined;
   #mayHaveDefaultRole = true;
@@ -66,7 +63,7 @@ export class ConnectionState {
    */
   #tempBuffers: string | undefined;
   /** Whether it may have client-named prepared statements. */
-  needsDeallocate = false;
+  #needsDeallocate = false;
   /** The prepared statements that all clients share. */
   readonly statements = new StatementCache();
   readonly planOrigin = new PlanOrigin();
@@ -75,7 +72,7 @@ export class ConnectionState {
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
   hasProbeStatement = false;
-  readonly accessCheck = new RepeatedQuery("pgpool_access_check");
+  readonly #accessCheck = new RepeatedQuery("pgpool_access_check");
   /**
    * Custom settings with unknown names can be neither listed nor copied. `own`: the current client may
    * have some. `foreign`: an earlier one, so the next setup must start with RESET ALL.
@@ -94,6 +91,29 @@ export class ConnectionState {
     cache.reported.set(noSettings, this.#baseline);
   }
 
+  get settings(): SessionSettings {
+    return this.#settings;
+  }
+
+  get preparedStatementCount(): number {
+    return this.statements.size;
+  }
+
+  /** Whether `deallocateAll` must run before another client gets the connection. */
+  get needsDeallocate(): boolean {
+    return this.#needsDeallocate;
+  }
+
+  /** The client leaves prepared statements under its own names. */
+  requireDeallocate(): void {
+    this.#needsDeallocate = true;
+  }
+
+  /** Called with each response that the client's session receives. */
+  onResponse(chunk: Uint8Array): void {
+    this.changes?.responses.read(chunk);
+  }
+
   /** If true, no other client may use the connection. */
   get isUnknown(): boolean {
     return this.#isUnknown;
@@ -102,12 +122,12 @@ export class ConnectionState {
   /** Records the reported parameters as matching `settings`. */
   #updateBaseline(): void {
     this.#baseline = this.reported;
-    this.#cache.reported.set(this.settings, this.#baseline);
+    this.#cache.reported.set(this.#settings, this.#baseline);
   }
 
   /** Records settings that the server already has. */
   assumeSettings(settings: SessionSettings): void {
-    this.settings = settings;
+    this.#settings = settings;
     this.#updateBaseline();
   }
 
@@ -119,11 +139,11 @@ export class ConnectionState {
 
   /** Whether a client with these settings needs no setup. */
   hasSettings({ key }: SessionSettings): boolean {
-    return this.settings.key === key && this.#unlisted !== "foreign";
+    return this.#settings.key === key && this.#unlisted !== "foreign";
   }
 
   #statementsFor(settings: SessionSettings): readonly string[] {
-    return changeStatements(this.settings, settings, this.#unlisted === "foreign");
+    return changeStatements(this.#settings, settings, this.#unlisted === "foreign");
   }
 
   /** Atomic: if the server rejects one setting, none is applied. */
@@ -136,12 +156,12 @@ export class ConnectionState {
           // A setting may need the role's privileges rather than the user's. Or a library removed one
           // of the previous client's settings, or it cannot be reset by name.
           const mayHelp =
-            this.settings.values.size > 0 || (isPermissionDenied(error) && hasRole(settings));
+            this.#settings.values.size > 0 || (isPermissionDenied(error) && hasRole(settings));
           if (!(error instanceof BackendRefused) || !mayHelp) throw error;
-          return internalQuery(this.backend, changeAsRoleSql(this.settings, settings));
+          return internalQuery(this.backend, changeAsRoleSql(this.#settings, settings));
         },
       );
-      this.settings = settings;
+      this.#settings = settings;
       if (resetsAll) this.#unlisted = "none";
     }
     this.#updateBaseline();
@@ -166,7 +186,14 @@ export class ConnectionState {
 
   /** Resets the previous client's settings if their timeout could cancel internal queries. */
   async clearShortTimeout(): Promise<void> {
-    if (hasShortTimeout(this.settings)) await this.applySettings(noSettings);
+    if (hasShortTimeout(this.#settings)) await this.applySettings(noSettings);
+  }
+
+  /** Restores the login user. Returns the function that runs the query of a login's access check. */
+  async beginAccessCheck(): Promise<RepeatedQuery["run"]> {
+    if (this.#settings.values.has(AUTHORIZATION)) await this.applySettings(noSettings);
+    await this.clearShortTimeout();
+    return this.#accessCheck.run.bind(this.#accessCheck);
   }
 
   /**
@@ -185,7 +212,7 @@ export class ConnectionState {
     if (hasShortTimeout(previous) || hasShortTimeout(settings)) return undefined;
     const statements = this.#statementsFor(settings);
     this.#previous = previous;
-    this.settings = settings;
+    this.#settings = settings;
     this.#baseline = expected;
     // An unexpected report may mean that the server's defaults changed.
     const reports = new DeferredReports(backend, expected, () => reported.delete(settings));
@@ -194,13 +221,13 @@ export class ConnectionState {
 
   /** Called when the setup has finished or will not be sent. */
   endSetup({ state }: PipelinedSetup): void {
-    const previous = this.#previous ?? this.settings;
+    const previous = this.#previous ?? this.#settings;
     this.#previous = undefined;
     if (state === "done") {
       if (this.#unlisted === "foreign") this.#unlisted = "none";
       return;
     }
-    this.settings = previous;
+    this.#settings = previous;
     this.#baseline = this.reported;
     // The server may have committed them before an error, so no other client may rely on its settings.
     if (state !== "unsent") this.#isUnknown = true;
@@ -222,11 +249,6 @@ export class ConnectionState {
     );
   }
 
-  /** Shared by the pool's connections. */
-  get setCache(): SetCache {
-    return this.#cache.sets;
-  }
-
   /** Starts tracking named changes. Must not be called mid-response. */
   beginChanges(): NamedChanges {
     const { settings } = this;
@@ -242,7 +264,7 @@ export class ConnectionState {
   }
 
   #recordTempBuffers(): void {
-    const used = this.settings.values.get(TEMP_BUFFERS) ?? "";
+    const used = this.#settings.values.get(TEMP_BUFFERS) ?? "";
     this.#tempBuffers = (this.#tempBuffers ?? used) === used ? used : "";
   }
 
@@ -251,7 +273,7 @@ export class ConnectionState {
     const inferred = this.changes?.infer(this.reported, this.#cache.values);
     if (inferred === undefined || inferred.unresolved.length > 0) return false;
     this.assumeSettings(settingsOf(inferred.known));
-    this.changes?.addTo(this.setCache, this);
+    this.changes?.addTo(this.#cache.sets, this);
     this.changes = undefined;
     return true;
   }
@@ -270,16 +292,16 @@ export class ConnectionState {
     for (const [name, change] of inferred.unresolved)
       this.#cache.values.set(change, after.settings.values.get(name));
     this.assumeSettings(after.settings);
-    changes.addTo(this.setCache, this);
+    changes.addTo(this.#cache.sets, this);
     return after;
   }
 
   /** Records the result of a full inspection. */
   onInspected(found: SessionState): void {
     // A reload changed a default such as TimeZone, and prepared statements retain their literals.
-    if (found.settings.key === this.settings.key && this.driftAffectsParsing)
-      this.needsDeallocate = true;
-    this.settings = found.settings;
+    if (found.settings.key === this.#settings.key && this.driftAffectsParsing)
+      this.#needsDeallocate = true;
+    this.#settings = found.settings;
     this.#mayHaveDefaultRole = found.hasDefaultRole;
     this.#recordObjects(found, found.hasTemporarySchema);
   }
@@ -299,15 +321,15 @@ export class ConnectionState {
     if (hasTemporarySchema) this.#recordTempBuffers();
     // A function may have prepared or deallocated statements, and it is unknown which.
     const expected =
-      this.statements.size + Number(this.hasProbeStatement) + Number(this.accessCheck.isPrepared);
-    if (bySql || statements !== expected) this.needsDeallocate = true;
+      this.statements.size + Number(this.hasProbeStatement) + Number(this.#accessCheck.isPrepared);
+    if (bySql || statements !== expected) this.#needsDeallocate = true;
   }
 
   /** Called when DEALLOCATE ALL or DISCARD ALL is sent. */
   onDeallocateAll(): void {
     this.statements.clear();
     this.hasProbeStatement = false;
-    this.accessCheck.onDeallocated();
+    this.#accessCheck.onDeallocated();
   }
 
   /**
@@ -316,12 +338,12 @@ export class ConnectionState {
    * restored.
    */
   async resetSettings(): Promise<void> {
-    const { values } = this.settings;
+    const { values } = this.#settings;
     const resetsUser = values.has(AUTHORIZATION);
     await internalQuery(this.backend, resetsUser ? `RESET ALL; ${RESET_USER}` : "RESET ALL");
     this.#unlisted = "none";
     const role = resetsUser ? undefined : values.get(ROLE);
-    this.settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
+    this.#settings = role === undefined ? noSettings : settingsOf(new Map([[ROLE, role]]));
     this.#updateBaseline();
     if (this.backend.hasUserChanged) this.#isUnknown = true;
   }
@@ -333,8 +355,8 @@ export class ConnectionState {
     this.onDeallocateAll();
     this.#unlisted = "none";
     this.changes = undefined;
-    this.needsDeallocate = this.mayHaveSequenceState = false;
-    this.settings = noSettings;
+    this.#needsDeallocate = this.mayHaveSequenceState = false;
+    this.#settings = noSettings;
     this.#updateBaseline();
   }
 
@@ -344,10 +366,10 @@ export class ConnectionState {
   }
 
   async deallocateAll(): Promise<void> {
-    if (!this.needsDeallocate) return;
+    if (!this.#needsDeallocate) return;
     this.onDeallocateAll();
     await internalQuery(this.backend, "DEALLOCATE ALL");
-    this.needsDeallocate = false;
+    this.#needsDeallocate = false;
   }
 
   get reported(): ReportedParameters {
@@ -355,7 +377,7 @@ export class ConnectionState {
     const { parameters, parameterChanges } = this.backend;
     if (this.#reported === undefined || this.#changes !== parameterChanges) {
       this.#changes = parameterChanges;
-      const likely = this.#cache.reported.get(this.settings);
+      const likely = this.#cache.reported.get(this.#settings);
       this.#reported =
         likely && matchesParameters(likely, parameters) ? likely : internParameters(parameters);
     }

@@ -1,12 +1,20 @@
 import type { Clock } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { QueryShapes } from "../../core/sql/analysis/query_shapes.ts";
 import type { StatementTable } from "../session/statements/statement_table.ts";
 import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { CheckQueue } from "./auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
+import type { SequencePool } from "./sequences/sequence_use.ts";
+import type { SettingsCache } from "./settings/settings_cache.ts";
 
-/** What the clients of one user and database share. */
+/** What a pool's connections to one server share. */
+export interface NodeContext extends SequencePool {
+  readonly settings: SettingsCache;
+}
+
+/** What the clients of one user and database share. `PoolState` owns it. */
 export interface PoolContext {
   readonly engine: {
     readonly config: Config;
@@ -19,4 +27,5 @@ export interface PoolContext {
   readonly planChecks: CheckQueue;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
+  nodeOf(node: NodeId): NodeContext;
 }

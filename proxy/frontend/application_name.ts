@@ -1,7 +1,7 @@
 /** `application_name_add_host`: appends the client's address to its initial application_name. */
 import type { Config } from "../../core/config/schema.ts";
 import { parseStartup, type StartupRequest } from "../auth/startup.ts";
-import { reportedValue } from "../client_state/settings/reported_parameters.ts";
+import { reportedValue } from "../backend/reported_parameters.ts";
 import type { SharedAccess } from "../shared_pool/lease/client_leases.ts";
 import { withApplicationName } from "../shared_pool/login/login_cache.ts";
 import type { PeerAddress } from "../transport/conn.ts";

@@ -612,7 +612,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     if (!config.disconnect_idle_on_shutdown || session.busy || isUnfinished(session)) return false;
     // A running or deferred inspection may still find session state.
     if (session.stateLevel === "state" || leases?.hasInternalWork) return false;
-    if (leases?.state.deferredInspection?.isDue) return false;
+    if (leases?.state.isInspectionDue) return false;
     this.terminate(adminShutdown());
     return true;
   }

@@ -5,9 +5,9 @@ import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
+import { isPermissionDenied } from "../backend/internal_query.ts";
+import type { SessionSettings } from "../backend/session_settings.ts";
 import { inOwnTransaction } from "../catalog/catalog_read.ts";
-import { isPermissionDenied } from "../client_state/internal_query.ts";
-import type { SessionSettings } from "../client_state/settings/session_settings.ts";
 import type { UserPools } from "./user_pools.ts";
 
 const STATEMENT_TIMEOUT_MS = 60_000;

@@ -17,13 +17,10 @@ import {
 } from "../backend/login_identity.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
 import { withTimeout } from "../backend/server_probes.ts";
-import { namesInCode } from "../client_state/inspection/session_state.ts";
-import { noSettings } from "../client_state/settings/session_settings.ts";
-import { SettingsCache } from "../client_state/settings/settings_cache.ts";
+import type { PoolState } from "../client_state/pool_state.ts";
 import type { AccessValidator } from "../slot_pool/access_validator.ts";
 import { type NodeOpener, openNode } from "../slot_pool/open_node.ts";
 import type { SlowStandbys } from "../slot_pool/slow_standbys.ts";
-import { type InspectedPools, readInitialSettings } from "./login/initial_settings.ts";
 import { PoolIdentity } from "./pool_identity.ts";
 import { ServerConnection } from "./server_connection.ts";
 
@@ -40,7 +37,8 @@ type OpenerDeps = { readonly engine: OpeningEngine; readonly log: Log };
 
 type PoolLogin = Omit<BackendLogin, "secretFor"> & { readonly pool: PoolSettings };
 
-interface OwningPools extends InspectedPools {
+interface OwningPools {
+  readonly state: PoolState;
   clearLoginCache(): void;
   /** The primary accepted only the configured password. */
   invalidateAccess(): void;
@@ -60,13 +58,6 @@ export class ConnectionOpener {
   readonly #login: PoolLogin;
   readonly #pools: OwningPools;
   readonly #identity = new PoolIdentity();
-  /** By node id. */
-  readonly #cache: SettingsCache[] = [];
-  /**
-   * The settings of the last successful connect_query. Clients get them as startup settings, so
-   * they are restored after a reset and applied where the query failed.
-   */
-  connectSettings = noSettings;
 
   constructor(deps: OpenerDeps, login: PoolLogin, pools: OwningPools) {
     this.#deps = deps;
@@ -100,7 +91,6 @@ export class ConnectionOpener {
     const loginInfo = await engine.accessValidator.capture(byNode(backend), opened);
     const identity = loginInfo && (await queryLoginIdentity(backend, engine.state));
     signal.removeEventListener("abort", abort);
-    this.#cache[node] ??= new SettingsCache();
     try {
       if (backend.closed) throw new BackendUnavailable("the server has closed the new connection");
       const isPrimary = this.#servesLogins(node);
@@ -111,7 +101,7 @@ export class ConnectionOpener {
         backend,
         loginInfo,
         engine.steadyClock(),
-        this.#cache[node],
+        this.#pools.state.createConnection(backend),
       );
       if (this.#login.pool.connectQuery !== "") await this.#runConnectQuery(server);
       return server;
@@ -129,13 +119,9 @@ export class ConnectionOpener {
   async #runConnectQuery(server: ServerConnection): Promise<void> {
     const { pool } = this.#login;
     const hasSucceeded = await runConnectQuery(server.backend, pool, this.#deps.log);
-    const own = namesInCode(pool.connectQuery).filter((name) => name !== undefined);
-    const isPrimary = this.#servesLogins(server.backend.node);
-    const settings = await readInitialSettings(server, this.#pools, own);
-    server.state.assumeSettings(settings);
-    if (!hasSucceeded || !isPrimary || settings.key === this.connectSettings.key) return;
-    this.connectSettings = settings;
-    this.#pools.clearLoginCache();
+    const appliesToClients = hasSucceeded && this.#servesLogins(server.backend.node);
+    if (await this.#pools.state.onConnectQuery(server.state, pool.connectQuery, appliesToClients))
+      this.#pools.clearLoginCache();
   }
 
   /** Uses an earlier login's secret. If that is rejected, a reload may have set the new password. */

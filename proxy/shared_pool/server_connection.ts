@@ -1,7 +1,6 @@
 /** A connection in a shared pool. */
 import type { Backend } from "../backend/backend.ts";
 import { ConnectionState } from "../client_state/connection_state.ts";
-import type { SettingsCache } from "../client_state/settings/settings_cache.ts";
 import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
 export class ServerConnection {
@@ -27,10 +26,10 @@ export class ServerConnection {
     backend: Backend,
     loginInfo: LoginInfo | undefined,
     now: number,
-    cache?: SettingsCache,
+    state = new ConnectionState(backend),
   ) {
     this.backend = backend;
-    this.state = new ConnectionState(backend, cache);
+    this.state = state;
     this.loginInfo = loginInfo;
     this.openedAt = now;
     this.idleSince = now;

@@ -5,15 +5,15 @@
 
 import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
-import { CurrvalUsage, RESERVATION_MS } from "../client_state/sequences/currval_usage.ts";
-import type { SessionSettings } from "../client_state/settings/session_settings.ts";
-import type { SetCache } from "../client_state/settings/set_cache.ts";
+import type { SessionSettings } from "../backend/session_settings.ts";
 import type { WaitFailure } from "../stats/meter.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import { OverloadPolicy } from "./overload_policy.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Waiter, WaitQueue } from "./wait_queue.ts";
 
+/** How long a connection stays reserved for the call after an INSERT. */
+export const RESERVATION_MS = 200;
 /** How long a standby may reject all connections as too many before reads move elsewhere. */
 const FULL_MS = 500;
 /** How long a disconnected client's statement may run before it is canceled, without Terminate. */
@@ -133,7 +133,6 @@ export class ServerPool {
   /** Leased connections that await their borrower's next request, with their expiry timers. */
   readonly #reserved = new Map<ServerConnection, ReturnType<typeof setTimeout>>();
   readonly listenConnections: ListenConnections = new ListenConnections(this);
-  readonly currvalUsage = new CurrvalUsage();
   readonly #waiting = new WaitQueue<Borrower>();
   readonly #overload = new OverloadPolicy();
   /** The members of `#waiting` that have priority. */
@@ -261,10 +260,6 @@ export class ServerPool {
     if (this.#idle.length === 0) return this.newest;
     const server = this.#idle[bestIndex(this.#idle, borrower)];
     return server?.state.canApply(borrower.settings) ? server : undefined;
-  }
-
-  get setCache(): SetCache | undefined {
-    return this.newest?.state.setCache;
   }
 
   hasIdleWith({ key }: Borrower["settings"]): boolean {
@@ -659,7 +654,6 @@ export class ServerPool {
     this.checkTimeouts();
     for (const [server, { cancelAt }] of this.#abandoned)
       if (now >= cancelAt) this.#deps.cancel(server);
-    this.currvalUsage.tick(now);
     const mayFill =
       this.#deps.isServing() && this.#deps.keepsMin() && !isDenied(this.refusal?.error);
     while (mayFill && this.size < limits.min && this.hasRoom) this.open();

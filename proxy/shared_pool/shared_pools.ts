@@ -7,7 +7,7 @@ import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { backendViewOf } from "../backend/process_view.ts";
-import { ImplicitCode } from "../client_state/code/implicit_code.ts";
+import { PoolStates } from "../client_state/pool_state.ts";
 import { withTimeoutOr } from "../util/timeout.ts";
 import { queryCatalog, withBackgroundConnection } from "./catalog_query.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
@@ -29,8 +29,7 @@ export class SharedPools {
   readonly #log: Log;
   readonly #all = new Map<string, UserPools>();
   readonly #lastUsedAt = new WeakMap<UserPools, number>();
-  /** By database. */
-  readonly #implicitCode = new Map<string, ImplicitCode>();
+  readonly #states: PoolStates;
   readonly #caps: ConnectionCaps;
   readonly #loginCapacity = new LoginCapacity();
   /** In-flight cancel requests. */
@@ -40,6 +39,11 @@ export class SharedPools {
     this.#engine = engine;
     this.#log = log;
     this.#caps = new ConnectionCaps(() => engine.steadyClock());
+    this.#states = new PoolStates({
+      log,
+      catalogOf: (database) => engine.relcache.catalogOf(database),
+      query: (database, node, sql) => queryCatalog(() => this.#poolsOf(database), node, sql),
+    });
   }
 
   find({ key }: SharedStartup): UserPools | undefined {
@@ -55,11 +59,11 @@ export class SharedPools {
       pools = new UserPools({
         ...client,
         startup,
-        implicitCode: this.#implicitCodeOf(client.pool),
         deps: {
           engine: this.#engine,
           log: this.#log,
           caps: this.#caps,
+          states: this.#states,
           loginCapacity: this.#loginCapacity,
           isServing: (node) => this.#isServing(node, client.pool.name),
           withBackgroundConnection,
@@ -86,18 +90,8 @@ export class SharedPools {
     await withTimeoutOr(Promise.all(this.#cancels), CANCEL_WAIT_MS, []);
   }
 
-  #implicitCodeOf({ dbname: database }: PoolSettings): ImplicitCode {
-    const known = this.#implicitCode.get(database);
-    if (known !== undefined) return known;
-    const users = () => [...this.#all.values()].filter((pools) => pools.implicitCode === code);
-    const code: ImplicitCode = new ImplicitCode({
-      database,
-      catalog: this.#engine.relcache.catalogOf(database),
-      log: this.#log,
-      query: (node, sql) => queryCatalog(users, node, sql),
-    });
-    this.#implicitCode.set(database, code);
-    return code;
+  #poolsOf(database: string): readonly UserPools[] {
+    return [...this.#all.values()].filter((pools) => pools.database === database);
   }
 
   *all(): Generator<PoolEntry> {
@@ -137,7 +131,7 @@ export class SharedPools {
           isIdle: at < pool.idleCount,
           releasedAt: startedAt + idleSince,
           isOutdated,
-          preparedStatements: state.statements.size,
+          preparedStatements: state.preparedStatementCount,
         };
       }),
     }));
@@ -161,23 +155,18 @@ export class SharedPools {
       pool.listenConnections.tick(state, config);
       if (pool.leasedCount > 0) for (const server of pool.connections()) server.acquiredAt(now);
     }
-    const unused = new Set(this.#implicitCode.keys());
+    const databases = new Set<string>();
     for (const [key, pools] of this.#all) {
       if (!pools.isEmpty || !this.#lastUsedAt.has(pools)) this.#lastUsedAt.set(pools, now);
       if (!pools.isEmpty || this.#keepsEmpty(pools, now)) {
-        unused.delete(pools.database);
+        pools.state.tick();
+        databases.add(pools.database);
         continue;
       }
       this.#all.delete(key);
       for (const pool of pools.pools) if (pool !== undefined) this.#caps.remove(pool);
     }
-    for (const [database, { catalog }] of this.#implicitCode) {
-      if (!unused.has(database)) catalog.tick();
-      else {
-        catalog.pools = undefined;
-        this.#implicitCode.delete(database);
-      }
-    }
+    this.#states.tick(databases);
     this.#caps.tick();
   }
 

@@ -11,7 +11,6 @@ import { type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import { limitsAllModes } from "../../core/config/pool_limits.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Limits } from "../../core/config/workers.ts";
-import { QueryShapes } from "../../core/sql/analysis/query_shapes.ts";
 import { configuredSecret } from "../auth/forced_user.ts";
 import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
@@ -19,28 +18,21 @@ import type { CancelGuard } from "../backend/cancel_guard.ts";
 import { checkIdle } from "../backend/idle_check.ts";
 import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
+import { noSettings, type SessionSettings } from "../backend/session_settings.ts";
 import type { RelationCache } from "../cache/relcache.ts";
-import { CheckQueue, type CheckQueueDeps } from "../client_state/auto_prepare/check_queue.ts";
-import type { ImplicitCode } from "../client_state/code/implicit_code.ts";
-import { inspect } from "../client_state/inspection/full_inspection.ts";
-import type { PoolContext } from "../client_state/pool_context.ts";
-import type { StartupState } from "../client_state/settings/restored_settings.ts";
-import {
-  AUTHORIZATION,
-  customNamesOf,
-  noSettings,
-  type SessionSettings,
-  settingsOf,
-} from "../client_state/settings/session_settings.ts";
+import type {
+  PoolState,
+  PoolStateDeps,
+  PoolStates,
+  StartupState,
+} from "../client_state/pool_state.ts";
 import type { StatementParser } from "../parser/parser.ts";
-import { StatementTable } from "../session/statements/statement_table.ts";
 import {
   isSameAccess,
   type LoginInfo,
   UNVERIFIABLE_TTL_MS,
 } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
-import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
@@ -49,8 +41,8 @@ import { openOrReplace } from "./login/full_server.ts";
 import { LoginCache } from "./login/login_cache.ts";
 import type { LoginCapacity } from "./login/login_capacity.ts";
 import { LoginLimiter } from "./login/login_limiter.ts";
-import { takeTriggerSettings, undoTrigger } from "./login/login_trigger.ts";
-import { type SharedStartup, withAsciiName } from "./login/startup_settings.ts";
+import { undoTrigger } from "./login/login_trigger.ts";
+import type { SharedStartup } from "./login/startup_settings.ts";
 import { PoolConfig, templateLimits } from "./pool_config.ts";
 import type { ServerConnection } from "./server_connection.ts";
 import { type Borrower, type PoolLimits, QueryWaitTimeout, ServerPool } from "./server_pool.ts";
@@ -75,12 +67,13 @@ type UserPoolsDeps = {
   readonly log: Log;
   readonly loginCapacity: LoginCapacity;
   readonly caps: ConnectionCaps;
+  readonly states: PoolStates;
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
   cancel(backend: Backend): void;
   withBackgroundConnection(
     pools: UserPools,
-    ...args: Parameters<CheckQueueDeps["withConnection"]>
+    ...args: Parameters<PoolStateDeps["withConnection"]>
   ): Promise<void>;
 };
 
@@ -100,7 +93,6 @@ export type LoginResult = StartupState & {
   readonly isSerializable: boolean;
 };
 
-const INVALID_BYTES = "22021";
 /** How long a login waits for a pooled connection. */
 const ACQUIRE_TIMEOUT_MS = 1000;
 /** The same for an exhausted pool in session mode, where a release is unlikely. */
@@ -122,12 +114,8 @@ type Attempt = {
   readonly startedAt: number;
 };
 
-export class UserPools implements PoolContext {
-  readonly statements = new StatementTable();
-  readonly queryShapes: QueryShapes;
-  readonly planChecks: CheckQueue;
-  readonly isolation: IsolationStats;
-  readonly implicitCode: ImplicitCode;
+export class UserPools {
+  readonly state: PoolState;
   /** The database name that clients use. `user` and `database` are the server's names. */
   readonly name: string;
   /** As resolved for the first client. */
@@ -164,8 +152,6 @@ export class UserPools implements PoolContext {
     readonly database: string;
     readonly pool: PoolSettings;
     readonly startup: SharedStartup;
-    /** The same object for all users of the database. */
-    readonly implicitCode: ImplicitCode;
     readonly deps: UserPoolsDeps;
   }) {
     this.name = options.pool.name;
@@ -177,14 +163,10 @@ export class UserPools implements PoolContext {
     this.#deps = options.deps;
     this.#config = new PoolConfig(deps.engine, pool);
     this.#isTemplate = this.database === "template1";
-    this.implicitCode = options.implicitCode;
-    this.isolation = deps.engine.meters.isolationOf({ database: this.name, user });
-    const { parser, steadyClock } = deps.engine;
-    this.queryShapes = new QueryShapes((sql) => parser.preparable(sql, []));
-    this.planChecks = new CheckQueue({
-      statements: this.statements,
-      parser,
-      clock: steadyClock,
+    this.state = deps.states.create(this.database, {
+      engine: deps.engine,
+      user,
+      isolation: deps.engine.meters.isolationOf({ database: this.name, user }),
       withConnection: (node, settings, work) =>
         deps.withBackgroundConnection(this, node, settings, work),
     });
@@ -548,13 +530,9 @@ export class UserPools implements PoolContext {
   async #checkOn(server: ServerConnection): Promise<Verdict> {
     const { loginInfo, backend } = server;
     try {
-      if (server.state.settings.values.has(AUTHORIZATION))
-        await server.state.applySettings(noSettings);
-      await server.state.clearShortTimeout();
+      const runQuery = await server.state.beginAccessCheck();
       const backends = byNode(backend);
       const { accessValidator } = this.#deps.engine;
-      const { accessCheck } = server.state;
-      const runQuery = accessCheck.run.bind(accessCheck);
       if (!(await accessValidator.isCurrent({ identity: this, backends, loginInfo, runQuery })))
         return "changed";
       const isSameAuth = !this.#mustReauthenticate && backend.demand === this.#access?.authMethod;
@@ -590,12 +568,12 @@ export class UserPools implements PoolContext {
       authenticator.finish([demand]);
       const hasTrigger = server.loginInfo?.hasLoginTrigger === true;
       // A login whose settings are refused must fail before it recycles the pool.
-      if (this.#mustReauthenticate && !hasTrigger) await this.#applyStartup(settings, server);
+      if (this.#mustReauthenticate && !hasTrigger)
+        await this.state.applyStartup(server.state, settings);
       const secret = await authenticator.usedSecret(demand);
       const mayBeToken = demand === "password" && secret?.kind !== "external";
       const expiresAt = mayBeToken ? this.engine.steadyClock() + UNVERIFIABLE_TTL_MS : Infinity;
-      // A new user often comes with new policies, which may have been created on the server.
-      if (this.#access === undefined) this.implicitCode.catalog.expire();
+      if (this.#access === undefined) this.state.onFirstLogin();
       this.#access = { authMethod: demand, secret, expiresAt };
       if (this.#recordRole(server) === "changed" || this.#mustReauthenticate) this.#recycle();
       this.#mustReauthenticate = false;
@@ -696,48 +674,18 @@ export class UserPools implements PoolContext {
     settings: SessionSettings,
     server: ServerConnection,
   ): Promise<LoginResult> {
-    const triggerSettings = await takeTriggerSettings(server, this);
     return await this.#buildResult(
-      settingsOf(new Map([...settings.values, ...triggerSettings.values])),
+      await this.state.takeTriggerSettings(server.state, settings),
       server,
     );
   }
 
-  /** Returns the applied settings, which include those of connect_query. */
-  async #applyStartup(
-    startup: SessionSettings,
-    server: ServerConnection,
-  ): Promise<SessionSettings> {
-    const settings = settingsOf(
-      new Map([...this.#opener.connectSettings.values, ...startup.values]),
-    );
-    // A partial value, such as `ISO` for DateStyle, must not inherit the rest from the previous
-    // client.
-    await server.state.applySettings(noSettings);
-    await server.state.applySettings(settings).catch((error: unknown) => {
-      if (!(error instanceof BackendRefused) || error.code !== INVALID_BYTES) throw error;
-      return server.state.applySettings(settingsOf(withAsciiName(settings.values)));
-    });
-    return settings;
-  }
-
-  async #buildResult(startup: SessionSettings, server: ServerConnection): Promise<LoginResult> {
-    const settings = await this.#applyStartup(startup, server);
-    const own = customNamesOf(settings.values);
-    const sessionState = await inspect(server.state, { own, suspected: [] }, this.user);
+  async #buildResult(settings: SessionSettings, server: ServerConnection): Promise<LoginResult> {
+    const startup = await this.state.loadStartupState(server.state, settings);
     const { secretKey, negotiated, demand, processId } = server.backend;
-    const { reported } = server.state;
-    const parameters = new Map(reported.frames);
+    const parameters = new Map(startup.reported.frames);
     const loginResponse = { processId, secretKey, parameters, negotiated, notices: [] };
-    const { privileged } = sessionState;
     const isSerializable = server.loginInfo?.isSerializable === true;
-    return {
-      settings: sessionState.settings,
-      privileged,
-      reported,
-      loginResponse,
-      demand,
-      isSerializable,
-    };
+    return { ...startup, loginResponse, demand, isSerializable };
   }
 }

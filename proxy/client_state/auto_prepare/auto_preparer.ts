@@ -8,6 +8,11 @@ import { FRONTEND } from "../../../core/wire/codes.ts";
 import { UTF8 } from "../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import {
+  hasCustomSettings,
+  parseKeyOf,
+  type SessionSettings,
+} from "../../backend/session_settings.ts";
 import { closeOf, syncMessage } from "../../session/protocol/internal_messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
@@ -22,13 +27,8 @@ import type { ConnectionState } from "../connection_state.ts";
 import { needsOwnPlans } from "../plans/plan_isolation.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { LocalSettings } from "../settings/local_settings.ts";
-import {
-  hasCustomSettings,
-  parseKeyOf,
-  type SessionSettings,
-} from "../settings/session_settings.ts";
 import { substitutionFor, type Use } from "./guarded_copy.ts";
-import type { Substitution } from "./guarded_request.ts";
+import { GuardedRequest, type GuardedTransport } from "./guarded_request.ts";
 
 /** Records outcomes for the statement statistics. */
 export interface OutcomeTracker {
@@ -49,12 +49,12 @@ export interface PreparingClient {
   leaseOf(node: NodeId): GuardingLease | undefined;
 }
 
-export interface GuardingLease {
+export interface GuardingLease extends GuardedTransport {
   readonly connection: ConnectionState | undefined;
   /** Whether the connection is acquired and passes the session's messages unchanged. */
   readonly canGuard: boolean;
   /** Applies to the next messages that the session sends. */
-  guard(substitution: Substitution, start: RequestStart): void;
+  guard(request: GuardedRequest): void;
 }
 
 /** A retry needs a copy of the request, and planning is a small part of a larger one. */
@@ -255,7 +255,7 @@ export class AutoPreparer implements AutoPreparing {
       use,
     );
     if (substitution === undefined) return "cache_full";
-    lease?.guard(substitution, start);
+    lease?.guard(new GuardedRequest(substitution, start, lease));
     return "prepared";
   }
 }

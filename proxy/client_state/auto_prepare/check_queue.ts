@@ -5,6 +5,7 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { Preparable } from "../../../core/sql/analysis/preparable.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import type { Backend } from "../../backend/backend.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
 import type { StatementParser } from "../../parser/parser.ts";
 import { parseOf } from "../../session/protocol/internal_messages.ts";
 import { text } from "../../session/protocol/messages.ts";
@@ -12,7 +13,6 @@ import { int32 } from "../../session/protocol/server_frames.ts";
 import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan, Guard } from "../../session/statements/plan_approval.ts";
 import type { StatementEntry, StatementTable } from "../../session/statements/statement_table.ts";
-import type { SessionSettings } from "../settings/session_settings.ts";
 import { PlanChecker } from "./plan_check.ts";
 
 export type DueCheck = {

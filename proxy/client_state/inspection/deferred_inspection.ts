@@ -19,7 +19,6 @@ interface SessionModeClient {
     terminate(error: PgpoolError): void;
   };
   readonly pool: PoolContext;
-  readonly tracker: SessionStateTracker | undefined;
   retains(node: NodeId): boolean;
   connectionOf(node: NodeId): ConnectionState | undefined;
 }
@@ -72,8 +71,12 @@ export class DeferredInspection {
   }
 
   /** Requests a due inspection, or defers a new one. Must precede the release decision. */
-  onIdle(node: NodeId, connection: ConnectionState): void {
-    const { host, tracker } = this.#client;
+  onIdle(
+    node: NodeId,
+    connection: ConnectionState,
+    tracker: SessionStateTracker | undefined,
+  ): void {
+    const { host } = this.#client;
     if (this.#uninspected?.connection === connection && this.isDue) {
       this.#uninspected.isRequested = true;
       tracker?.requireInspection(node);

@@ -1,10 +1,15 @@
 /** Queries all session state of a connection, which takes milliseconds. */
+
+import {
+  internalQuery,
+  isPermissionDenied,
+  QUERY_TIMEOUT_MS,
+} from "../../backend/internal_query.ts";
+import { customNamesOf } from "../../backend/session_settings.ts";
 import { inOwnTransaction } from "../../catalog/catalog_read.ts";
 import type { ConnectionState } from "../connection_state.ts";
-import { internalQuery, isPermissionDenied, QUERY_TIMEOUT_MS } from "../internal_query.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { Assignments } from "../settings/assignments.ts";
-import { customNamesOf } from "../settings/session_settings.ts";
 import {
   type InspectOptions,
   parseSessionState,

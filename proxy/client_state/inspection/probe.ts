@@ -7,16 +7,11 @@ import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { queryPrepared, queryRows } from "../../backend/backend_query.ts";
+import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../../backend/internal_query.ts";
+import { fromHex, SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
+import { AUTHORIZATION, ROLE, type SessionSettings } from "../../backend/session_settings.ts";
 import { EQUALS } from "../../cache/catalog_sql.ts";
-import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../internal_query.ts";
-import {
-  AUTHORIZATION,
-  ROLE,
-  SET_READ_COMMITTED,
-  type SessionSettings,
-} from "../settings/session_settings.ts";
 import { type SessionObjects, sessionObjectFields } from "./session_objects.ts";
-import { fromHex } from "./session_state.ts";
 
 const PROBE_STATEMENT = "pgpool_probe";
 const DEFERRABLE = "default_transaction_deferrable";

@@ -13,17 +13,15 @@ import { STATEMENT_STRING } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
-import { decodeText } from "../../../core/wire/text.ts";
-import { EQUALS } from "../../cache/catalog_sql.ts";
-import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
+import { fromHex, literal, SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
 import {
   AUTHORIZATION,
-  literal,
   ROLE,
-  SET_READ_COMMITTED,
   type SessionSettings,
   settingsOf,
-} from "../settings/session_settings.ts";
+} from "../../backend/session_settings.ts";
+import { EQUALS } from "../../cache/catalog_sql.ts";
+import { isCallOrDo, isFetch, mayBeMultiStatement } from "../../session/protocol/effects.ts";
 import type { PinReason } from "./pin_reason.ts";
 import { pinReasonOf, type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 
@@ -212,9 +210,6 @@ const changedSql = (names: readonly string[]): string => `(
   WHERE CASE WHEN value IS NULL OR value ${EQUALS} '' THEN false
     WHEN name ${EQUALS} ANY (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM listed) THEN false
     ELSE value OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, NULL, true) END)`;
-
-/** Reads the value of `inHex`. */
-export const fromHex = (column: string): string => decodeText(Buffer.from(column, "hex"));
 
 /** A query that returns one row with one column. */
 export function sessionStateSql({ own, suspected }: InspectOptions): string {

@@ -9,19 +9,19 @@ import type { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { isPermissionDenied } from "../../backend/internal_query.ts";
+import { customNamesOf, type SessionSettings } from "../../backend/session_settings.ts";
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
 import { maySet } from "../../session/protocol/effects.ts";
 import type { Session } from "../../session/session.ts";
 import { hasBoundSettingName } from "../../session/statements/bound_settings.ts";
 import type { ConnectionState } from "../connection_state.ts";
-import { isPermissionDenied } from "../internal_query.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
 import { affectsParsing } from "../settings/local_settings.ts";
-import { type ConnectionChange, mergeSettings } from "../settings/merge_settings.ts";
+import type { ConnectionChange } from "../settings/merge_settings.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
 import type { StartupState } from "../settings/restored_settings.ts";
-import { customNamesOf, type SessionSettings } from "../settings/session_settings.ts";
 import { isCacheableSet } from "../settings/set_cache.ts";
 import { expectsNoRows, LockCount } from "./lock_count.ts";
 import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
@@ -36,8 +36,10 @@ import { queryState } from "./state_query.ts";
 
 interface Client {
   /** Applied to each connection that the client acquires. */
-  settings: SessionSettings;
-  pendingInspection: Promise<void> | undefined;
+  readonly settings: SessionSettings;
+  readonly pendingInspection: Promise<void> | undefined;
+  mergeSettings(change: ConnectionChange): void;
+  onInspectionStarted(inspection: Promise<void>): void;
   readonly deferredInspection?: { onInspected(connection: ConnectionState): void } | undefined;
   trackChanges(node: NodeId): NamedChanges | undefined;
   restorationAfter(analysis: StatementAnalysis): Restoration | undefined;
@@ -335,7 +337,7 @@ export class SessionStateTracker {
     const { settings: before } = connection;
     if (!connection.inferSettings()) return false;
     if (state.ranAlone || isPrimary)
-      this.#mergeSettings({ before, after: connection.settings, isPrimary });
+      this.#deps.client.mergeSettings({ before, after: connection.settings, isPrimary });
     state.ranAlone = state.setBySql = state.usesLocks = false;
     state.assignments = undefined;
     this.#setPinReason(node, hasLocks ? "only_locks" : undefined);
@@ -366,7 +368,7 @@ export class SessionStateTracker {
       const { settings: before } = connection;
       try {
         const { settings: after, pinReason, isComplete } = await queryState(query);
-        if (isAuthoritative) this.#mergeSettings({ before, after, isPrimary });
+        if (isAuthoritative) client.mergeSettings({ before, after, isPrimary });
         this.#setPinReason(node, pinReason);
         if (isComplete) client.deferredInspection?.onInspected(connection);
       } catch (error) {
@@ -376,18 +378,8 @@ export class SessionStateTracker {
       }
     };
     const inspection = inspect();
-    const pendingInspection = Promise.allSettled([client.pendingInspection, inspection]).then(
-      () => {
-        if (client.pendingInspection === pendingInspection) client.pendingInspection = undefined;
-      },
-    );
-    client.pendingInspection = pendingInspection;
+    client.onInspectionStarted(inspection);
     return inspection;
-  }
-
-  #mergeSettings(change: ConnectionChange): void {
-    const { client, startup } = this.#deps;
-    client.settings = mergeSettings(client.settings, startup.settings, change);
   }
 
   pinChannels(node: NodeId): void {

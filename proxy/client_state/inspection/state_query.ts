@@ -1,9 +1,9 @@
 /** Reads a connection's session state with the cheapest queries that suffice. */
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
+import { customNamesOf } from "../../backend/session_settings.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
-import { customNamesOf } from "../settings/session_settings.ts";
 import { type InspectedClient, inspectClient } from "./full_inspection.ts";
 import type { LockCount } from "./lock_count.ts";
 import type { PinReason } from "./pin_reason.ts";

@@ -1,6 +1,7 @@
 /** A client's prepared statements in transaction pooling. */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { PoolMode } from "../../../core/config/pool_modes.ts";
+import { parseKeyOf } from "../../backend/session_settings.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Columns } from "../../session/statements/columns.ts";
 import type { SharedStatement } from "../../session/statements/shared_statements.ts";
@@ -9,7 +10,6 @@ import type { StatementSharing } from "../../session/statements/statement_sharin
 import type { StatementEntry } from "../../session/statements/statement_table.ts";
 import { AutoPreparer, type PreparingClient } from "../auto_prepare/auto_preparer.ts";
 import type { ConnectionState } from "../connection_state.ts";
-import { parseKeyOf } from "../settings/session_settings.ts";
 import { hasPlansOfOtherRole } from "./plan_isolation.ts";
 
 export interface StatementUser extends PreparingClient {

@@ -2,6 +2,7 @@
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
 import {
   type SettingClasses,
   sessionClassOf,
@@ -11,7 +12,6 @@ import {
 import { isDoBlock } from "../../catalog/statement_reach.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
-import type { SessionSettings } from "../settings/session_settings.ts";
 
 const sessionTenants: IsolationCause = { reason: "session_tenant" };
 

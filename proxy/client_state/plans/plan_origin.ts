@@ -3,12 +3,12 @@
  * or inside functions.
  */
 
+import type { SessionSettings } from "../../backend/session_settings.ts";
 import {
   differingClasses,
   type SettingClasses,
   settingClass,
 } from "../../catalog/setting_classes.ts";
-import type { SessionSettings } from "../settings/session_settings.ts";
 
 export class PlanOrigin {
   #clients: "none" | "one" | "several" = "none";

@@ -3,8 +3,6 @@
  * as PDO's lastInsertId() does. This is per pool because PHP clients often live for one request.
  */
 
-/** How long a connection stays reserved for the call after an INSERT. */
-export const RESERVATION_MS = 200;
 /** A single manual call must not slow the pool permanently. */
 const ACTIVE_MS = 600_000;
 const TABLES_MAX = 10_000;

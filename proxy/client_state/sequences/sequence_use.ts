@@ -7,7 +7,7 @@ import type { CurrvalUsage } from "./currval_usage.ts";
 
 export interface SequencePool {
   readonly currvalUsage: CurrvalUsage;
-  readonly now: number;
+  clock(): number;
 }
 
 type Connection = { mayHaveSequenceState: boolean };
@@ -74,7 +74,7 @@ export class SequenceUse {
   }
 
   #countCall(): void {
-    this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.now);
+    this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.clock());
   }
 
   onReservationExpired(): void {

@@ -6,7 +6,7 @@
 
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import { tokensOf } from "../../../core/sql/syntax/tokens.ts";
-import { AUTHORIZATION, isRoleSetting, ROLE } from "./session_settings.ts";
+import { AUTHORIZATION, isRoleSetting, ROLE } from "../../backend/session_settings.ts";
 
 export class Assignments {
   /** The last assignment of each setting. The key undefined stands for a computed name. */

@@ -6,7 +6,7 @@
  */
 import { areEqual } from "../../../core/wire/compare.ts";
 import { type Backend, changedParameters } from "../../backend/backend.ts";
-import { matchesParameters, type ReportedParameters } from "./reported_parameters.ts";
+import { matchesParameters, type ReportedParameters } from "../../backend/reported_parameters.ts";
 
 type Reporting = Pick<Backend, "parameters" | "recordParameter">;
 

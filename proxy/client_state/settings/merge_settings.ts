@@ -1,5 +1,5 @@
 /** Applies the changes found on one connection to the settings of its client. */
-import { ISOLATION, type SessionSettings, settingsLike } from "./session_settings.ts";
+import { ISOLATION, type SessionSettings, settingsLike } from "../../backend/session_settings.ts";
 
 export type ConnectionChange = {
   /** The connection's settings when the client acquired it. */

@@ -7,20 +7,22 @@
 import { isSafeAscii } from "../../../core/sql/analysis/set_values.ts";
 import { isTransactionMode, type SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
-import { hasLocksSql } from "../inspection/session_objects.ts";
-import { fromHex } from "../inspection/session_state.ts";
-import type { CanonicalValues } from "./canonical_values.ts";
-import { OutcomeReader } from "./outcome_reader.ts";
-import { changedBetween, type ReportedParameters, reportedValue } from "./reported_parameters.ts";
+import { fromHex, literal, SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
+import {
+  changedBetween,
+  type ReportedParameters,
+  reportedValue,
+} from "../../backend/reported_parameters.ts";
 import {
   AUTHORIZATION,
   isRoleSetting,
-  literal,
   ROLE,
-  SET_READ_COMMITTED,
   type SessionSettings,
   settingsOf,
-} from "./session_settings.ts";
+} from "../../backend/session_settings.ts";
+import { hasLocksSql } from "../inspection/session_objects.ts";
+import type { CanonicalValues } from "./canonical_values.ts";
+import { OutcomeReader } from "./outcome_reader.ts";
 import type { SetCache, SettingsState } from "./set_cache.ts";
 
 /** The connection's state before the first change. */

@@ -8,16 +8,16 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { identifierList, identifierListSettings } from "../../../core/sql/analysis/set_values.ts";
 import { type SettingChange, settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
-import type { Restoration } from "../../session/handler/ports.ts";
-import type { ReportedParameters } from "./reported_parameters.ts";
+import { literal } from "../../backend/internal_sql.ts";
+import type { ReportedParameters } from "../../backend/reported_parameters.ts";
 import {
   AUTHORIZATION,
   ISOLATION,
   isRoleSetting,
-  literal,
   ROLE,
   type SessionSettings,
-} from "./session_settings.ts";
+} from "../../backend/session_settings.ts";
+import type { Restoration } from "../../session/handler/ports.ts";
 
 /** A client's state after its login. */
 export type StartupState = {

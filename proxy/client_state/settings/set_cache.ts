@@ -4,8 +4,8 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
-import { type ReportedParameters, reportedValue } from "./reported_parameters.ts";
-import type { SessionSettings } from "./session_settings.ts";
+import { type ReportedParameters, reportedValue } from "../../backend/reported_parameters.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
 
 export type SettingsState = {
   readonly settings: SessionSettings;

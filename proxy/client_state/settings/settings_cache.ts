@@ -1,8 +1,9 @@
 /** Caches, per pool, how the server responded to each set of session settings. */
+
+import type { ReportedParameters } from "../../backend/reported_parameters.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
 import { Probe } from "../inspection/probe.ts";
 import { CanonicalValues } from "./canonical_values.ts";
-import type { ReportedParameters } from "./reported_parameters.ts";
-import type { SessionSettings } from "./session_settings.ts";
 import { SetCache } from "./set_cache.ts";
 
 export class SettingsCache {

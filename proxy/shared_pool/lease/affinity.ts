@@ -2,12 +2,12 @@
  * Ties a lease to the connection that it used last: as a preference for the next acquire, or as a
  * reservation between an INSERT and the expected currval() or lastval().
  */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { RESERVATION_MS } from "../../client_state/sequences/currval_usage.ts";
-import type { SequenceUse } from "../../client_state/sequences/sequence_use.ts";
-import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
+import type { ConnectionSetup } from "../../client_state/connection_setup.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import type { ServerPool } from "../server_pool.ts";
+import { RESERVATION_MS, type ServerPool } from "../server_pool.ts";
 
 type Reservation = {
   /** Undefined while the client uses the connection. */
@@ -20,14 +20,14 @@ let acquireCount = 0;
 
 export class Affinity {
   readonly #pool: ServerPool;
-  readonly #sequences: SequenceUse;
+  readonly #setup: ConnectionSetup;
   /** That of the client's last connection, until another client acquires it. */
   acquireId = 0;
   #reservation: Reservation | undefined;
 
-  constructor(pool: ServerPool, sequences: SequenceUse) {
+  constructor(pool: ServerPool, setup: ConnectionSetup) {
     this.#pool = pool;
-    this.#sequences = sequences;
+    this.#setup = setup;
   }
 
   /** Returns whether another client used the connection last. */
@@ -44,7 +44,7 @@ export class Affinity {
 
   /** Called when a statement is sent for execution. */
   record(analysis: StatementAnalysis, server: ServerConnection | undefined): void {
-    const action = this.#sequences.record(analysis, server?.state);
+    const action = this.#setup.onExecute(analysis, server?.state);
     if (action === "end") this.endReservation();
     else if (action === "reserve") this.#reservation ??= { server: undefined, deadline: undefined };
   }
@@ -52,7 +52,7 @@ export class Affinity {
   /** Called before a connection is acquired for currval() or lastval(). */
   beforeCurrval(): void {
     if (this.#reservation !== undefined) this.#reservation.deadline = undefined;
-    if (this.#sequences.beforeCurrval()) this.clear();
+    if (this.#setup.beforeCurrval()) this.clear();
   }
 
   get reserved(): ServerConnection | undefined {
@@ -87,7 +87,7 @@ export class Affinity {
   }
 
   #expireReservation(): void {
-    this.#sequences.onReservationExpired();
+    this.#setup.onReservationExpired();
     this.endReservation();
   }
 

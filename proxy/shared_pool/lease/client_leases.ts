@@ -11,7 +11,7 @@ import type { PoolMode } from "../../../core/config/pool_modes.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../auth/startup.ts";
 import type { Backend } from "../../backend/backend.ts";
-import { type ClientConnections, ClientState } from "../../client_state/client_state.ts";
+import type { ClientConnections, ClientState } from "../../client_state/client_state.ts";
 import type { PoolLoad, PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { PooledConnections } from "../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../session/protocol/pending_response.ts";
@@ -66,7 +66,7 @@ export class ClientLeases
     this.host = host;
     this.pools = pools;
     this.login = login;
-    this.state = new ClientState(pools, this, login);
+    this.state = pools.state.createClient(this, login);
   }
 
   /** Creates the session's leases without acquiring connections. */
@@ -125,7 +125,7 @@ export class ClientLeases
     if (lease !== this.#resettable || server === undefined) return false;
     const { config } = this.pools.engine;
     if (!config.connection_cache) return false;
-    if (server.isOutdated || this.state.tracker?.hasPermanentState(node) === true) return false;
+    if (server.isOutdated || this.state.hasPermanentState(node)) return false;
     lease.disown();
     void resetAndRelease(server, lease.pool, config, this.host.log);
     return true;
@@ -243,7 +243,7 @@ export class ClientLeases
     const { id, inSegment, status, queue } = this.host.session.primaryLink;
     const lease = this.#leases[id];
     // Sequence state is discarded on acquire, so release the connection first.
-    const isForeign = lease?.server !== undefined && lease.setup.sequences.hasNoState;
+    const isForeign = lease?.server !== undefined && lease.setup.hasForeignSequenceState;
     if (isForeign && status === IDLE && !inSegment && !lease.isPinned) {
       if (queue.size > 0) return "wait";
       this.inspectNow();
@@ -309,8 +309,7 @@ export class ClientLeases
     if (session === undefined) return;
     try {
       const { server } = lease;
-      const isNew = server !== undefined && server.state.reported !== this.state.reported;
-      if (isNew && session.primaryLink.id === lease.node)
+      if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
       if (server !== undefined && session.connectionAcquired(lease)) return;
       session.nodesChanged();
@@ -326,7 +325,7 @@ export class ClientLeases
 
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined {
     if (this.mode === "session") return undefined;
-    if (this.state.tracker?.isPinnedOnlyByChannels(lease.node) !== true) return undefined;
+    if (!this.state.isPinnedOnlyByChannels(lease.node)) return undefined;
     if (this.listener?.lease !== lease) {
       if (this.listener?.isShared === true) return undefined; // its next tick ends the session
       this.listener = new Listener(this, lease);
@@ -416,7 +415,7 @@ export class ClientLeases
 
   /** Starts a deferred inspection without waiting for the next response or tick. */
   inspectIfDue(): void {
-    if (this.state.deferredInspection?.isDue === true) this.onResponse();
+    if (this.state.isInspectionDue) this.onResponse();
   }
 
   inspectNow(): void {
@@ -433,13 +432,13 @@ export class ClientLeases
     // Changes on the primary can be inspected only after its transaction or segment. Until then they
     // cannot be replayed, so other connections with the same changes are not released.
     const { id, isQuiescent } = session.primaryLink;
-    const isSetting = !isQuiescent && state.tracker?.needsMultiNodeInspection(id) === true;
+    const isSetting = !isQuiescent && state.needsMultiNodeInspection(id);
     // Yielding only once prevents starvation when both pools are full.
     const mayYield = !this.#hasYielded && !session.inTransaction;
     const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
-      if (isSetting && state.tracker?.needsInspection(lease.node)) continue;
+      if (isSetting && state.needsInspection(lease.node)) continue;
       if (awaited !== undefined && this.#isNext(lease, awaited)) {
         if (!mayYield) continue;
         this.#hasYielded = true;
@@ -447,7 +446,7 @@ export class ClientLeases
       const link = session.currentLinks()[lease.node];
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
-        if (session.primaryLink === link) state.reported = lease.server.state.reported;
+        if (session.primaryLink === link) state.onParametersForwarded(lease.server.state);
         release(this, session, lease, link, isMessageWaiting);
       }
     }

@@ -9,20 +9,18 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import type { OutcomeTracker } from "../../client_state/auto_prepare/auto_preparer.ts";
-import {
-  GuardedRequest,
-  type Substitution,
-} from "../../client_state/auto_prepare/guarded_request.ts";
-import type { ClientHost, ClientLease, ClientState } from "../../client_state/client_state.ts";
-import { ConnectionSetup } from "../../client_state/connection_setup.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
+import type {
+  ClientHost,
+  ClientLease,
+  ClientState,
+  RequestGuard,
+} from "../../client_state/client_state.ts";
+import { ConnectionSetup, type SetupObserver } from "../../client_state/connection_setup.ts";
 import type { ConnectionState } from "../../client_state/connection_state.ts";
-import type { PipelinedSetup } from "../../client_state/settings/pipelined_setup.ts";
-import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { flushMessage } from "../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../session/protocol/messages.ts";
-import type { RequestStart } from "../../session/statements/statement_sharing.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../transport/conn.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import type { Borrower, ServerPool } from "../server_pool.ts";
@@ -39,7 +37,7 @@ interface LeaseListener {
 export interface LeaseHost extends ClientHost {
   readonly conn: { readonly buffered: number };
   /** Measures the time that a statement waits for a connection. */
-  readonly tracker?: (OutcomeTracker & { beginWait(): void; endWait(): void }) | undefined;
+  readonly tracker?: (ClientHost["tracker"] & { beginWait(): void; endWait(): void }) | undefined;
   readonly meter?: { recordAssignment(): void } | undefined;
   readonly awaitsDrain?: boolean;
   readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
@@ -74,7 +72,7 @@ type LeaseState =
 
 const noPeer = { kind: "unix" } as const;
 
-export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
+export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObserver {
   /** The currently acquired connection, if any. */
   server: ServerConnection | undefined;
   readonly pool: ServerPool;
@@ -85,8 +83,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   #state: LeaseState = "idle";
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
-  /** Carries all traffic while the last request may still be retried, or its response differs. */
-  #guarded: GuardedRequest | undefined;
+  #guarded: RequestGuard | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -101,8 +98,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     this.node = node;
     this.pool = pool;
     this.#owner = owner;
-    this.setup = new ConnectionSetup(owner.state, node, pool);
-    this.affinity = new Affinity(pool, this.setup.sequences);
+    this.setup = new ConnectionSetup(owner.state, node);
+    this.affinity = new Affinity(pool, this.setup);
   }
 
   get connection(): ConnectionState | undefined {
@@ -155,7 +152,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   }
 
   get needsPreferred(): boolean {
-    return this.setup.sequences.usesCurrval;
+    return this.setup.needsLastConnection;
   }
 
   /** The pool for which the client waits, which may be that of another server. */
@@ -342,7 +339,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
 
   /** Whether a pipelined setup is still pending. */
   get awaitsFirstResponse(): boolean {
-    return this.setup.pipelined !== undefined;
+    return this.setup.isPipelined;
   }
 
   /** Detaches and returns the connection. */
@@ -350,10 +347,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     const { server } = this;
     this.server = this.#guarded = undefined;
     if (server === undefined) return undefined;
-    this.setup.onRelease(server.state);
-    if (this.setup.pipelined === undefined) return server;
-    this.setup.endPipelined(server.state);
-    this.#onSetupIncomplete(server);
+    if (!this.setup.onRelease(server.state)) this.#onSetupIncomplete(server);
     return server;
   }
 
@@ -365,29 +359,18 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   // ---------------------------------------------------------------- from the server
 
   onData(chunk: Uint8Array): void {
-    const { pipelined } = this.setup;
-    if (pipelined === undefined) this.#receive(chunk);
-    else this.#readAfterSetup(pipelined, this.server as ServerConnection, chunk);
-  }
-
-  #readAfterSetup(setup: PipelinedSetup, server: ServerConnection, chunk: Uint8Array): void {
-    const responses = setup.read(chunk);
-    if (setup.isFinished) {
-      this.setup.endPipelined(server.state);
-      if (setup.state !== "done") {
-        this.#retry(setup, server);
-        return;
-      }
-    }
-    if (setup.takeDrain()) this.onDrain();
-    this.#receive(responses);
+    const responses = this.setup.isPipelined
+      ? this.setup.read(this.connection as ConnectionState, chunk, this)
+      : chunk;
+    if (responses !== undefined) this.#receive(responses);
   }
 
   /**
    * The setup failed, so the server skipped the client's messages. Applies the settings separately
    * and resends them.
    */
-  #retry({ skipped }: PipelinedSetup, server: ServerConnection): void {
+  onSetupFailed(skipped: Uint8Array[]): void {
+    const server = this.server as ServerConnection;
     this.#unsent = skipped;
     const work = this.#runSetup(server).then(() =>
       this.setup.skipIfCancelled(server.state, skipped),
@@ -407,7 +390,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   }
 
   #forward(chunk: Uint8Array): void {
-    this.server?.state.changes?.responses.read(chunk);
+    this.server?.state.onResponse(chunk);
     this.handler.onData(chunk);
     this.#owner.onResponse(this);
   }
@@ -441,8 +424,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     return this.server !== undefined && !this.isBusy && this.#guarded === undefined;
   }
 
-  guard(substitution: Substitution, start: RequestStart): void {
-    this.#guarded = new GuardedRequest(substitution, start, this);
+  guard(request: RequestGuard): void {
+    this.#guarded = request;
   }
 
   send(bytes: Uint8Array): boolean {
@@ -450,7 +433,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   }
 
   transmit(bytes: Uint8Array): boolean {
-    if (this.setup.pipelined !== undefined) return this.setup.pipelined.send(bytes);
+    if (this.setup.isPipelined) return this.setup.send(bytes);
     if (this.server !== undefined && !this.isBusy) return this.server.backend.conn.send(bytes);
     const isNoop = bytes[0] === FRONTEND.Flush && !this.hasUnsent;
     if (this.#closed || isNoop) return true;
@@ -478,7 +461,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = this.setup.pipelined = this.#guarded = undefined;
+    this.server = this.#guarded = undefined;
+    this.setup.abandon();
     this.pool.abandon(server);
   }
 
@@ -496,7 +480,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
     const { session, timeouts } = this.#owner.host;
     const { hasSentTerminate } = session;
     const disconnect = { hasSentTerminate, queryTimeoutMs: timeouts?.settings.queryTimeoutMs ?? 0 };
-    const isUnconfirmed = this.setup.pipelined?.isUnconfirmed || this.#guarded?.isUnconfirmed;
+    const isUnconfirmed = this.setup.isUnconfirmed || this.#guarded?.isUnconfirmed;
     if (isUnconfirmed === true && hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until no retry can be needed.
       // The server buffers the confirmation until it reads a Flush or the statement ends.
@@ -505,7 +489,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease {
       this.resume();
       return;
     }
-    this.server = this.setup.pipelined = this.#guarded = undefined;
+    this.server = this.#guarded = undefined;
+    this.setup.abandon();
     const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
     if (link?.busy && !link.lost) this.pool.abandon(server, disconnect);
     else this.pool.drop(server);

@@ -3,7 +3,6 @@
 import type { NodeId } from "../../../core/base/state.ts";
 import { reasonOf } from "../../backend/connection.ts";
 import type { ClientHost, ClientState } from "../../client_state/client_state.ts";
-import { SessionStateLost } from "../../client_state/inspection/session_state.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import type { Listener } from "../listen/listener.ts";
@@ -79,17 +78,19 @@ export class LeaseCleanup {
     const { node } = this.#lease;
     if (mustInspect) {
       const isPrimary = client.host.activeSession?.primaryLink.id === node;
-      await this.#inspectState(isPrimary);
+      await client.state.inspect(node, this.#server.state, isPrimary);
       // Buffered messages may refer to a statement that only this connection has.
-      if (this.#lease.hasUnsent) client.state.tracker?.requireInspection(node);
+      if (this.#lease.hasUnsent) client.state.requireInspection(node);
       // The client may have reset startup parameters in a way that its SQL does not show.
       if (isPrimary && this.#mustKeep)
         await this.#server.state.applySettings(client.state.settings);
       this.#listener ??= client.listenerToShare(this.#lease, this.#server);
     }
     const channels = this.#listener && (await this.#listener.readChannels(this.#server));
-    if (channels !== undefined) this.#unpinChannels();
-    if (this.#mustKeep || client.state.tracker?.needsInspection(node) === true) return "keep";
+    // `Listener.share` must follow synchronously, while `canShare` still holds.
+    if (channels !== undefined && this.#listener?.canShare(this.#server))
+      client.state.unpinChannels(node);
+    if (this.#mustKeep || client.state.needsInspection(node)) return "keep";
     return await this.#reset(channels);
   }
 
@@ -98,28 +99,10 @@ export class LeaseCleanup {
     return this.#client.state.isPinned(node) || this.#client.state.retains(node);
   }
 
-  async #inspectState(isPrimary: boolean): Promise<void> {
-    const { node } = this.#lease;
-    const tracker = this.#client.state.ensureTracker();
-    const hadTemporaries = tracker.mayBePinnedByTemporaries(node);
-    await tracker.inspect(node, this.#server.state, isPrimary);
-    if (hadTemporaries || !tracker.mayBePinnedByTemporaries(node)) return;
-    // `run` leaves the fast path, which may have queued a read for a standby.
-    this.#session.run(() => this.#session.router.invalidateTempTables());
-  }
-
-  /** `Listener.share` must follow synchronously, while `canShare` still holds. */
-  #unpinChannels(): void {
-    const { node } = this.#lease;
-    const { tracker } = this.#client.state;
-    if (this.#listener?.canShare(this.#server) && tracker?.isPinnedOnlyByChannels(node))
-      tracker.unpinChannels(node);
-  }
-
   /** Removes the client's channels, session user and prepared statements. */
   async #reset(channels: readonly string[] | undefined): Promise<Outcome> {
     const server = this.#server;
-    if (this.#session.released(this.#link)) server.state.needsDeallocate = true;
+    if (this.#session.released(this.#link)) server.state.requireDeallocate();
     if (channels?.length && (await this.#listener?.share(server, channels)) === "adopted")
       return "adopted";
     // Other settings are reset for the next client, but it may be impossible to restore the user.
@@ -132,8 +115,9 @@ export class LeaseCleanup {
   #onFailed(error: unknown): Outcome {
     const { host, state } = this.#client;
     const message = `could not reset a connection to DB node ${this.#lease.node}`;
-    const isExpected = state.tracker?.pinReason === "unreadable_settings";
-    host.log.write(isExpected ? "DEBUG1" : "LOG", message, { detail: reasonOf(error) });
+    host.log.write(state.hasUnreadableSettings ? "DEBUG1" : "LOG", message, {
+      detail: reasonOf(error),
+    });
     this.#server.markOutdated(); // its state is unknown
     if (this.#mustKeep) {
       this.#session.router.onSettingsPinned();
@@ -171,7 +155,7 @@ export class LeaseCleanup {
     const lease = this.#lease;
     if (this.#unsolicited.length === 0 && client.tryReset(lease)) return;
     if (outcome === "keep") this.#server.markOutdated();
-    if (client.state.isPinned(lease.node)) client.host.terminate(new SessionStateLost(lease.node));
+    client.state.onConnectionLost(lease.node);
     lease.release();
   }
 

@@ -29,7 +29,7 @@ export function release(
     : client.state.takeChange(lease.node, server.state, isPrimary, !isMessageWaiting);
   switch (decideRelease(client.state, lease, link, change)) {
     case "release":
-      if (session.released(link)) server.state.needsDeallocate = true;
+      if (session.released(link)) server.state.requireDeallocate();
       if (server.state.needsDeallocate)
         new LeaseCleanup(client, session, lease, link, server).deallocate();
       else lease.release();

@@ -5,7 +5,7 @@ import {
   type CancelCheck,
   type LoginResponse,
 } from "../../backend/backend.ts";
-import type { ReportedParameters } from "../../client_state/settings/reported_parameters.ts";
+import type { ReportedParameters } from "../../backend/reported_parameters.ts";
 import type { Lease } from "./lease.ts";
 
 const noTarget = { kind: "unix", path: "" } as const;

@@ -21,7 +21,7 @@ export type ReleaseDecision =
 type SettingsView = { readonly settings: { readonly key: string } };
 
 type ClientView = SettingsView & {
-  readonly tracker: { isPinnedOnlyByChannels(node: NodeId): boolean } | undefined;
+  isPinnedOnlyByChannels(node: NodeId): boolean;
   isPinned(node: NodeId): boolean;
   retains(node: NodeId): boolean;
 };
@@ -44,6 +44,5 @@ export function decideRelease(
   // No acquire will restore a startup parameter that the client has reset.
   if (change === "inferred" && connection?.settings.key !== client.settings.key) return "inspect";
   if (client.retains(node)) return "keep";
-  const onlyListens = client.tracker?.isPinnedOnlyByChannels(node) === true;
-  return onlyListens && !link.fatal ? "share_channels" : "keep";
+  return client.isPinnedOnlyByChannels(node) && !link.fatal ? "share_channels" : "keep";
 }

@@ -7,7 +7,7 @@ import { backendBodySizeMax, type Frame, FrameDecoder } from "../../../core/wire
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { refused } from "../../backend/backend_login.ts";
 import { reasonOf } from "../../backend/connection.ts";
-import { type SessionSettings, settingsOf } from "../../client_state/settings/session_settings.ts";
+import { type SessionSettings, settingsOf } from "../../backend/session_settings.ts";
 import type { ConnHandler } from "../../transport/conn.ts";
 import { withTimeoutOr } from "../../util/timeout.ts";
 import type { ServerConnection } from "../server_connection.ts";

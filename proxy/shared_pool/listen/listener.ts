@@ -10,8 +10,8 @@ import type { Log } from "../../../core/base/ports.ts";
 import { isLive } from "../../../core/base/state.ts";
 import { queryRows } from "../../backend/backend_query.ts";
 import { reasonOf } from "../../backend/connection.ts";
+import { fromHex } from "../../backend/internal_sql.ts";
 import type { ClientState } from "../../client_state/client_state.ts";
-import { fromHex } from "../../client_state/inspection/session_state.ts";
 import type { Session } from "../../session/session.ts";
 import type { Lease } from "../lease/lease.ts";
 import type { ServerConnection } from "../server_connection.ts";
@@ -80,7 +80,7 @@ export class Listener implements Subscriber {
   /** kept_connection_timeout spares a pin that pgpool chose, up to the end of its handover. */
   get isExemptFromTimeout(): boolean {
     const { node, isCleaning } = this.lease;
-    if (!this.#client.state.ensureTracker().isPinnedOnlyByChannels(node)) return false;
+    if (!this.#client.state.isPinnedOnlyByChannels(node)) return false;
     return this.isDedicated || isCleaning;
   }
 
@@ -192,7 +192,7 @@ export class Listener implements Subscriber {
       this.#isRestoring = false;
     }
     this.#connection = undefined;
-    this.#client.state.ensureTracker().pinChannels(this.lease.node);
+    this.#client.state.pinChannels(this.lease.node);
     this.#client.host.activeSession?.requests.catchUp(); // the route was chosen without the pin
   }
 

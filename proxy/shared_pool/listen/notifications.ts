@@ -2,7 +2,7 @@
 import { PgpoolError } from "../../../core/base/errors.ts";
 import { decodeBackend } from "../../../core/wire/backend.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../core/wire/frame.ts";
-import { literal, SET_READ_COMMITTED } from "../../client_state/settings/session_settings.ts";
+import { literal, SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
 
 /**
  * PostgreSQL delivers notifications to all connections in the same order. A marker on this channel

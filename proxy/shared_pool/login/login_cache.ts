@@ -4,11 +4,8 @@
  */
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { LoginResponse } from "../../backend/backend.ts";
-import {
-  internParameters,
-  type ReportedParameters,
-} from "../../client_state/settings/reported_parameters.ts";
-import { type SessionSettings, settingsOf } from "../../client_state/settings/session_settings.ts";
+import { internParameters, type ReportedParameters } from "../../backend/reported_parameters.ts";
+import { type SessionSettings, settingsOf } from "../../backend/session_settings.ts";
 
 type Login = {
   readonly settings: SessionSettings;

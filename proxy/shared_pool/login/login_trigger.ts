@@ -4,19 +4,7 @@
  * to pooled connections.
  */
 
-import type { SessionSettings } from "../../client_state/settings/session_settings.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import { type InspectedPools, readInitialSettings } from "./initial_settings.ts";
-
-/** Returns the trigger's settings from a new primary connection, and resets them there. */
-export async function takeTriggerSettings(
-  server: ServerConnection,
-  pools: InspectedPools,
-): Promise<SessionSettings> {
-  const settings = await readInitialSettings(server, pools, []);
-  await server.state.discardAll();
-  return settings;
-}
 
 /** Clears the trigger's session state on a connection opened for the pool. Closes it on failure. */
 export async function undoTrigger(server: ServerConnection): Promise<void> {

@@ -4,7 +4,7 @@
  */
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import { type SessionSettings, settingsOf } from "../../client_state/settings/session_settings.ts";
+import { type SessionSettings, settingsOf } from "../../backend/session_settings.ts";
 
 type Startup = {
   readonly poolKey: string;
@@ -91,16 +91,6 @@ const startupOnly: ReadonlySet<string> = new Set([
  * validly encoded.
  */
 const withValidBytes = (name: string): string => name.replace(/[\udc80-\udcff]/gu, "?");
-
-/** Fallback for a database encoding in which the name's UTF-8 bytes are invalid. */
-export function withAsciiName(settings: ReadonlyMap<string, string>): ReadonlyMap<string, string> {
-  const name = settings.get("application_name");
-  if (name === undefined) return settings;
-  const ascii = name.replace(/\P{ASCII}/gu, (character) =>
-    "?".repeat(Buffer.byteLength(character)),
-  );
-  return new Map(settings).set("application_name", ascii);
-}
 
 /**
  * The settings in `options` (`-c name=value` and `--name=value`); undefined when there are other options,

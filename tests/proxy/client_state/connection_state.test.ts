@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import type { Backend } from "../../../proxy/backend/backend.ts";
+import { noSettings } from "../../../proxy/backend/session_settings.ts";
 import { ConnectionState } from "../../../proxy/client_state/connection_state.ts";
-import { noSettings } from "../../../proxy/client_state/settings/session_settings.ts";
 import { parameterStatus } from "../../core/wire/messages.ts";
 
 test("a reported value is drift until it is reverted or settings are applied", async () => {

@@ -3,13 +3,13 @@ import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
-import { RESERVATION_MS } from "../../../proxy/client_state/sequences/currval_usage.ts";
-import { noSettings, settingsOf } from "../../../proxy/client_state/settings/session_settings.ts";
+import { noSettings, settingsOf } from "../../../proxy/backend/session_settings.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import {
   AcquireTimeout,
   type Borrower,
   type PoolLimits,
+  RESERVATION_MS,
   ServerPool,
 } from "../../../proxy/shared_pool/server_pool.ts";
 import { parser } from "../../golden/fixture.ts";
@@ -138,8 +138,9 @@ test("an expired reservation is not repeated until the client calls lastval()", 
   const first = new Client().ask(pool);
   await settle();
   pool.release(first.server as ServerConnection);
-  pool.currvalUsage.onCall("events", fixture.now);
-  const { lease } = new LeaseFixture({ poolOf: () => pool }).leases.open(primary);
+  const { leases } = new LeaseFixture({ poolOf: () => pool });
+  leases.state.pool.nodeOf(primary).currvalUsage.onCall("events", fixture.now);
+  const { lease } = leases.open(primary);
   const run = (sql: string) => lease.recordStatement("", parser.analysis(sql));
   const isReservedAfterInsert = (table: string) => {
     fixture.now += RESERVATION_MS;
@@ -177,7 +178,7 @@ test("a connection with matching settings is preferred", async () => {
   await settle();
   const special = settingsOf(new Map([["a", "1"]]));
   const [one, two] = clients.map(({ server }) => server as ServerConnection);
-  if (one !== undefined) one.state.settings = special;
+  one?.state.assumeSettings(special);
   pool.release(one as ServerConnection);
   pool.release(two as ServerConnection);
   const client = new Client();

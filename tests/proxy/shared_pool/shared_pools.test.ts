@@ -7,7 +7,7 @@ import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { Endpoints } from "../../../proxy/backend/endpoints.ts";
-import { noSettings } from "../../../proxy/client_state/settings/session_settings.ts";
+import { noSettings } from "../../../proxy/backend/session_settings.ts";
 import { sharedStartup } from "../../../proxy/shared_pool/login/startup_settings.ts";
 import type { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
 import {

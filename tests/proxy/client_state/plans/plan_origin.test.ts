@@ -1,10 +1,7 @@
 import { expect, test } from "bun:test";
+import { noSettings, settingsOf } from "../../../../proxy/backend/session_settings.ts";
 import { settingClass } from "../../../../proxy/catalog/setting_classes.ts";
 import { PlanOrigin } from "../../../../proxy/client_state/plans/plan_origin.ts";
-import {
-  noSettings,
-  settingsOf,
-} from "../../../../proxy/client_state/settings/session_settings.ts";
 
 const { none, format, tenant, sessionTenant, other, all } = settingClass;
 const only = (name: string) => settingsOf(new Map([[name, "1"]]));

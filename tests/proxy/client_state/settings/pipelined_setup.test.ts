@@ -2,9 +2,9 @@
 import { expect, test } from "bun:test";
 import { encodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../../core/wire/frame.ts";
+import { internParameters } from "../../../../proxy/backend/reported_parameters.ts";
 import { DeferredReports } from "../../../../proxy/client_state/settings/deferred_reports.ts";
 import { PipelinedSetup } from "../../../../proxy/client_state/settings/pipelined_setup.ts";
-import { internParameters } from "../../../../proxy/client_state/settings/reported_parameters.ts";
 import { flushMessage, parseOf } from "../../../../proxy/session/protocol/internal_messages.ts";
 import { parameterStatus } from "../../../core/wire/messages.ts";
 import { query, sync } from "../../../golden/model/model_scripts.ts";

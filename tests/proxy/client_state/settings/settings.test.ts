@@ -1,5 +1,8 @@
 /** Tracking of client settings, from startup parameters and statements to the server connection. */
 import { expect, test } from "bun:test";
+import { literal } from "../../../../proxy/backend/internal_sql.ts";
+import { internParameters } from "../../../../proxy/backend/reported_parameters.ts";
+import { hasShortTimeout, settingsOf } from "../../../../proxy/backend/session_settings.ts";
 import {
   customSettingsIn,
   mayChangeState,
@@ -8,14 +11,8 @@ import {
   parseSessionState,
   permanentPinReason,
 } from "../../../../proxy/client_state/inspection/session_state.ts";
-import { internParameters } from "../../../../proxy/client_state/settings/reported_parameters.ts";
+import { changeStatements } from "../../../../proxy/client_state/settings/change_statements.ts";
 import { restorationAfter } from "../../../../proxy/client_state/settings/restored_settings.ts";
-import {
-  changeStatements,
-  hasShortTimeout,
-  literal,
-  settingsOf,
-} from "../../../../proxy/client_state/settings/session_settings.ts";
 import { sharedStartup } from "../../../../proxy/shared_pool/login/startup_settings.ts";
 import { parser } from "../../../golden/fixture.ts";
 

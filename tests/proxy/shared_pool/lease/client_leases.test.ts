@@ -3,10 +3,7 @@ import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../../core/auth/client.ts";
 import type { NodeId } from "../../../../core/base/state.ts";
 import { errorResponse } from "../../../../core/wire/backend.ts";
-import {
-  noSettings,
-  settingsOf,
-} from "../../../../proxy/client_state/settings/session_settings.ts";
+import { noSettings, settingsOf } from "../../../../proxy/backend/session_settings.ts";
 import type { Lease } from "../../../../proxy/shared_pool/lease/lease.ts";
 import { parameterStatus } from "../../../core/wire/messages.ts";
 import { LeaseFixture, primary, standby } from "./lease_fixture.ts";

@@ -1,8 +1,9 @@
 /** A client's leases with a mock session, on a primary and a standby with one connection each. */
+
 import type { PgpoolError } from "../../../../core/base/errors.ts";
 import { type NodeId, nodeId } from "../../../../core/base/state.ts";
-import { CurrvalUsage } from "../../../../proxy/client_state/sequences/currval_usage.ts";
-import { noSettings } from "../../../../proxy/client_state/settings/session_settings.ts";
+import { noSettings } from "../../../../proxy/backend/session_settings.ts";
+import { PoolState } from "../../../../proxy/client_state/pool_state.ts";
 import { NodeLink, nullSink } from "../../../../proxy/session/protocol/pending_response.ts";
 import { ClientLeases } from "../../../../proxy/shared_pool/lease/client_leases.ts";
 import type { ServerConnection } from "../../../../proxy/shared_pool/server_connection.ts";
@@ -56,7 +57,6 @@ export class LeaseFixture {
       ({ id }) => new ScriptedServer(id, (sql) => script?.(id, sql) ?? {}),
     );
     const pools = this.servers.map(({ connection }) => ({
-      currvalUsage: new CurrvalUsage(),
       tryAcquire: () => connection,
       release: ({ isOutdated }: ServerConnection) => this.releases.push(!isOutdated),
       drop() {},
@@ -69,13 +69,16 @@ export class LeaseFixture {
       terminate: ({ severity, sqlstate }: PgpoolError) =>
         this.events.push(`${severity} ${sqlstate}`),
     };
+    const deps = {
+      engine: { parser, steadyClock: () => 0 },
+      user: "u",
+      isolation: { record() {} },
+    };
     const access = {
       mode: "transaction",
       pools: {
-        user: "u",
         pool: poolOf ?? ((node: NodeId) => pools[node]),
-        implicitCode: noCode(),
-        isolation: { record() {} },
+        state: new PoolState(deps as never, noCode()),
       },
       login: {
         settings: noSettings,

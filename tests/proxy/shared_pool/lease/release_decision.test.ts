@@ -20,7 +20,7 @@ function decide(given: Conditions): ReleaseDecision {
   const { change = "none", pin, retained = false, setupPending = false, fatal = false } = given;
   const client = {
     settings: { key: "a" },
-    tracker: pin && { isPinnedOnlyByChannels: () => pin === "only_channels" },
+    isPinnedOnlyByChannels: () => pin === "only_channels",
     isPinned: () => pin !== undefined,
     retains: () => retained,
   };

@@ -1,10 +1,7 @@
 import { expect, test } from "bun:test";
 import type { LoginResponse } from "../../../../proxy/backend/backend.ts";
-import {
-  internParameters,
-  reportedValue,
-} from "../../../../proxy/client_state/settings/reported_parameters.ts";
-import { settingsOf } from "../../../../proxy/client_state/settings/session_settings.ts";
+import { internParameters, reportedValue } from "../../../../proxy/backend/reported_parameters.ts";
+import { settingsOf } from "../../../../proxy/backend/session_settings.ts";
 import { LoginCache } from "../../../../proxy/shared_pool/login/login_cache.ts";
 
 type Values = Record<string, string>;

@@ -1,8 +1,7 @@
 /** The parameters that a server reports by ParameterStatus messages. */
-import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
-import { areEqual, hasAt } from "../../../core/wire/compare.ts";
-import { hasStandardStrings } from "../../backend/backend.ts";
-import { latin1Text } from "../../session/protocol/messages.ts";
+import { settingName } from "../../core/sql/analysis/tree_scan.ts";
+import { areEqual, hasAt } from "../../core/wire/compare.ts";
+import { hasStandardStrings } from "./backend.ts";
 
 /** The last ParameterStatus values of the server. */
 export type ReportedParameters = {
@@ -51,7 +50,7 @@ export function matchesParameters(
 export function reportedValue({ frames }: ReportedParameters, setting: string): string | undefined {
   for (const [name, frame] of frames) {
     if (name.length === setting.length && settingName(name) === setting)
-      return latin1Text(frame, frame.indexOf(0, 5) + 1, frame.length - 1);
+      return Buffer.from(frame.subarray(frame.indexOf(0, 5) + 1, -1)).toString("latin1");
   }
   return undefined;
 }

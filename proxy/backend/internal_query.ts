@@ -1,7 +1,7 @@
 /** Runs pgpool's own SQL on a connection that may have a client's settings. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { Backend } from "../backend/backend.ts";
-import { queryRows } from "../backend/backend_query.ts";
+import type { Backend } from "./backend.ts";
+import { queryRows } from "./backend_query.ts";
 
 export const QUERY_TIMEOUT_MS = 10_000;
 
