@@ -9,7 +9,14 @@ import {
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import type { CodeProperties } from "./code_properties.ts";
 import { functionKeysSql, type Volatility } from "./stored_functions.ts";
-import { analyzeTree, calledInTree, functionTrees, needsAnalysis } from "./stored_trees.ts";
+import {
+  analyzeTree,
+  calledInTree,
+  functionTrees,
+  needsAnalysis,
+  type TreeTrait,
+  traitsOfTree,
+} from "./stored_trees.ts";
 
 export type Oid = number;
 
@@ -48,6 +55,7 @@ export type AttachedCode = {
   readonly relations: readonly Oid[];
   /** Whether it refers to a user-defined type. */
   readonly usesType: boolean;
+  readonly traits: readonly TreeTrait[];
   /** Undefined if the tree has nothing of interest. */
   readonly properties: CodeProperties | undefined;
 };
@@ -103,7 +111,7 @@ const refersTo = (catalog: string): string => `refclassid = '${catalog}'::regcla
 
 /** OFFSET forces index lookups, as catalog statistics are often stale. */
 const attached = `(SELECT kind, owner, name, uses_type, relations,
-    CASE WHEN ${needsAnalysis("tree")} THEN tree END AS tree,
+    CASE WHEN ${needsAnalysis("tree")} THEN tree END AS tree, ${traitsOfTree("tree")} AS traits,
     array_remove(function || functions || CASE WHEN ${readsRelations} THEN ${calledInTree("tree")} END, 0::oid) AS functions
   FROM (${objects} OFFSET 0) AS objects (catalog, id, kind, owner, name, tree, function), LATERAL (
     SELECT bool_or(${refersTo("pg_type")} AND refobjid >= ${FIRST_USER_OID}) AS uses_type,
@@ -112,7 +120,7 @@ const attached = `(SELECT kind, owner, name, uses_type, relations,
         ELSE (SELECT oprcode::oid FROM pg_operator WHERE oid = refobjid) END)
         FILTER (WHERE ${refersTo("pg_proc")} OR ${refersTo("pg_operator")}) AS functions
     FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'n') AS used OFFSET 0) AS attached
-  WHERE kind = 'rule' OR functions <> '{}' OR relations IS NOT NULL OR uses_type OR tree IS NOT NULL`;
+  WHERE kind = 'rule' OR functions <> '{}' OR relations IS NOT NULL OR uses_type OR tree IS NOT NULL OR traits <> '{}'`;
 
 /** JSON has OIDs as strings unless they are cast. */
 const objectsSql = `SELECT json_build_object(
@@ -123,7 +131,7 @@ const objectsSql = `SELECT json_build_object(
   )},
   'extensionRelations', ARRAY(SELECT objid::int8 FROM pg_depend
     WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass AND deptype = 'e'),
-  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], uses_type, tree", attached)},
+  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], uses_type, tree, traits", attached)},
   'inheritance', ${rowsOf("inhparent::int8, inhrelid::int8", "pg_inherits")},
   'cascades', ${rowsOf(
     "confrelid::int8, conrelid::int8",
@@ -144,6 +152,7 @@ export type ObjectsJson = Pick<CatalogObjects, "inheritance" | "cascades" | "fun
     relations: readonly Oid[] | null,
     usesType: boolean | null,
     tree: string | null,
+    traits?: readonly TreeTrait[],
   ])[];
   readonly builtins: string | null;
 };
@@ -159,8 +168,8 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
     relations.set(oid, { oid, schema, name, kind, isUnlogged, hasRowSecurity, isInExtension });
   }
   const attached = json.attached.map(
-    ([kind, owner, name, functions, used, usesType, tree]): AttachedCode => ({
-      ...{ kind, owner, name },
+    ([kind, owner, name, functions, used, usesType, tree, traits = []]): AttachedCode => ({
+      ...{ kind, owner, name, traits },
       functions: [...new Set(functions)],
       relations: [...new Set(used)].filter((oid) => oid !== owner),
       usesType: usesType === true,

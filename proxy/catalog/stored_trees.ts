@@ -43,6 +43,15 @@ export const calledInTree = (tree: string): string =>
 
 export const callsSetConfig = (tree: string): string => containsAny(tree, [SET_CONFIG]);
 
+/** What a tree has. A default with a `column_reference` is a generated column. */
+export type TreeTrait = "current_query" | "limit" | "column_reference";
+
+/** An SQL expression: an array of `TreeTrait`s. `kind` must be a column with the `CodeKind`. */
+export const traitsOfTree = (tree: string): string => `array_remove(ARRAY[
+  CASE WHEN ${containsAny(tree, [call(817)])} THEN 'current_query' END,
+  CASE WHEN ${containsAny(tree, [":limitCount {", ":limitOffset {"])} THEN 'limit' END,
+  CASE WHEN kind = 'default' AND ${containsAny(tree, ["{VAR "])} THEN 'column_reference' END], NULL)`;
+
 /** An SQL condition: `analyzeTree` may find something. Much quicker than a regular expression. */
 export const needsAnalysis = (tree: string): string =>
   containsAny(tree, [

@@ -3,7 +3,7 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Backend } from "../backend/backend.ts";
 import { queryRows } from "../backend/backend_query.ts";
-import { inOwnTransaction } from "../catalog/catalog_read.ts";
+import { catalogQueryOn } from "../catalog/backend_read.ts";
 import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import { routingFactsOf } from "../catalog/routing_facts.ts";
 import {
@@ -71,10 +71,7 @@ async function mayHaveSetInFunctions(
 ): Promise<boolean> {
   endFunctionEffects(made); // their transaction may have ended by an error
   if (made.executedFunctions.size === 0) return false;
-  const query = async (sql: string) =>
-    (
-      await queryRows(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS), 2 * QUERY_TIMEOUT_MS)
-    )[0]?.[0] ?? "";
+  const query = catalogQueryOn(backend, QUERY_TIMEOUT_MS);
   const model = await catalog.sourceOn(backend.node).load(query).catch(noneIfForbidden);
   return functionEffects(made, model ? routingFactsOf(model) : noFunctions) === "settings";
 }

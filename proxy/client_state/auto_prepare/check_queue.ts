@@ -1,11 +1,14 @@
 /** Checks the plans of a pool's repeated statements in the background, on one connection at a time. */
 
+import { BackendRefused } from "../../../core/auth/client.ts";
 import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Preparable } from "../../../core/sql/analysis/preparable.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import type { Backend } from "../../backend/backend.ts";
 import type { SessionSettings } from "../../backend/session_settings.ts";
+import { catalogQueryOn } from "../../catalog/backend_read.ts";
+import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
 import type { StatementParser } from "../../parser/parser.ts";
 import { parseOf } from "../../session/protocol/internal_messages.ts";
 import { text } from "../../session/protocol/messages.ts";
@@ -27,6 +30,7 @@ export type DueCheck = {
 export interface CheckQueueDeps {
   readonly statements: StatementTable;
   readonly parser: Pick<StatementParser, "preparable">;
+  readonly catalog: DatabaseCatalog;
   clock(): number;
   /** Acquires a pooled connection with these settings for the duration of `work`. */
   withConnection(
@@ -37,6 +41,7 @@ export interface CheckQueueDeps {
 }
 
 const QUEUE_SIZE_MAX = 1000;
+const CATALOG_TIMEOUT_MS = 10_000;
 /** Checks per acquire. A server that is out of CPU has a long wait for each. */
 const BATCH_SIZE_MAX = 16;
 
@@ -106,7 +111,14 @@ export class CheckQueue {
     const { entry, parse, generation } = check;
     if (generation !== this.#generation) this.#checker.clear();
     this.#generation = generation;
-    const verdict = await this.#checker.check(backend, { parse, tables: analysis.tables });
+    const model = await this.#deps.catalog
+      .sourceOn(backend.node)
+      .load(catalogQueryOn(backend, CATALOG_TIMEOUT_MS))
+      .catch((error: unknown) => {
+        if (!(error instanceof BackendRefused)) throw error;
+      });
+    if (model === undefined) return "check_failed";
+    const verdict = await this.#checker.check(backend, { parse, tables: analysis.tables, model });
     if (verdict.kind === "refused") return verdict.reason;
     const hasParameters = int16(parse, parse.indexOf(0, HEADER_SIZE + 1) + 1) > 0;
     return {

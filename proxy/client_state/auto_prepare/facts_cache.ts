@@ -31,8 +31,7 @@ export class FactsCache<Value> {
       else missing.add(key);
     }
     if (missing.size === 0) return values;
-    const sql = this.#query.sql(transaction.serverMajor);
-    const rows = await transaction.queryCatalog(sql, JSON.stringify([...missing]));
+    const rows = await transaction.queryCatalog(this.#query.sql, JSON.stringify([...missing]));
     for (const [key = "", json = ""] of rows) {
       const value = this.#query.parse(json);
       values.set(key, value);

@@ -17,16 +17,10 @@ import { qualifiedName, type RelationName } from "../../../core/sql/syntax/parse
 import { frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../backend/backend.ts";
-import {
-  type CodeFinding,
-  codeFindings,
-  currentQueryUse,
-  FIRST_USER_OID,
-  INTERVAL_OIDS,
-  intervalTypes,
-  tableFacts,
-  typedColumns,
-} from "./catalog_facts.ts";
+import { FIRST_USER_OID } from "../../catalog/catalog_filters.ts";
+import type { DatabaseModel } from "../../catalog/database_model.ts";
+import { INTERVAL_OIDS, intervalTypes, tableFacts, typedColumns } from "./catalog_facts.ts";
+import { type CodeFinding, codeFindingsOf, readsQueryText } from "./code_findings.ts";
 import { FactsCache } from "./facts_cache.ts";
 import { type ParseMessage, PlanTransaction, type ResolvedRelation } from "./plan_transaction.ts";
 
@@ -35,6 +29,8 @@ export type PlanRequest = {
   readonly parse: Uint8Array;
   /** Every relation that the SQL names, as written. ASCII names only. */
   readonly tables: readonly RelationName[];
+  /** That of the connection's server. */
+  readonly model: DatabaseModel;
 };
 
 export type PlanVerdict =
@@ -73,7 +69,8 @@ export class PlanChecker {
     if (parse.kind !== "Parse" || !(backend.major >= SERVER_MAJOR_MIN))
       return refused("unsupported");
     const transaction = new PlanTransaction(backend);
-    const check = { transaction, caches: this.#caches, standardStrings: backend.standardStrings };
+    const { standardStrings } = backend;
+    const check = { transaction, caches: this.#caches, model: request.model, standardStrings };
     const verdict = await judge(check, parse, request.tables).catch((error: unknown) => {
       if (error instanceof BackendRefused) return refused("check_failed");
       throw error;
@@ -90,19 +87,18 @@ export class PlanChecker {
 
 const createCaches = (clock: () => number) => ({
   tables: new FactsCache(tableFacts, clock),
-  code: new FactsCache(codeFindings, clock),
   columns: new FactsCache(typedColumns, clock),
   intervalTypes: new FactsCache(intervalTypes, clock),
-  currentQueryUse: new FactsCache(currentQueryUse, clock),
 });
 type Caches = ReturnType<typeof createCaches>;
 
 type Check = {
   readonly transaction: PlanTransaction;
   readonly caches: Caches;
+  readonly model: DatabaseModel;
   readonly standardStrings: boolean;
 };
-type Findings = ReadonlySet<CodeFinding["kind"]>;
+type Findings = ReadonlySet<CodeFinding>;
 
 async function judge(
   check: Check,
@@ -116,7 +112,9 @@ async function judge(
   const plan = parsePlan(await check.transaction.explain(parameterTypes.length));
   if (plan === undefined || planNodes(plan).some(isUnsupportedNode)) return refused("unsupported");
 
-  const findings = await reachedCode(check, parse.sql, plan, relations);
+  // The poll is about to find the new object, and the statement is then checked again.
+  if (relations.some((each) => isMissing(check.model, each))) return refused("check_failed");
+  const findings = reachedCode(check.model, parse.sql, plan, relations);
   if (findings.has("foldable_function")) return refused("user_function");
 
   const columns = await check.caches.columns.get(
@@ -134,7 +132,7 @@ async function judge(
   const needsLiterals =
     /current_query/i.test(parse.sql) ||
     (await hasInterval(check, parameterTypes)) ||
-    (await mayReadQueryText(check, findings));
+    mayReadQueryText(check.model, findings);
   const dependsOnSize = bound === "bounded_while_small";
   return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals };
 }
@@ -150,13 +148,19 @@ const isUnsupportedNode = (node: PlanNode): boolean =>
   node["Node Type"] === "Foreign Scan" ||
   (node["Relation Name"] !== undefined && isSystemSchema(node.Schema));
 
+/** The model may omit ordinary tables. */
+const isMissing = (
+  model: DatabaseModel,
+  { oid, type, hasRowSecurity }: ResolvedRelation,
+): boolean => (type === "view" || hasRowSecurity) && !model.objects.relations.has(Number(oid));
+
 /** A write is assumed to modify every relation that it names. */
-async function reachedCode(
-  { transaction, caches }: Check,
+function reachedCode(
+  model: DatabaseModel,
   sql: string,
   plan: PlanNode,
   relations: readonly ResolvedRelation[],
-): Promise<Findings> {
+): Findings {
   const writes = planNodes(plan).filter(isWriteNode);
   const isWrite = writes.length > 0;
   const usesDefaults =
@@ -164,11 +168,8 @@ async function reachedCode(
     (isWrite && /\bdefault\b/i.test(sql));
   const oids = relations
     .filter(({ type, hasRowSecurity }) => isWrite || type === "view" || hasRowSecurity)
-    .map(({ oid }) => oid);
-  const findings = [...(await caches.code.get(transaction, oids)).values()].flat();
-  const applies = ({ kind, isInDefault }: CodeFinding) =>
-    isInDefault ? usesDefaults : isWrite || kind !== "trigger";
-  return new Set(findings.filter(applies).map(({ kind }) => kind));
+    .map(({ oid }) => Number(oid));
+  return codeFindingsOf(model, oids, { isWrite, usesDefaults });
 }
 
 async function boundOf({ transaction, caches }: Check, plan: PlanNode, limit: number) {
@@ -189,8 +190,7 @@ async function hasInterval({ transaction, caches }: Check, types: readonly numbe
 }
 
 /** Audit triggers store current_query(), which would show parameters in place of the values. */
-async function mayReadQueryText({ transaction, caches }: Check, findings: Findings) {
+function mayReadQueryText(model: DatabaseModel, findings: Findings): boolean {
   if (findings.has("current_query")) return true;
-  if (!findings.has("trigger") && !findings.has("user_function")) return false;
-  return (await caches.currentQueryUse.get(transaction, [""])).get("") !== false;
+  return (findings.has("trigger") || findings.has("user_function")) && readsQueryText(model);
 }

@@ -73,10 +73,6 @@ export class PlanTransaction {
     this.#backend = backend;
   }
 
-  get serverMajor(): number {
-    return this.#backend.major;
-  }
-
   /** Omits the names that are not relations, such as those of CTEs. */
   async prepare(parse: ParseMessage, tables: readonly RelationName[]) {
     const names = JSON.stringify([...new Set(tables.map(quoteRelation))]);

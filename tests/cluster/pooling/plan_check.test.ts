@@ -7,6 +7,9 @@ import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { openBackend } from "../../../proxy/backend/backend_login.ts";
 import { queryRows } from "../../../proxy/backend/backend_query.ts";
+import { catalogQueryOn } from "../../../proxy/catalog/backend_read.ts";
+import { runRead } from "../../../proxy/catalog/catalog_read.ts";
+import { type DatabaseModel, readModel } from "../../../proxy/catalog/database_model.ts";
 import {
   PlanChecker,
   type PlanVerdict,
@@ -39,13 +42,16 @@ async function connect(server = primary, settings: Readonly<Record<string, strin
   return Object.assign(backend, { [Symbol.dispose]: () => backend.close() });
 }
 
-function check(backend: Backend, sql: string, checker = new PlanChecker(() => 0)) {
+let model: DatabaseModel | undefined;
+
+async function check(backend: Backend, sql: string, checker = new PlanChecker(() => 0)) {
+  model ??= await runRead(readModel(), catalogQueryOn(backend, 10_000));
   const names = sql.matchAll(/\b(?:FROM|JOIN|INTO|UPDATE) (?:(\w+)\.)?(?:(\w+)|"(\w+)")/g);
   const tables = [...names].map(([, schema, name, quoted = ""]) =>
     qualifiedName(schema, name ?? quoted),
   );
   const parse = encodeFrontend({ kind: "Parse", statement: "", sql, parameterTypes: [] });
-  return checker.check(backend, { parse, tables });
+  return await checker.check(backend, { parse, tables, model });
 }
 
 function summary(verdict: PlanVerdict): string {
@@ -170,6 +176,7 @@ test("a trigger needs literals only if some function mentions current_query", as
     backend,
     "CREATE FUNCTION audit() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN CURRENT_QUERY(); END'",
   );
+  model = undefined;
   try {
     expect(await outcome(backend, sql)).toBe("needs_literals");
     expect(await outcome(backend, "SELECT * FROM audited WHERE id = $1")).toBe("bounded");

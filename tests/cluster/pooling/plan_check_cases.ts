@@ -186,10 +186,10 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM users, generate_series(1, $2) WHERE id = $1",
     "DELETE FROM events WHERE tenant = $1",
   ],
+  user_type: ["INSERT INTO folded_domain (id) VALUES ($1)"],
   user_function: [
     "INSERT INTO folded (id) VALUES ($1)",
     "UPDATE folded SET n = DEFAULT WHERE id = $1",
-    "INSERT INTO folded_domain (id) VALUES ($1)",
     "SELECT * FROM folded_policy WHERE id = $1",
     "SELECT * FROM nested_view WHERE id = $1",
   ],

@@ -1,0 +1,9 @@
+import type { Backend } from "../backend/backend.ts";
+import { queryRows } from "../backend/backend_query.ts";
+import { type CatalogQuery, inOwnTransaction } from "./catalog_read.ts";
+
+/** Runs catalog queries on an idle connection, with this statement_timeout. */
+export const catalogQueryOn =
+  (backend: Backend, timeoutMs: number): CatalogQuery =>
+  async (sql) =>
+    (await queryRows(backend, inOwnTransaction(sql, timeoutMs), 2 * timeoutMs))[0]?.[0] ?? "";
