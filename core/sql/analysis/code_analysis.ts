@@ -6,6 +6,7 @@ import { CodeTokens, wordSet } from "../syntax/code_tokens.ts";
 import { definedTypes, scanObjectCommand, scanSessionObject } from "./code/code_commands.ts";
 import { scanName, startsReading } from "./code/code_names.ts";
 import { changeSetting, scanSettingCall, scanSettingCommand } from "./code/code_settings.ts";
+import { isDateLiteral } from "./code/date_literals.ts";
 import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
 import { Budget, isComputed } from "./code/templates.ts";
@@ -39,11 +40,6 @@ const beforeStatement = wordSet("; begin then else loop");
 const afterVariable = wordSet(": = end else when");
 const roleKeywords = wordSet("current_user current_role session_user user");
 const privilegeFunction = /^(?:pg_has_role|has_\w+_privilege|row_security_active)$/;
-const month = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)";
-const dateLiteral = new RegExp(
-  String.raw`^\s*(?:\d+[-/.]\d+[-/.]\d|\d+:\d\d|\d{8}|(?:\d+[- ])?${month}[a-z]*[- ]\d|(?:now|today|tomorrow|yesterday)\b)`,
-  "i",
-);
 /** Such a string counts even without EXECUTE, since another function may run it. */
 const statementString = new RegExp(
   [
@@ -118,7 +114,7 @@ function scanTokens(code: CodeTokens, context: Context): boolean {
   for (let at = 0; at < code.length; at++) {
     const [previous, word] = [code.word(at - 1), code.word(at)];
     position.isReading = word !== ";" && (position.isReading || startsReading(code, at));
-    found.hasDateLiteral ||= dateLiteral.test(code.string(at) ?? "");
+    found.hasDateLiteral ||= isDateLiteral(code, at);
     scanSessionObject(code, at, found);
     if (code.name(at) === undefined) continue;
     if (at === 0 || beforeStatement.has(previous)) {

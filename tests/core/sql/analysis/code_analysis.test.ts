@@ -55,3 +55,17 @@ test("settings are reported by name, and computed names as undefined", () => {
   expect([...changedSettings]).toEqual(["timezone", "app.tenant", undefined]);
   expect([...sessionSettings]).toEqual(["app.tenant"]);
 });
+
+test.each([
+  ...["'1.2.2020'", "'01.02.03'", "'2020.1.2 10:00'", "'1/2/03'", "'20200102'", "'today'"],
+  ...["'8:00'", "'08:00:00+02:00'", "'08:00:00.5'", "'1.2.3'::date", "date '1.2.3'"],
+])("%s is a date or time", (literal) =>
+  expect(analyzeCode(`RETURN ${literal}`).hasDateLiteral).toBe(true),
+);
+
+test.each([
+  ...["0.0.0.0", "10.10.10.10", "192.168.0.0/16", "2001:4860:4860::8888", "08:00:2b:01:02:03"],
+  ...["1.2.3", "15.4.0-rc1", "10.0.19041.1", "00000000-0000-0000-0000-000000000000"],
+])("'%s' is not a date or time", (text) =>
+  expect(analyzeCode(`RETURN '${text}'`).hasDateLiteral).toBe(false),
+);
