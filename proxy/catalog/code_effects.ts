@@ -3,18 +3,23 @@ import type { IsolationCause } from "../../core/admin/isolation.ts";
 import { pinningFunctions, writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { nameKey } from "./catalog_filters.ts";
 import type { Causes, CodeGraph, CodeNode } from "./code_graph.ts";
-import type { OwnEffect } from "./code_properties.ts";
+import type { CodeProperties, OwnEffect } from "./code_properties.ts";
 
 /** The query that must follow a statement: a probe, or a full inspection. */
 export type CodeEffect = {
   readonly kind: "probe" | "inspection";
   readonly cause: IsolationCause;
+  /** The code can neither acquire an advisory lock nor change a built-in setting, so a short probe suffices. */
+  readonly isShort?: true;
 };
 
 type MaybeEffect = CodeEffect | undefined;
 
+const costOf = (effect: MaybeEffect): number =>
+  effect === undefined ? 0 : effect.isShort ? 1 : effect.kind === "probe" ? 2 : 3;
+
 export const worseOf = (a: MaybeEffect, b: MaybeEffect): MaybeEffect =>
-  a === undefined || (a.kind === "probe" && b?.kind === "inspection") ? b : a;
+  costOf(b) > costOf(a) ? b : a;
 
 /** Effects by name. Lookups allocate nothing. */
 export class EffectTable {
@@ -51,8 +56,17 @@ export class CodeEffects {
 
 export function effectsOf(graph: CodeGraph): CodeEffects {
   const effects = new Map<CodeNode, CodeEffect>();
+  const needsFullProbe = reaching(
+    graph,
+    (own, { mayLock }) => mayLock || own.needsFullInspection,
+    true,
+  );
   for (const [node, cause] of reaching(graph, () => true, true))
-    effects.set(node, { kind: "probe", cause });
+    effects.set(node, {
+      kind: "probe",
+      cause,
+      ...(!needsFullProbe.has(node) && { isShort: true }),
+    });
   // A computed table name rarely is that of the one stateful table, so it costs only a probe.
   for (const [node, cause] of reaching(graph, (own) => own.needsFullInspection, false))
     effects.set(node, { kind: "inspection", cause });
@@ -77,13 +91,13 @@ const opaqueBuiltins = [...writingFunctions, ...pinningFunctions].map(
 /** The nodes that reach code with such an effect. */
 function reaching(
   graph: CodeGraph,
-  matches: (effect: OwnEffect) => boolean,
+  matches: (effect: OwnEffect, properties: CodeProperties) => boolean,
   computedTables: boolean,
 ): Causes {
   const targets = (isVisible: boolean) =>
-    graph.units.flatMap(({ node, properties: { effect }, location }) =>
-      effect?.isVisible === isVisible && matches(effect)
-        ? [[node, { reason: effect.reason, ...location }] as const]
+    graph.units.flatMap(({ node, properties, location }) =>
+      properties.effect?.isVisible === isVisible && matches(properties.effect, properties)
+        ? [[node, { reason: properties.effect.reason, ...location }] as const]
         : [],
     );
   // Only visible effects count in extensions, or views such as pg_stat_statements would be stateful.

@@ -21,6 +21,8 @@ export type CodeProperties = {
   readonly changedSettings: readonly SettingName[];
   readonly sessionSettings: readonly SettingName[];
   readonly hasDateLiteral: boolean;
+  /** Whether it may acquire a session-level advisory lock, as any dynamic fragment may. */
+  readonly mayLock: boolean;
 };
 
 export function propertiesOf(code: CodeAnalysis): CodeProperties {
@@ -30,6 +32,7 @@ export function propertiesOf(code: CodeAnalysis): CodeProperties {
     changedSettings: [...code.changedSettings],
     sessionSettings: [...code.sessionSettings],
     hasDateLiteral: code.hasDateLiteral,
+    mayLock: code.sessionObject === "likely" || code.dynamicSql === "fragment",
   };
 }
 

@@ -82,7 +82,8 @@ export function analyzeTree(tree: string): CodeProperties {
   else if (sessionSettings.length > 0)
     effect = found("session_setting", !areCustom(sessionSettings));
   else if (has(sessionObject)) effect = found("session_object", false);
-  return { effect, readSettings, changedSettings, sessionSettings, hasDateLiteral: false };
+  const mayLock = has(sessionObject);
+  return { effect, readSettings, changedSettings, sessionSettings, mayLock, hasDateLiteral: false };
 }
 
 /** The first argument, if it is a constant. Its bytes follow a 4-byte length. */

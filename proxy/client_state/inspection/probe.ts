@@ -26,7 +26,9 @@ const accessSettings = [ROLE, AUTHORIZATION, "search_path"];
 
 const valuesSql =
   "ARRAY(SELECT pg_catalog.current_setting(pg_catalog.unnest(pg_catalog.string_to_array($1, ',')), true))";
-const probeSql = `SELECT ${inHex(`pg_catalog.json_build_object(${sessionObjectFields}, 'values', ${valuesSql})::pg_catalog.text`)}`;
+/** The subquery prevents constant folding, after which the server would plan each execution. */
+const objectFields = sessionObjectFields("(SELECT $2::pg_catalog.bool)");
+const probeSql = `SELECT ${inHex(`pg_catalog.json_build_object(${objectFields}, 'values', ${valuesSql})::pg_catalog.text`)}`;
 
 export type ProbeResult = SessionObjects & {
   readonly names: readonly string[];
@@ -37,6 +39,8 @@ export type ProbedSettings = {
   readonly custom: Iterable<string>;
   /** Whether to read all built-in settings, which takes longer than the rest of the probe. */
   readonly allBuiltin: boolean;
+  /** Only pg_locks shows a session's advisory locks, and it copies the locks of all sessions. */
+  readonly readsLocks: boolean;
 };
 
 type ProbedConnection = {
@@ -54,7 +58,7 @@ export class Probe {
   /** Undefined if a full inspection is needed, as after an error. */
   async run(
     connection: ProbedConnection,
-    { custom, allBuiltin }: ProbedSettings,
+    { custom, allBuiltin, readsLocks }: ProbedSettings,
   ): Promise<ProbeResult | undefined> {
     const { backend, settings, hasProbeStatement } = connection;
     const settable = this.#settable ?? (await this.#readSettable(backend));
@@ -64,7 +68,7 @@ export class Probe {
     const names = [...accessSettings, ...custom, ...(allBuiltin ? settable.names : [])];
     const statement = { name: PROBE_STATEMENT, sql: hasProbeStatement ? undefined : probeSql };
     const row = await rowUnlessRefused(
-      queryPrepared(backend, statement, [names.join()], QUERY_TIMEOUT_MS),
+      queryPrepared(backend, statement, [names.join(), String(readsLocks)], QUERY_TIMEOUT_MS),
     );
     connection.hasProbeStatement = row !== undefined;
     if (row?.[0] !== undefined) return Object.assign(JSON.parse(fromHex(row[0])), { names });

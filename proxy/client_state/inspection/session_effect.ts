@@ -20,6 +20,8 @@ export type SessionEffect = {
     | "inspection";
   /** Why the server must be queried. The default is the statement itself. */
   readonly cause?: IsolationCause;
+  /** As in `CodeEffect`. */
+  readonly isShort?: true;
 };
 
 const nothing: SessionEffect = { kind: "nothing" };

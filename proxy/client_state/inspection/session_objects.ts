@@ -20,17 +20,18 @@ const hasTemporarySchemaSql = "pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalo
 export const hasLocksSql = `EXISTS (SELECT FROM pg_catalog.pg_locks
   WHERE locktype ${EQUALS} 'advisory' AND pid ${EQUALS} pg_catalog.pg_backend_pid())`;
 
-/** Arguments for json_build_object() that yield `SessionObjects`. */
-export const sessionObjectFields = [
-  `'temporarySchema', ${hasTemporarySchemaSql}`,
-  `'temporary', ${hasTemporarySchemaSql} AND EXISTS (SELECT FROM pg_catalog.pg_depend
+/** Arguments for json_build_object() that yield `SessionObjects`. `readsLocks` is an SQL condition. */
+export const sessionObjectFields = (readsLocks = "true"): string =>
+  [
+    `'temporarySchema', ${hasTemporarySchemaSql}`,
+    `'temporary', ${hasTemporarySchemaSql} AND EXISTS (SELECT FROM pg_catalog.pg_depend
      WHERE refclassid ${EQUALS} ${catalogOid("pg_namespace")} AND refobjid ${EQUALS} pg_catalog.pg_my_temp_schema())`,
-  "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
-  `'locks', ${hasLocksSql}`,
-  "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
-  "'statements', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_statements)",
-  "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
-].join(", ");
+    "'channels', EXISTS (SELECT pg_catalog.pg_listening_channels())",
+    `'locks', ${readsLocks} AND ${hasLocksSql}`,
+    "'cursors', EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)",
+    "'statements', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_statements)",
+    "'bySql', EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
+  ].join(", ");
 
 export function pinReasonOf({
   temporary,

@@ -224,7 +224,7 @@ export function sessionStateSql({ own, suspected }: InspectOptions): string {
     "'role', pg_catalog.current_setting('role')",
     "'user', session_user",
     `'own', pg_catalog.json_object(ARRAY[${named.join(", ")}]::pg_catalog.text[])`,
-    sessionObjectFields,
+    sessionObjectFields(),
   ];
   if (suspected.length > 0) columns.push(`'suspected', ${changedSql(suspected)}`);
   // Before the November 2024 minor releases, reverting the next call would restore a role that

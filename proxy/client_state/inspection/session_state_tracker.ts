@@ -65,6 +65,8 @@ class NodeState {
   hasExplicitChange = false;
   /** Code has run that could have changed any state, but rarely does. */
   needsProbe = false;
+  /** That probe must also read the advisory locks and the built-in settings. */
+  needsFullProbe = false;
   /** A statement may have acquired or released advisory locks. */
   usesLocks = false;
   readonly locks = new LockCount();
@@ -200,7 +202,7 @@ export class SessionStateTracker {
     label: NodeStatementLabel,
     sql: string,
     analysis: StatementAnalysis,
-    { kind: effect, cause }: SessionEffect,
+    { kind: effect, cause, isShort }: SessionEffect,
   ): void {
     const changesState = effect === "text" || effect === "named" || effect === "probe";
     if (label === "Parse" && hasBoundSettingName(analysis)) this.#hasUnboundName = true;
@@ -233,6 +235,7 @@ export class SessionStateTracker {
       effect === "probe" ||
       (effect === "nothing" && analysis.addedState !== "anything");
     state.needsProbe ||= effect === "probe";
+    state.needsFullProbe ||= effect === "probe" && !(isShort && analysis.addedState !== "locks");
     state.hasUnnamed ||= !isNamed || executes || (unpins && state.pinReason !== "only_locks");
     state.hasUnnamed ||= isPinnedBySettings(state.pinReason);
     // The probe alone does not depend on the outcome of the transaction.
@@ -359,6 +362,7 @@ export class SessionStateTracker {
     ]);
     const query = { ...state, pool, connection, own };
     state.ranAlone = state.setBySql = state.hasUnnamed = state.needsProbe = state.usesLocks = false;
+    state.needsFullProbe = false;
     state.assignments = undefined;
     // For statements sent to all nodes the primary is authoritative, since its commit may have
     // failed.

@@ -17,6 +17,7 @@ export type StateQuery = InspectedClient & {
   readonly connection: ConnectionState;
   readonly hasUnnamed: boolean;
   readonly needsProbe: boolean;
+  readonly needsFullProbe: boolean;
   readonly usesLocks: boolean;
   readonly locks: LockCount;
   readonly pinReason: PinReason | undefined;
@@ -58,7 +59,7 @@ async function queryNamed(
 }
 
 async function probe(query: StateQuery): Promise<FoundState> {
-  const { pool, connection, own, locks, cause } = query;
+  const { pool, connection, own, locks, cause, needsFullProbe, usesLocks, pinReason } = query;
   const { settings } = connection;
   pool.isolation.record("probe", cause);
   connection.suspectUnlisted();
@@ -68,8 +69,9 @@ async function probe(query: StateQuery): Promise<FoundState> {
     ...customNamesOf(settings.values),
     ...implicitCode.catalog.settings,
   ]);
-  const allBuiltin = implicitCode.mayChangeBuiltin(connection.backend.node);
-  const result = await connection.probe.run(connection, { custom, allBuiltin });
+  const allBuiltin = needsFullProbe && implicitCode.mayChangeBuiltin(connection.backend.node);
+  const readsLocks = needsFullProbe || usesLocks || pinReason !== undefined;
+  const result = await connection.probe.run(connection, { custom, allBuiltin, readsLocks });
   if (result === undefined || !connection.probe.confirms(result, settings))
     return await inspectFully(query, result);
   connection.onProbed(result);

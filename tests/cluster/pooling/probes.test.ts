@@ -15,7 +15,7 @@ let pgpool: Pgpool;
 
 beforeAll(async () => {
   scope = new Scope();
-  server = await Postgres.create(scope);
+  server = await Postgres.create(scope, { settings: { log_statement: "all" } });
   await server.sql(`CREATE ROLE guest; CREATE EXTENSION pg_trgm; CREATE TABLE t (n int);
     CREATE FUNCTION count_of(source text) RETURNS SETOF int8 LANGUAGE plpgsql AS
       $$BEGIN RETURN QUERY EXECUTE 'SELECT count(*) FROM ' || source; END$$;
@@ -23,6 +23,7 @@ beforeAll(async () => {
     CREATE FUNCTION find(condition text) RETURNS SETOF int LANGUAGE plpgsql AS
       $$BEGIN RETURN QUERY EXECUTE 'SELECT 1 WHERE ' || condition; END$$;
     CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '7', false) <> ''$$;
+    CREATE FUNCTION enter_and_lock() RETURNS bool LANGUAGE sql AS $$SELECT enter() AND pg_try_advisory_lock(1)$$;
     CREATE FUNCTION grow() RETURNS bool LANGUAGE sql AS $$SELECT set_config('work_mem', '5MB', false) <> ''$$;
     CREATE FUNCTION scratch() RETURNS bool LANGUAGE plpgsql AS
       $$BEGIN CREATE TEMP TABLE scratch (); RETURN true; END$$`);
@@ -120,6 +121,30 @@ test.each([
     await client.rows(undo);
     // The background scan may have the connection.
     await eventually(pinned, (count) => count === "0");
+  }),
+);
+
+test("the probe after a function that only sets a custom setting does not read pg_locks", () =>
+  session(async (client) => {
+    await warmUp(client);
+    await client.rows("SELECT enter()");
+    await client.rows("SELECT 1");
+    const from = server.log().length;
+    for (const sql of ["SELECT enter()", "SELECT 1"]) await client.rows(sql);
+    // $1 has the settings to read, and $2 is whether to read the locks.
+    expect(server.log().slice(from)).toMatch(/\$1 = '[^']{1,100}', \$2 = 'f'/);
+  }));
+
+test.each([
+  "SELECT enter_and_lock()",
+  "SELECT enter(), pg_advisory_lock(1)",
+  "SELECT pg_advisory_lock(1); SELECT enter()",
+])("the lock of %s pins the connection through later probes", (sql) =>
+  session(async (client) => {
+    await warmUp(client);
+    for (const each of ["SELECT enter()", sql, "SELECT enter()", "SELECT 1"])
+      await client.rows(each);
+    expect((await client.rows("SHOW pool_server_pools"))[0]?.["in_use"]).toBe("1");
   }),
 );
 
