@@ -10,6 +10,7 @@ import { isComparableName, tableKey } from "../../core/sql/syntax/parse_tree.ts"
 import type { Analyzer } from "../catalog/cache_facts.ts";
 import type { CatalogLookup } from "../routing/catalog_lookups.ts";
 import type { FreshnessLookups, TrackedFreshness } from "../routing/freshness.ts";
+import { acquiresSnapshot } from "../routing/snapshot_routing.ts";
 import type { CachedCatalog, CachedDatabase, ReadSet } from "./cached_database.ts";
 import { EarlyCommits } from "./early_commits.ts";
 import type { QueryCache } from "./query_cache.ts";
@@ -220,7 +221,10 @@ export class FreshReads implements TrackedFreshness {
     const cached =
       analysis && this.#cache.currentCatalog(this.#database)?.dependencies.get(analysis);
     if (cached !== undefined) return cached;
+    // A lookup would take the snapshot, after which SET TRANSACTION fails.
+    if (analysis && !acquiresSnapshot(analysis)) return "anything";
     // Even a read of unknown tables loads the catalog, without which each write affects all tables.
+    if (analysis === undefined && this.#database.catalog !== undefined) return "anything";
     const catalog = this.#session.catalogFor(analysis);
     if (catalog !== undefined && !("facts" in catalog))
       return { lookups: [], node: undefined, catalog };
