@@ -5,6 +5,7 @@ import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import { describeHolders, dominantCause } from "./holder_advice.ts";
 import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";
+import { codePinAdvice } from "./pin_advice.ts";
 import { totalCalls, type Workload } from "./workload.ts";
 
 /** Smaller samples are dominated by migrations and manual queries. */
@@ -54,6 +55,7 @@ export function workloadAdvice(
 ): readonly Advice[] {
   const advice = [
     ...workload.isolation.flatMap((pool) => isolationAdvice(pool, user)),
+    ...codePinAdvice(workload.pools),
     ...workload.pools.flatMap((pool) => poolAdvice(pool, workload, user)),
   ];
   if (isActive(workload)) {

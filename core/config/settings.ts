@@ -2,6 +2,7 @@
 
 import { closestMatch } from "../base/closest_match.ts";
 import { ConfigError } from "../base/errors.ts";
+import { isCustomName } from "../base/setting_names.ts";
 import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import {
   ConfigFileError,
@@ -116,6 +117,7 @@ export function readSetting(setting: Setting): Assignment | "unknown" {
     if (isRedirectList(target.name)) parseRedirects(target.name, text);
     if (isPoolModeList(target.name)) parsePoolModes(target.name, text);
     if (isDatabaseAuthList(target.name)) parseDatabaseAuth(target.name, text);
+    if (target.name === "custom_setting_list") checkCustomSettings(name, text);
     const messages = [...warnings, ...characterWarnings(name, text)].map((warning) => ({
       severity: "WARNING" as const,
       ...warning,
@@ -127,6 +129,15 @@ export function readSetting(setting: Setting): Assignment | "unknown" {
     const { message, detail, hint } = error;
     throw new ConfigFileError(message, { file, line, parameter: name }, { detail, hint });
   }
+}
+
+function checkCustomSettings(parameter: string, text: string): void {
+  const names = text.split(",").map((name) => name.trim().toLowerCase());
+  const invalid = names.find((name) => name !== "" && !isCustomName(name));
+  if (invalid === undefined) return;
+  throw new ConfigError(`invalid custom setting name "${invalid}" in parameter "${parameter}"`, {
+    hint: "Specify complete names such as app.tenant, separated by commas.",
+  });
 }
 
 /**

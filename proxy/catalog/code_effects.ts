@@ -1,9 +1,17 @@
 /** The effect on session state of calling each function, and of reading or writing each relation. */
 import type { IsolationCause } from "../../core/admin/isolation.ts";
+import { isCustomName } from "../../core/base/setting_names.ts";
 import { pinningFunctions, writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
+import {
+  keyOfState,
+  namedDblink,
+  opensDblink,
+  type UntrackedState,
+} from "../../core/sql/analysis/code/untracked_state.ts";
 import { nameKey } from "./catalog_filters.ts";
-import type { Causes, CodeGraph, CodeNode } from "./code_graph.ts";
-import type { CodeProperties, OwnEffect } from "./code_properties.ts";
+
+import { type Causes, type CodeGraph, type CodeNode, nodeOf } from "./code_graph.ts";
+import { type CodeProperties, type OwnEffect, SETTINGS_MAX } from "./code_properties.ts";
 
 /** The query that must follow a statement: a probe, or a full inspection. */
 export type CodeEffect = {
@@ -73,6 +81,38 @@ export function effectsOf(graph: CodeGraph): CodeEffects {
   return new CodeEffects(effects);
 }
 
+/** `cause` is the stored code that creates the state, if the client's SQL does not. */
+export type StateSource = { readonly state: UntrackedState; readonly cause?: IsolationCause };
+
+/** The untracked state that each node may create. It pins the client, so computed table names do not count. */
+export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readonly StateSource[]> {
+  const names = new Set(graph.units.flatMap(({ properties }) => properties.sessionSettings));
+  const excess = new Set([...names].filter(isCustomName).slice(SETTINGS_MAX));
+  const origins = graph.units.flatMap(({ node, properties, location }) => {
+    const untracked = properties.sessionSettings
+      .filter((name): name is string => excess.has(name ?? ""))
+      .map((setting): UntrackedState => ({ reason: "too_many_settings", setting }));
+    return [...properties.untrackedState, ...untracked].map((state) => ({ node, state, location }));
+  });
+  for (const node of dblinkOpeners(graph)) origins.push({ node, state: namedDblink, location: {} });
+
+  const sources = new Map<CodeNode, readonly StateSource[]>();
+  for (const group of Map.groupBy(origins, ({ state }) => keyOfState(state)).values()) {
+    const reaching = graph.dependentsOf(
+      group.map(({ node, location }) => [node, { reason: "session_object", ...location }]),
+      { extensionCalls: true, computedTables: false },
+    );
+    for (const { state } of group.slice(0, 1))
+      for (const [node, cause] of reaching)
+        sources.set(node, [...(sources.get(node) ?? []), { state, cause }]);
+  }
+  return sources;
+}
+
+/** Parse trees refer to these by an OID that differs between databases. */
+const dblinkOpeners = ({ functions }: CodeGraph): readonly CodeNode[] =>
+  functions.filter(({ name }) => opensDblink(name)).map(nodeOf);
+
 export const unscanned: CodeEffect = { kind: "probe", cause: { reason: "code_not_scanned" } };
 
 /** A probe for everything that reaches one of the changed nodes. */
@@ -101,7 +141,11 @@ function reaching(
         : [],
     );
   // Only visible effects count in extensions, or views such as pg_stat_statements would be stateful.
-  const visible = graph.dependentsOf(targets(true), { extensionCalls: true, computedTables });
+  const openers = dblinkOpeners(graph).map((node) => [node, { reason: "session_object" }] as const);
+  const visible = graph.dependentsOf([...targets(true), ...openers], {
+    extensionCalls: true,
+    computedTables,
+  });
   return graph.dependentsOf([...visible, ...targets(false), ...opaqueBuiltins], {
     extensionCalls: false,
     computedTables,

@@ -1,9 +1,13 @@
 /** What a function or a stored expression does itself, without the code that it calls. */
 import type { IsolationReason } from "../../core/admin/isolation.ts";
+import type { UntrackedState } from "../../core/sql/analysis/code/untracked_state.ts";
 import type { CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 
 /** A setting's name in lowercase; undefined if it is computed. */
 export type SettingName = string | undefined;
+
+/** Each probe and inspection reads the custom settings of stored code, up to this number. */
+export const SETTINGS_MAX = 200;
 
 export type OwnEffect = {
   readonly reason: IsolationReason;
@@ -20,6 +24,7 @@ export type CodeProperties = {
   /** Both local and session changes. */
   readonly changedSettings: readonly SettingName[];
   readonly sessionSettings: readonly SettingName[];
+  readonly untrackedState: readonly UntrackedState[];
   readonly hasDateLiteral: boolean;
   /** Whether it may acquire a session-level advisory lock, as any dynamic fragment may. */
   readonly mayLock: boolean;
@@ -31,6 +36,7 @@ export function propertiesOf(code: CodeAnalysis): CodeProperties {
     readSettings: [...code.readSettings],
     changedSettings: [...code.changedSettings],
     sessionSettings: [...code.sessionSettings],
+    untrackedState: [...code.untrackedState.values()],
     hasDateLiteral: code.hasDateLiteral,
     mayLock: code.sessionObject === "likely" || code.dynamicSql === "fragment",
   };
@@ -38,14 +44,16 @@ export function propertiesOf(code: CodeAnalysis): CodeProperties {
 
 function effectOf(code: CodeAnalysis): OwnEffect | undefined {
   const { dynamicSql, sessionSetting, parserSetting, sessionObject, sessionSettings } = code;
-  const isVisible = [sessionSetting, parserSetting, sessionObject].includes("likely");
+  const isVisible =
+    [sessionSetting, parserSetting, sessionObject].includes("likely") ||
+    code.untrackedState.size > 0;
   const full = (reason: IsolationReason) => ({ reason, needsFullInspection: true, isVisible });
   const probe = (reason: IsolationReason) => ({ reason, needsFullInspection: false, isVisible });
   if (dynamicSql === "statement") return full("dynamic_statement");
   if (!areCustom(sessionSettings)) return full("session_setting");
   if (parserSetting !== "no") return full("parser_setting");
   if (sessionSetting !== "no") return probe("session_setting");
-  if (sessionObject !== "no") return probe("session_object");
+  if (sessionObject !== "no" || code.untrackedState.size > 0) return probe("session_object");
   return dynamicSql === "fragment" ? probe("dynamic_fragment") : undefined;
 }
 

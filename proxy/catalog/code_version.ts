@@ -1,4 +1,5 @@
 /** Two queries that show whether the catalogs have changed since a model was read. Both cost much less than a new one. */
+import { pinningFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
@@ -11,7 +12,7 @@ import {
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
 import type { DatabaseModel } from "./database_model.ts";
-import { analyzeTree, callsSetConfig, functionTrees } from "./stored_trees.ts";
+import { analyzeTree, functionTrees, mayChangeSession } from "./stored_trees.ts";
 
 type Catalog = {
   readonly name: string;
@@ -131,11 +132,14 @@ export type CodeChanges = {
   readonly nodes: readonly CodeNode[] | undefined;
   /** The settings that the changed code may set for the session. */
   readonly settings: readonly (string | undefined)[];
+  readonly hasUntrackedState: boolean;
 };
 
 const CHANGES_MAX = 2000;
-/** Spares the transfer of source that cannot name a custom setting. */
-const mayNameSetting = literal(String.raw`set_config|\mset\s+(session\s+)?[\w"]+\.`);
+/** Spares the transfer of source that can neither name a custom setting nor create untracked state. */
+const isRelevantSource = literal(
+  String.raw`set_config|\mset\s+(session\s+)?([^\s=;]+\.|[%']|seed\M)|\m(setseed|load|prepare)\M|${pinningFunctions.join("|")}`,
+);
 
 function changesSql(since: CodeVersion | undefined): string {
   const isNew = since === undefined ? "true" : `age(xmin) <= age('${since.xmin}'::xid)`;
@@ -152,9 +156,9 @@ function changesSql(since: CodeVersion | undefined): string {
   return `SELECT json_build_object(
     'changedOwners', ARRAY(SELECT to_json(owner) FROM (${owners.join(" UNION ALL ")} LIMIT ${limit}) AS owners (owner)),
     'sources', ARRAY(SELECT DISTINCT ${inHex("prosrc")} FROM pg_proc
-      WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${mayNameSetting} END),
+      WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${isRelevantSource} END),
     'trees', ARRAY(SELECT tree FROM (${trees.join(" UNION ALL ")} OFFSET 0) AS trees (tree)
-      WHERE ${callsSetConfig("tree")}))`;
+      WHERE ${mayChangeSession("tree")}))`;
 }
 
 type ChangesJson = {
@@ -183,5 +187,6 @@ export function* readChanges(
   return {
     nodes: since === undefined || changedOwners.length === CHANGES_MAX ? undefined : nodes,
     settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
+    hasUntrackedState: analyses.some(({ untrackedState }) => [...untrackedState].length > 0),
   };
 }

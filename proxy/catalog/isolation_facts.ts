@@ -1,7 +1,7 @@
 /** Derives from the model what the isolation of clients needs. */
 import { nameKey } from "./catalog_filters.ts";
-import { type CodeEffects, effectsOf } from "./code_effects.ts";
-import { type Causes, type CodeGraph, nodeOf } from "./code_graph.ts";
+import { type CodeEffects, effectsOf, type StateSource, untrackedStateOf } from "./code_effects.ts";
+import { type Causes, type CodeGraph, type CodeNode, nodeOf } from "./code_graph.ts";
 import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
@@ -17,6 +17,7 @@ export type FunctionKind =
 
 export type IsolationFacts = {
   readonly effects: CodeEffects;
+  readonly untrackedState: ReadonlyMap<CodeNode, readonly StateSource[]>;
   readonly planRisk: PlanRisk;
   /** The settings that the code may set for the session. Those of extensions come last. */
   readonly settings: readonly SettingName[];
@@ -34,6 +35,7 @@ export const isolationFactsOf = derived((model): IsolationFacts => {
   const defining = callersOf(graph, ({ definesObject }) => definesObject);
   return {
     effects,
+    untrackedState: untrackedStateOf(graph),
     planRisk: planRiskOf(graph),
     settings: graph.units.flatMap(({ properties }) => properties.sessionSettings),
     changesBuiltin: graph.units.some(({ properties }) => mayChangeBuiltin(properties)),

@@ -8,10 +8,11 @@
  */
 import { setTimeout } from "node:timers/promises";
 import { BackendRefused } from "../../core/auth/client.ts";
+import { isCustomName } from "../../core/base/setting_names.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { type CatalogQuery, type CatalogRead, PAUSE, runRead } from "./catalog_read.ts";
 import { type CodeEffects, effectsOfChanges } from "./code_effects.ts";
-import type { SettingName } from "./code_properties.ts";
+import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";
 import { type CodeVersion, readChanges, readVersion } from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
@@ -31,7 +32,6 @@ const READ_TIMEOUT_MS = 5000;
 /** The pause after a scan, relative to its duration. It coalesces the statements of a migration. */
 const PAUSE_FACTOR = 3;
 const PAUSE_MAX_MS = 5000;
-const SETTINGS_MAX = 200;
 const ABSENT_NAMES_MAX = 10_000;
 const NEVER = Number.NEGATIVE_INFINITY;
 
@@ -58,6 +58,8 @@ export class ModelSource {
   isolation: IsolationFacts | undefined;
   /** The custom settings that stored code may set. Complete unless `changes` is `unknown`. */
   settings: readonly string[] = [];
+  /** Whether any stored code may create untracked state. Reliable unless `changes` is `unknown`. */
+  hasUntrackedState = false;
   /** Names that were not in the model at a check. The poll notices if one becomes more than an ordinary table. */
   readonly absentNames = new GenerationalCache<true>({ countMax: ABSENT_NAMES_MAX });
   /** How often the version has changed. Unlike an invalidation, this follows a standby's replay. */
@@ -334,12 +336,15 @@ export class ModelSource {
     // Later DDL may have added names that the model lacks.
     const later = generation === deps.generation() ? [] : this.settings;
     this.#setSettings([...isolation.settings, ...later]);
+    if (generation === deps.generation()) this.hasUntrackedState = false;
+    this.hasUntrackedState ||= isolation.untrackedState.size > 0;
     deps.onScanned(isolation);
   }
 
   *#readChanges(): CatalogRead<void> {
     const [generation, installed] = [this.#deps.generation(), this.model];
-    const { nodes, settings } = yield* readChanges(this.#version, installed);
+    const { nodes, settings, hasUntrackedState } = yield* readChanges(this.#version, installed);
+    this.hasUntrackedState ||= hasUntrackedState;
     this.#setSettings([...settings, ...this.settings]);
     if (generation !== this.#deps.generation()) return;
     // A scan has ended meanwhile, and confirmed a newer model.
@@ -366,6 +371,3 @@ export class ModelSource {
     this.#deps.onSettingsChanged();
   }
 }
-
-const isCustomName = (name: SettingName): name is string =>
-  /^[a-z_][a-z0-9_$]*(?:\.[a-z_][a-z0-9_$]*)+$/.test(name ?? "");

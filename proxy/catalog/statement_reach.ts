@@ -37,7 +37,7 @@ export function mayUseTables(analysis: StatementAnalysis): boolean {
 }
 
 /** The analysis omits tables of later statements, cursors, EXECUTE, COPY TO and TRUNCATE CASCADE. */
-function listsAllTables(analysis: StatementAnalysis): boolean {
+export function listsAllTables(analysis: StatementAnalysis): boolean {
   const { statement, isAnalysed, multiStatement, executed } = analysis;
   if (!isAnalysed || multiStatement || executed.length > 0) return false;
   if (statement.kind === "copy") return statement.fromClient;

@@ -2,6 +2,7 @@
  * Analyzes the stored parse trees of views, expressions and SQL-standard function bodies. pg_depend
  * omits built-in functions, but their OIDs are stable across versions.
  */
+import { stateOfCall, stateOfSetting } from "../../core/sql/analysis/code/untracked_state.ts";
 import { parserSettings } from "../../core/sql/analysis/code_analysis.ts";
 import {
   areCustom,
@@ -13,8 +14,19 @@ import {
 const call = (oid: number): string => `:funcid ${oid} `;
 const SET_CONFIG = call(2078);
 const currentSetting = [2077, 3294].map(call);
-/** setseed() and the functions that acquire a session-level advisory lock. */
-const sessionObject = [1599, 2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889].map(call);
+const untrackedCalls = Object.entries({
+  setseed: [1599],
+  pg_backup_start: [2172],
+  pg_replication_origin_session_setup: [6006],
+  pg_create_physical_replication_slot: [3779],
+  pg_create_logical_replication_slot: [3786],
+  pg_copy_physical_replication_slot: [4220, 4221],
+  pg_copy_logical_replication_slot: [4222, 4223, 4224],
+}).map(([name, oids]) => ({ name, calls: oids.map(call) }));
+/** Prefixes stand for several of them, since each string costs a pass over the tree. */
+const untrackedPrefixes = [...[1599, 2172, 6006, 3779, 3786].map(call), ":funcid 422"];
+/** The functions that acquire a session-level advisory lock. */
+const advisoryLocks = [2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889].map(call);
 /** query_to_xml(), query_to_xml_and_xmlschema(), ts_rewrite() and ts_stat() run SQL from an argument. */
 const dynamicSql = [2924, 2930, 3685, 3689, 3690].map(call);
 /** current_role, current_user, user and session_user. */
@@ -41,7 +53,9 @@ export const calledInTree = (tree: string): string =>
   `ARRAY(SELECT DISTINCT split_part(left(part, 11), ' ', 1)::oid
     FROM unnest((string_to_array(${tree}, ':funcid '))[2:]) AS part WHERE left(part, 11) ~ '^[0-9]+ ')`;
 
-export const callsSetConfig = (tree: string): string => containsAny(tree, [SET_CONFIG]);
+/** An SQL condition: the tree may change a setting or create untracked state. */
+export const mayChangeSession = (tree: string): string =>
+  containsAny(tree, [SET_CONFIG, ...untrackedPrefixes]);
 
 /** What a tree has. A default with a `column_reference` is a generated column. */
 export type TreeTrait = "current_query" | "limit" | "column_reference";
@@ -55,7 +69,7 @@ export const traitsOfTree = (tree: string): string => `array_remove(ARRAY[
 /** An SQL condition: `analyzeTree` may find something. Much quicker than a regular expression. */
 export const needsAnalysis = (tree: string): string =>
   containsAny(tree, [
-    ...[SET_CONFIG, ...currentSetting, call(1599), ":funcid 288", ...dynamicSql],
+    ...[SET_CONFIG, ...currentSetting, ...untrackedPrefixes, ":funcid 288", ...dynamicSql],
     ...[":funcid 270", ":funcid 271", ":funcid 192"],
     ...["{SQLVALUEFUNCTION :op 9", "{SQLVALUEFUNCTION :op 1", PG_SETTINGS],
   ]);
@@ -64,7 +78,12 @@ export function analyzeTree(tree: string): CodeProperties {
   const has = (parts: readonly string[]) => parts.some((part) => tree.includes(part));
   const changes = argumentsOfCalls(tree, SET_CONFIG);
   const changedSettings = changes.map(nameIn);
-  const sessionSettings = changes.filter((args) => !isTrue(args.at(-1))).map(nameIn);
+  const sessionChanges = changes.filter((args) => !isTrue(args.at(-1)));
+  const sessionSettings = sessionChanges.map(nameIn);
+  const untrackedState = [
+    ...sessionChanges.map((args) => stateOfSetting(nameIn(args), prefixIn(args))),
+    ...untrackedCalls.filter(({ calls }) => has(calls)).map(({ name }) => stateOfCall(name)),
+  ].filter((state) => state !== undefined);
   const readSettings = currentSetting.flatMap((each) => argumentsOfCalls(tree, each)).map(nameIn);
   if (has(role) || has(privileges)) readSettings.push("role");
   if (has([PG_SETTINGS])) readSettings.push(undefined);
@@ -75,22 +94,27 @@ export function analyzeTree(tree: string): CodeProperties {
     needsFullInspection,
     isVisible: true,
   });
+  const mayLock = has(advisoryLocks);
   let effect: OwnEffect | undefined;
   if (has(dynamicSql)) effect = found("dynamic_statement", true);
   else if (changedSettings.some((name) => parserSettings.has(name ?? "")))
     effect = found("parser_setting", true);
   else if (sessionSettings.length > 0)
     effect = found("session_setting", !areCustom(sessionSettings));
-  else if (has(sessionObject)) effect = found("session_object", false);
-  const mayLock = has(sessionObject);
-  return { effect, readSettings, changedSettings, sessionSettings, mayLock, hasDateLiteral: false };
+  else if (mayLock || untrackedState.length > 0) effect = found("session_object", false);
+  const settings = { readSettings, changedSettings, sessionSettings };
+  return { effect, ...settings, untrackedState, mayLock, hasDateLiteral: false };
 }
 
 /** The first argument, if it is a constant. Its bytes follow a 4-byte length. */
 function nameIn([first = ""]: readonly string[]): SettingName {
-  const bytes = /^\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([\d ]+) \]/.exec(first)?.[1];
+  const bytes = /^\{CONST [^}]*:constvalue \d+ \[(?: -?\d+){4} ([-\d ]+) \]/.exec(first)?.[1];
   return bytes && Buffer.from(bytes.split(" ").map(Number)).toString().toLowerCase();
 }
+
+/** The constant that the first argument starts with, as in `'app.' || key`. */
+const prefixIn = ([first = ""]: readonly string[]): string | undefined =>
+  nameIn([first.replace(/^(?:\{OPEXPR :opno 654 [^{]*)+/, "")]);
 
 const isTrue = (argument = ""): boolean => /^\{CONST .*:constvalue 1 \[[0 ]* 1 /.test(argument);
 

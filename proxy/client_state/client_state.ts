@@ -190,7 +190,8 @@ export class ClientState implements PooledState {
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
     if (runsNow && connection !== undefined) this.#recordCodeUse(node, connection, analysis);
-    if (effect.kind !== "nothing" || analysis.settingChanges.length > 0) this.#ensureTracker();
+    if (effect.kind !== "nothing" || analysis.settingChanges.length + analysis.prepares.length > 0)
+      this.#ensureTracker();
     this.#tracker?.record(node, label, sql, analysis, effect);
     const hasUntracked = this.localSettings.hasChanges || this.#tracker?.isDirty === true;
     if (connection !== undefined) recordPlannedStatement(connection, analysis, hasUntracked);

@@ -108,7 +108,7 @@ export class PoolState {
     sql: string,
     appliesToClients: boolean,
   ): Promise<boolean> {
-    const own = namesInCode(sql).filter((name) => name !== undefined);
+    const own = namesInCode(sql);
     const settings = await readInitialSettings(connection, this.#context, own);
     connection.assumeSettings(settings);
     if (!appliesToClients || settings.key === this.#connectSettings.key) return false;

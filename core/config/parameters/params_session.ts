@@ -818,6 +818,14 @@ export const poolingParams = {
     since: "0.3",
     brief: "Query that checks an idle pooled connection; the default is an empty query",
   },
+  custom_setting_list: {
+    type: "list",
+    initial: "",
+    separator: ",",
+    context: "reload",
+    since: "0.6",
+    brief: "Custom settings that code sets by a computed name, which then does not pin the client",
+  },
   kept_connection_timeout: {
     type: "int",
     initial: 0,

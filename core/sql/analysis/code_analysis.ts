@@ -10,6 +10,7 @@ import { isDateLiteral } from "./code/date_literals.ts";
 import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
 import { Budget, isComputed } from "./code/templates.ts";
+import { keyOfState, unnamedDblink } from "./code/untracked_state.ts";
 
 export { parserSettings, roleSettings } from "./code/code_settings.ts";
 export type { DynamicSql, Likelihood } from "./code/findings.ts";
@@ -23,7 +24,7 @@ type Frozen<T> =
 
 /** The fields are described in `Findings`. */
 export type CodeAnalysis = {
-  readonly [Field in Exclude<keyof Findings, "suspect" | "addDynamicSql">]: Frozen<Findings[Field]>;
+  readonly [Field in Exclude<keyof Findings, "suspect" | `add${string}`>]: Frozen<Findings[Field]>;
 };
 
 type Context = {
@@ -62,6 +63,8 @@ export function analyzeCode(source: string, parameters = ""): CodeAnalysis {
   scanSource(source, { found, budget: new Budget(source.length), parameters, nesting: 0 });
   if (found.writtenTables.has("pg_settings")) changeSetting(found, undefined, false);
   if (found.readTables.has("pg_settings")) found.readSettings.add(undefined);
+  // The usual emulation of an autonomous transaction, which the server cannot verify.
+  if (found.calls.has("dblink_disconnect")) found.untrackedState.delete(keyOfState(unnamedDblink));
   if (found.dynamicSql === "statement") {
     for (const effect of ["sessionSetting", "parserSetting", "sessionObject"] as const)
       found.suspect(effect);
@@ -101,9 +104,22 @@ function scanCode(code: CodeTokens, context: Context): void {
   const isUnknown = found.dynamicSql === "statement" && (hasExecute || context.nesting === 0);
   const strings = [...code.strings(usedStrings)];
   for (const text of strings)
-    if (isUnknown || statementString.test(text)) scanNested(text, context);
+    if (isUnknown || statementString.test(text)) scanString(text, context);
   if (isUnknown && executesVariable(code))
     found.definesObject ||= ![...strings, ...templates].some((text) => queryString.test(text));
+}
+
+/**
+ * Scans a string that may or may not be executed. It may be the SET clause of an UPDATE, or a
+ * pattern whose arguments are constants, so only a visibly custom setting is reason to pin.
+ */
+function scanString(text: string, context: Context): void {
+  const { untrackedState } = context.found;
+  const known = untrackedState.size;
+  scanNested(text, context);
+  if (untrackedState.size === known) return;
+  for (const [key, { setting }] of [...untrackedState].slice(known))
+    if (setting?.includes(".") === false) untrackedState.delete(key);
 }
 
 /** Returns whether the code has an EXECUTE. */

@@ -1,17 +1,19 @@
 /** Queries all session state of a connection, which takes milliseconds. */
-
+import type { Backend } from "../../backend/backend.ts";
 import {
   internalQuery,
   isPermissionDenied,
   QUERY_TIMEOUT_MS,
 } from "../../backend/internal_query.ts";
 import { customNamesOf } from "../../backend/session_settings.ts";
-import { inOwnTransaction } from "../../catalog/catalog_read.ts";
+import { type CatalogQuery, inOwnTransaction } from "../../catalog/catalog_read.ts";
+
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { Assignments } from "../settings/assignments.ts";
 import {
   type InspectOptions,
+  listedSettings,
   parseSessionState,
   type SessionState,
   sessionStateSql,
@@ -23,21 +25,27 @@ export type InspectedClient = {
   readonly assignments: Assignments | undefined;
 };
 
+/** The server must time out before pgpool does, or the connection is lost. */
+export const catalogQueryOn =
+  (backend: Backend): CatalogQuery =>
+  async (sql) =>
+    (await internalQuery(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS / 2))).row?.[0] ?? "";
+
 /** Also reads the custom settings that stored code may have set. */
 export async function inspectClient(
   connection: ConnectionState,
-  { implicitCode, user }: Pick<PoolContext, "implicitCode" | "user">,
+  { implicitCode, user, engine }: Pick<PoolContext, "implicitCode" | "user" | "engine">,
   { own, assignments }: InspectedClient,
 ): Promise<SessionState> {
   const { backend, settings } = connection;
-  const code = implicitCode.catalog.sourceOn(backend.node);
-  await code.checkChanges(async (sql) => {
-    // The server must time out before pgpool does, or the connection is lost.
-    const { row } = await internalQuery(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS / 2));
-    return row?.[0] ?? "";
-  });
-  const names = new Set([...customNamesOf(settings.values), ...implicitCode.catalog.settings]);
-  const suspected = [...names].filter((name) => !own.has(name));
+  await implicitCode.catalog.sourceOn(backend.node).checkChanges(catalogQueryOn(backend));
+  const suspected = [
+    ...new Set([
+      ...customNamesOf(settings.values).filter((name) => !own.has(name)),
+      ...implicitCode.catalog.settings,
+      ...listedSettings(engine.config),
+    ]),
+  ];
   return inspect(connection, { own: [...own], suspected }, user, assignments);
 }
 

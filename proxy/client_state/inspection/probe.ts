@@ -14,6 +14,8 @@ import { EQUALS } from "../../cache/catalog_sql.ts";
 import { type SessionObjects, sessionObjectFields } from "./session_objects.ts";
 
 const PROBE_STATEMENT = "pgpool_probe";
+/** Clients can use any number of custom settings. */
+const DEFAULTS_MAX = 10_000;
 const DEFERRABLE = "default_transaction_deferrable";
 
 /** Settings of libraries are read like custom ones, since only some connections have loaded them. */
@@ -52,7 +54,7 @@ type ProbedConnection = {
 /** Shared by the connections of one pool and server. */
 export class Probe {
   #settable: { readonly names: readonly string[]; readonly isDeferrable: boolean } | undefined;
-  /** The values of settings that no client has changed, unless they are empty. */
+  /** The values of settings that no client has changed. */
   readonly #defaults = new Map<string, string>();
 
   /** Undefined if a full inspection is needed, as after an error. */
@@ -92,19 +94,18 @@ export class Probe {
     return names.every((name, at) => {
       const value = values[at] ?? null;
       const assigned = settings.values.get(name);
-      if (assigned === undefined)
-        return value === null || value === (this.#defaults.get(name) ?? "");
+      if (assigned === undefined) return value === null || value === this.#defaults.get(name);
       return value === assigned || (value !== null && isSameDuration(name, value, assigned));
     });
   }
 
   /** Records the defaults, given the `settings` that a full inspection found right after the probe. */
   learn({ names, values }: ProbeResult, settings: SessionSettings): void {
+    if (this.#defaults.size > DEFAULTS_MAX) this.#defaults.clear();
     for (const [at, name] of names.entries()) {
       const value = values[at] ?? null;
       if (value === null || settings.values.has(name)) continue;
-      if (value === "") this.#defaults.delete(name);
-      else this.#defaults.set(name, value);
+      this.#defaults.set(name, value);
     }
   }
 }

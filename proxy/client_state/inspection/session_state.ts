@@ -6,10 +6,16 @@
 
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
+import type { Config } from "../../../core/config/schema.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { findPinningFunction } from "../../../core/sql/analysis/builtin_functions.ts";
+import {
+  preparedStatement,
+  stateOfSetting,
+  type UntrackedState,
+} from "../../../core/sql/analysis/code/untracked_state.ts";
+import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
 import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_scan.ts";
-import { STATEMENT_STRING } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
@@ -105,7 +111,7 @@ export function mayUnpin(analysis: StatementAnalysis, sql: string): boolean {
     case "write":
     case "copy":
     case "select":
-      return /advisory_unlock/i.test(sql);
+      return /advisory_unlock|origin_session_reset|drop_replication_slot/i.test(sql);
     default:
       return !isFetch(analysis);
   }
@@ -117,35 +123,48 @@ export const mayDeallocateAll = ({ statement, deallocates }: StatementAnalysis):
   (statement.kind === "deallocate" && statement.name === undefined) ||
   deallocates.includes("");
 
-/** A reason to pin until disconnect, such as a loaded library, which no query can detect. */
-export function permanentPinReason(
-  analysis: StatementAnalysis,
-  sql: string,
-): PinReason | undefined {
-  const { statement } = analysis;
-  if (statement.kind === "other" && statement.tag === "LoadStmt") return "loaded_library";
-  const names = namesSet(analysis, sql);
-  if (names.includes("seed") || /\bsetseed\s*\(/i.test(sql)) return "setseed()";
-  // The code of a DO block usually closes what it has opened.
-  const isBlock =
-    !analysis.multiStatement && statement.kind === "other" && statement.tag === "DoStmt";
-  const called = isBlock ? undefined : findPinningFunction(analysis.userFunctions);
-  if (called !== undefined) return `${called}()`;
-  if (names.includes(undefined)) return "computed_setting_name";
-  // pgpool would have to convert the name from the client's encoding.
-  return names.every((name) => isAscii(name ?? "")) ? undefined : "non_ascii_setting_name";
+/** The untracked state that the SQL itself may create, including that of a DO block. */
+export function untrackedStateOf(analysis: StatementAnalysis, sql: string): UntrackedState[] {
+  const names = analysis.settingChanges
+    .filter(({ to, isLocal }) => !isLocal && to !== "reset")
+    .map(({ name }) => name);
+  // The scan also finds the prefix of a computed name.
+  const states = names.flatMap((name) => (name === undefined ? [] : (stateOfSetting(name) ?? [])));
+  const needsScan =
+    names.includes(undefined) ||
+    mayContainCode(analysis, sql) ||
+    findPinningFunction(analysis.userFunctions) !== undefined ||
+    /\b(?:setseed|load)\b/i.test(sql);
+  if (!needsScan) return states;
+  // The client's own PREPARE is repeated on each connection.
+  const isTracked = (state: UntrackedState) =>
+    state === preparedStatement && analysis.prepares.length > 0;
+  return [
+    ...states,
+    ...analyzeCode(sql)
+      .untrackedState.values()
+      .filter((each) => !isTracked(each)),
+  ];
 }
 
-/** Custom setting names in the SQL, such as `app.user`. pg_settings omits these. */
-export const customSettingsIn = (analysis: StatementAnalysis, sql: string): readonly string[] =>
-  namesSet(analysis, sql).filter(
-    (name): name is string => name?.includes(".") === true && isAscii(name),
-  );
+/** The custom settings that the operator has listed. */
+export const listedSettings = ({ custom_setting_list }: Config): readonly string[] =>
+  custom_setting_list.map((name) => name.toLowerCase());
 
-/** Settings that the SQL may change at session level. Undefined stands for a computed name. */
-function namesSet(analysis: StatementAnalysis, sql: string): readonly (string | undefined)[] {
-  const names = analysis.settingChanges.flatMap(({ name, isLocal }) => (isLocal ? [] : [name]));
-  return mayContainCode(analysis, sql) ? [...names, ...namesInCode(sql)] : names;
+/**
+ * Custom setting names in the SQL, such as `app.user`. pg_settings omits these. `runsArguments`: it
+ * calls a function that may execute a string as a statement.
+ */
+export function customSettingsIn(
+  analysis: StatementAnalysis,
+  sql: string,
+  runsArguments = false,
+): readonly string[] {
+  const names = analysis.settingChanges.flatMap(({ name, isLocal }) =>
+    isLocal ? [] : (name ?? []),
+  );
+  if (runsArguments || mayContainCode(analysis, sql)) names.push(...namesInCode(sql));
+  return names.filter((name) => name.includes(".") && isAscii(name));
 }
 
 /** Whether the SQL may change settings that the parser did not find. */
@@ -160,13 +179,11 @@ function mayContainCode(analysis: StatementAnalysis, sql: string): boolean {
 /** `set_config` may appear in a string that a function executes. */
 const beginsCode = /\b(do|call|function|procedure|set_config)\b/i;
 
-/** Like `namesSet`, for unparsed code such as a DO block. May return false positives. */
-export function namesInCode(code: string): readonly (string | undefined)[] {
-  const names = [...code.matchAll(settingInCode)].map(([, unquoted, quoted]) =>
+/** The custom settings in unparsed code such as a DO block. May return false positives. */
+export const namesInCode = (code: string): readonly string[] =>
+  [...code.matchAll(settingInCode)].map(([, unquoted, quoted]) =>
     settingName((unquoted ?? quoted ?? "").replaceAll('"', "")),
   );
-  return setsComputedName(code) ? [...names, undefined] : names;
-}
 
 const part = '(?:"[^"]+"|[\\w$\\x80-\\uffff]+)';
 /** Quotes are doubled inside a string literal. */
@@ -174,30 +191,6 @@ const settingInCode = new RegExp(
   `\\bset\\s+(?:session\\s+)?(${part}(?:\\.${part})+|"[^".]+\\.[^"]+")|\\bset_config\\s*\\(\\s*E?'{1,4}([^'.]+\\.[^']+)'`,
   "gi",
 );
-/** A call whose first argument is not a literal. Captures from the opening parenthesis. */
-const computedCall =
-  /\bset_config\s*(?=(\((?!\s*E?'{1,4}[^']{1,200}'{1,4}(?:::\w+)?\s*,).{0,500}))/gis;
-/** A dynamic SET whose name comes from format() or ||. */
-const computedSet = new RegExp(
-  String.raw`${STATEMENT_STRING}set\s+(?:session\s+)?(?:\w+\.)?(?:%|'+\s*\|\|)`,
-  "i",
-);
-
-function setsComputedName(code: string): boolean {
-  for (const [, call = ""] of code.matchAll(computedCall))
-    if (!/,\s*true\s*$/i.test(argumentsOf(call))) return true;
-  return computedSet.test(code);
-}
-
-/** The text between the first parenthesis and its counterpart. */
-function argumentsOf(call: string): string {
-  const from = call.indexOf("(") + 1;
-  for (let at = from, depth = 1; at < call.length; at++) {
-    if (call[at] === "(") depth++;
-    else if (call[at] === ")" && --depth === 0) return call.slice(from, at);
-  }
-  return "";
-}
 
 /**
  * An SQL expression: an object with those of the settings that differ from what a RESET would give,
@@ -207,7 +200,7 @@ const changedSql = (names: readonly string[]): string => `(
   SELECT pg_catalog.json_object_agg(name, value)
   FROM (SELECT name, pg_catalog.current_setting(name, true) AS value
     FROM pg_catalog.unnest(ARRAY[${names.map(literal).join(", ")}]) AS name OFFSET 0) AS suspected
-  WHERE CASE WHEN value IS NULL OR value ${EQUALS} '' THEN false
+  WHERE CASE WHEN value IS NULL THEN false
     WHEN name ${EQUALS} ANY (SELECT pg_catalog.lower(name COLLATE pg_catalog."C") FROM listed) THEN false
     ELSE value OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, NULL, true) END)`;
 
@@ -281,9 +274,10 @@ export function parseSessionState(
     else if (!isDefault) nonTransferable.set(name, value);
     if (context !== "user") privileged.push(name);
   }
-  for (const [name, value] of Object.entries({ ...json.suspected, ...json.own })) {
+  for (const [name, value] of Object.entries(json.own)) {
     if (value !== null && (value !== "" || isChosen(name, value))) values.set(name, value);
   }
+  for (const [name, value] of Object.entries(json.suspected ?? {})) values.set(name, value);
   if (timeout !== undefined) values.set("statement_timeout", timeout);
   if (json.user !== user) values.set(AUTHORIZATION, json.user);
   // Changing the session user clears the default role.

@@ -14,7 +14,6 @@ import { customNamesOf, type SessionSettings } from "../../backend/session_setti
 import type { NodeStatementLabel, Restoration } from "../../session/handler/ports.ts";
 import { maySet } from "../../session/protocol/effects.ts";
 import type { Session } from "../../session/session.ts";
-import { hasBoundSettingName } from "../../session/statements/bound_settings.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import { Assignments } from "../settings/assignments.ts";
@@ -26,13 +25,9 @@ import { isCacheableSet } from "../settings/set_cache.ts";
 import { expectsNoRows, LockCount } from "./lock_count.ts";
 import { describePin, isPinnedBySettings, type PinReason } from "./pin_reason.ts";
 import type { SessionEffect } from "./session_effect.ts";
-import {
-  customSettingsIn,
-  mayUnpin,
-  permanentPinReason,
-  SessionStateLost,
-} from "./session_state.ts";
+import { customSettingsIn, mayUnpin, SessionStateLost } from "./session_state.ts";
 import { queryState } from "./state_query.ts";
+import { UntrackedPins } from "./untracked_pins.ts";
 
 interface Client {
   /** Applied to each connection that the client acquires. */
@@ -49,7 +44,7 @@ interface TrackerDeps {
   readonly client: Client;
   readonly host: {
     readonly log: Log;
-    readonly session: Pick<Session, "linkTo">;
+    readonly session: Pick<Session, "linkTo" | "router" | "run">;
     terminate(error: PgpoolError): void;
   };
   readonly pool: PoolContext;
@@ -79,8 +74,7 @@ class NodeState {
   /** Assignments since the last inspection. */
   assignments: Assignments | undefined;
   pinReason: PinReason | undefined;
-  /** A pin reason that lasts until disconnect. */
-  permanentPin: PinReason | undefined;
+  readonly untracked = new UntrackedPins();
 }
 
 /** Whether the statement may release a lock that its transaction has acquired. */
@@ -111,8 +105,9 @@ export class SessionStateTracker {
   #hasStatefulPrepare = false;
   /** The SQL of a prepared statement of either kind changes session state itself. */
   #hasPreparedChange = false;
-  /** Whether a Parse had `set_config($1, …)`, whose name is unknown if SQL EXECUTE runs it. */
-  #hasUnboundName = false;
+  /** What the statements of each kind may create if the other protocol runs them. */
+  #parsedState: UntrackedPins | undefined;
+  #preparedState: UntrackedPins | undefined;
 
   constructor(deps: TrackerDeps) {
     this.#deps = deps;
@@ -124,7 +119,8 @@ export class SessionStateTracker {
     this.#hasStatefulParse = previous.#hasStatefulParse;
     this.#hasStatefulPrepare = previous.#hasStatefulPrepare;
     this.#hasPreparedChange = previous.#hasPreparedChange;
-    this.#hasUnboundName = previous.#hasUnboundName;
+    this.#parsedState = previous.#parsedState;
+    this.#preparedState = previous.#preparedState;
   }
 
   #stateIfDirty(node: NodeId): NodeState | undefined {
@@ -173,7 +169,8 @@ export class SessionStateTracker {
   /** Whether the connection may have state that survives DISCARD ALL. */
   hasPermanentState(node: NodeId): boolean {
     const state = this.#nodes.get(node);
-    return state?.permanentPin !== undefined || state?.pinReason === "unreadable_settings";
+    if (state?.pinReason === "unreadable_settings") return true;
+    return state?.untracked.mayOutlastReset(this.#deps.pool, node) === true;
   }
 
   /** Whether the node is pinned by temporary objects, or for a reason that may hide them. */
@@ -184,7 +181,9 @@ export class SessionStateTracker {
 
   isPinnedOnlyByChannels(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
-    return state?.pinReason === "only_channels" && !state.needsInspection && !state.permanentPin;
+    return (
+      state?.pinReason === "only_channels" && !state.needsInspection && !state.untracked.hasState
+    );
   }
 
   /** The oldest pin reason. */
@@ -205,9 +204,12 @@ export class SessionStateTracker {
     { kind: effect, cause, isShort }: SessionEffect,
   ): void {
     const changesState = effect === "text" || effect === "named" || effect === "probe";
-    if (label === "Parse" && hasBoundSettingName(analysis)) this.#hasUnboundName = true;
-    else if (changesState) this.#recordStateChange(node, sql, analysis);
     const preparesBySql = label !== "Parse" && analysis.prepares.length > 0;
+    if (changesState) this.#recordCustomSettings(sql, analysis, cause);
+    if (label === "Parse" && changesState)
+      this.#parsedState = this.#withStatement(this.#parsedState, sql, analysis);
+    else if (preparesBySql)
+      this.#preparedState = this.#withStatement(this.#preparedState, sql, analysis);
     if (label === "Parse" || preparesBySql)
       this.#hasStatefulParse ||= changesState || affectsParsing(analysis);
     if (label === "Parse" || preparesBySql) this.#hasPreparedChange ||= maySet(analysis);
@@ -225,8 +227,11 @@ export class SessionStateTracker {
     const hadUnnamed = state.hasUnnamed;
     const isFirst = !state.needsInspection || (effect === "probe" && !state.needsProbe);
     this.isDirty = state.needsInspection = true;
-    if (this.#hasUnboundName && analysis.executed.length > 0)
-      state.permanentPin = "computed_setting_name";
+    if (effect !== "nothing") state.untracked.record(this.#deps.pool, sql, analysis);
+    if ((executes || analysis.executed.length > 0) && this.#preparedState)
+      state.untracked.addAll(this.#preparedState);
+    if (analysis.executed.length > 0 && this.#parsedState)
+      state.untracked.addAll(this.#parsedState);
     state.setBySql ||= executes || maySet(analysis);
     state.hasExplicitChange ||= maySet(analysis) || unpins || (executes && this.#hasPreparedChange);
     state.ranAlone ||= analysis.destination !== "both" && !analysis.onlySettings;
@@ -275,13 +280,20 @@ export class SessionStateTracker {
     state.assignments.record(settingChanges, sql);
   }
 
-  #recordStateChange(node: NodeId, sql: string, analysis: StatementAnalysis): void {
-    for (const name of customSettingsIn(analysis, sql)) {
+  #recordCustomSettings(sql: string, analysis: StatementAnalysis, cause?: IsolationCause): void {
+    const runsArguments =
+      analysis.userFunctions.length > 0 &&
+      (cause?.reason === "dynamic_statement" || cause?.reason === "code_not_scanned");
+    for (const name of customSettingsIn(analysis, sql, runsArguments)) {
       this.#customSettings ??= new Set();
       this.#customSettings.add(name);
     }
-    const permanentPin = permanentPinReason(analysis, sql);
-    if (permanentPin !== undefined) this.#stateOf(node).permanentPin = permanentPin;
+  }
+
+  #withStatement(pins: UntrackedPins | undefined, sql: string, analysis: StatementAnalysis) {
+    const result = pins ?? new UntrackedPins();
+    result.record(this.#deps.pool, sql, analysis);
+    return result;
   }
 
   requireInspection(node: NodeId, cause?: IsolationCause): void {
@@ -301,7 +313,7 @@ export class SessionStateTracker {
   isDeferrable(node: NodeId): boolean {
     const state = this.#stateIfDirty(node);
     if (state?.needsInspection !== true || state.hasExplicitChange) return false;
-    return state.permanentPin === undefined || state.pinReason !== undefined;
+    return !state.untracked.hasState || state.pinReason !== undefined;
   }
 
   /** The caller becomes responsible for `requireInspection`. */
@@ -332,7 +344,7 @@ export class SessionStateTracker {
   tryInfer(node: NodeId, connection: ConnectionState, isPrimary: boolean): boolean {
     const state = this.#stateOf(node);
     const { pinReason, usesLocks } = state;
-    if (state.hasUnnamed || state.needsProbe || state.permanentPin) return false;
+    if (state.hasUnnamed || state.needsProbe || state.untracked.hasState) return false;
     if (pinReason !== undefined && pinReason !== "only_locks") return false;
     if (usesLocks && connection.changes?.responses.observer === undefined) return false;
     const hasLocks = usesLocks ? state.locks.hasLocks : pinReason !== undefined;
@@ -373,7 +385,10 @@ export class SessionStateTracker {
       try {
         const { settings: after, pinReason, isComplete } = await queryState(query);
         if (isAuthoritative) client.mergeSettings({ before, after, isPrimary });
+        await state.untracked.resolve(pool, connection.backend);
         this.#setPinReason(node, pinReason);
+        if (isPrimary && state.untracked.hasSettings)
+          host.session.run(() => host.session.router.onSettingsPinned());
         if (isComplete) client.deferredInspection?.onInspected(connection);
       } catch (error) {
         if (isPrimary && isPermissionDenied(error)) this.#setPinReason(node, "unreadable_settings");
@@ -397,7 +412,7 @@ export class SessionStateTracker {
 
   #setPinReason(node: NodeId, found: PinReason | undefined): void {
     const state = this.#stateOf(node);
-    const pinReason = state.permanentPin ?? found;
+    const pinReason = state.untracked.reason ?? found;
     if (pinReason === state.pinReason) return;
     // A listener is pinned briefly for each transaction.
     const level = (pinReason ?? state.pinReason) === "only_channels" ? "DEBUG1" : "LOG";

@@ -9,7 +9,7 @@ import type { LockCount } from "./lock_count.ts";
 import type { PinReason } from "./pin_reason.ts";
 import type { ProbeResult } from "./probe.ts";
 import { pinReasonOf } from "./session_objects.ts";
-import type { SessionState } from "./session_state.ts";
+import { listedSettings, type SessionState } from "./session_state.ts";
 
 /** What the client's statements may have changed since the last query. */
 export type StateQuery = InspectedClient & {
@@ -68,6 +68,7 @@ async function probe(query: StateQuery): Promise<FoundState> {
     ...own,
     ...customNamesOf(settings.values),
     ...implicitCode.catalog.settings,
+    ...listedSettings(pool.engine.config),
   ]);
   const allBuiltin = needsFullProbe && implicitCode.mayChangeBuiltin(connection.backend.node);
   const readsLocks = needsFullProbe || usesLocks || pinReason !== undefined;

@@ -211,10 +211,10 @@ for (const [whose, workers, user, definition] of [
     withCluster(
       { pgpool: { config: { workers, pool_mode: "transaction", default_pool_size: workers } } },
       async ({ pgpool, primary }) => {
-        // A setting with a computed name does not follow its client, who thus sees what the connection has kept.
+        // pgpool cannot see this SET, so the client reads whatever the connection has kept.
         await primary.sql(`CREATE ROLE ann SUPERUSER LOGIN; CREATE TABLE t (i int);
-          CREATE FUNCTION enter() RETURNS text LANGUAGE sql
-            AS $$ SELECT set_config('app.' || 'tenant', '5', false) $$;
+          CREATE FUNCTION enter() RETURNS void LANGUAGE plpgsql
+            AS $$ BEGIN EXECUTE translate('SET_app.tenant=5', '_', ' '); END $$;
           CREATE FUNCTION entering() RETURNS trigger LANGUAGE plpgsql
             AS $$ BEGIN PERFORM enter(); RETURN NULL; END $$`);
         const [changing, writing] = await enterEach(pgpool, user, superuser);

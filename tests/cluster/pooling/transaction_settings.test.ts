@@ -351,8 +351,11 @@ const conversations: Record<string, Conversation> = {
       "SHOW work_mem",
     ],
   },
-  "a PREPARE within code": {
-    queries: ["DO $$BEGIN EXECUTE 'PREPARE z AS SELECT 42'; END$$", "B: EXECUTE z"],
+  "a computed PREPARE within code": {
+    queries: [
+      "DO $$BEGIN EXECUTE translate('PREPARE_z_AS_SELECT_42', '_', ' '); END$$",
+      "B: EXECUTE z",
+    ],
   },
   "a policy that calls a function with a setting": {
     setUp: `CREATE FUNCTION enter() RETURNS bool LANGUAGE sql AS $$SELECT set_config('app.tenant', '9', false) > ''$$;
@@ -460,7 +463,9 @@ test("what a DO block prepares in place of a shared statement reaches no other c
     return (await b.until("Z")).map(({ type }) => type).join("");
   };
   expect(await responseTo(parse("shared", `${onPrimary} 1`))).toBe("12DCZ");
-  await a.rows("DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; EXECUTE 'PREPARE mine AS SELECT 2'; END$$");
+  // A visible PREPARE would pin the client.
+  const prepare = "translate('PREPARE_mine_AS_SELECT_2', '_', ' ')";
+  await a.rows(`DO $$BEGIN EXECUTE 'DEALLOCATE ALL'; EXECUTE ${prepare}; END$$`);
   expect(await b.rows(`${onPrimary} name FROM pg_prepared_statements WHERE from_sql`)).toEqual([]);
   expect(await responseTo()).toBe("2DCZ");
   for (const client of [a, b]) await client.terminate();

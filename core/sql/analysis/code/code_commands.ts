@@ -2,9 +2,18 @@
 import { type CodeTokens, wordSet } from "../../syntax/code_tokens.ts";
 import type { Findings } from "./findings.ts";
 import { isComputed, TEXT } from "./templates.ts";
+import {
+  loadedLibrary,
+  namedDblink,
+  opensDblink,
+  preparedStatement,
+  stateOfCall,
+  unnamedDblink,
+} from "./untracked_state.ts";
 
 const sessionCommands = wordSet("listen load prepare deallocate discard");
-const objectFunction = /^(?:setseed|pg_(?:try_)?advisory_lock(?:_shared)?)$/;
+const lockFunction = /^pg_(?:try_)?advisory_lock(?:_shared)?$/;
+const argumentEnd = wordSet(", )");
 const modifiers = wordSet("or replace unique unlogged foreign materialized recursive constraint");
 const temporaryWords = wordSet("temp temporary local global");
 /** Any code that these run is named in the statement. That of a new function or extension is not. */
@@ -22,6 +31,9 @@ const afterTarget = wordSet("from values select default using where as set");
 export function scanObjectCommand(code: CodeTokens, at: number, found: Findings): void {
   const command = code.word(at);
   if (sessionCommands.has(command)) found.suspect("sessionObject");
+  if (command === "load" && isString(code, at + 1)) found.addUntracked(loadedLibrary);
+  if (command === "prepare" && code.name(at + 1) && ["as", "("].includes(code.word(at + 2)))
+    found.addUntracked(preparedStatement);
   found.runsDdl ||= command === "alter" || command === "drop";
   if (command !== "create" && command !== "alter") return;
   let typeAt = at + 1;
@@ -38,6 +50,10 @@ export function scanObjectCommand(code: CodeTokens, at: number, found: Findings)
     found.addDynamicSql("fragment");
 }
 
+/** Unknown text in dynamic SQL may be a quoted string. */
+const isString = (code: CodeTokens, at: number): boolean =>
+  code.string(at) !== undefined || code.word(at) === TEXT;
+
 /** A computed schema may be pg_temp, except for a partition, which is as permanent as its parent. */
 function mayBeInTempSchema(code: CodeTokens, from: number): boolean {
   const at = code.word(from) === "if" ? from + 3 : from;
@@ -53,8 +69,13 @@ export function scanSessionObject(code: CodeTokens, at: number, found: Findings)
     found.suspect("sessionObject");
   }
   if (code.word(at) === "hold" && code.word(at - 1) === "with") found.suspect("sessionObject");
-  if (code.word(at + 1) === "(" && objectFunction.test(code.name(at) ?? ""))
-    found.sessionObject = "likely";
+  const called = code.word(at + 1) === "(" ? code.name(at) : undefined;
+  if (called === undefined) return;
+  if (called === "setseed" || lockFunction.test(called)) found.sessionObject = "likely";
+  found.addUntracked(stateOfCall(called));
+  if (!opensDblink(called)) return;
+  const hasName = code.word(code.find(argumentEnd, at + 2)) === ",";
+  found.addUntracked(hasName ? namedDblink : unnamedDblink);
 }
 
 function createsTemporary(code: CodeTokens, at: number): boolean {

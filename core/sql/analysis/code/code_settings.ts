@@ -2,6 +2,7 @@
 import { type CodeTokens, wordSet } from "../../syntax/code_tokens.ts";
 import type { Findings, Setting } from "./findings.ts";
 import { isComputed } from "./templates.ts";
+import { stateOfSetting } from "./untracked_state.ts";
 
 /** PostgreSQL itself reparses for search_path and role. */
 export const parserSettings = wordSet(
@@ -36,6 +37,11 @@ export function changeSetting(found: Findings, name: Setting, isLocal: boolean):
 const mayBeRole = (name: Setting, start = ""): boolean =>
   name === undefined ? !/^\w+\./.test(start) : roleSettings.has(name);
 
+/** The part of a computed name that precedes its first placeholder. */
+const prefixOf = (start = ""): string => (/^[\w.$]*/.exec(start)?.[0] ?? "").toLowerCase();
+
+const trueStrings = wordSet("t true y yes on 1");
+
 /** `at` is the name of any called function. */
 export function scanSettingCall(code: CodeTokens, at: number, found: Findings): void {
   const called = code.name(at);
@@ -50,8 +56,11 @@ export function scanSettingCall(code: CodeTokens, at: number, found: Findings): 
   }
   const close = code.close(at + 1);
   const last = code.word(close - 2) === "::" ? close - 3 : close - 1;
-  const isLocal = close < code.length && code.word(last - 1) === "," && code.word(last) === "true";
+  const isTrue =
+    code.word(last) === "true" || trueStrings.has(code.string(last)?.toLowerCase() ?? "");
+  const isLocal = close < code.length && code.word(last - 1) === "," && isTrue;
   changeSetting(found, name, isLocal);
+  if (!isLocal) found.addUntracked(stateOfSetting(name, prefixOf(code.string(first))));
   found.setsRole ||= !isLocal && mayBeRole(name, code.string(first));
 }
 
@@ -78,5 +87,7 @@ export function scanSettingCommand(code: CodeTokens, at: number, found: Findings
   const isLocal = scope === "local" || scope === "transaction";
   changeSetting(found, name, isLocal);
   if (isLocal && name === undefined && parts.length === 1) found.suspect("parserSetting");
-  found.setsRole ||= command === "set" && !isLocal && mayBeRole(name, written);
+  if (command !== "set" || isLocal) return;
+  found.setsRole ||= mayBeRole(name, written);
+  found.addUntracked(stateOfSetting(name, prefixOf(written)));
 }

@@ -1,5 +1,6 @@
 /** The result of analyzing code, while it is being collected. */
 import type { FunctionName, RelationName } from "../../syntax/parse_tree.ts";
+import { keyOfState, type UntrackedState } from "./untracked_state.ts";
 
 /** `likely`: the source shows the effect. `possible`: it cannot be ruled out. */
 export type Likelihood = "no" | "possible" | "likely";
@@ -48,6 +49,8 @@ export class Findings {
   readonly changedSettings = new Set<Setting>();
   /** The changes that outlive the transaction. */
   readonly sessionSettings = new Set<Setting>();
+  /** By `keyOfState`. */
+  readonly untrackedState = new Map<string, UntrackedState>();
   /** May switch the session to another role. */
   setsRole = false;
   /** Has a string whose value as a date or time depends on settings or on the clock. */
@@ -62,6 +65,10 @@ export class Findings {
 
   suspect(effect: "sessionSetting" | "parserSetting" | "sessionObject"): void {
     if (this[effect] === "no") this[effect] = "possible";
+  }
+
+  addUntracked(state: UntrackedState | undefined): void {
+    if (state !== undefined) this.untrackedState.set(keyOfState(state), state);
   }
 
   addDynamicSql(kind: DynamicSql): void {

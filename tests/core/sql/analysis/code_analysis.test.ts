@@ -38,6 +38,28 @@ test.each([
   expect(analyzeCode(code)).toMatchObject(effects);
 });
 
+test.each([
+  ["PERFORM set_config('App.' || k, v, is_local)", ["computed_setting_name app."]],
+  ["EXECUTE format('SET app.%I = %L', k, v)", ["computed_setting_name app."]],
+  ["PERFORM run('SET app.' || k || ' = 1')", ["computed_setting_name app."]],
+  ["EXECUTE format('SELECT set_config(%L, %L, false)', k, v)", ["computed_setting_name "]],
+  ["EXECUTE format('SELECT set_config(%L, %L, %L)', 'search_path', v, 'false')", []],
+  ["PERFORM set_config(k, v, true), set_config(k, v, 't'), set_config(k, v, TRUE::bool)", []],
+  ["EXECUTE format('SET LOCAL %I = %L', k, v); EXECUTE 'RESET ' || k; RESET ALL", []],
+  ["UPDATE pg_settings SET setting = v WHERE name = k", []],
+  ["EXECUTE head(t) || 'SET ' || c || ' = 1'; EXECUTE build('SET seed = 1', 'SET %I = 1')", []],
+  ["SET seed = 0.5", ["setseed() seed"]],
+  ["EXECUTE format('LOAD %L', library)", ["loaded_library"]],
+  ["load := 1; load(x); PREPARE TRANSACTION 'a'", []],
+  ["PERFORM dblink_connect(concat(a, b))", ["dblink_connect()"]],
+  ["PERFORM dblink_connect(a); PERFORM dblink_disconnect()", []],
+])("the untracked state of %s is %j", (code, expected) => {
+  const found = [...analyzeCode(code).untrackedState.values()].map(({ reason, setting }) =>
+    setting === undefined ? reason : `${reason} ${setting}`,
+  );
+  expect(found).toEqual(expected);
+});
+
 test("calls and tables are reported by their catalog names", () => {
   const { calls, readTables, writtenTables } = analyzeCode(
     `INSERT INTO s."Log" SELECT s.F(), 'g()' FROM a, b; UPDATE ONLY U SET n = 1; DELETE FROM d; MERGE INTO m USING c`,

@@ -9,7 +9,7 @@ import {
   mayUnpin,
   namesInCode,
   parseSessionState,
-  permanentPinReason,
+  untrackedStateOf,
 } from "../../../../proxy/client_state/inspection/session_state.ts";
 import { changeStatements } from "../../../../proxy/client_state/settings/change_statements.ts";
 import { restorationAfter } from "../../../../proxy/client_state/settings/restored_settings.ts";
@@ -150,7 +150,7 @@ test("pin reasons are temporary or permanent", () => {
     ["UNLISTEN a", "DROP TABLE x", "CLOSE c", "SELECT pg_advisory_unlock(1)"].every(unpins),
   ).toBe(true);
   expect(["SELECT 1", "INSERT INTO x VALUES (1)", "COMMIT"].some(unpins)).toBe(false);
-  const pinOf = (sql: string) => permanentPinReason(parser.analysis(sql, true), sql);
+  const pinOf = (sql: string) => untrackedStateOf(parser.analysis(sql, true), sql)[0]?.reason;
   expect(pinOf("LOAD 'auto_explain'")).toBe("loaded_library");
   expect(pinOf("SELECT set_config($1, $2, false)")).toBe("computed_setting_name");
   expect(pinOf("SELECT set_config('a.b', $1, false)")).toBeUndefined();
@@ -163,7 +163,9 @@ test("pin reasons are temporary or permanent", () => {
   expect(pinOf("SELECT public.dblink_connect('c', $1)")).toBe("dblink_connect()");
   expect(pinOf("SELECT 1; SELECT * FROM pg_backup_start('a')")).toBe("pg_backup_start()");
   expect(pinOf("CALL p(dblink_connect('c', ''))")).toBe("dblink_connect()");
-  expect(pinOf("DO $$BEGIN PERFORM dblink_connect('c', ''); END$$")).toBeUndefined();
+  expect(pinOf("DO $$BEGIN PERFORM dblink_connect('c', ''); END$$")).toBe("dblink_connect()");
+  expect(pinOf("SELECT 1; LOAD 'auto_explain'")).toBe("loaded_library");
+  expect(pinOf("PREPARE p AS SELECT 1; EXECUTE p")).toBeUndefined();
   expect(pinOf("SET app.É = 1")).toBe("non_ascii_setting_name");
 });
 
@@ -228,7 +230,7 @@ test.each([
   ["sighup", "on", false, true, "does not count"],
 ])("context %s, superuser %s, assigned %p, usual %p: it %s", (...row) => {
   const [context, superuser, isAssigned, isUsual, outcome] = row;
-  const received = { set: [["x", "1", context, isUsual]], superuser, user: "u" };
+  const received = { set: [["x", "1", context, isUsual]], superuser, user: "u", own: {} };
   const { settings: found, pinReason } = parseSessionState(
     Buffer.from(JSON.stringify(received)).toString("hex"),
     {
@@ -277,7 +279,7 @@ test("a setting that needs privileges is set again only when the role is reset t
 
 test.each([
   ["PERFORM set_config('a.b', 'x', false)", ["a.b"]],
-  ["PERFORM set_config(''a.b'', ''x'', false)", ["a.b"]],
+  ["EXECUTE 'SELECT set_config(''a.b'', ''x'', false)'", ["a.b"]],
   ["PERFORM set_config(name, lower('X'), true)", []],
   ["PERFORM set_config(name, 'x', false); PERFORM current_setting(name, true)", [undefined]],
   ["PERFORM set_config(one, 'x', true), set_config(other, 'x', false)", [undefined]],
@@ -290,5 +292,7 @@ test.each([
   ["EXECUTE pg_catalog.format($f$SET %s = 7$f$, name)", [undefined]],
   ["EXECUTE 'UPDATE ' || rel || ' SET ' || name || ' = 1'", []],
 ])("the code %s sets %j, where undefined is a computed name", (code, names) => {
-  expect(namesInCode(code)).toStrictEqual(names);
+  const sql = `DO $do$BEGIN ${code}; END$do$`;
+  const computed = untrackedStateOf(parser.analysis(sql, true), sql).map(() => undefined);
+  expect([...namesInCode(code), ...computed]).toStrictEqual(names);
 });

@@ -1,0 +1,134 @@
+/**
+ * Decides whether untracked state pins a connection, whether the client's SQL or stored code created
+ * it. The decision follows the transaction, since the code may be unknown when a statement is sent.
+ */
+import { describeCodePin } from "../../../core/admin/pin_advice.ts";
+import { BackendRefused } from "../../../core/auth/client.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import {
+  keyOfState,
+  type StateCheck,
+  type UntrackedState,
+} from "../../../core/sql/analysis/code/untracked_state.ts";
+import { forDisplay } from "../../../core/wire/encodings.ts";
+import type { Backend } from "../../backend/backend.ts";
+import { internalQuery } from "../../backend/internal_query.ts";
+import { SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
+import { EQUALS } from "../../cache/catalog_sql.ts";
+import type { StateSource } from "../../catalog/code_effects.ts";
+import { ReachedCode } from "../code/reached_code.ts";
+import type { PoolContext } from "../pool_context.ts";
+import { catalogQueryOn } from "./full_inspection.ts";
+import { describePin, type PinReason } from "./pin_reason.ts";
+import { listedSettings, untrackedStateOf } from "./session_state.ts";
+
+export class UntrackedPins {
+  /** By `keyOfState`, oldest first. */
+  readonly #sources = new Map<string, StateSource>();
+  /** The code that statements have reached since the last `resolve`. */
+  #reached = new ReachedCode();
+  #isUnscanned = false;
+
+  /** Whether the connection has such state, or the client's own SQL may have created some. */
+  get hasState(): boolean {
+    return this.#sources.size > 0 || this.#isUnscanned;
+  }
+
+  /** Whether other connections may lack a setting that this one has. */
+  get hasSettings(): boolean {
+    return this.#isUnscanned || this.#sources.values().some(({ state }) => isSetting(state));
+  }
+
+  record(pool: PoolContext, sql: string, analysis: StatementAnalysis): void {
+    for (const state of untrackedStateOf(analysis, sql))
+      if (!isListed(state, pool)) this.#add({ state });
+    this.#reached.add(sql, analysis);
+  }
+
+  /** Records the execution of statements that `prepared` has recorded. */
+  addAll(prepared: UntrackedPins): void {
+    for (const source of prepared.#sources.values()) this.#add(source);
+    this.#reached.addAll(prepared.#reached);
+  }
+
+  #add(source: StateSource): void {
+    const key = keyOfState(source.state);
+    if (!this.#sources.has(key)) this.#sources.set(key, source);
+  }
+
+  /** Whether the connection may have state that survives DISCARD ALL. Needs no query. */
+  mayOutlastReset({ implicitCode }: PoolContext, node: NodeId): boolean {
+    const pending = this.#reached.sourcesIn(implicitCode.catalog.sourceOn(node).isolation);
+    const outlasts = ({ state }: StateSource) =>
+      state.check !== "prepared_statement" && (!isSetting(state) || state.setting === "seed");
+    return this.#isUnscanned || [...this.#sources.values(), ...pending].some(outlasts);
+  }
+
+  /** Must follow the probe or inspection of the idle connection, which finds the changed code. */
+  async resolve(pool: PoolContext, backend: Backend): Promise<void> {
+    const reached = this.#reached;
+    this.#reached = new ReachedCode();
+    const source = pool.implicitCode.catalog.sourceOn(backend.node);
+    if (source.hasUntrackedState && reached.mayInclude(source.changes)) {
+      const model = await unlessRefused(source.load(catalogQueryOn(backend)));
+      this.#isUnscanned ||= model === undefined;
+    }
+    for (const found of reached.sourcesIn(source.isolation))
+      if (!isListed(found.state, pool)) this.#add(found);
+    for (const [key, { state }] of this.#sources) {
+      const isPresent = state.check && (await unlessRefused(checks[state.check](backend)));
+      if (isPresent === false) this.#sources.delete(key);
+    }
+  }
+
+  get reason(): PinReason | undefined {
+    const [first] = this.#sources.values();
+    if (first === undefined) return this.#isUnscanned ? "unreadable_code" : undefined;
+    const { state, cause } = first;
+    const code = cause?.function === undefined ? cause?.via : `function ${cause.function}`;
+    if (code === undefined) return state.reason;
+    return describeCodePin(describePin(state.reason), forDisplay(code));
+  }
+}
+
+const isSetting = ({ setting }: UntrackedState): boolean => setting !== undefined;
+
+/** A list without a name that has the known prefix was written for other code. */
+const isListed = ({ reason, setting = "" }: UntrackedState, pool: PoolContext): boolean =>
+  (reason === "computed_setting_name" || reason === "too_many_settings") &&
+  listedSettings(pool.engine.config).some((name) => name.startsWith(setting));
+
+async function unlessRefused<Result>(query: Promise<Result>): Promise<Result | undefined> {
+  try {
+    return await query;
+  } catch (error) {
+    if (error instanceof BackendRefused) return undefined;
+    throw error;
+  }
+}
+
+const valueOn = async (backend: Backend, sql: string): Promise<string | undefined> =>
+  (await internalQuery(backend, `${SET_READ_COMMITTED}; SELECT ${sql}`)).row?.[0];
+
+const isTrue = (condition: string) => async (backend: Backend) =>
+  (await valueOn(backend, condition)) === "t";
+
+const checks: Readonly<Record<StateCheck, (backend: Backend) => Promise<boolean>>> = {
+  prepared_statement: isTrue(
+    "EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)",
+  ),
+  replication_origin: isTrue("pg_catalog.pg_replication_origin_session_is_setup()"),
+  temporary_slot: isTrue(`EXISTS (SELECT FROM pg_catalog.pg_replication_slots
+    WHERE temporary AND active_pid ${EQUALS} pg_catalog.pg_backend_pid())`),
+  async dblink(backend) {
+    const schema = await valueOn(
+      backend,
+      `extnamespace::pg_catalog.regnamespace FROM pg_catalog.pg_extension WHERE extname ${EQUALS} 'dblink'`,
+    );
+    // Without the extension, the function is an installation from a script or another one of that name.
+    return (
+      schema === undefined || isTrue(`${schema}.dblink_get_connections() IS NOT NULL`)(backend)
+    );
+  },
+};
