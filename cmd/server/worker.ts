@@ -241,6 +241,8 @@ class Worker {
             return servers?.find((server) => server.pid === pid)?.node;
           },
           loginEnded: (origin, succeeded) => main.notify("loginEnded", origin, succeeded),
+          roleOfClient: (address) => main.call("roleOfClient", [address]),
+          signalClient: (address, signal) => main.call("signalClient", [address, signal]),
           findSlot: () => main.call("findSlot", []),
           borrowClientSlot: () => main.call("borrowClientSlot", []),
           areAllSlotsLongLived: () => main.call("areAllSlotsLongLived", []),
@@ -276,6 +278,8 @@ class Worker {
         this.#holds.delete(id);
       },
       act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
+      roleOfClient: (address) => engine.clients.signals.roleOfClient(address),
+      signalClient: (address, signal) => engine.clients.signals.signalClient(address, signal),
       killClient: (pid) => engine.clients.kill(pid),
       activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),

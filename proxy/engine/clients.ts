@@ -1,6 +1,7 @@
 /**
  * Tracks an engine's logins, sessions and slot owners, and enforces their wait and idle timeouts.
  */
+
 import { TooManyClients } from "../../core/base/errors.ts";
 import { isLive } from "../../core/base/state.ts";
 import { adminShutdown, Client } from "../frontend/client.ts";
@@ -13,6 +14,7 @@ import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";
 import { idleTimeoutError, untilIdleLimit, waitTimeoutError } from "./client_limits.ts";
 import { ClientMoves } from "./client_moves.ts";
+import { ClientSignals } from "./client_signals.ts";
 
 /**
  * Applies when no slot is likely to be released. The error follows within two ticks, before the
@@ -43,6 +45,7 @@ type ClientsEngine = Pick<
 };
 
 export class Clients {
+  readonly signals: ClientSignals;
   readonly counts = new ClientCounts();
   readonly #engine: ClientsEngine;
   readonly moves: ClientMoves;
@@ -70,6 +73,7 @@ export class Clients {
 
   constructor(engine: ClientsEngine, sharedPlaces: number) {
     this.#engine = engine;
+    this.signals = new ClientSignals(this, engine);
     this.moves = new ClientMoves(engine, this);
     this.#borrowedSharedSlots = sharedPlaces;
   }

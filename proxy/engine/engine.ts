@@ -191,6 +191,7 @@ export class Engine implements ProcessServices {
       firstPid: options.pid + 1,
       now: this.coarseNow,
       given: options.among?.slots,
+      share: options.among?.part,
       onWait: () => this.others?.loadChanged(),
       ignoresBlock: (client) => client instanceof ClientLogin && !client.cluster.isBlocked,
     });

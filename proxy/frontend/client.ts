@@ -18,6 +18,7 @@ import {
 import type { Config } from "../../core/config/schema.ts";
 import { rebase } from "../../core/config/session.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { asPromoted, type Backend, changedParameters } from "../backend/backend.ts";
 import {
@@ -53,6 +54,7 @@ import type { ChangingSet } from "../util/changing_set.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import { ClientTimeouts, hasTimeout } from "./client_timeouts.ts";
 import type { EngineServices } from "./engine_services.ts";
+import type { ClientDirectory } from "./other_engines.ts";
 import { isUnfinished, PausedMessages } from "./paused_messages.ts";
 import { resolveRequest } from "./pool_request.ts";
 import { rulesFor, standbyLost } from "./pool_target.ts";
@@ -70,6 +72,7 @@ export interface ClientServices extends EngineServices {
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly clients: {
     readonly watched: ChangingSet<TimeoutWatch<Client>>;
+    readonly signals: ClientDirectory;
     remove(client: Client): void;
     replace(previous: Client, next: Client): void;
   };
@@ -566,6 +569,16 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   }
 
   // ---------------------------------------------------------------- cancel and termination
+
+  roleOfClient(pid: number): Promise<string | undefined> {
+    const { clients, server } = this.#engine;
+    return clients.signals.roleOfClient({ pid, server: server?.key });
+  }
+
+  signalClient(pid: number, signal: SignalFunction): Promise<boolean> {
+    const { clients, server } = this.#engine;
+    return clients.signals.signalClient({ pid, server: server?.key }, signal);
+  }
 
   /** Cancels the statement that is running, or waits for a server. */
   async cancel(log: Log): Promise<void> {

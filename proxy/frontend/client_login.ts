@@ -56,6 +56,7 @@ import { rejectUnlisted } from "./unlisted_database.ts";
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
   readonly watched: ClientServices["clients"]["watched"];
+  readonly signals: ClientServices["clients"]["signals"];
   readonly counts: ClientCounts;
   /** Free slots excluding reserved_connections; negative if oversubscribed. */
   readonly unreservedSlots: number;

@@ -1,8 +1,21 @@
 /** The interface to engines in other worker processes. */
+
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
 
-export interface OtherEngines {
+/** A client of a shared pool. `server` is the key of a standalone server. */
+export type ClientAddress = { readonly pid: number; readonly server: string | undefined };
+
+/** Finds and signals clients by the process ID of their login. */
+export interface ClientDirectory {
+  /** The role as which the client is logged in to the servers; undefined if there is no such client. */
+  roleOfClient(address: ClientAddress): Promise<string | undefined>;
+  /** Checks no privileges. Resolves to false if there is no such client. */
+  signalClient(address: ClientAddress, signal: SignalFunction): Promise<boolean>;
+}
+
+export interface OtherEngines extends ClientDirectory {
   /** The node on which this pid serves one of their connections. */
   nodeOfPid(pid: number): NodeId | undefined;
   loginEnded(origin: LoginOrigin, succeeded: boolean): void;

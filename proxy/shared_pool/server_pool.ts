@@ -137,6 +137,8 @@ export class ServerPool {
   readonly #overload = new OverloadPolicy();
   /** The members of `#waiting` that have priority. */
   readonly #priority = new Set<Borrower>();
+  /** The members of `#waiting` that precede all others. See `expedite`. */
+  readonly #urgent = new Set<Borrower>();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
   /** Waiters that are not statements, such as logins and background scans. */
@@ -309,7 +311,23 @@ export class ServerPool {
     if (maxWaiting > 0 && queued > maxWaiting) queueMicrotask(() => this.#reject(borrower));
   }
 
+  /**
+   * Serves a waiter that may cancel the statements that fill the pool. One connection beyond the
+   * pool's size is opened if the caps allow it, and closed on the next release.
+   */
+  expedite(borrower: Borrower): void {
+    if (this.#waiting.sinceOf(borrower) === undefined) return;
+    this.#urgent.add(borrower);
+    this.#mayHaveExcess = true;
+    this.openWanted();
+  }
+
+  get #firstUrgent(): Borrower | undefined {
+    return this.#urgent.size === 0 ? undefined : this.#urgent.values().next().value;
+  }
+
   #reject(borrower: Borrower): void {
+    if (this.#urgent.has(borrower)) return;
     if (borrower.canReject?.() !== true || this.#waiting.sinceOf(borrower) === undefined) return;
     this.#endWait(borrower, this.now, "rejections");
     borrower.refused(queueFull);
@@ -335,6 +353,7 @@ export class ServerPool {
     const { size, reserve, reserveAfterMs } = this.#deps.limits();
     const mayUseReserve = this.#deps.clock() - since >= reserveAfterMs;
     if (this.size < (mayUseReserve ? size + reserve : size)) return true;
+    if (this.#urgent.size > 0 && !this.isOpening && !this.#isOversized) return true;
     return isDeadlocked(this) && this.#waiting.all().some((each) => each.holdsOther);
   }
 
@@ -479,6 +498,7 @@ export class ServerPool {
     const claimant = this.#claims.size > 0 ? this.#claims.get(server) : undefined;
     const next =
       claimant ??
+      this.#firstUrgent ??
       this.#priorityWaiterFor(server) ??
       this.#overload.next(this.#waiting, now, waitMs) ??
       this.#waiterFor(server, now);
@@ -519,6 +539,7 @@ export class ServerPool {
     if (since === undefined) return;
     this.#waiting.remove(waiter);
     if (waiter.hasPriority) this.#priority.delete(waiter);
+    if (this.#urgent.size > 0) this.#urgent.delete(waiter);
     if (waiter.isInternal) this.waitingInternalCount--;
     if (failure !== undefined) this[failure]++;
     this.#deps.onWaitEnded?.(now - since, failure);
@@ -628,7 +649,12 @@ export class ServerPool {
     const isExtra = this.#idle.length > 0 && this.#isOversized;
     const holder = isExtra ? this.#waiting.all().find((each) => each.holdsOther) : undefined;
     const { waitMs } = this.#deps.limits();
-    return holder ?? this.#overload.next(this.#waiting, this.now, waitMs) ?? this.#waiting.first;
+    return (
+      this.#firstUrgent ??
+      holder ??
+      this.#overload.next(this.#waiting, this.now, waitMs) ??
+      this.#waiting.first
+    );
   }
 
   /** Called several times a second. */

@@ -2,6 +2,8 @@
  * Client slots, which correspond to the child processes of Pgpool-II. A session needs a slot, and there are
  * `num_init_children`. Without a free slot a client waits.
  */
+import type { WorkerShare } from "../../core/config/workers.ts";
+import { VirtualPids } from "../backend/virtual_pids.ts";
 
 export type SlotActivity =
   | "Wait for connection"
@@ -66,12 +68,6 @@ type Waiter = {
 
 type Reservation = { readonly client: object; readonly slot: Slot };
 
-/**
- * In transaction pooling a client may pass its virtual pid to pg_terminate_backend(), so these are
- * above real pids and within 31 bits.
- */
-const FIRST_VIRTUAL_PID = 1_000_000_000;
-
 export class Slots {
   readonly #all: Slot[];
   readonly #free: Slot[];
@@ -83,6 +79,7 @@ export class Slots {
   /** How many of these are other engines. */
   #requests = 0;
   #nextPid: number;
+  readonly #virtualPids: VirtualPids;
   /** Nesting depth of `block`. */
   #blockCount = 0;
 
@@ -92,6 +89,7 @@ export class Slots {
     readonly now: number;
     /** The slots of this engine, if there are several engines. */
     readonly given?: readonly SlotRecord[] | undefined;
+    readonly share?: WorkerShare | undefined;
     /** Called when a client has to wait, or waiters remain after `unblock`. */
     readonly onWait?: () => void;
     /** Whether this client may acquire a slot while others are blocked. */
@@ -105,6 +103,7 @@ export class Slots {
         (_, index) => new Slot({ index, pid: firstPid + index, startedAt: now }),
       );
     this.#nextPid = firstPid + count;
+    this.#virtualPids = new VirtualPids(options.share);
     this.#free = [...this.#all].reverse();
     this.#onWait = onWait;
     this.#ignoresBlock = options.ignoresBlock;
@@ -187,7 +186,7 @@ export class Slots {
 
   /** For clients that never need a slot. */
   newVirtualPid(): number {
-    return FIRST_VIRTUAL_PID + (this.#nextPid++ % FIRST_VIRTUAL_PID);
+    return this.#virtualPids.next();
   }
 
   /** The client disconnected before acquiring a slot, or needs none. */

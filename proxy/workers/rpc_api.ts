@@ -15,6 +15,7 @@ import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import type { Operator } from "../frontend/console.ts";
+import type { ClientDirectory } from "../frontend/other_engines.ts";
 import type { SlotRecord } from "../slot_pool/slots.ts";
 import type { DdlDatabases } from "./ddl_notifier.ts";
 import type { LoadedFiles } from "./loaded_files.ts";
@@ -56,7 +57,7 @@ export type WorkerLoad = {
 /** A drain or quiesce, ended by calling `release` with this id. */
 export type DrainHandle = { readonly id: number; readonly empty: boolean };
 
-export interface WorkerApi {
+export interface WorkerApi extends ClientDirectory {
   begin(setup: WorkerSetup): Promise<WorkerLoad>;
   /** Liveness ping. */
   ping(): void;
@@ -89,7 +90,7 @@ export interface WorkerApi {
   untilEmpty(): Promise<void>;
 }
 
-export interface MainApi extends Omit<EngineControl, "healthOf"> {
+export interface MainApi extends Omit<EngineControl, "healthOf">, ClientDirectory {
   loadChanged(load: WorkerLoad): void;
   /** Sent once a second while counters change. */
   reportCounters(counts: WorkerReport): void;

@@ -18,6 +18,7 @@ import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import type { BackendDeps } from "../backend/backend.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
+import { workerOfPid } from "../backend/virtual_pids.ts";
 import { adminView } from "../engine/admin.ts";
 import { type ClientService, isSocket, type NewClient } from "../engine/client_service.ts";
 import { executeDatabaseAction } from "../engine/database_actions.ts";
@@ -216,6 +217,11 @@ export class Workers implements ClientService {
         if (at !== index && worker !== undefined) work(worker.calls);
       }
     };
+    // The requester has searched its own clients, and a worker that has exited has none.
+    const ownerOf = (pid: number) => {
+      const at = workerOfPid(pid, this.#options.count);
+      return at === index ? undefined : this.#workers[at]?.calls;
+    };
     return {
       ...this.#options.handlers,
       loadChanged: (load) => this.#loadChanged(index, load),
@@ -224,6 +230,14 @@ export class Workers implements ClientService {
         if (worker !== undefined) this.#reports.recordCounts(worker, counts);
       },
       cancel: (key) => this.cancel(key, index),
+      roleOfClient: async (address) =>
+        await ownerOf(address.pid)
+          ?.call("roleOfClient", [address])
+          .catch(() => undefined),
+      signalClient: async (address, signal) =>
+        (await ownerOf(address.pid)
+          ?.call("signalClient", [address, signal])
+          .catch(() => false)) === true,
       invalidatePools: (effects) => {
         others((calls) => calls.notify("invalidatePools", effects));
         this.#options.onPoolEffects(effects);

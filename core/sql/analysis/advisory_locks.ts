@@ -1,13 +1,7 @@
 /** Recognizes statements that consist of one call of a session-level advisory lock function. */
-import {
-  anyField,
-  childList,
-  emptyNode,
-  functionOf,
-  type TaggedNode,
-  unwrap,
-} from "../syntax/parse_tree.ts";
-import { scanTree, type TreeScan } from "./tree_scan.ts";
+import type { TaggedNode } from "../syntax/parse_tree.ts";
+import { bareCallOf } from "./bare_call.ts";
+import { scanTree } from "./tree_scan.ts";
 
 /** Each row of the result is that of one call. */
 export type LockCall = "lock" | "try_lock" | "unlock" | "unlock_all";
@@ -27,17 +21,10 @@ export const acquiresLock = (name: string): boolean => {
   return call === "lock" || call === "try_lock";
 };
 
-/** A SELECT with any other field may succeed without making its call, or omit its result. */
-const bareSelectFields: ReadonlySet<string> = new Set(["targetList", "limitOption", "op"]);
-
-export function bareLockCall({ tag, node }: TaggedNode, scan: TreeScan): LockCall | undefined {
-  if (tag !== "SelectStmt" || scan.functions.length === 0) return undefined;
-  const [target, ...others] = childList(node, "targetList");
-  const call = unwrap(anyField(unwrap(target, "ResTarget") ?? emptyNode, "val"), "FuncCall");
-  const { name = "", schema = "pg_catalog" } = functionOf(call) ?? {};
-  const kind = schema === "pg_catalog" && others.length === 0 ? lockCalls.get(name) : undefined;
-  if (kind === undefined || Object.keys(node).some((field) => !bareSelectFields.has(field)))
-    return undefined;
-  const inArguments = scanTree(call ?? emptyNode).functions;
+export function bareLockCall(statement: TaggedNode): LockCall | undefined {
+  const found = bareCallOf(statement);
+  const kind = found && lockCalls.get(found.name);
+  if (found === undefined || kind === undefined) return undefined;
+  const inArguments = scanTree(found.call).functions;
   return inArguments.some((called) => lockCalls.has(called.name)) ? undefined : kind;
 }

@@ -48,6 +48,7 @@ import {
 import { analyzeStateFlags, stateFlag, unparsedSettingFlags } from "./session_state_flags.ts";
 import { settingChangesOf } from "./setting_changes.ts";
 import { settingStatementsOf } from "./setting_statements.ts";
+import { bareSignalCall } from "./signal_calls.ts";
 import { isStateless, isStatelessRead } from "./stateless_statements.ts";
 import type { StatementAnalysis, StatementCounter } from "./statement_analysis.ts";
 import { blockBehavior } from "./transaction_block.ts";
@@ -141,6 +142,7 @@ const baseAnalysis: StatementAnalysis = {
   writtenTables: none,
   changedTables: noTables,
   signalledPid: undefined,
+  signalCall: undefined,
   ddlScope: "nothing",
   stateLevel: "nothing",
   hasOnlyLocalState: false,
@@ -262,6 +264,7 @@ function analyzeStatements(
   const examined = functionsAffectRouting(first, statement);
   const onlySettings = all.length > 1 && areOnlySettings(all, statement);
   const nodeSettingScope = onlySettings ? "nothing" : nodeSettingScopeOf(all, scan);
+  const mayBeBareCall = all.length === 1 && scan.functions.length > 0;
   const analysis = {
     statement,
     destination,
@@ -280,11 +283,12 @@ function analyzeStatements(
     writtenTables: writtenTablesOf(first, scan.tables, readBits),
     changedTables: changedTables(all, scan.targets),
     signalledPid: first.tag === "SelectStmt" ? routingPid(scan) : undefined,
+    signalCall: mayBeBareCall ? bareSignalCall(first) : undefined,
     ddlScope: ddlScopeOfAll(all),
     stateLevel: onlySettings ? "settings" : stateLevelOf(all, all.length === 1),
     hasOnlyLocalState: nodeSettingScope === "transaction" && !all.some(outlivesTransaction),
     addedState: addedStateOf(all, scan),
-    lockCall: all.length === 1 ? bareLockCall(first, scan) : undefined,
+    lockCall: mayBeBareCall ? bareLockCall(first) : undefined,
     stateFlags: analyzeStateFlags(all, onlySettings),
     prepares: preparesOf(sql, all),
     ...namesOf(all),

@@ -190,9 +190,7 @@ function releasedBy(raw: TaggedNode): SessionStateFlags {
         ? stateFlag.temporaryObjects
         : stateFlag.nothing;
     case "SelectStmt":
-      return bareLockCall(raw, scanTree(node)) === "unlock_all"
-        ? stateFlag.advisoryLocks
-        : stateFlag.nothing;
+      return bareLockCall(raw) === "unlock_all" ? stateFlag.advisoryLocks : stateFlag.nothing;
     default:
       return stateFlag.nothing;
   }

@@ -11,6 +11,7 @@ import type { Destination } from "./destination.ts";
 import { noPoolEffects, type PoolEffects } from "./pool_effects.ts";
 import type { SessionStateLevel } from "./session_effects.ts";
 import type { IndirectTempAccess } from "./session_objects.ts";
+import type { SignalCall } from "./signal_calls.ts";
 import { isChained, transactionEndOf } from "./transaction_end.ts";
 import type { NodeSettingScope } from "./tree_scan.ts";
 
@@ -21,6 +22,7 @@ type AnalysisFields = {
   readonly multiStatement: boolean;
   readonly changedTables: readonly string[];
   readonly signalledPid: number | undefined;
+  readonly signalCall: SignalCall | undefined;
   readonly ddlScope: DdlScope;
   readonly stateLevel: SessionStateLevel;
   readonly indirectTempAccess: IndirectTempAccess;
@@ -69,4 +71,5 @@ const callsOnlyStateless = (analysis: AnalysisFields): boolean =>
   analysis.userFunctions.length === 0 &&
   !analysis.readsCurrval &&
   analysis.indirectTempAccess === "nothing" &&
-  analysis.signalledPid === undefined;
+  analysis.signalledPid === undefined &&
+  analysis.signalCall === undefined;

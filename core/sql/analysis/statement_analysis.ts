@@ -18,6 +18,7 @@ import type { AddedState, SessionStateLevel } from "./session_effects.ts";
 import type { IndirectTempAccess } from "./session_objects.ts";
 import type { StateFlagChanges } from "./session_state_flags.ts";
 import type { SettingStatement } from "./setting_statements.ts";
+import type { SignalCall } from "./signal_calls.ts";
 import type { BlockBehavior } from "./transaction_block.ts";
 import type { NodeSettingScope, SettingChange } from "./tree_scan.ts";
 
@@ -71,6 +72,8 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly changedTables: readonly string[];
   /** pg_terminate_backend(pid) or pg_cancel_backend(pid) with a constant, if that decides the node. */
   readonly signalledPid: number | undefined;
+  /** Defined if the statement is only such a call, which may name a client of pgpool. */
+  readonly signalCall: SignalCall | undefined;
   readonly ddlScope: DdlScope;
   readonly stateLevel: SessionStateLevel;
   /** The only state is from transaction-local set_config(). */

@@ -136,7 +136,7 @@ export class ClientParses {
     const routed = isTaken
       ? this.#linksForDuplicate(existing)
       : (bySql ?? placement.route(analysis, sql, "Parse"));
-    if (routed === undefined) return false;
+    if (routed === undefined) return this.#expedite(analysis);
     const links = deferSet(session, analysis, routed, bytes, at);
     const main = session.nodes.mainOf(links);
     // The next Bind would run the empty placeholder statement, since there is no Parse to replace
@@ -149,7 +149,10 @@ export class ClientParses {
     deferBegin(session, analysis, links, bytes, at);
     if (!session.responses.empty && isStatementAt(bytes, at))
       onCompleteStatement(session, analysis, links);
-    if (!session.nodes.mayFollow(links, main, need)) return session.waitDrained();
+    if (!session.nodes.mayFollow(links, main, need)) {
+      this.#expedite(analysis);
+      return session.waitDrained();
+    }
     locations.reserveNames();
     if (mustReserve) reserved.reserve(main, name);
     session.segment.onParse(analysis, links);
@@ -213,6 +216,12 @@ export class ClientParses {
     }
     session.out.forwardAll(links, at, end);
     return true;
+  }
+
+  /** Call when the Parse must wait, possibly for a connection. Always returns false. */
+  #expedite({ signalCall }: StatementAnalysis): false {
+    if (signalCall !== undefined) this.#session.ports.leases?.expedite?.();
+    return false;
   }
 
   /** Undefined if the servers get the statement under the client's name. */

@@ -43,6 +43,7 @@ import { Repreparer } from "./prepared/repreparer.ts";
 import { ReservedNames } from "./prepared/reserved_names.ts";
 import { countBind, recheckCopy } from "./prepared/shared_copies.ts";
 import { StatementLocations } from "./prepared/statement_locations.ts";
+import { SignalCalls } from "./signal_calls.ts";
 import { sendUnknown } from "./unknown_names.ts";
 
 const closeUnnamed = closeOf("");
@@ -79,7 +80,7 @@ export class Extended {
     this.parses = new ClientParses(session, this);
   }
 
-  // Most sessions never need the next three objects.
+  // Most sessions never need the next four objects.
 
   get internal(): InternalResponses {
     this.#internal ??= createInternalResponses(this.#session, this.names, this.placement);
@@ -88,11 +89,7 @@ export class Extended {
   #internal: InternalResponses | undefined;
 
   get internalRequests(): InternalRequests {
-    this.#internalRequests ??= new InternalRequests(
-      this.#session,
-      this.internal,
-      this.internalQueries,
-    );
+    this.#internalRequests ??= new InternalRequests(this.#session, this);
     return this.#internalRequests;
   }
   #internalRequests: InternalRequests | undefined;
@@ -102,6 +99,17 @@ export class Extended {
     return this.#columnCheck;
   }
   #columnCheck: ColumnCheck | undefined;
+
+  get signals(): SignalCalls {
+    this.#signals ??= new SignalCalls(this.#session, this);
+    return this.#signals;
+  }
+  #signals: SignalCalls | undefined;
+
+  /** The waiting message will not be read again. */
+  onMessageDropped(): void {
+    this.#signals?.clear();
+  }
 
   // ---------------------------------------------------------------- messages
 
@@ -132,6 +140,9 @@ export class Extended {
     const statement = this.names.statements.parsed(name) ?? this.#preparedBySql(name);
     if (statement === undefined) return sendUnknown(session, "Bind", "S", name, at, end);
     if (this.parses.isUnconfirmed(statement)) return session.waitDrained();
+    const { signalCall } = statement.analysis;
+    const isHandled = signalCall && this.signals.bind(signalCall, statement.sql, bytes, at, end);
+    if (isHandled !== undefined) return isHandled;
     if (statement.analysis.readsCurrval && session.ports.leases?.beforeCurrval() === "wait")
       return session.waitDrained();
     const miscount = parameterCountError(bytes, nameEnd + 1, end, statement);

@@ -528,6 +528,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   skipped(bytes: Uint8Array, at: number, end: number): void {
+    this.#extended.onMessageDropped();
     const message = bytes.subarray(at, end);
     if (this.#failedBegin?.onSkipped(message) || !this.primaryLink.lost) return;
     const analysis = skippedIn(message, this.router, this.#extended.names);
@@ -579,6 +580,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   dropStalled(): void {
     this.#queries.clearParts();
+    this.#extended.onMessageDropped();
     this.#session.stream.dropStalled();
   }
 

@@ -7,28 +7,34 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import type { InternalResponses } from "../handler/internal_responses.ts";
 import { parseComplete } from "../protocol/messages.ts";
+import type { SignalPortal } from "../statements/signal_messages.ts";
 import type { SessionContext } from "./context.ts";
 import type { InternalQueries } from "./internal_queries.ts";
 
+interface ExtendedDeps {
+  readonly internal: InternalResponses;
+  readonly internalQueries: InternalQueries;
+  readonly signals: { execute(portal: SignalPortal, rowsMax: number): boolean };
+}
+
 export class InternalRequests {
   readonly #session: SessionContext;
-  readonly #internal: InternalResponses;
-  readonly #internalQueries: InternalQueries;
+  readonly #extended: ExtendedDeps;
 
-  constructor(
-    session: SessionContext,
-    internal: InternalResponses,
-    internalQueries: InternalQueries,
-  ) {
+  constructor(session: SessionContext, extended: ExtendedDeps) {
     this.#session = session;
-    this.#internal = internal;
-    this.#internalQueries = internalQueries;
+    this.#extended = extended;
   }
 
   parse(name: string, analysis: StatementAnalysis, sql: string): boolean {
     const { responses, transaction } = this.#session;
     if (!responses.empty) return this.#session.waitDrained();
-    const error = this.#internal.parse(name, sql, analysis, transaction.reportedStatus === "E");
+    const error = this.#extended.internal.parse(
+      name,
+      sql,
+      analysis,
+      transaction.reportedStatus === "E",
+    );
     if (error !== undefined) return this.reject(error);
     this.#send(parseComplete);
     return true;
@@ -39,13 +45,15 @@ export class InternalRequests {
     const session = this.#session;
     const { responses, transaction } = session;
     if (!responses.empty) return session.waitDrained();
-    const reply = this.#internal.response(
+    const reply = this.#extended.internal.response(
       frameOf(bytes.slice(at, end)),
       transaction.reportedStatus === "E",
     );
     switch (reply.kind) {
       case "lookup":
-        return this.#internalQueries.resolveRoute(reply, "extended", false);
+        return this.#extended.internalQueries.resolveRoute(reply, "extended", false);
+      case "signal":
+        return this.#extended.signals.execute(reply.portal, reply.rowsMax);
       case "error":
         return this.reject(reply.response);
       case "broken":

@@ -67,6 +67,8 @@ export class SimpleQueries {
         return this.#reset(sql, analysis, bytes, at, end);
       if (this.#tryDeallocateShared(sql, analysis) || this.#tryCachedSet(sql, analysis))
         return true;
+      const isHandled = this.#trySignal(sql, analysis);
+      if (isHandled !== undefined) return isHandled;
       const parts = mayContainAdmin(analysis)
         ? this.#extended.internal.partsOf(sql, analysis)
         : undefined;
@@ -119,6 +121,18 @@ export class SimpleQueries {
     ports.recorder.statement(sql);
     responses.toClient(response);
     if (end === bytes.length) this.#extended.stateless.markSteady();
+    return true;
+  }
+
+  /** Undefined unless the query signals a client of pgpool. */
+  #trySignal(sql: string, analysis: StatementAnalysis): boolean | undefined {
+    const result = analysis.signalCall && this.#extended.signals.query(analysis.signalCall);
+    if (result === undefined) return undefined;
+    if (result === "wait") return this.#session.waitDrained();
+    this.#extended.querySent(analysis);
+    this.#session.ports.recorder.statement(sql);
+    if (!result.isError) return this.#respond(result.response);
+    this.reject(result.response);
     return true;
   }
 

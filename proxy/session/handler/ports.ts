@@ -1,9 +1,11 @@
 /** The interfaces between the parts of a session, and between a session and the program around it. */
+
 import type { AdminResponse } from "../../../core/admin/response.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
 import type { PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
@@ -65,6 +67,10 @@ export interface SessionPorts {
   parameterStatus(link: NodeLink, frame: Uint8Array): void;
   /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
   executeCommand(sql: string, analysis: StatementAnalysis): AdminResponse;
+  /** The role of the client that got this virtual process ID at login, if it is connected. */
+  roleOfClient?(pid: number): Promise<string | undefined>;
+  /** Checks no privileges. Resolves to false if that client has disconnected. */
+  signalClient?(pid: number, signal: SignalFunction): Promise<boolean>;
   readonly recorder: StatementEvents;
   /** Set while statements are timed. A change requires `refreshClientSink`. */
   readonly tracker?: CallTracker | undefined;
@@ -104,6 +110,8 @@ export interface PooledConnections {
   acquire(links: readonly NodeLink[]): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
+  /** The waiting statement may end those that fill the pool, so it must not wait for them. */
+  expedite?(): void;
   /**
    * Call before `acquire` for a statement that uses currval() or lastval(). "wait": pending
    * responses must complete first.

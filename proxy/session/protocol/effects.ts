@@ -53,7 +53,10 @@ export function looksStateless(analysis: StatementAnalysis): boolean {
   )
     return false;
   return (
-    !analysis.readsCurrval && !analysis.locksExclusively && analysis.signalledPid === undefined
+    !analysis.readsCurrval &&
+    !analysis.locksExclusively &&
+    analysis.signalledPid === undefined &&
+    analysis.signalCall === undefined
   );
 }
 

@@ -17,6 +17,7 @@ import type { LookupRoute } from "../../routing/routes.ts";
 import { explainedBy } from "../protocol/effects.ts";
 import { bindComplete, closeComplete } from "../protocol/messages.ts";
 import { type InternalAction, InternalStatement } from "./confirmed_statements.ts";
+import { type SignalPortal, signalDescription } from "./signal_messages.ts";
 import type { StatementRegistry } from "./statement_registry.ts";
 import { Names } from "./statements.ts";
 
@@ -33,6 +34,8 @@ export type InternalResponse =
   | { readonly kind: "error"; readonly response: Uint8Array }
   /** The bytes are not a valid message. */
   | { readonly kind: "broken"; readonly why: string }
+  /** An Execute that signals another client. */
+  | { readonly kind: "signal"; readonly portal: SignalPortal; readonly rowsMax: number }
   /** A catalog lookup is needed; retry the message afterwards. */
   | LookupRoute;
 
@@ -41,7 +44,7 @@ type RunAdmin = (sql: string, analysis: StatementAnalysis) => AdminResponse;
 
 export class InternalStatements {
   readonly #statements: StatementRegistry;
-  readonly #portals = new Names<Portal>();
+  readonly #portals = new Names<Portal | SignalPortal>();
   readonly #explain: Explain;
   readonly #runAdmin: RunAdmin;
 
@@ -83,6 +86,10 @@ export class InternalStatements {
       name,
       new InternalStatement(name, { kind: "deallocate", name: deallocated }),
     );
+  }
+
+  bindSignal(name: string, portal: SignalPortal): void {
+    this.#portals.set(name, portal);
   }
 
   /** Responds to a Bind, Describe, Execute or Close of an internal statement or portal. */
@@ -146,6 +153,8 @@ export class InternalStatements {
     const writer = new ByteWriter();
     if (target === "S") writeBackend(writer, { kind: "ParameterDescription", parameterTypes: [] });
     const portal = target === "S" ? undefined : this.#portals.get(name);
+    if (portal !== undefined && "call" in portal)
+      return done(signalDescription(portal.call, portal.isBinary));
     const statement = portal === undefined ? this.#actionOf(name) : portal.statement;
     const columns = statement === undefined ? [] : this.#columnsOf(statement);
     if ("kind" in columns) return columns;
@@ -157,6 +166,7 @@ export class InternalStatements {
   #execute(name: string, rowsMax: number): InternalResponse {
     const portal = this.#portals.get(name);
     if (portal === undefined) throw new Error(`no portal ${name}`);
+    if ("call" in portal) return { kind: "signal", portal, rowsMax };
     const { statement } = portal;
     if (statement.kind === "deallocate") return this.#runDeallocate(statement.name);
     let { rows } = portal;

@@ -224,6 +224,11 @@ export class ClientLeases
     }
   }
 
+  expedite(): void {
+    const lease = this.#awaited;
+    lease?.pool.expedite(lease);
+  }
+
   wouldWait(node: NodeId): boolean {
     const lease = this.#leases[node];
     return lease !== undefined && lease.server === undefined && lease.pool.isFull;

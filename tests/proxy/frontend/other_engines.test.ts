@@ -40,6 +40,8 @@ function full(hasPlace: boolean | Promise<boolean>, settings: Settings = allRese
     borrowClientSlot: find,
     areAllSlotsLongLived: find,
     nodeOfPid: () => undefined,
+    roleOfClient: async () => undefined,
+    signalClient: async () => false,
     loginEnded() {},
     loadChanged() {},
     tick() {},

@@ -304,6 +304,26 @@ describe("pg_terminate_backend", () => {
   ])("%s names %p", (sql, pid) => {
     expect(parser.analysis(sql).signalledPid).toBe(pid as number);
   });
+
+  test.each([
+    [
+      "select pg_cancel_backend(4711)",
+      { name: "pg_cancel_backend", column: "pg_cancel_backend", pid: 4711 },
+    ],
+    [
+      "SELECT pg_catalog.pg_terminate_backend($1::integer) AS ok;",
+      { name: "pg_terminate_backend", column: "ok", pid: "$1" },
+    ],
+    ["SELECT pg_cancel_backend('4711') ok", { name: "pg_cancel_backend", column: "ok", pid: 4711 }],
+    ["SELECT pg_cancel_backend($2)", undefined],
+    ["SELECT pg_cancel_backend(4711) WHERE false", undefined],
+    ["SELECT pg_cancel_backend(4711), 1", undefined],
+    ["SELECT pg_cancel_backend(4711); SELECT 1", undefined],
+    ["SELECT app.pg_cancel_backend(4711)", undefined],
+    ["SELECT pg_terminate_backend(4711, 1000)", undefined],
+  ])("%s is the single call %j", (sql, call) => {
+    expect(parser.analysis(sql).signalCall).toEqual(call as never);
+  });
 });
 
 test.each([

@@ -1,0 +1,48 @@
+/** Carries out pg_cancel_backend() and pg_terminate_backend() for a client in any worker. */
+import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
+import { cancelOn } from "../backend/cancel_keys.ts";
+import { adminShutdown, type Client } from "../frontend/client.ts";
+import type { ClientAddress, ClientDirectory } from "../frontend/other_engines.ts";
+
+type LocalClients = { readonly inSession: Iterable<Client> };
+type Engine = { readonly others: ClientDirectory | undefined };
+
+export class ClientSignals implements ClientDirectory {
+  readonly #clients: LocalClients;
+  readonly #engine: Engine;
+
+  constructor(clients: LocalClients, engine: Engine) {
+    this.#clients = clients;
+    this.#engine = engine;
+  }
+
+  async roleOfClient(address: ClientAddress): Promise<string | undefined> {
+    return this.#find(address)?.request.user ?? (await this.#engine.others?.roleOfClient(address));
+  }
+
+  async signalClient(address: ClientAddress, signal: SignalFunction): Promise<boolean> {
+    const client = this.#find(address);
+    if (client === undefined)
+      return (await this.#engine.others?.signalClient(address, signal)) === true;
+    await (signal === "pg_cancel_backend" ? client.cancel(client.cluster.log) : terminate(client));
+    return true;
+  }
+
+  /** A role of another server may have the same name, so its clients are not visible. */
+  #find({ pid, server }: ClientAddress): Client | undefined {
+    for (const client of this.#clients.inSession)
+      if (client.source.pid === pid && client.cluster.server?.key === server)
+        return client.activeSession && client;
+    return undefined;
+  }
+}
+
+/** A server would not notice the closed connection until the statement has ended, and committed. */
+async function terminate(client: Client): Promise<void> {
+  const { cluster } = client;
+  const cancels = client
+    .runningBackends()
+    .map((backend) => cancelOn(backend, cluster, cluster.log));
+  client.terminate(adminShutdown());
+  await Promise.all(cancels);
+}
