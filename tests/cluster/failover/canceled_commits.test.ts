@@ -92,6 +92,31 @@ test(
       const refusal = "the wait for synchronous replication was canceled";
       expect(Object.entries(outcomes).filter(([, text]) => !text.includes(refusal))).toEqual([]);
 
+      // pgpool withholds the signal if the call names one of its clients.
+      const pooled = { user: "pooled", database: "test" };
+      const committed = await primary.value("SELECT count(*) FROM t");
+      for (const [at, [call, code]] of [
+        ["pg_cancel_backend", "08007"],
+        ["pg_terminate_backend", "57P01"],
+      ].entries()) {
+        const client = await RawClient.connect(pgpool.tcp, deadlineMs);
+        scope.defer(() => client.destroy());
+        const { key } = await client.login(pooled);
+        const response = client.query("INSERT INTO t VALUES (2)");
+        await eventually(
+          () =>
+            primary.value(
+              "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%(2)'",
+            ),
+          (count) => Number(count) === at + 1,
+        );
+        await RawClient.session(pgpool.tcp, pooled, (caller) =>
+          caller.rows(`SELECT ${call}(${key?.pid})`),
+        );
+        expect(await response).toMatchObject({ tags: [], errors: [{ C: code }] });
+        expect(await primary.value("SELECT count(*) FROM t")).toBe(committed);
+      }
+
       const showLevel = (user: string) =>
         RawClient.session(pgpool.tcp, { user, database: "test" }, (client) =>
           client.rows("SHOW client_min_messages"),
