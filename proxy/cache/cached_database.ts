@@ -1,7 +1,7 @@
 /** Per-database query cache state: catalog metadata and table versions. */
 
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import type { CacheAnalysis, CacheHint } from "../../core/sql/analysis/cache_analysis.ts";
+import type { CacheHint } from "../../core/sql/analysis/cache_analysis.ts";
 import { type CacheFacts, cacheFactsOf } from "../catalog/cache_facts.ts";
 import type { DatabaseModel } from "../catalog/database_model.ts";
 import type { ModelSource } from "../catalog/model_source.ts";
@@ -34,12 +34,6 @@ export class CachedCatalog {
     this.model = model;
     this.source = source;
     this.facts = cacheFactsOf(model);
-  }
-
-  /** Whether the statement may run user code that it does not name, also as in `t.f`. */
-  mayHideCalls({ fieldNames }: CacheAnalysis): boolean {
-    const { overridesBuiltins, rowFunctions } = this.facts;
-    return overridesBuiltins || fieldNames.some((name) => rowFunctions.has(name));
   }
 
   clearCacheability(): void {

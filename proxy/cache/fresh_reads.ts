@@ -246,11 +246,12 @@ const ROUNDS_MAX = 20;
  * The `tableKey` of each table that the statement reads; undefined when they are unknown.
  */
 function namesRead(
-  { cache }: StatementAnalysis,
+  analysis: StatementAnalysis,
   catalog: CachedCatalog,
   analyzer: Analyzer,
 ): readonly string[] | undefined {
-  if (!cache.isForceCacheable || catalog.mayHideCalls(cache)) return undefined;
+  const { cache } = analysis;
+  if (!cache.isForceCacheable || catalog.facts.mayHideCalls(analysis)) return undefined;
   const names = new Set<string>();
   const functions = [...cache.functions];
   for (const relation of cache.reads) {

@@ -14,6 +14,8 @@ import {
   type RelationName,
   unqualified,
 } from "../../core/sql/syntax/parse_tree.ts";
+import { nameKey } from "./catalog_filters.ts";
+import { type CodeNode, nodeOf } from "./code_graph.ts";
 import {
   type AnyFunction,
   type DatabaseModel,
@@ -21,17 +23,11 @@ import {
   isStored,
   isSystemSchema,
 } from "./database_model.ts";
+import { entryOf, IMPLICIT, mentionOf, runsUserCode } from "./indirect_calls.ts";
 import type { Oid, Relation } from "./objects.ts";
 import { byName } from "./routing_facts.ts";
 import type { StoredFunction } from "./stored_functions.ts";
-import {
-  isPure,
-  isTableFree,
-  isTrustedImmutable,
-  SPATIAL_REF_SYS,
-  supportFunctionsOf,
-  tableFreeBuiltins,
-} from "./trusted_functions.ts";
+import { SPATIAL_REF_SYS, tableFreeBuiltins } from "./trusted_functions.ts";
 
 /**
  * The properties of the relations of this name. They include those of all relations read through
@@ -67,10 +63,8 @@ export type Analyzer = { analysis(sql: string): StatementAnalysis };
 
 /** Tables are identified by `tableKey`. */
 export type CacheFacts = {
-  /** User-defined operators, casts or overloads of built-in functions may do anything. */
-  readonly overridesBuiltins: boolean;
-  /** Users' functions that take a row, and so can be called like a column: `t.f`. */
-  readonly rowFunctions: ReadonlySet<string>;
+  /** Whether a SELECT may run user code through an operator, a cast, `row.f` or an overloaded built-in function. */
+  mayHideCalls(analysis: StatementAnalysis): boolean;
   relation(name: RelationName): RelationTraits;
   function(name: FunctionName, analyzer: Analyzer): FunctionEffect;
   /** Whether the function is known to access no table and change no setting. */
@@ -84,28 +78,60 @@ export type CacheFacts = {
 
 export const cacheFactsOf = derived((model): CacheFacts => {
   const stored = [...model.functions.values()];
-  const overridesBuiltins =
-    stored.some((each) => pureFunctions.has(each.name) && !isPure(model, each)) ||
-    model.objects.attached.some(
-      (code) =>
-        (code.kind === "operator" || code.kind === "cast") &&
-        model.functionsOf(code).some(runsUserCode),
-    );
+  const hiding = nodesWithHiddenCalls(model);
+  const rowFunctions = new Set(
+    stored.filter(({ takesRow }) => takesRow).map(({ name }) => `.${name}`),
+  );
   const tableFreeNames = new Set([...tableFreeBuiltins, ...stored.map(({ name }) => name)]);
   for (const each of stored) if (!isTableFree(model, each)) tableFreeNames.delete(each.name);
   return {
-    overridesBuiltins,
-    rowFunctions: new Set(stored.filter(({ takesRow }) => takesRow).map(({ name }) => name)),
+    mayHideCalls: ({ mentions, calledFunctions, cache }) =>
+      mentions.some((name) => rowFunctions.has(name)) ||
+      (hiding.size > 0 &&
+        ([IMPLICIT, ...mentions].some((name) => hiding.has(mentionOf(name))) ||
+          calledFunctions.some(({ name }) => hiding.has(`call:${nameKey(name)}`)) ||
+          cache.reads.some(({ name }) => hiding.has(`read:${nameKey(name)}`)))),
     relation: byName((name) => traitsOf(model, name)),
     function: byName((name, analyzer: Analyzer) => effectOf(model, name, analyzer)),
     isTableFree: (called) => isTableFreeCall(called, tableFreeNames),
-    affectedTables: affectedTablesOf(model, tableFreeNames, overridesBuiltins),
+    affectedTables: affectedTablesOf(model, tableFreeNames, hiding),
   };
 });
 
-const runsUserCode = (each: AnyFunction): boolean =>
-  each.volatility === "v" ||
-  (isStored(each) && (each.isSecurityDefiner || !(each.isCompiled || isTrustedImmutable(each))));
+/** The nodes that reach user code which the analysis of SQL takes for built-in code. */
+function nodesWithHiddenCalls(model: DatabaseModel): ReadonlySet<CodeNode> {
+  const overloads = [...model.functions.values()].filter(
+    (each) => pureFunctions.has(each.name) && !isPure(model, each),
+  );
+  const indirect = model.objects.attached.filter(
+    (code) =>
+      (code.kind === "operator" || code.kind === "cast") &&
+      model.functionsOf(code).some(runsUserCode),
+  );
+  const targets = [...overloads.map(nodeOf), ...indirect.map(entryOf)];
+  if (targets.length === 0) return new Set();
+  const found = model.graph.dependentsOf(
+    targets.map((node) => [node, { reason: "opaque_code" }]),
+    { extensionCalls: true, computedTables: true },
+  );
+  return new Set(found.keys());
+}
+
+/** Ignores the support functions of an aggregate. */
+const isTrustedImmutable = (each: AnyFunction): boolean =>
+  isStored(each) ? each.trust === "pure" : each.volatility === "i";
+
+const supportFunctionsOf = (model: DatabaseModel, each: AnyFunction): readonly AnyFunction[] =>
+  isStored(each) && each.isAggregate
+    ? model.codeOfFunction(each).flatMap((code) => model.functionsOf(code))
+    : [];
+
+const isPure = (model: DatabaseModel, each: AnyFunction): boolean =>
+  isTrustedImmutable(each) && supportFunctionsOf(model, each).every(isTrustedImmutable);
+
+const isTableFree = (model: DatabaseModel, each: AnyFunction): boolean =>
+  isPure(model, each) ||
+  (isStored(each) ? each.trust === "table_free" : tableFreeBuiltins.includes(each.name));
 
 const keyOf = ({ schema, name }: Relation): string => qualifiedName(schema, name).key;
 
@@ -161,14 +187,14 @@ const isAnalyzable = (each: StoredFunction): boolean =>
   each.volatility !== "v" &&
   hasReadableSource(each) &&
   !each.hasComputedDefault &&
-  !isTrustedImmutable(each);
+  each.trust === undefined;
 
 // ---------------------------------------------------------------- writes
 
 function affectedTablesOf(
   model: DatabaseModel,
   tableFreeFunctions: ReadonlySet<string>,
-  overridesBuiltins: boolean,
+  hiding: ReadonlySet<CodeNode>,
 ): CacheFacts["affectedTables"] {
   const { relations, inheritance, cascades } = model.objects;
   /** A write to one of these may change any table. */
@@ -208,10 +234,9 @@ function affectedTablesOf(
   }
   const known = { opaqueTables: new Set(opaqueTables), tableFreeFunctions };
   for (const [source, tables] of triggers) {
-    // The code may use a user-defined operator or cast.
-    const written = overridesBuiltins ? undefined : tablesWrittenBy(source, known);
+    const written = tablesWrittenBy(source, known);
     for (const table of tables) {
-      if (written === undefined) addOpaque(table);
+      if (written === undefined || hiding.has(`write:${nameKey(table.name)}`)) addOpaque(table);
       else for (const name of written) connect(table, name);
     }
   }

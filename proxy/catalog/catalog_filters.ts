@@ -16,6 +16,18 @@ export const extensionOf = (catalog: string, oid: string): string =>
   `(SELECT (SELECT extname FROM pg_extension WHERE oid = refobjid) FROM pg_depend
     WHERE classid = '${catalog}'::regclass AND objid = ${oid} AND deptype = 'e' LIMIT 1)`;
 
+/** Most user-defined types are enums, which run no code unless they have a cast or an operator. */
+const plainEnums = `SELECT enumtypid FROM pg_enum
+  EXCEPT SELECT unnest(ARRAY[castsource, casttarget]) FROM pg_cast WHERE castfunc <> 0 AND ${isUserObject}
+  EXCEPT SELECT unnest(ARRAY[oprleft, oprright]) FROM pg_operator WHERE ${isUserObject}`;
+
+/** A FROM item: the rows of pg_depend for objects of these catalogs that use a type that may run code. */
+export const typeDependencies = (...catalogs: readonly string[]): string =>
+  `(SELECT xmin, classid, objid, refobjid FROM pg_depend
+    WHERE refclassid = 'pg_type'::regclass AND refobjid >= ${FIRST_USER_OID} AND deptype = 'n'
+      AND classid IN (${catalogs.map((name) => `'${name}'::regclass`).join(", ")})
+      AND refobjid NOT IN (${plainEnums}) OFFSET 0) AS type_dependencies`;
+
 /** A JSON array with an array for each row. */
 export const rowsOf = (columns: string, from: string): string =>
   `ARRAY(SELECT json_build_array(${columns}) FROM ${from})`;

@@ -49,16 +49,20 @@ export class CodeEffects {
   readonly calls = new EffectTable();
   readonly reads = new EffectTable();
   readonly writes = new EffectTable();
-  /** Column types are not tracked, so a stateful domain affects all writes. */
-  readonly ofDomains: MaybeEffect;
+  /** By `StatementAnalysis.mentions`. */
+  readonly mentions = new EffectTable();
 
   constructor(effects: ReadonlyMap<CodeNode, CodeEffect>) {
-    const tables = { call: this.calls, read: this.reads, write: this.writes };
+    const tables = {
+      call: this.calls,
+      read: this.reads,
+      write: this.writes,
+      mention: this.mentions,
+    };
     for (const [node, effect] of effects) {
-      const [, access, name = ""] = /^(call|read|write):(.*)/.exec(node) ?? [];
+      const [, access, name = ""] = /^(call|read|write|mention):(.*)/.exec(node) ?? [];
       if (access !== undefined) tables[access as keyof typeof tables].add(name, effect);
     }
-    this.ofDomains = effects.get("domains");
   }
 }
 

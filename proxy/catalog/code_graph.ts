@@ -1,24 +1,13 @@
 /** The call graph of a database: which relations and functions reach which code. */
 import type { IsolationCause } from "../../core/admin/isolation.ts";
 import { nameKey } from "./catalog_filters.ts";
+import type { CodeNode, Dependency } from "./code_nodes.ts";
 import type { CodeProperties } from "./code_properties.ts";
+import { entryOf, indirectDependencies, mentionOf, runsUserCode } from "./indirect_calls.ts";
 import type { AttachedCode, CatalogObjects, Oid } from "./objects.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
-/**
- * Something that runs code. Relations and calls are identified by `nameKey`, so they match in any
- * schema; functions by OID. `unnamed` stands for all operators, casts and domains, which
- * source does not reveal. `any_read` and `any_write` stand for a computed table name.
- */
-export type CodeNode =
-  | `${"read" | "write" | "call" | "function"}:${string}`
-  | "domains"
-  | "unnamed"
-  | "any_read"
-  | "any_write";
-
-/** `via` describes the trigger, view or policy that makes the call. */
-type Dependency = readonly [from: CodeNode, to: CodeNode, via?: string | undefined];
+export type { CodeNode };
 
 /** A function's source or a stored parse tree. */
 export type CodeUnit = {
@@ -55,11 +44,7 @@ export class CodeGraph {
       location: { function: each.label },
     }));
     this.units = [...trees, ...sources];
-    const all: Dependency[] = [
-      ["unnamed", "domains"],
-      ...dependencies,
-      ...functions.flatMap(dependenciesOf),
-    ];
+    const all: Dependency[] = [...dependencies, ...functions.flatMap(dependenciesOf)];
     this.#dependencies = Map.groupBy(all, ([, to]) => to);
     this.#extensionCalls = Map.groupBy(extensionCalls, ([, to]) => to);
   }
@@ -75,6 +60,7 @@ export class CodeGraph {
       if (node.startsWith("read:")) add(`write:${node.slice("read:".length)}`, cause);
       if (edges.computedTables && node.startsWith("read:")) add("any_read", cause);
       if (edges.computedTables && node.startsWith("write:")) add("any_write", cause);
+      if (edges.computedTables && /^mention:\w/.test(node)) add("any_type", cause);
       for (const [from, , via] of this.#dependencies.get(node) ?? []) add(from, cause, via);
       if (!edges.extensionCalls) continue;
       for (const [from, , via] of this.#extensionCalls.get(node) ?? []) add(from, cause, via);
@@ -85,12 +71,14 @@ export class CodeGraph {
 
 /** Functions of extensions come last, so that a cause names the user's own code first. */
 export function graphOf(
-  { relations, attached, inheritance, cascades }: CatalogObjects,
+  { relations, attached, inheritance, cascades, typeUses, builtins }: CatalogObjects,
   functions: ReadonlyMap<Oid, StoredFunction>,
 ): CodeGraph {
   const trees: CodeUnit[] = [];
   const dependencies: Dependency[] = [];
   const extensionCalls: Dependency[] = [];
+  /** The nodes of operators, casts and domains. */
+  const entries = new Set<CodeNode>();
   const depend = (from: CodeNode | undefined, to: CodeNode | undefined) => {
     if (from !== undefined && to !== undefined) dependencies.push([from, to]);
   };
@@ -109,8 +97,17 @@ export function graphOf(
       ? accessTo(runBy, owner)
       : isOfFunction
         ? (`function:${owner}` as const)
-        : runBy;
+        : entryOf(code);
     if (node === undefined) continue;
+    if (runBy === "expression") {
+      // Extensions have hundreds of harmless operators, whose signatures would connect their types to all code.
+      const called = code.functions.flatMap(
+        (oid) => functions.get(oid) ?? builtins.byOid.get(oid) ?? [],
+      );
+      if (properties === undefined && code.types.length === 0 && !called.some(runsUserCode))
+        continue;
+      entries.add(node);
+    }
     const relation = isOfRelation ? relations.get(owner) : undefined;
     const via = isOfFunction ? undefined : describe(code, `${relation?.schema}.${relation?.name}`);
     const location = via ? { via } : { function: functions.get(owner)?.label ?? node };
@@ -119,9 +116,9 @@ export function graphOf(
     const isCheckedInFull = kind === "body" || (kind === "trigger" && !relation?.isInExtension);
     for (const called of code.functions.flatMap((oid) => functions.get(oid) ?? [])) {
       if (isCheckedInFull || !called.extension) dependencies.push([node, nodeOf(called), via]);
-      else if (node !== "unnamed") extensionCalls.push([node, nodeOf(called), via]);
+      else extensionCalls.push([node, nodeOf(called), via]);
     }
-    if (code.usesType && kind !== "aggregate") depend(node, "domains");
+    for (const type of code.types) depend(node, mentionOf(type));
     for (const used of code.relations) {
       depend(node, accessTo("read", used));
       if (kind.endsWith("policy")) continue;
@@ -131,6 +128,7 @@ export function graphOf(
   for (const [from, to] of [...inheritance, ...cascades])
     depend(accessTo("write", from), accessTo("write", to));
   const sorted = [...functions.values()].sort((a, b) => +!!a.extension - +!!b.extension);
+  for (const each of indirectDependencies(entries, typeUses, sorted)) dependencies.push(each);
   return new CodeGraph({ functions: sorted, trees, dependencies, extensionCalls });
 }
 
@@ -139,7 +137,7 @@ const runners = {
   ...({ view: "read", select_policy: "read", update_policy: "read" } as const),
   ...({ write_policy: "write", rule: "write", trigger: "write" } as const),
   ...({ default: "write", constraint: "write", body: "function", aggregate: "function" } as const),
-  ...({ domain: "domains", operator: "unnamed", cast: "unnamed" } as const),
+  ...({ domain: "expression", operator: "expression", cast: "expression" } as const),
 };
 
 function describe({ kind, name }: AttachedCode, qualified: string): string {
@@ -153,7 +151,6 @@ function describe({ kind, name }: AttachedCode, qualified: string): string {
 function dependenciesOf(stored: StoredFunction): Dependency[] {
   const node = nodeOf(stored);
   const dependencies: Dependency[] = [[`call:${nameKey(stored.name)}`, node]];
-  if (stored.runsSql && !stored.isAggregate) dependencies.push([node, "unnamed"]);
   if (stored.readsComputedTable) dependencies.push([node, "any_read"]);
   if (stored.writesComputedTable) dependencies.push([node, "any_write"]);
   for (const name of stored.calls) dependencies.push([node, `call:${name}`]);

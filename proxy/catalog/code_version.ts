@@ -8,6 +8,7 @@ import {
   isPermanentSchema,
   isUserObject,
   nameKey,
+  typeDependencies,
 } from "./catalog_filters.ts";
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
@@ -23,10 +24,10 @@ type Catalog = {
   readonly trees?: string;
 };
 
-/** A function or relation, with its current name, or a node that has neither OID nor name. */
+/** A function or relation, with its current name, or an object whose users the old model does not know. */
 type Owner =
   | readonly [kind: "call" | "read" | "write", oid: string, name: string]
-  | readonly [kind: "domains" | "unnamed"];
+  | readonly [kind: "unknown"];
 
 const ownerOf = (access: string, oid: string): string =>
   `ARRAY['${access}', ${oid}::text, (SELECT relname FROM pg_class AS c WHERE c.oid = ${oid})]`;
@@ -50,18 +51,24 @@ const catalogs: readonly Catalog[] = [
     owner: ownerOf("read", "polrelid"),
     trees: "polqual, polwithcheck",
   },
-  { name: "pg_operator", filter: isUserObject, owner: "ARRAY['unnamed']" },
-  { name: "pg_cast", filter: isUserObject, owner: "ARRAY['unnamed']" },
+  { name: "pg_operator", filter: isUserObject, owner: "ARRAY['unknown']" },
+  { name: "pg_cast", filter: isUserObject, owner: "ARRAY['unknown']" },
   {
     name: "pg_type",
     filter: `typtype = 'd' AND ${isPermanentSchema("typnamespace")}`,
-    owner: "ARRAY['domains']",
+    owner: "ARRAY['unknown']",
     trees: "typdefaultbin",
+  },
+  {
+    name: typeDependencies("pg_class"),
+    filter: isPermanentRelation("objid"),
+    owner: `CASE (SELECT relkind FROM pg_class WHERE oid = objid) WHEN 'c' THEN ARRAY['unknown']
+      ELSE ${ownerOf("read", "objid")} END`,
   },
   {
     name: "pg_constraint",
     filter: `contype IN ('c', 'f') AND ${isPermanentSchema("connamespace")}`,
-    owner: `CASE WHEN contypid <> 0 THEN ARRAY['domains'] WHEN contype = 'f' THEN ${ownerOf("write", "confrelid")}
+    owner: `CASE WHEN contypid <> 0 THEN ARRAY['unknown'] WHEN contype = 'f' THEN ${ownerOf("write", "confrelid")}
       ELSE ${ownerOf("write", "conrelid")} END`,
     trees: "conbin",
   },
@@ -93,7 +100,7 @@ const relations: Catalog = {
   filter: `${isUserObject} AND relpersistence <> 't' AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
     AND (relkind <> 'r' OR relpersistence = 'u' OR relhasrules OR relrowsecurity OR relhastriggers
       OR relhassubclass OR relchecks > 0 OR oid IN (SELECT adrelid FROM pg_attrdef)
-      OR oid IN (SELECT inhrelid FROM pg_inherits)
+      OR oid IN (SELECT inhrelid FROM pg_inherits) OR oid IN (SELECT objid FROM ${typeDependencies("pg_class")})
       OR oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
         AND classid IN ('pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)))`,
   owner: "ARRAY['read', oid::text, relname]",
@@ -128,7 +135,7 @@ const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join
 export const readVersion = (): CatalogRead<CodeVersion> => queryJson(versionSql);
 
 export type CodeChanges = {
-  /** The nodes with new code; undefined if there are too many. */
+  /** The nodes with new code; undefined if they are unknown or too many. */
   readonly nodes: readonly CodeNode[] | undefined;
   /** The settings that the changed code may set for the session. */
   readonly settings: readonly (string | undefined)[];
@@ -178,14 +185,16 @@ export function* readChanges(
     ...trees.map(analyzeTree),
   ];
   const nodes = changedOwners.flatMap((owner): CodeNode[] => {
-    if (owner.length === 1) return [owner[0]];
+    if (owner.length === 1) return [];
     const [kind, oid, name] = owner;
     if (kind === "call") return [`call:${nameKey(name)}`, `function:${oid}`];
     const before = model?.objects.relations.get(Number(oid))?.name ?? name;
     return [`${kind}:${nameKey(name)}`, `${kind}:${nameKey(before)}`];
   });
+  const isComplete =
+    changedOwners.length < CHANGES_MAX && changedOwners.every(([kind]) => kind !== "unknown");
   return {
-    nodes: since === undefined || changedOwners.length === CHANGES_MAX ? undefined : nodes,
+    nodes: since !== undefined && isComplete ? nodes : undefined,
     settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
     hasUntrackedState: analyses.some(({ untrackedState }) => [...untrackedState].length > 0),
   };

@@ -5,10 +5,11 @@ import {
   isPermanentSchema,
   isUserObject,
   rowsOf,
+  typeDependencies,
 } from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import type { CodeProperties } from "./code_properties.ts";
-import { functionKeysSql, type Volatility } from "./stored_functions.ts";
+import { functionKeysSql } from "./stored_functions.ts";
 import {
   analyzeTree,
   calledInTree,
@@ -17,6 +18,7 @@ import {
   type TreeTrait,
   traitsOfTree,
 } from "./stored_trees.ts";
+import type { Volatility } from "./trusted_functions.ts";
 
 export type Oid = number;
 
@@ -35,7 +37,8 @@ export type Relation = {
 
 /**
  * The owner of the first kinds is a relation. A `body` is the SQL-standard body and the parameter
- * defaults of its owner, a function, and an `aggregate` its support functions. The rest own themselves.
+ * defaults of its owner, a function, and an `aggregate` its support functions. The owner of the rest
+ * is a user-defined type without which they cannot run, or 0.
  */
 export type CodeKind =
   | ("view" | "select_policy" | "update_policy" | "write_policy")
@@ -47,14 +50,16 @@ export type CodeKind =
 export type AttachedCode = {
   readonly kind: CodeKind;
   readonly owner: Oid;
-  /** Empty if it has none. */
+  /** The name of an owner that is a type. */
+  readonly ownerType: string | undefined;
+  /** Empty if it has none. That of an explicit cast is `::`. */
   readonly name: string;
   /** Includes those of the operators that it uses. Built-in ones are omitted if only a write runs them. */
   readonly functions: readonly Oid[];
   /** Those that a view, rule, policy or body refers to. */
   readonly relations: readonly Oid[];
-  /** Whether it refers to a user-defined type. */
-  readonly usesType: boolean;
+  /** The user-defined types that it refers to. */
+  readonly types: readonly string[];
   readonly traits: readonly TreeTrait[];
   /** Undefined if the tree has nothing of interest. */
   readonly properties: CodeProperties | undefined;
@@ -71,6 +76,11 @@ export type Builtins = {
   readonly byName: ReadonlyMap<string, readonly BuiltinFunction[]>;
 };
 
+/** A function's signature, a relation's columns or another type has a user-defined type. */
+export type TypeUse =
+  | readonly [kind: "function", oid: string, type: string]
+  | readonly [kind: "relation" | "type", name: string, type: string];
+
 export type CatalogObjects = {
   readonly schemas: ReadonlyMap<Oid, string>;
   /** Includes the system catalogs and views, but no temporary relations. */
@@ -79,10 +89,26 @@ export type CatalogObjects = {
   readonly inheritance: readonly (readonly [parent: Oid, child: Oid])[];
   /** Foreign keys whose action writes the referencing table. */
   readonly cascades: readonly (readonly [referenced: Oid, referencing: Oid])[];
+  readonly typeUses: readonly TypeUse[];
   readonly builtins: Builtins;
   /** The keys of `StoredFunctions`. */
   readonly functionKeys: readonly string[];
 };
+
+/** An array counts as its element type. */
+const typeName = (oid: string): string =>
+  `(SELECT coalesce((SELECT typname FROM pg_type WHERE oid = t.typelem AND t.typtype = 'b'), typname)
+    FROM pg_type AS t WHERE t.oid = ${oid})`;
+
+/**
+ * An overload of a built-in operator needs an operand of its user-defined type, unless other values are
+ * coerced to that type. Any other operator is recognized by its name.
+ */
+const operandType = `coalesce((SELECT oid FROM pg_type
+  WHERE oid IN (oprleft, oprright) AND ${isUserObject} AND typtype <> 'd'
+    AND oid NOT IN (SELECT casttarget FROM pg_cast WHERE castcontext = 'i')
+    AND EXISTS (SELECT FROM pg_operator AS o WHERE o.oprname = pg_operator.oprname AND NOT ${isUserObject})
+  LIMIT 1), 0)`;
 
 /** Each object with code: its address in pg_depend, `CodeKind`, owner, name, parse trees and function. */
 const objects = `
@@ -103,24 +129,35 @@ const objects = `
       ${functionTrees("pg_proc")}, 0 FROM pg_proc
     WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")} AND (prosrc = 'aggregate_dummy' OR
       (prosrc = '' OR proargdefaults IS NOT NULL) AND (provolatile <> 'i' OR ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL))
-  UNION ALL SELECT tableoid, 0, 'operator', oid, oprname, '', oprcode::oid FROM pg_operator WHERE ${isUserObject}
-  UNION ALL SELECT tableoid, 0, 'cast', oid, '', '', castfunc FROM pg_cast WHERE ${isUserObject}`;
+  UNION ALL SELECT tableoid, 0, 'operator', ${operandType}, oprname, '', oprcode::oid
+    FROM pg_operator WHERE ${isUserObject}
+  UNION ALL SELECT tableoid, 0, 'cast',
+      CASE WHEN castsource >= ${FIRST_USER_OID} THEN castsource WHEN casttarget >= ${FIRST_USER_OID} THEN casttarget ELSE 0 END,
+      CASE castcontext WHEN 'e' THEN '::' ELSE '' END, '', castfunc FROM pg_cast WHERE ${isUserObject}`;
 
 const readsRelations = "kind IN ('view', 'rule', 'body') OR kind LIKE '%policy'";
 const refersTo = (catalog: string): string => `refclassid = '${catalog}'::regclass`;
 
 /** OFFSET forces index lookups, as catalog statistics are often stale. */
-const attached = `(SELECT kind, owner, name, uses_type, relations,
+const attached = `(SELECT kind, owner, name, types, relations,
+    CASE WHEN kind IN ('domain', 'operator', 'cast') THEN ${typeName("owner")} END AS owner_type,
     CASE WHEN ${needsAnalysis("tree")} THEN tree END AS tree, ${traitsOfTree("tree")} AS traits,
     array_remove(function || functions || CASE WHEN ${readsRelations} THEN ${calledInTree("tree")} END, 0::oid) AS functions
   FROM (${objects} OFFSET 0) AS objects (catalog, id, kind, owner, name, tree, function), LATERAL (
-    SELECT bool_or(${refersTo("pg_type")} AND refobjid >= ${FIRST_USER_OID}) AS uses_type,
+    SELECT array_agg(${typeName("refobjid")}) FILTER (WHERE ${refersTo("pg_type")} AND refobjid >= ${FIRST_USER_OID}) AS types,
       array_agg(refobjid) FILTER (WHERE ${refersTo("pg_class")} AND (${readsRelations})) AS relations,
       array_agg(CASE WHEN ${refersTo("pg_proc")} THEN refobjid
         ELSE (SELECT oprcode::oid FROM pg_operator WHERE oid = refobjid) END)
         FILTER (WHERE ${refersTo("pg_proc")} OR ${refersTo("pg_operator")}) AS functions
     FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'n') AS used OFFSET 0) AS attached
-  WHERE kind = 'rule' OR functions <> '{}' OR relations IS NOT NULL OR uses_type OR tree IS NOT NULL OR traits <> '{}'`;
+  WHERE kind = 'rule' OR functions <> '{}' OR relations IS NOT NULL OR types IS NOT NULL OR tree IS NOT NULL OR traits <> '{}'`;
+
+const typeUsesSql = `(SELECT DISTINCT
+    CASE classid WHEN 'pg_proc'::regclass THEN 'function' WHEN 'pg_type'::regclass THEN 'type' ELSE 'relation' END AS kind,
+    CASE classid WHEN 'pg_proc'::regclass THEN objid::text
+      WHEN 'pg_type'::regclass THEN (SELECT typname::text FROM pg_type WHERE oid = objid)
+      ELSE (SELECT relname::text FROM pg_class WHERE oid = objid) END AS used_by, ${typeName("refobjid")} AS type
+  FROM ${typeDependencies("pg_proc", "pg_type", "pg_class")} OFFSET 0) AS type_uses WHERE used_by IS NOT NULL AND type IS NOT NULL`;
 
 /** JSON has OIDs as strings unless they are cast. */
 const objectsSql = `SELECT json_build_object(
@@ -131,16 +168,20 @@ const objectsSql = `SELECT json_build_object(
   )},
   'extensionRelations', ARRAY(SELECT objid::int8 FROM pg_depend
     WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass AND deptype = 'e'),
-  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], uses_type, tree, traits", attached)},
+  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], types, tree, traits, owner_type", attached)},
   'inheritance', ${rowsOf("inhparent::int8, inhrelid::int8", "pg_inherits")},
   'cascades', ${rowsOf(
     "confrelid::int8, conrelid::int8",
     "pg_constraint WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')",
   )},
+  'typeUses', ${rowsOf("kind, used_by, type", typeUsesSql)},
   'functionKeys', ${functionKeysSql},
   'builtins', (SELECT string_agg(concat(oid, ':', provolatile, ':', proname), ' ') FROM pg_proc WHERE NOT ${isUserObject}))`;
 
-export type ObjectsJson = Pick<CatalogObjects, "inheritance" | "cascades" | "functionKeys"> & {
+export type ObjectsJson = Pick<
+  CatalogObjects,
+  "inheritance" | "cascades" | "typeUses" | "functionKeys"
+> & {
   readonly schemas: readonly (readonly [Oid, string])[];
   readonly relations: readonly (readonly [Oid, Oid, string, RelationKind, boolean, boolean])[];
   readonly extensionRelations: readonly Oid[];
@@ -150,9 +191,10 @@ export type ObjectsJson = Pick<CatalogObjects, "inheritance" | "cascades" | "fun
     name: string,
     functions: readonly Oid[],
     relations: readonly Oid[] | null,
-    usesType: boolean | null,
+    types: readonly (string | null)[] | null,
     tree: string | null,
     traits?: readonly TreeTrait[],
+    ownerType?: string | null,
   ])[];
   readonly builtins: string | null;
 };
@@ -168,17 +210,18 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
     relations.set(oid, { oid, schema, name, kind, isUnlogged, hasRowSecurity, isInExtension });
   }
   const attached = json.attached.map(
-    ([kind, owner, name, functions, used, usesType, tree, traits = []]): AttachedCode => ({
+    ([kind, owner, name, functions, used, types, tree, traits = [], ownerType]): AttachedCode => ({
       ...{ kind, owner, name, traits },
       functions: [...new Set(functions)],
       relations: [...new Set(used)].filter((oid) => oid !== owner),
-      usesType: usesType === true,
+      ownerType: ownerType ?? undefined,
+      types: (types ?? []).filter((type) => type !== null),
       properties: tree === null ? undefined : analyzeTree(tree),
     }),
   );
-  const { inheritance, cascades, functionKeys } = json;
+  const { inheritance, cascades, typeUses, functionKeys } = json;
   const builtins = builtinsOf(json.builtins ?? "");
-  return { schemas, relations, attached, inheritance, cascades, builtins, functionKeys };
+  return { schemas, relations, attached, inheritance, cascades, typeUses, builtins, functionKeys };
 }
 
 /** The list has thousands of functions and depends only on the server version, so models share it. */

@@ -1,23 +1,38 @@
 /** Determines which stored code a client's statement may reach. Runs for each statement. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { type CodeEffect, type CodeEffects, worseOf } from "./code_effects.ts";
+import { IMPLICIT } from "./indirect_calls.ts";
 
 export function effectOfStatement(
-  { calls, reads, writes, ofDomains }: CodeEffects,
+  { calls, reads, writes, mentions }: CodeEffects,
   analysis: StatementAnalysis,
 ): CodeEffect | undefined {
   let effect: CodeEffect | undefined;
   for (const { name } of analysis.userFunctions) effect = worseOf(effect, calls.of(name));
+  if (mentions.worst !== undefined) {
+    const isComplete = analysis.isAnalysed && analysis.executed.length === 0;
+    effect = worseOf(effect, isComplete ? mentions.of(IMPLICIT) : mentions.worst);
+    for (const name of analysis.mentions) effect = worseOf(effect, mentions.of(name));
+  }
   if (reads.worst !== undefined && mayUseTables(analysis)) {
-    if (!listsAllTables(analysis)) effect = worseOf(effect, reads.worst);
-    for (const { name } of analysis.readTables) effect = worseOf(effect, reads.of(name));
-    for (const { name } of analysis.writtenTables) effect = worseOf(effect, reads.of(name));
+    const { usedTables } = analysis;
+    if (usedTables === undefined) effect = worseOf(effect, reads.worst);
+    else for (const { name } of usedTables) effect = worseOf(effect, reads.of(name));
   }
   if (!mayWrite(analysis)) return effect;
   if (!listsAllWrites(analysis)) effect = worseOf(effect, writes.worst);
   for (const name of analysis.changedTables) effect = worseOf(effect, writes.of(name));
-  return worseOf(effect, ofDomains);
+  return effect;
 }
+
+const commonOperator = /^(?:[-+*/%=<>]|[<>]=|<>|\|\||::)$/;
+const mayBeUserDefined = (mention: string): boolean => !commonOperator.test(mention);
+
+/** Other statements, such as the `SELECT 1` of a health check, cause no read of the catalogs. */
+export const usesCatalog = (analysis: StatementAnalysis): boolean =>
+  analysis.userFunctions.length > 0 ||
+  mayUseTables(analysis) ||
+  analysis.mentions.some(mayBeUserDefined);
 
 export const isDoBlock = ({ statement }: StatementAnalysis): boolean =>
   statement.kind === "other" && statement.tag === "DoStmt";
@@ -25,7 +40,7 @@ export const isDoBlock = ({ statement }: StatementAnalysis): boolean =>
 const mayWrite = ({ statement: { kind }, changedTables, executed }: StatementAnalysis): boolean =>
   kind === "write" || kind === "copy" || executed.length > 0 || changedTables.length > 0;
 
-export function mayUseTables(analysis: StatementAnalysis): boolean {
+function mayUseTables(analysis: StatementAnalysis): boolean {
   const { statement, multiStatement, onlySettings, readTables } = analysis;
   if (multiStatement) return !onlySettings;
   return (
@@ -36,17 +51,11 @@ export function mayUseTables(analysis: StatementAnalysis): boolean {
   );
 }
 
-/** The analysis omits tables of later statements, cursors, EXECUTE, COPY TO and TRUNCATE CASCADE. */
-export function listsAllTables(analysis: StatementAnalysis): boolean {
-  const { statement, isAnalysed, multiStatement, executed } = analysis;
-  if (!isAnalysed || multiStatement || executed.length > 0) return false;
+/** `changedTables` omits those of EXECUTE and TRUNCATE CASCADE. */
+function listsAllWrites(analysis: StatementAnalysis): boolean {
+  const { statement, isAnalysed, multiStatement, executed, locksExclusively } = analysis;
+  if (!isAnalysed || executed.length > 0) return false;
+  if (multiStatement) return !locksExclusively;
   if (statement.kind === "copy") return statement.fromClient;
   return statement.kind === "select" || statement.kind === "write";
-}
-
-/** `changedTables` also covers later statements, except for EXECUTE and TRUNCATE CASCADE. */
-function listsAllWrites(analysis: StatementAnalysis): boolean {
-  const { isAnalysed, multiStatement, executed, locksExclusively } = analysis;
-  if (!multiStatement) return listsAllTables(analysis);
-  return isAnalysed && executed.length === 0 && !locksExclusively;
 }

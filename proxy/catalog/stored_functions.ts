@@ -4,9 +4,7 @@ import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { extensionOf, isPermanentSchema, isUserObject, nameKey } from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
-
-/** As in pg_proc: immutable, stable or volatile. */
-export type Volatility = "i" | "s" | "v";
+import { type Trust, trustOf, type Volatility } from "./trusted_functions.ts";
 
 /** What pg_proc has about a function, besides its code. */
 type Declaration = {
@@ -37,8 +35,11 @@ export type StoredFunction = CodeProperties &
     readonly isCompiled: boolean;
     /** Empty for compiled code, and for an SQL-standard body that uses a table. */
     readonly source: string;
-    /** The analysis of the source. */
+    /** The analysis of the source. Empty for a trusted function. */
     readonly code: CodeAnalysis;
+    /** The words of the source in lowercase, also in strings. One after a dot is listed with and without it. */
+    readonly words: readonly string[];
+    readonly trust: Trust | undefined;
     /** Whether it is IMMUTABLE and the planner can replace a call with its result. */
     readonly isFoldable: boolean;
     /** Whether the planner may inline or fold it although not every role may execute it. */
@@ -136,7 +137,9 @@ export function* readFunctions(
 
 const decode = (hex: string | null): string => Buffer.from(hex ?? "", "hex").toString();
 
-type Source = Pick<StoredFunction, "source" | "code">;
+type Source = Pick<StoredFunction, "source" | "code" | "words">;
+
+const noCode = { code: analyzeCode(""), words: [] };
 
 /** An SQL-standard body is analyzed as a parse tree, in `AttachedCode`. */
 function sourceOf({ source: hex, definition, parameters }: FunctionJson): Source {
@@ -146,7 +149,19 @@ function sourceOf({ source: hex, definition, parameters }: FunctionJson): Source
   return {
     source: block ?? (returned === undefined ? source : `SELECT ${returned}`),
     code: analyzeCode(source, decode(parameters)),
+    words: wordsOf(source),
   };
+}
+
+function wordsOf(source: string): readonly string[] {
+  const words = new Set(
+    source
+      .toLowerCase()
+      .replaceAll('."', ".")
+      .match(/\.?[a-z_][\w$]*/g),
+  );
+  for (const word of words) if (word.startsWith(".")) words.add(word.slice(1));
+  return [...words];
 }
 
 const temporaryObject: OwnEffect = {
@@ -155,28 +170,30 @@ const temporaryObject: OwnEffect = {
   isVisible: false,
 };
 
-function functionOf(json: FunctionJson, { source, code }: Source): StoredFunction {
+function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
   const { key, isPublic, createsInTemp, parameters, definition, ...declaration } = json;
-  const { language, volatility, extension } = json;
+  const { language, extension } = json;
   const isSql = language === "sql" || language === "plpgsql";
   const isCompiled = language === "c" || language === "internal";
-  // By name alone, the calls of an extension's IMMUTABLE function would reach overloads that it never
-  // uses, as those of PostGIS reach volatile ones of postgis_topology.
+  const { trust, volatility } = trustOf({ ...json, isCompiled });
+  const { code, words } = trust ? noCode : analyzed;
+  // By name alone, the calls of an extension's IMMUTABLE function would reach overloads that it never uses.
   const followsCalls = !(extension && volatility === "i");
   const isInlinable = language === "sql" && !json.isSecurityDefiner && json.setClauses.length === 0;
   const properties = propertiesOf(code);
   const ofDdl = createsInTemp && code.runsDdl ? temporaryObject : undefined;
-  const effect = isSql
-    ? (properties.effect ?? ofDdl)
-    : opaqueEffect(json, isCompiled, properties.effect);
+  const effect =
+    isSql || trust
+      ? (properties.effect ?? ofDdl)
+      : opaqueEffect(json, isCompiled, properties.effect);
   return {
     ...properties,
     ...declaration,
-    ...{ isCompiled, source, code, effect },
+    ...{ isCompiled, source: analyzed.source, code, words, effect, trust, volatility },
     isFoldable: volatility === "i" && !json.isTrigger && !isCompiled,
     isRestricted: !isPublic && (volatility === "i" || isInlinable),
     createsTrigger: code.createsTrigger,
-    runsSql: !isCompiled || json.isAggregate || effect !== undefined,
+    runsSql: json.isAggregate || effect !== undefined || !(isCompiled || trust),
     definesObject: code.definesObject,
     calls: followsCalls ? [...code.calls].map(nameKey) : [],
     readTables: [...code.readTables].map(nameKey),
@@ -186,16 +203,12 @@ function functionOf(json: FunctionJson, { source, code }: Source): StoredFunctio
   };
 }
 
-/** Volatile functions in C that only compute a value: those of uuid-ossp and pgcrypto. */
-const statelessCFunctions = /^(?:uuid_generate_v|gen_random_|gen_salt$|pgp_)/;
-
 function opaqueEffect(
-  { name, volatility, isTrigger, isAggregate }: FunctionJson,
+  { volatility, isTrigger, isAggregate }: FunctionJson,
   isCompiled: boolean,
   inSource: OwnEffect | undefined,
 ): OwnEffect | undefined {
-  const isStateless =
-    volatility !== "v" || isTrigger || isAggregate || statelessCFunctions.test(name);
+  const isStateless = volatility !== "v" || isTrigger || isAggregate;
   if (isCompiled && isStateless) return undefined;
   const isVisible = inSource?.isVisible === true;
   // A probe does not read the settings of libraries, such as the one that set_limit() changes.

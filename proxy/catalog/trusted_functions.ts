@@ -1,10 +1,28 @@
 /**
- * Functions that are known to access no table and change no setting. IMMUTABLE alone is not trusted,
- * because PostgreSQL does not enforce it.
+ * The functions of extensions that are known to leave no session state and write no table. IMMUTABLE
+ * alone is not trusted, because PostgreSQL does not enforce it.
  */
-import { type AnyFunction, type DatabaseModel, isStored } from "./database_model.ts";
 
-/** Their IMMUTABLE functions are trusted in any language. */
+/** As in pg_proc: immutable, stable or volatile. */
+export type Volatility = "i" | "s" | "v";
+
+export type Trust =
+  /** The result depends only on the arguments. */
+  | "pure"
+  /** It accesses no table, but the result may be random or depend on settings. */
+  | "table_free"
+  /** It may read tables. */
+  | "read_only";
+
+type Declared = {
+  readonly name: string;
+  readonly extension: string | null;
+  readonly volatility: Volatility;
+  readonly isCompiled: boolean;
+  readonly isSecurityDefiner: boolean;
+};
+
+/** Their IMMUTABLE functions are pure in any language. */
 const immutableExtensions = [
   "citext",
   "earthdistance",
@@ -13,11 +31,31 @@ const immutableExtensions = [
   "postgis_sfcgal",
 ];
 
-/** Their C functions are trusted with any volatility. */
+/** Their C functions are table-free with any volatility, except set_limit(), which changes a setting. */
 const tableFreeExtensions = [
   ...["hstore", "insert_username", "ltree", "moddatetime", "pg_trgm", "pgcrypto", "tcn"],
   ...["unaccent", "uuid-ossp"],
 ];
+
+/** The ordinary functions of PostGIS that are not IMMUTABLE. Many are VOLATILE only by default. */
+const postgisFunctions = new Map(
+  Object.entries<readonly (readonly [RegExp, Trust])[]>({
+    postgis: [
+      [/^(?:pgis_\w+fn|st_symmetricdifference)$/, "pure"],
+      [/^st_(?:asgeojson|clusterkmeans|generatepoints)$/, "table_free"],
+      [/^(?:find_srid|st_estimatedextent)$/, "read_only"],
+    ],
+    postgis_raster: [
+      [/^st_(?:intersection|rotation|setbandnodatavalue|setvalue|summary)$/, "table_free"],
+    ],
+    postgis_topology: [
+      [
+        /^(?:equals|geometry|geometrytype|intersects|st_(?:geometrytype|simplify|srid))$/,
+        "read_only",
+      ],
+    ],
+  }),
+);
 
 /** Built-in trigger functions, and functions that are common in triggers. */
 export const tableFreeBuiltins = [
@@ -33,36 +71,18 @@ export const tableFreeBuiltins = [
 /** IMMUTABLE functions of PostGIS read this table, so a write to it affects any result. */
 export const SPATIAL_REF_SYS = "spatial_ref_sys";
 
-/** Ignores the support functions of an aggregate. */
-export function isTrustedImmutable(each: AnyFunction): boolean {
-  if (each.volatility !== "i") return false;
-  if (!isStored(each)) return true;
-  const isTrusted = each.isCompiled || immutableExtensions.includes(each.extension ?? "");
-  return isTrusted && !each.isSecurityDefiner;
-}
-
-export const supportFunctionsOf = (
-  model: DatabaseModel,
-  each: AnyFunction,
-): readonly AnyFunction[] =>
-  isStored(each) && each.isAggregate
-    ? model.codeOfFunction(each).flatMap((code) => model.functionsOf(code))
-    : [];
-
-/** The result depends only on the arguments. */
-export const isPure = (model: DatabaseModel, each: AnyFunction): boolean =>
-  isTrustedImmutable(each) && supportFunctionsOf(model, each).every(isTrustedImmutable);
-
-/**
- * The result may also be random or depend on settings. set_limit() of pg_trgm changes a setting, and
- * ST_AsGeoJSON() has a STABLE overload.
- */
-export function isTableFree(model: DatabaseModel, each: AnyFunction): boolean {
-  if (isPure(model, each)) return true;
-  if (!isStored(each)) return tableFreeBuiltins.includes(each.name);
-  const { name, extension, isCompiled } = each;
-  if (!isCompiled || name === "set_limit") return false;
-  return extension === "postgis"
-    ? name === "st_asgeojson"
-    : tableFreeExtensions.includes(extension ?? "");
+/** Also corrects the volatility, which decides whether a standby may run the function. */
+export function trustOf(declared: Declared): {
+  readonly trust: Trust | undefined;
+  readonly volatility: Volatility;
+} {
+  const { name, volatility, isCompiled } = declared;
+  const extension = declared.extension ?? "";
+  if (declared.isSecurityDefiner) return { trust: undefined, volatility };
+  if (volatility === "i" && (isCompiled || immutableExtensions.includes(extension)))
+    return { trust: "pure", volatility };
+  const [, trust] = postgisFunctions.get(extension)?.find(([names]) => names.test(name)) ?? [];
+  if (trust !== undefined) return { trust, volatility: trust === "pure" ? "i" : "s" };
+  const isTableFree = isCompiled && tableFreeExtensions.includes(extension) && name !== "set_limit";
+  return { trust: isTableFree ? "table_free" : undefined, volatility };
 }

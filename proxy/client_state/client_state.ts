@@ -13,7 +13,7 @@ import { changedParameters } from "../backend/backend.ts";
 import type { ReportedParameters } from "../backend/reported_parameters.ts";
 import { createsInTemp, ISOLATION, type SessionSettings } from "../backend/session_settings.ts";
 import { unscanned } from "../catalog/code_effects.ts";
-import { mayUseTables } from "../catalog/statement_reach.ts";
+import { usesCatalog } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
@@ -201,7 +201,7 @@ export class ClientState implements PooledState {
     const { implicitCode } = this.pool;
     const hasCalls = analysis.userFunctions.length > 0;
     const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
-    if (hasCalls || mayUseTables(analysis)) connection.codeUse.onUse(implicitCode);
+    if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode);
     if (callsDdl) connection.codeUse.onChange(implicitCode);
     connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }

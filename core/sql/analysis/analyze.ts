@@ -53,7 +53,13 @@ import { isStateless, isStatelessRead } from "./stateless_statements.ts";
 import type { StatementAnalysis, StatementCounter } from "./statement_analysis.ts";
 import { blockBehavior } from "./transaction_block.ts";
 import { isChained, isRollbackTo, transactionEndOf } from "./transaction_end.ts";
-import { type NodeSettingScope, routingPid, scanTree, writingTags } from "./tree_scan.ts";
+import {
+  type NodeSettingScope,
+  routingPid,
+  scanTree,
+  type TreeScan,
+  writingTags,
+} from "./tree_scan.ts";
 import {
   callsSetConfig,
   mayCreateSessionObjects,
@@ -175,6 +181,8 @@ const baseAnalysis: StatementAnalysis = {
   setsInDoBlock: false,
   locksExclusively: false,
   userFunctions: none,
+  mentions: none,
+  usedTables: undefined,
   ...emptyReplicationAnalysis,
   poolEffects: noPoolEffects,
   cache: emptyCacheAnalysis,
@@ -259,6 +267,7 @@ function analyzeStatements(
 ): StatementAnalysis {
   const statement = statementOf(first);
   const scan = scanTree(first.node);
+  const scans = all.map((each) => (each === first ? scan : scanTree(each.node)));
   const { destination, reason } = destinationOf(first, statement, scan);
   const readBits = readBitsOf(sql, first, statement);
   const examined = functionsAffectRouting(first, statement);
@@ -322,6 +331,9 @@ function analyzeStatements(
     setsInDoBlock: all.some(doBlockSetsSession),
     locksExclusively: all.some(locksExclusively),
     userFunctions: onlySettings ? none : userFunctionsOf(all, scan),
+    mentions:
+      scans.length === 1 ? scan.mentions : [...new Set(scans.flatMap((each) => each.mentions))],
+    usedTables: all.every(namesItsTables) ? tablesOf(scans) : undefined,
     ...analyzeForReplication(all, scan),
     poolEffects: analyzePoolEffects(all),
     cache: analyzeForCache(all, scan),
@@ -334,6 +346,16 @@ function analyzeStatements(
   };
   return { ...classified, fastPathKind: fastPathKindOf(classified) };
 }
+
+const tagsWithNamedTables: ReadonlySet<string> = new Set([
+  ...["SelectStmt", ...writingTags, "CopyStmt", "CallStmt"],
+  ...["TransactionStmt", "VariableSetStmt", "VariableShowStmt"],
+]);
+
+const namesItsTables = ({ tag }: TaggedNode): boolean => tagsWithNamedTables.has(tag);
+
+const tablesOf = (scans: readonly TreeScan[]): readonly RelationName[] =>
+  scans.length === 1 ? (scans[0]?.tables ?? none) : scans.flatMap(({ tables }) => tables);
 
 /**
  * The primary is needed for unlogged tables. A PREPARE or COPY may be load balanced even if it reads

@@ -47,8 +47,6 @@ export type CacheAnalysis = {
   readonly reads: readonly RelationName[];
   /** The functions that it calls, except those known to use only their arguments. */
   readonly functions: readonly FunctionName[];
-  /** Names after a dot, which may be function calls in attribute notation. */
-  readonly fieldNames: readonly string[];
   /** What the statement changes, without the functions that a SELECT calls. */
   readonly changes: Changes;
   /** For a single DML statement: its changes if the catalog shows that none of `calls` writes. */
@@ -73,7 +71,6 @@ export const emptyCacheAnalysis: CacheAnalysis = {
   isForceCacheable: false,
   reads: none,
   functions: none,
-  fieldNames: none,
   changes: noChanges,
   dml: undefined,
   mayChangeSession: false,
@@ -107,7 +104,6 @@ export function analyzeForCache(statements: readonly TaggedNode[], scan: TreeSca
     isForceCacheable,
     reads: isForceCacheable ? scan.tables : none,
     functions,
-    fieldNames: isForceCacheable ? scan.fieldNames : none,
     changes: isOneSelect ? changesBySelect(first, scan) : changesOfAll(statements, scan),
     dml: calls.length > 0 ? { changes: changesByRows(first, scan), calls } : undefined,
     mayChangeSession: !isOneSelect && statements.some(mayChangeSession),

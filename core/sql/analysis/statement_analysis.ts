@@ -137,6 +137,10 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly locksExclusively: boolean;
   /** The functions in all statements that may change the session of the server. */
   readonly userFunctions: readonly FunctionName[];
+  /** `TreeScan.mentions` of all statements. */
+  readonly mentions: readonly string[];
+  /** The tables of all statements; undefined if one may use others, as FETCH and DDL do. */
+  readonly usedTables: readonly RelationName[] | undefined;
   readonly poolEffects: PoolEffects;
   /** For the query cache. */
   readonly cache: CacheAnalysis;

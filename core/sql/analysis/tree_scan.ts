@@ -59,8 +59,11 @@ export type TreeScan = {
   /** Every table reference, in no particular order and without repetition. */
   readonly tables: readonly RelationName[];
   readonly functions: readonly FunctionName[];
-  /** Names after a dot, as in `t.a`, which may be function calls in attribute notation. */
-  readonly fieldNames: readonly string[];
+  /**
+   * What may run a function without a call: operators, `::` for any cast, the names of types that may be
+   * user-defined, and `.f` for `t.f`.
+   */
+  readonly mentions: readonly string[];
   /** The targets of INSERT, UPDATE, DELETE and MERGE in the tree, such as in a WITH. */
   readonly targets: readonly RelationName[];
   /** FOR UPDATE, NO KEY UPDATE, SHARE or KEY SHARE at any depth. */
@@ -107,10 +110,13 @@ export class NameList {
 }
 
 const noNames: readonly RelationName[] = [];
-const noFields: readonly string[] = [];
+const noMentions: readonly string[] = [];
 
 const withName = (names: Set<string> | undefined, name: string): Set<string> =>
   (names ?? new Set<string>()).add(name);
+
+const withOperator = (names: Set<string> | undefined, parts: unknown): Set<string> =>
+  withName(names, (Array.isArray(parts) ? nameParts(parts).at(-1) : undefined) ?? "");
 
 /** Statements that change the rows of the table they name. */
 export const writingTags: ReadonlySet<string> = new Set([
@@ -136,7 +142,7 @@ const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
 export function scanTree(root: TreeNode): TreeScan {
   const tables = new NameList();
   const functions = new NameList();
-  let fieldNames: Set<string> | undefined;
+  let mentions: Set<string> | undefined;
   let targets = noNames;
   let locksRows = false;
   let selectsInto = false;
@@ -171,16 +177,23 @@ export function scanTree(root: TreeNode): TreeScan {
         readsDynamicSetting ||= setting?.kind === "other";
         readsServerRole ||= setting?.kind === "string" && revealsServerRole(setting.value);
       } else if (field === "typeName") {
-        builtinTypesOnly &&= isBuiltinType(typeNameOf(child));
+        const type = typeNameOf(child);
+        const isBuiltin = isBuiltinType(type);
+        builtinTypesOnly &&= isBuiltin;
+        mentions = withName(mentions, "::");
+        if (!isBuiltin) mentions.add(type.at(-1) ?? "");
         unstable ||= readsClock(value, child);
-      } else if (field === "ColumnRef" && isNode(child)) {
+      } else if (field === "A_Expr" && isNode(child))
+        mentions = withOperator(mentions, child["name"]);
+      else if (field === "operName" || field === "useOp") mentions = withOperator(mentions, child);
+      else if (field === "ColumnRef" && isNode(child)) {
         const parts = nameParts(childList(child, "fields"));
         const name = parts.at(-1) ?? "";
         unstable ||= systemColumns.has(name);
-        if (parts.length > 1) fieldNames = withName(fieldNames, name);
+        if (parts.length > 1) mentions = withName(mentions, `.${name}`);
       } else if (field === "A_Indirection" && isNode(child)) {
         for (const name of nameParts(childList(child, "indirection")))
-          fieldNames = withName(fieldNames, name);
+          mentions = withName(mentions, `.${name}`);
       } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
       else if (unstableTags.has(field)) unstable = true;
       else if (bareRelationFields.has(field)) addRelation(tables, child);
@@ -191,7 +204,7 @@ export function scanTree(root: TreeNode): TreeScan {
   return {
     tables: tables.names,
     functions: functions.names,
-    fieldNames: fieldNames === undefined ? noFields : [...fieldNames],
+    mentions: mentions === undefined ? noMentions : [...mentions],
     targets,
     locksRows,
     selectsInto,

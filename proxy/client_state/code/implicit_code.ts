@@ -6,13 +6,18 @@ import type { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { type CodeEffect, unscanned, worseOf } from "../../catalog/code_effects.ts";
+import {
+  type CodeEffect,
+  type CodeEffects,
+  unscanned,
+  worseOf,
+} from "../../catalog/code_effects.ts";
 import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
 import type { ModelSource } from "../../catalog/model_source.ts";
 import type { PlanRisk } from "../../catalog/plan_risk.ts";
 import { settingClass } from "../../catalog/setting_classes.ts";
-import { effectOfStatement, isDoBlock, mayUseTables } from "../../catalog/statement_reach.ts";
+import { effectOfStatement, isDoBlock, usesCatalog } from "../../catalog/statement_reach.ts";
 import { PendingDdl } from "./pending_ddl.ts";
 
 export interface ImplicitCodeDeps {
@@ -58,9 +63,9 @@ export class ImplicitCode {
   get readsChangeState(): boolean {
     for (const server of this.catalog.sources) {
       const { isolation: facts, changes } = server;
-      if (facts?.effects.reads.worst !== undefined) return true;
+      if (facts && affectsReads(facts.effects)) return true;
       if (changes === "none") continue;
-      if ((typeof changes === "string" || changes.reads.worst) && server.isInUse) return true;
+      if ((typeof changes === "string" || affectsReads(changes)) && server.isInUse) return true;
     }
     return false;
   }
@@ -68,7 +73,10 @@ export class ImplicitCode {
   /** The effect of the stored code that a statement may reach. Also keeps the scan up to date. */
   effectOf(node: NodeId, analysis: StatementAnalysis): CodeEffect | undefined {
     const hasCalls = analysis.userFunctions.length > 0;
-    if (!hasCalls && !mayUseTables(analysis)) return undefined;
+    if (!usesCatalog(analysis))
+      return analysis.statement.kind === "select"
+        ? this.#scannedEffectOf(node, analysis)
+        : undefined;
     const own = this.catalog.sourceOn(node);
     own.onUse();
     const { changes } = own;
@@ -80,7 +88,15 @@ export class ImplicitCode {
       own.requestCheck();
       return mustCheck;
     }
-    let effect = changes === "all" ? unscanned : undefined;
+    return worseOf(
+      this.#scannedEffectOf(node, analysis),
+      changes === "all" ? unscanned : undefined,
+    );
+  }
+
+  #scannedEffectOf(node: NodeId, analysis: StatementAnalysis): CodeEffect | undefined {
+    const own = this.catalog.sourceOn(node);
+    let effect: CodeEffect | undefined;
     // A standby may have replayed DDL after its own check, so the other servers count too.
     for (const server of this.catalog.sources) {
       const found = effectOn(server, analysis);
@@ -174,6 +190,9 @@ export class ImplicitCode {
     });
   }
 }
+
+const affectsReads = ({ reads, mentions }: CodeEffects): boolean =>
+  reads.worst !== undefined || mentions.worst !== undefined;
 
 const isInUse = (server: ModelSource): boolean => server.isInUse;
 

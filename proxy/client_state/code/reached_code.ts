@@ -6,13 +6,19 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
 import { nameKey } from "../../catalog/catalog_filters.ts";
 import type { StateSource } from "../../catalog/code_effects.ts";
+import { IMPLICIT } from "../../catalog/indirect_calls.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
 import type { Changes } from "../../catalog/model_source.ts";
-import { listsAllTables } from "../../catalog/statement_reach.ts";
+import { usesCatalog } from "../../catalog/statement_reach.ts";
 
-type Access = "call" | "read" | "write";
+type Access = "call" | "read" | "write" | "mention";
 
-const effectTables = { call: "calls", read: "reads", write: "writes" } as const;
+const effectTables = {
+  call: "calls",
+  read: "reads",
+  write: "writes",
+  mention: "mentions",
+} as const;
 
 export class ReachedCode {
   readonly #nodes = new Map<`${Access}:${string}`, readonly [Access, name: string]>();
@@ -20,9 +26,11 @@ export class ReachedCode {
   add(sql: string, analysis: StatementAnalysis): void {
     for (const { name } of analysis.userFunctions) this.#add("call", name);
     if (isPlainDdl(analysis)) return;
-    for (const { name } of analysis.readTables) this.#add("read", name);
+    if (usesCatalog(analysis))
+      for (const name of [IMPLICIT, ...analysis.mentions]) this.#add("mention", name);
+    for (const { name } of analysis.usedTables ?? analysis.readTables) this.#add("read", name);
     for (const name of analysis.changedTables) this.#add("write", name);
-    if (listsAllTables(analysis)) return;
+    if (analysis.usedTables !== undefined) return;
     const { calls, readTables, writtenTables } = analyzeCode(sql);
     if (!analysis.isAnalysed) for (const name of calls) this.#add("call", name);
     for (const name of readTables) this.#add("read", name);

@@ -139,10 +139,11 @@ export class CacheMetadata {
   }
 
   #checkCacheability(
-    { cache }: StatementAnalysis,
+    analysis: StatementAnalysis,
     hint: CacheHint,
     catalog: CachedCatalog,
   ): Cacheability {
+    const { cache } = analysis;
     const isForced = hint === "force";
     if (hint === "no" || !(isForced ? cache.isForceCacheable : cache.isCacheable)) return "never";
     const names = new Set<string>();
@@ -155,7 +156,7 @@ export class CacheMetadata {
       for (const name of traits.names) names.add(unqualified(name));
     }
     if (!isForced) {
-      if (catalog.mayHideCalls(cache)) return "never";
+      if (catalog.facts.mayHideCalls(analysis)) return "never";
       for (const called of cache.functions) {
         if (catalog.facts.function(called, this.#session.router) !== "plain") return "never";
       }

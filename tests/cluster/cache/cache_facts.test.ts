@@ -2,6 +2,7 @@
 import { expect, test } from "bun:test";
 import { cacheFactsOf } from "../../../proxy/catalog/cache_facts.ts";
 import { isolationFactsOf } from "../../../proxy/catalog/isolation_facts.ts";
+import { loadUncached } from "../../core/sql/uncached.ts";
 import { scanThrough } from "../harness/code_scan.ts";
 import { Postgres, RawClient, Scope } from "../harness/harness.ts";
 
@@ -22,6 +23,36 @@ test("a C trigger may write to any table, with and without PL/pgSQL in the datab
   expect(await affected()).toEqual(["unknown", ["u"]]);
   await server.sql("DROP EXTENSION plpgsql");
   expect(await affected()).toEqual(["unknown", ["u"]]);
+}, 60_000);
+
+test("operators, casts and overloads hide calls only in the statements that can use them", async () => {
+  await using scope = new Scope();
+  const server = await Postgres.create(scope);
+  const define = (signature: string, type: string, body = "RETURN NULL") =>
+    `CREATE FUNCTION ${signature} RETURNS ${type} LANGUAGE plpgsql IMMUTABLE AS $$BEGIN ${body}; END$$;`;
+  await server.sql(`CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE moods (m mood);
+    CREATE TABLE t (n int); CREATE TABLE u (n int);
+    ${define("op(int, int)", "int")} CREATE OPERATOR ## (function = op, leftarg = int, rightarg = int);
+    ${define("eq(mood, text)", "bool")} CREATE OPERATOR = (function = eq, leftarg = mood, rightarg = text);
+    ${define("upper(int)", "int")}
+    CREATE FUNCTION wrapper(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 ## 1';
+    ${define("add()", "trigger", "NEW.n := NEW.n + 1")} CREATE TRIGGER g BEFORE INSERT ON t EXECUTE FUNCTION add();
+    ${define("mix()", "trigger", "NEW.n := NEW.n ## 1")} CREATE TRIGGER g BEFORE INSERT ON u EXECUTE FUNCTION mix()`);
+  const { analysis } = await loadUncached();
+  const hiding = ["n ## 1 FROM t", "wrapper(1)", "upper(1)", "FROM moods WHERE m = text 'ok'"];
+  const plain = ["lower('a'), n::text FROM t WHERE n = 1", "* FROM u"];
+  const hidingOf = async () => {
+    const { mayHideCalls } = cacheFactsOf(await modelOn(server));
+    return [...hiding, ...plain].filter((sql) => mayHideCalls(analysis(`SELECT ${sql}`)));
+  };
+  expect(await hidingOf()).toEqual(hiding);
+  const { affectedTables } = cacheFactsOf(await modelOn(server));
+  expect([affectedTables(["t"]), affectedTables(["u"])]).toEqual([["t"], "unknown"]);
+
+  await server.sql(
+    `${define("to_day(int)", "date")} CREATE CAST (int AS date) WITH FUNCTION to_day AS IMPLICIT`,
+  );
+  expect(await hidingOf()).toEqual([...hiding, ...plain]);
 }, 60_000);
 
 test("functions that define objects are found with their callers and tables", async () => {

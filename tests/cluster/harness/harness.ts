@@ -87,6 +87,9 @@ const needs = {
     userInfo().uid === 0 && findProgram("mmdebstrap") !== undefined,
   pgpool2: async () => originalPgpool() !== undefined,
   "postgresql-15-pgpool2": async () => await hasExtension("pgpool_recovery"),
+  "postgresql-15-postgis-3": async () => await hasExtension("postgis"),
+  "postgresql-15-partman": async () => await hasExtension("pg_partman"),
+  "postgresql-15-cron": async () => await hasExtension("pg_cron"),
   "postgresql-15-set-user": async () => await hasExtension("set_user"),
   "network namespaces": async () => canCreateNetworks(),
   "prometheus-pgbouncer-exporter": async () =>

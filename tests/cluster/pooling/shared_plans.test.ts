@@ -99,7 +99,9 @@ test.each([
 ])("a plan is reused in a transaction after %s", async (first, values) => {
   await request(client, parse("first", first));
   const plans: string[] = [];
-  for (let i = 0; i < 12; i++) {
+  // A poll of the catalogs may move the client to the other connection, which starts with custom plans.
+  const isSettled = () => plans.length >= 12 && !plans.slice(-3).includes("custom");
+  for (let i = 0; i < 30 && !isSettled(); i++) {
     await client.rows("BEGIN");
     await request(client, ...execution("first", values));
     if (i === 0) await request(client, parse("s", `${sql} -- ${first}`));

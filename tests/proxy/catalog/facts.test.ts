@@ -86,9 +86,11 @@ test("trigger writes are derived from their source", () => {
   ]);
 });
 
-test("where a built-in function is overloaded, triggers may write anything", () => {
-  const functions = { ...triggers.functions, lower: body("NULL") };
-  expect(cacheFactsOf(modelOf({ ...triggers, functions })).affectedTables(["t"])).toBe("unknown");
+test("a trigger that calls an overloaded built-in function may write anything", () => {
+  const overloading = { stamp: trigger("NEW.a := lower(NEW.a)"), lower: body("NULL") };
+  const functions = { ...triggers.functions, ...overloading };
+  const { affectedTables } = cacheFactsOf(modelOf({ ...triggers, functions }));
+  expect([affectedTables(["t"]), affectedTables(["u"])]).toEqual(["unknown", ["u", "log"]]);
 });
 
 test("names that the server's encoding has made unreadable are not relied on", () => {

@@ -78,7 +78,7 @@ function jsonOf(sql: string, schema: Schema): unknown {
           "p",
           calls.map(functionOid),
           reads.map(tableOid),
-          false,
+          null,
           null,
         ],
         ...triggers.map((each) => [
@@ -87,13 +87,14 @@ function jsonOf(sql: string, schema: Schema): unknown {
           "t",
           [functionOid(each)],
           null,
-          false,
+          null,
           null,
         ]),
       ],
     ),
     inheritance: inheritance.map((pair) => pair.map(tableOid)),
     cascades: cascades.map((pair) => pair.map(tableOid)),
+    typeUses: [],
     functionKeys: names.map(keyOf),
     builtins: builtinNames
       .map(([volatility, name], at) => `${at + 1}:${volatility}:${name}`)
