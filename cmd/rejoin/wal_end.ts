@@ -9,7 +9,11 @@ const ALIGNMENT = 8n;
 const roundUp = (value: bigint, unit: bigint): bigint => ((value + unit - 1n) / unit) * unit;
 
 /** `length` excludes the headers of the pages that the record spans. */
-type WalRecord = { readonly lsn: bigint; readonly length: bigint; readonly isSwitch: boolean };
+export type WalRecord = {
+  readonly lsn: bigint;
+  readonly length: bigint;
+  readonly isSwitch: boolean;
+};
 
 /** An upper bound that is exact unless the last record spans pages. Undefined if no record is readable. */
 export async function findWalEnd(
@@ -17,7 +21,10 @@ export async function findWalEnd(
   data: DataDirectory,
 ): Promise<bigint | undefined> {
   const last = await findLastRecord(programs, data);
-  if (last === undefined) return undefined;
+  return last && endOf(last, data);
+}
+
+export function endOf(last: WalRecord, data: DataDirectory): bigint {
   const end = last.lsn + roundUp(last.length, ALIGNMENT);
   if (last.isSwitch) return roundUp(end, data.segmentSize);
   const pagesCrossed = end / WAL_PAGE_BYTES - last.lsn / WAL_PAGE_BYTES;

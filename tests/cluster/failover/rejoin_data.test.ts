@@ -252,6 +252,37 @@ rejoinTest(
 );
 
 rejoinTest(
+  "a restored primary that has overwritten its standby's WAL does not follow",
+  async () => {
+    await using scope = new Scope();
+    const old = await Postgres.create(scope, { hba });
+    await old.sql("CREATE TABLE t (v int)");
+    const next = await old.createStandby();
+    await next.sql("ALTER SYSTEM SET wal_retrieve_retry_interval = 100");
+    await next.reload();
+    await old.stop();
+    await shell(scope, old, "cp -a . ../cold");
+    await old.start();
+    await old.sql("CREATE TABLE wide AS SELECT generate_series(1, 3000)");
+    await next.catchUpWith(old);
+    await old.kill();
+    await shell(scope, old, "rm -r ./*; cp -a ../cold/. .");
+    await old.start();
+    await old.sql("INSERT INTO t VALUES (9)");
+    // Streaming restarts at the beginning of the segment.
+    const isSent = "SELECT FROM pg_stat_replication WHERE write_lsn >= pg_current_wal_lsn()";
+    await eventually(
+      () => old.sql(isSent),
+      (rows) => rows.length > 0,
+    );
+    await old.kill();
+    await next.promote();
+    const result = await rejoin(old.dataDir, [next], "--application-name", "old");
+    expect(result).toMatchObject(failure("restored to an earlier state"));
+  },
+);
+
+rejoinTest(
   "an earlier copy of an old primary follows, unless it has written WAL of its own",
   async () => {
     await using scope = new Scope();
