@@ -201,6 +201,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
         void this.#failover.request(request, { confirmed: true, switchover: true });
       },
     });
+    const lacksCommits = async (node: NodeId) =>
+      (await this.#streaming.checkCommits(node)) !== undefined;
     this.#promotion = new Promotion({
       deps,
       state: () => controller.state,
@@ -208,7 +210,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       lastPrimary: this.#lastPrimary,
       synchronousStore: options.synchronousStore,
       verifyPrimary: async (node) => (await this.#streaming.verifyPrimary(node)) === undefined,
-      lacksCommits: async (node) => (await this.#streaming.checkCommits(node)) !== undefined,
+      lacksCommits,
       isRefused: (node) => this.#streaming.isRefused(node),
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
@@ -246,7 +248,8 @@ export class ControlPlane implements ClusterControl, EngineControl {
       state: () => controller.state,
       promotion: this.#promotion,
       isLeader: () => this.#isLeader,
-      knownTimeline: () => this.#lastPrimary.record?.lineage.timeline ?? 0,
+      lastPrimary: () => this.#lastPrimary.record,
+      lacksCommits,
       log,
       signal: this.#stop.signal,
     });
@@ -281,7 +284,10 @@ export class ControlPlane implements ClusterControl, EngineControl {
       attempt: (node, timeoutMs, signal) => this.#probe(node, timeoutMs, signal),
       setUnhealthy: (node, isUnhealthy) =>
         this.#controller.report(node, { isUnhealthy: isUnhealthy || undefined }),
-      detach: (node, why, switchover) => this.#detach(node, "health check failed", why, switchover),
+      detach: (node, why, switchover) => {
+        if (this.state.nodes[node]?.status === "quarantine") void this.#revoteOn(node, why);
+        else this.#detach(node, "health check failed", why, switchover);
+      },
       attach: (node, restore) => {
         // the node may have missed a write, so an operator has to decide
         if (restore && replicates(this.state)) return;
@@ -590,11 +596,13 @@ export class ControlPlane implements ClusterControl, EngineControl {
    */
   async revote(): Promise<void> {
     const quarantined = this.state.nodes.filter(({ status }) => status === "quarantine");
-    for (const { id } of quarantined) {
-      const why = "it is in quarantine, and other pgpool nodes have lost it too";
-      const details = { isRevote: true, switchover: id !== this.state.quarantinedPrimary };
-      await this.#failover.request({ kind: "detach", nodes: [id], why }, details);
-    }
+    for (const { id } of quarantined)
+      await this.#revoteOn(id, "it is in quarantine, and other pgpool nodes have lost it too");
+  }
+
+  async #revoteOn(node: NodeId, why: string): Promise<void> {
+    const details = { isRevote: true, switchover: node !== this.state.quarantinedPrimary };
+    await this.#failover.request({ kind: "detach", nodes: [node], why }, details);
   }
 
   // ---------------------------------------------------------------- admin commands
@@ -771,6 +779,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       status: node.status,
       allowToFailover: settings.flag.allowToFailover,
       mayRestore: !replicates(this.state),
+      isLeaseExpired: this.#lease.isExpired(id),
       streamsAgain: auto_failback && this.state.mode === "streaming_replication" && streams,
       autoFailbackIntervalMs: auto_failback_interval * 1000,
       retryTimeoutMs: health_check_retry_timeout * 1000,

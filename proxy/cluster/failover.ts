@@ -512,7 +512,8 @@ export class Failover {
     if (this.isObserving || !hasBuiltinSwitchover(controller.state, rules())) return undefined;
     const resumed = await switchover.resume();
     if (resumed?.primary !== undefined) {
-      controller.change(afterSwitchover(resumed.from, resumed.primary), "interrupted switchover");
+      const change = afterSwitchover(resumed.from, resumed.primary, controller.state);
+      controller.change(change, "interrupted switchover");
       controller.saveStatus();
     }
     return resumed;

@@ -66,6 +66,8 @@ export type HealthInput = {
    * have missed a write.
    */
   readonly mayRestore: boolean;
+  /** The lease on the primary has expired, which starts a quarantine without a vote on a failover. */
+  readonly isLeaseExpired?: boolean;
   /** The node is down but streams from the primary again, and auto_failback is on. */
   readonly streamsAgain: boolean;
   /** `auto_failback_interval` in milliseconds. */
@@ -302,9 +304,10 @@ function mayRetry({ since, retries }: Round<"trying">, input: HealthInput): bool
 /** Effects after the final retry fails. */
 function failureEffects(
   { why, timedOut }: HealthEvent & { readonly kind: "failed" },
-  { node, status, allowToFailover }: HealthInput,
+  { node, status, allowToFailover, isLeaseExpired }: HealthInput,
 ): readonly HealthEffect[] {
-  if (status !== "up" && status !== "waiting") return []; // in quarantine, or detached meanwhile
+  const needsVote = status === "quarantine" && isLeaseExpired === true;
+  if (status !== "up" && status !== "waiting" && !needsVote) return []; // already reported
   if (!allowToFailover) {
     const message = `health check failed on node ${node} but failover is disallowed for the node`;
     return [log("LOG", message, why)];

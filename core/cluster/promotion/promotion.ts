@@ -109,7 +109,10 @@ function decideWithAttached(input: PromotionInput): PromotionDecision {
 
 function decideFailover(input: PromotionInput): PromotionDecision {
   const { lost, oldPrimary } = input;
-  const responds = oldPrimary.kind === "primary" || oldPrimary.kind === "standby";
+  const responds =
+    oldPrimary.kind === "primary" ||
+    oldPrimary.kind === "standby" ||
+    (oldPrimary.kind === "refused" && oldPrimary.lacksCommits === true);
   if (input.mayBeRestarting && input.mayReturn && !responds)
     return wait(`node ${lost} may be restarting: waiting for the health check retries`);
   const decision = decideUnfenced(input);

@@ -513,7 +513,7 @@ function* switchover({ from, to }: SwitchoverNodes, rules: FailoverRules): Steps
     const lost = { node: from, mayReturn: true, inSwitchover: true };
     ({ state, primary } = yield { kind: "find_primary", lost });
   } else {
-    yield afterSwitchover(from, primary);
+    yield afterSwitchover(from, primary, state);
     ({ state } = yield { kind: "record" });
   }
   if (primary !== from) yield* followPrimary(primary, from, rules, state);
@@ -527,19 +527,21 @@ function* switchover({ from, to }: SwitchoverNodes, rules: FailoverRules): Steps
   return yield* fail(`switchover to node ${to} failed: ${failure}; ${now}`);
 }
 
-/** The old primary is attached at once after a rollback, and otherwise when it streams. */
-export const afterSwitchover = (
+/**
+ * The old primary is attached at once after a rollback, and otherwise when it streams. If it is
+ * already an attached standby, only the journal of the switchover was left.
+ */
+export function afterSwitchover(
   from: NodeId,
   primary: NodeId,
-): Extract<FailoverEffect, { readonly kind: "change" }> => ({
-  kind: "change",
-  statuses: new Map<NodeId, NodeStatus>([
-    [from, "down"],
-    [primary, "waiting"],
-  ]),
-  awaited: primary !== from,
-  primary: { is: primary },
-});
+  { nodes }: ClusterState,
+): Extract<FailoverEffect, { readonly kind: "change" }> {
+  const old = nodes[from];
+  const hasRejoined = old !== undefined && isLive(old) && old.serverRole === "standby";
+  const statuses = new Map<NodeId, NodeStatus>(hasRejoined ? [] : [[from, "down"]]);
+  statuses.set(primary, "waiting");
+  return { kind: "change", statuses, awaited: primary !== from, primary: { is: primary } };
+}
 
 function* fail(why: string): Steps<Outcome> {
   yield { kind: "log", severity: "WARNING", message: why };

@@ -395,7 +395,9 @@ export class StreamingCheck {
     const { controller, deps } = this.#ports;
     if (!this.#ports.commits.appliesTo(node)) return undefined;
     const probe = await probeNode(deps, node, this.#stop.signal);
-    const why = probe.wal && (await this.checkCommits(node, probe.wal));
+    const why = this.#needsCommitCheck(probe)
+      ? await this.checkCommits(node, probe.wal)
+      : undefined;
     if (controller.state.primary !== node) return why;
     // Connections that are opened during a point-in-time recovery would outlast it.
     if (probe.inRecovery && controller.state.ongoing === undefined) return "it is in recovery";
@@ -559,6 +561,11 @@ export class StreamingCheck {
     return role.result;
   }
 
+  /** Once a primary is recorded, a server must not avoid the check because a query of its probe failed. */
+  #needsCommitCheck({ wal, inRecovery }: NodeProbe): boolean {
+    return wal !== undefined || (!inRecovery && this.#ports.lastPrimary.record !== undefined);
+  }
+
   /** False if the server could not be checked, so that it counts as unreachable. */
   async #tryCheckCommits(node: NodeId, seen?: WritableServer): Promise<boolean> {
     try {
@@ -580,7 +587,7 @@ export class StreamingCheck {
     const { deps } = this.#ports;
     const reports: NodeProbe[] = [];
     for (const probe of await probeNodes(deps, state, this.#stop.signal, failed, maxTimeoutMs)) {
-      if (probe.wal === undefined) this.#missingCommits.delete(probe.node);
+      if (!this.#needsCommitCheck(probe)) this.#missingCommits.delete(probe.node);
       else if (!(await this.#tryCheckCommits(probe.node, probe.wal))) continue;
       reports.push(probe);
     }

@@ -7,6 +7,8 @@ import { randomInt } from "node:crypto";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, isLive, type NodeId } from "../../../core/base/state.ts";
+import { missingCommits } from "../../../core/cluster/primary/acceptance.ts";
+import type { PrimaryRecord } from "../../../core/cluster/primary/primary_record.ts";
 import {
   canCommit,
   type Journal,
@@ -68,8 +70,9 @@ export type SwitchoverPorts = {
   readonly state: () => ClusterState;
   readonly promotion: Pick<Promotion, "createSlot" | "follow" | "promote">;
   readonly isLeader: () => boolean;
-  /** The timeline of the last known primary, or 0. */
-  readonly knownTimeline: () => number;
+  readonly lastPrimary: () => PrimaryRecord | undefined;
+  /** For a writable server. Rejects if it cannot be checked. */
+  readonly lacksCommits: (node: NodeId) => Promise<boolean>;
   readonly log: Log;
   readonly signal: AbortSignal;
 };
@@ -282,9 +285,11 @@ export class Switchover {
     );
   }
 
+  /** A journal can outlive its switchover, so it is no evidence that the chosen server has all commits. */
   async #complete(nodes: readonly NodeId[]): Promise<Completion | undefined> {
-    const { promotion, knownTimeline, log } = this.#ports;
-    const step = nextCompletionStep(await this.#queryReachable(nodes), knownTimeline());
+    const { promotion, lastPrimary, lacksCommits, log } = this.#ports;
+    const servers = await this.#queryReachable(nodes);
+    const step = nextCompletionStep(servers, lastPrimary()?.lineage.timeline ?? 0);
     if (step === undefined) return undefined;
     const { journal } = step;
     const { from, to } = journal;
@@ -298,16 +303,37 @@ export class Switchover {
         return await this.#complete(nodes);
       }
       case "promote": {
+        const refusal = await this.#candidateRefusal(step.node, servers).catch(reasonOf);
+        if (refusal !== undefined)
+          return this.#wait(journal, `node ${step.node} is not promoted: ${refusal}`);
         const why = step.node === to ? `switchover from node ${from}` : "switchover rollback";
         const primary = await promotion.promote(step.node, why);
         return primary === undefined ? { from, primary } : this.#finish(journal, primary);
       }
       case "finish":
+        if (await lacksCommits(step.primary).catch(() => true)) return undefined;
         if (step.wasPromoted) promotion.follow(step.primary);
         return this.#finish(journal, step.primary);
       case "wait":
         return this.#wait(journal, step.why);
     }
+  }
+
+  /** Why the standby may lack acknowledged commits. Rejects if it does not respond. */
+  async #candidateRefusal(candidate: NodeId, servers: readonly SwitchoverServer[]) {
+    const query = (node: NodeId) => this.#on(node, reportOf, PROBE_TIMEOUT_MS);
+    const others = servers
+      .filter(({ node, role }) => node !== candidate && role === "standby")
+      .map(async ({ node }) => {
+        const report = await query(node).catch(() => undefined);
+        return report === undefined ? [] : [{ ...report, name: `node ${node}` }];
+      });
+    const standbys = (await Promise.all(others)).flat();
+    const report = await query(candidate);
+    if (report === undefined) return "its WAL position is unknown";
+    const record = this.#ports.lastPrimary();
+    const last = record && { ...record.lineage, lsn: record.lsn };
+    return missingCommits({ ...report, isCandidate: true }, { last, standbys });
   }
 
   #wait({ from, to }: Journal, detail: string): Completion {

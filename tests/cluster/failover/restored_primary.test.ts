@@ -103,6 +103,82 @@ systemTest("a restored primary is replaced although the standby stays connected 
   ),
 );
 
+/** Adds a journal, as a pgpool leaves it when it is killed at the end of a switchover. */
+const leaveJournal = (scope: Scope, server: Postgres, from: number, chosen: number) =>
+  shell(
+    scope,
+    server,
+    `printf 'id=1 from=${from} to=${1 - from} timeline=1\\nprimary=${chosen}\\n' > pgpool_switchover`,
+  );
+
+for (const role of ["primary", "standby"]) {
+  systemTest(`a switchover journal does not select a server that was restored as a ${role}`, () =>
+    withTestCluster(1, { ...builtin, auto_promote: false }, async ({ nodes, pgpool, scope }) => {
+      const [primary, standby] = nodes as [Postgres, Postgres];
+      await pgpool.sql("CREATE TABLE t (v int)");
+      await shell(
+        scope,
+        primary,
+        `${primary.program("pg_basebackup")} -h ${primary.socketDir} -p ${primary.port} -U ${superuser} -c fast -N -D ../backup`,
+      );
+      await primary.sql("CREATE TABLE wide AS SELECT generate_series(1, 3000)");
+      await pgpool.sql("INSERT INTO t VALUES (1)");
+      await standby.catchUpWith(primary);
+
+      await primary.kill();
+      await pgpool.logged(/no standby is promoted/);
+      await shell(scope, primary, "rm -r ./*; cp -a ../backup/. .");
+      if (role === "standby") await shell(scope, primary, "touch standby.signal");
+      await primary.start();
+      await leaveJournal(scope, standby, 1, 0);
+      if (role === "standby") await pgpool.logged(/node 0 is not promoted: it lacks the WAL/);
+      else {
+        // The journal is first read when the search continues in the background.
+        await pgpool.logged(/Failover done/);
+        pgpool.reload({ auto_promote: true });
+        await eventually(() => pgpool.sql("INSERT INTO t VALUES (2)"));
+        expect(await rowsOf(standby)).toBe("1,2");
+      }
+      expect(pgpool.log()).not.toMatch(/set new primary node: 0|promoting node 0/);
+    }),
+  );
+}
+
+systemTest("a restored primary is not used while its timeline cannot be read", () =>
+  withTestCluster(
+    1,
+    {
+      ...builtin,
+      auto_promote: false,
+      sr_check_user: superuser,
+      backend_flag0: "DISALLOW_TO_FAILOVER",
+    },
+    async ({ nodes, pgpool, scope }) => {
+      const [primary, standby] = nodes as [Postgres, Postgres];
+      await primary.sql("CREATE TABLE t (v int)");
+      await primary.stop();
+      await shell(scope, primary, "cp -a . ../snapshot");
+      await primary.start();
+      await eventually(() => pgpool.sql("INSERT INTO t VALUES (1)"));
+      await standby.catchUpWith(primary);
+
+      await primary.kill();
+      await shell(scope, primary, "rm -r ./*; cp -a ../snapshot/. .");
+      const rename = "ALTER FUNCTION pg_walfile_name RENAME TO hidden";
+      const single = `${primary.program("postgres")} --single -D .`;
+      await shell(
+        scope,
+        primary,
+        `for db in postgres test; do echo '${rename}' | ${single} $db; done`,
+      );
+      await primary.start();
+      const errorOfWrite = () => pgpool.sql("INSERT INTO t VALUES (2)").then(String, String);
+      await eventually(errorOfWrite, (error) => /it could not be checked/.test(error));
+      expect(await rowsOf(primary)).toBeNull();
+    },
+  ),
+);
+
 etcdTest("a pgpool that is not the leader also refuses a restored primary", async () => {
   await using scope = new Scope();
   const primary = await Postgres.create(scope, { hba });

@@ -22,6 +22,7 @@ class HealthCheckFixture {
   now = 1_000_000;
   status: NodeStatus = "up";
   retryTimeoutMs = 0;
+  isLeaseExpired = false;
   settings: Settings;
 
   constructor(settings: Settings = {}) {
@@ -43,6 +44,7 @@ class HealthCheckFixture {
       allowToFailover: allowToFailover ?? true,
       streamsAgain: streamsAgain ?? false,
       mayRestore: mayRestore ?? true,
+      isLeaseExpired: this.isLeaseExpired,
       retryTimeoutMs: this.retryTimeoutMs,
       autoFailbackIntervalMs: 60_000,
       now: this.now,
@@ -219,6 +221,13 @@ describe("the health check of a node", () => {
     expect(bench.fail()).toEqual([]);
     bench.tick();
     expect(bench.response()).toEqual([{ kind: "attach", restore: true }]);
+  });
+
+  test("a failure requests the failover of a primary that was quarantined without a vote", () => {
+    const bench = new HealthCheckFixture({ status: "quarantine" });
+    bench.isLeaseExpired = true;
+    bench.tick();
+    expect(bench.fail().at(-1)).toMatchObject({ kind: "detach" });
   });
 
   test("without health checks a quarantine is checked silently, and that detaches no node", () => {

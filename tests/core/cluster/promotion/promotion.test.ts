@@ -126,6 +126,11 @@ describe("candidate selection", () => {
       "soon: node 2 is still streaming from the old primary",
     ],
     [
+      "a standby at once if the primary has restarted without its commits",
+      { oldPrimary: { kind: "refused", lacksCommits: true }, mayBeRestarting: true },
+      "promote 1",
+    ],
+    [
       "a standby that streams from a primary that lacks commits",
       {
         oldPrimary: { kind: "refused", lacksCommits: true },
