@@ -47,7 +47,8 @@ export const operatorFaults = {
     },
   },
   "misconfigure-standby-kill-primary": {
-    requires: (topology) => isManaged(topology) && hasTwoStandbys(topology),
+    // In strict mode, commits wait for the standby that cannot follow.
+    requires: (topology) => topology.synchronous === "on" && hasTwoStandbys(topology),
     async inject(context) {
       const path = join(context.standby.dataDir, "postgresql.conf");
       const original = readFileSync(path, "utf8");
