@@ -1,11 +1,13 @@
 /** Clients share the plans of prepared statements, without outdated results or early generic plans. */
 
 import { afterEach, beforeAll, beforeEach, expect, test } from "bun:test";
-import { eventually, RawClient } from "../harness/harness.ts";
+import { defaultChecks, eventually, Pgpool, RawClient, Scope } from "../harness/harness.ts";
 import { type BoundValue, bind, execute, parse, sync } from "../harness/messages.ts";
 import { login, oneConnection } from "../harness/one_connection.ts";
 
-const servers = oneConnection({ default_pool_size: 2 });
+// With a second connection, a poll of the catalogs would move clients away from their plans.
+const servers = oneConnection();
+let scope: Scope;
 let client: RawClient;
 let other: RawClient;
 
@@ -13,7 +15,7 @@ beforeAll(async () => {
   await servers.primary.sql(`CREATE FUNCTION folded_clock(int) RETURNS timestamptz IMMUTABLE COST 1
     LANGUAGE plpgsql AS 'BEGIN RETURN clock_timestamp(); END';
     CREATE TABLE events (at timestamptz, id bigint); CREATE SEQUENCE event_ids`);
-  // Until the code scan ends, plans are discarded, and it may hold the connection that has them.
+  // Until the code scan ends, plans are discarded.
   await RawClient.session(servers.pgpool.tcp, login, (first) =>
     eventually(
       async () => {
@@ -27,13 +29,26 @@ beforeAll(async () => {
   );
 });
 beforeEach(async () => {
+  scope = new Scope();
   client = await RawClient.login(servers.pgpool.tcp, login);
   other = await RawClient.login(servers.pgpool.tcp, login);
 });
-afterEach(() => {
+afterEach(async () => {
   client.destroy();
   other.destroy();
+  await scope.close();
 });
+
+/** Reconnects both clients to a pgpool with a larger pool. */
+async function useTwoConnections(): Promise<Pgpool> {
+  const config = { ...defaultChecks, pool_mode: "transaction", default_pool_size: 2 };
+  const pgpool = await Pgpool.create(scope, { backends: [servers.primary], config });
+  await pgpool.untilServing();
+  for (const each of [client, other]) each.destroy();
+  client = await RawClient.login(pgpool.tcp, login);
+  other = await RawClient.login(pgpool.tcp, login);
+  return pgpool;
+}
 
 /** Sends the messages and a Sync. Returns the first column of each row. */
 async function request(on: RawClient, ...messages: Buffer[]): Promise<string[]> {
@@ -99,9 +114,7 @@ test.each([
 ])("a plan is reused in a transaction after %s", async (first, values) => {
   await request(client, parse("first", first));
   const plans: string[] = [];
-  // A poll of the catalogs may move the client to the other connection, which starts with custom plans.
-  const isSettled = () => plans.length >= 12 && !plans.slice(-3).includes("custom");
-  for (let i = 0; i < 30 && !isSettled(); i++) {
+  for (let i = 0; i < 12; i++) {
     await client.rows("BEGIN");
     await request(client, ...execution("first", values));
     if (i === 0) await request(client, parse("s", `${sql} -- ${first}`));
@@ -160,6 +173,7 @@ test.each([
 });
 
 test("a temporary table hides the table of a shared statement for its client only", async () => {
+  await useTwoConnections();
   await client.rows("CREATE TEMP TABLE first (); DROP TABLE first");
   await client.rows("CREATE TABLE public.hidden AS SELECT 'permanent' AS a");
   const text = "SELECT a || '' FROM hidden";
@@ -182,12 +196,13 @@ test("repeated Parses are counted", async () => {
 });
 
 test("a Bind on another connection sees a shadowing table created before the Parse", async () => {
+  const pgpool = await useTwoConnections();
   await client.rows("CREATE SCHEMA postgres; CREATE TABLE public.t AS SELECT 'old' AS a");
   await other.rows("BEGIN");
   await request(other, parse("s", "TABLE t"), ...execution("s", []));
   await servers.primary.sql("CREATE TABLE postgres.t AS SELECT 'new' AS a");
   await request(client, parse("s", "TABLE t"));
-  await RawClient.session(servers.pgpool.tcp, login, async (blocker) => {
+  await RawClient.session(pgpool.tcp, login, async (blocker) => {
     // Occupy the connection that got the Parse.
     await blocker.rows("BEGIN; SELECT 1");
     await other.rows("COMMIT");
