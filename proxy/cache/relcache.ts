@@ -7,7 +7,7 @@
  * Columns may depend on search_path; the server must then confirm their version.
  */
 
-import type { Clock } from "../../core/base/ports.ts";
+import type { Clock, Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import { DatabaseMetadata } from "./database_metadata.ts";
@@ -30,6 +30,7 @@ export class RelationCache {
   readonly steadyClock: Clock;
   readonly #primary: () => NodeId | undefined;
   readonly #shared: boolean;
+  readonly #log: Pick<Log, "write"> | undefined;
   readonly #onDdl: ((database: string | undefined) => void) | undefined;
   readonly #onExternalDdl: ((database: string) => void) | undefined;
 
@@ -45,6 +46,7 @@ export class RelationCache {
     readonly steadyClock?: Clock;
     readonly primary?: () => NodeId | undefined;
     readonly shared?: boolean;
+    readonly log?: Pick<Log, "write">;
     /** Called after DDL in a database; undefined means all databases. */
     readonly onDdl?: (database: string | undefined) => void;
     /** Also called if the DDL bypassed pgpool. */
@@ -56,6 +58,7 @@ export class RelationCache {
     this.steadyClock = options.steadyClock ?? options.clock;
     this.#primary = options.primary ?? (() => undefined);
     this.#shared = options.shared ?? true;
+    this.#log = options.log;
     this.#onDdl = options.onDdl;
     this.#onExternalDdl = options.onExternalDdl;
   }
@@ -118,6 +121,8 @@ export class RelationCache {
     const database: Database = {
       metadata: new DatabaseMetadata(name, this.sizeMax),
       catalog: new DatabaseCatalog({
+        database: name,
+        log: this.#log,
         clock: this.steadyClock,
         primary: this.#primary,
         onInvalidated: () => database.metadata.syncGeneration(database.catalog.generation),

@@ -1,10 +1,14 @@
 /** The models of one database, and the generation of everything that is derived from its catalogs. */
 import type { BackendRefused } from "../../core/auth/client.ts";
+import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { IsolationFacts } from "./isolation_facts.ts";
+import { MigrationMonitor } from "./migration_monitor.ts";
 import { ModelSource } from "./model_source.ts";
 
 export interface DatabaseCatalogDeps {
+  readonly database: string;
+  readonly log?: Pick<Log, "write"> | undefined;
   clock(): number;
   /** The node on which DDL runs. */
   primary(): NodeId | undefined;
@@ -34,9 +38,17 @@ export class DatabaseCatalog {
   settings: readonly string[] = [];
   /** Without these, sessions read the catalogs through their own connections. */
   pools: CatalogPools | undefined;
+  readonly migrations: MigrationMonitor;
 
   constructor(deps: DatabaseCatalogDeps) {
     this.#deps = deps;
+    this.migrations = new MigrationMonitor({
+      database: deps.database,
+      log: deps.log,
+      generation: () => this.generation,
+      primary: deps.primary,
+      hasSharedPools: () => this.pools !== undefined,
+    });
   }
 
   sourceOn(node: NodeId): ModelSource {
@@ -103,6 +115,13 @@ export class DatabaseCatalog {
   }
 
   tick(): void {
-    for (const source of this.sources) source.tick();
+    const { pools } = this;
+    for (const [index, source] of this.#byNode.entries()) {
+      const node = index as NodeId;
+      source?.tick();
+      // Without functions, a server process caches nothing that a migration could outdate.
+      if (pools && source?.isInUse && source.model?.functions.size)
+        this.migrations.poll(node, (sql) => pools.query(node, sql));
+    }
   }
 }

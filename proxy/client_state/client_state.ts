@@ -202,6 +202,10 @@ export class ClientState implements PooledState {
     const hasCalls = analysis.userFunctions.length > 0;
     const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
     if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode);
+    // In session mode, the next client may change its search_path after the acquire.
+    const isPathKnown = this.mode !== "session" && !this.localSettings.affectsNamesOn(node);
+    const settings = isPathKnown ? this.#settings : undefined;
+    connection.compiledFunctions.onStatement(implicitCode.catalog, node, analysis, settings);
     if (callsDdl) connection.codeUse.onChange(implicitCode);
     connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }

@@ -160,6 +160,7 @@ export class ConnectionSetup {
   onIncomplete(connection: ConnectionState): void {
     connection.mayHaveSequenceState = true;
     connection.planOrigin.invalidate();
+    connection.compiledFunctions.invalidatePlans();
   }
 
   onCancel(): void {

@@ -25,8 +25,10 @@ import {
   type SessionSettings,
   settingsOf,
 } from "../backend/session_settings.ts";
+import type { MigrationMonitor } from "../catalog/migration_monitor.ts";
 import { StatementCache } from "../session/statements/statement_cache.ts";
 import { CodeUse } from "./code/code_use.ts";
+import { CompiledFunctions } from "./code/compiled_functions.ts";
 import { DdlTracker } from "./code/pending_ddl.ts";
 import type { Probe } from "./inspection/probe.ts";
 import type { SessionObjects } from "./inspection/session_objects.ts";
@@ -68,6 +70,7 @@ export class ConnectionState {
   readonly statements = new StatementCache();
   readonly planOrigin = new PlanOrigin();
   readonly codeUse = new CodeUse();
+  readonly compiledFunctions = new CompiledFunctions();
   readonly ddl: DdlTracker;
   /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
   mayHaveSequenceState = false;
@@ -116,7 +119,7 @@ export class ConnectionState {
 
   /** If true, no other client may use the connection. */
   get isUnknown(): boolean {
-    return this.#isUnknown;
+    return this.#isUnknown || this.compiledFunctions.isUnknown;
   }
 
   /** Records the reported parameters as matching `settings`. */
@@ -135,6 +138,11 @@ export class ConnectionState {
   canApply(settings: SessionSettings): boolean {
     const fixed = this.#tempBuffers;
     return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
+  }
+
+  /** Whether its compiled functions have the variable types that these settings would give them. */
+  hasTypesFor(migrations: MigrationMonitor, settings: SessionSettings): boolean {
+    return this.compiledFunctions.suits(migrations, settings);
   }
 
   /** Whether a client with these settings needs no setup. */

@@ -224,6 +224,7 @@ export class ClusterEngine implements LoginEngine {
       sizeMax: config.relcache_size,
       expireMs: config.relcache_expire * 1000,
       shared: config.enable_shared_relcache,
+      log: process.log,
       clock,
       steadyClock,
       primary: () => primaryOrMain(this.#state),
@@ -253,7 +254,10 @@ export class ClusterEngine implements LoginEngine {
     this.untrackedWrites = this.changes && new UntrackedWrites(this.changes);
     this.control = options.control;
     this.counters = options.counters ?? new Counters(process.loginFailures);
-    this.accessValidator = new AccessValidator(steadyClock);
+    this.accessValidator = new AccessValidator(
+      steadyClock,
+      (database) => this.relcache.catalogOf(database).migrations,
+    );
     this.#state = options.state;
     this.cancelGuard.observe(options.state);
     this.draining = new Draining(this, options.state);
@@ -349,6 +353,7 @@ export class ClusterEngine implements LoginEngine {
     if (isRetired || cluster !== this) return false;
     // Only that server is checked before reuse, so another server's parameters may be stale.
     if (loginInfo !== undefined && loginInfo.node !== primaryOrMain(this.#state)) return false;
+    if (loginInfo?.migrations?.hasStale(backends)) return false;
     return isComplete(backends, this.#state, (node) => this.slowStandbys.isSlow(node));
   }
 
@@ -356,8 +361,10 @@ export class ClusterEngine implements LoginEngine {
     set.cluster = this;
     const now = this.clock();
     const isLong = now - set.acquiredAt >= LONG_SESSION_MS;
+    // The next session may set another search_path, and would get this one's variable types.
+    const hasOwnTypes = set.loginInfo?.migrations?.ambiguousTypes !== undefined;
     const isOutdated =
-      set.isOutdated || isLong || set.loginInfo === undefined || set.hasUserChanged;
+      set.isOutdated || isLong || hasOwnTypes || set.loginInfo === undefined || set.hasUserChanged;
     if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
       this.discard(set);
       return;

@@ -519,7 +519,9 @@ export class ClientLogin implements ConnHandler {
       if (set === undefined) break;
       this.set = set;
       const isAlive = !set.needsCheck || (await this.#checkIdle(set));
-      if (isAlive && engine.isUsable(set) && (await accessValidator.isCurrent(set))) {
+      const isCurrent = isAlive && engine.isUsable(set) && (await accessValidator.isCurrent(set));
+      // The check may have found a migration.
+      if (isCurrent && engine.isUsable(set)) {
         if (await this.#reuse(authenticator, set)) return set;
         break;
       }

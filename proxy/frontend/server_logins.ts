@@ -108,6 +108,7 @@ export async function openSet(
       ? await withStandbyTimeout(
           accessValidator.capture(backends, {
             node: needed,
+            database: request.database,
             since,
             demand,
             hasSamePassword,

@@ -85,7 +85,15 @@ export class ConnectionOpener {
       signal,
     );
     const hasSamePassword = passwordValidator(engine.login, this.#login.pool, secret);
-    const opened = { node, since, demand: backend.demand, hasSamePassword, ignoresTokenAge: true };
+    const { dbname: database } = this.#login.pool;
+    const opened = {
+      node,
+      since,
+      database,
+      demand: backend.demand,
+      hasSamePassword,
+      ignoresTokenAge: true,
+    };
     const abort = () => backend.close();
     if (node !== primaryOrMain(engine.state)) signal.addEventListener("abort", abort);
     const loginInfo = await engine.accessValidator.capture(byNode(backend), opened);

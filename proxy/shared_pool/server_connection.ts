@@ -1,5 +1,6 @@
 /** A connection in a shared pool. */
 import type { Backend } from "../backend/backend.ts";
+import type { SessionSettings } from "../backend/session_settings.ts";
 import { ConnectionState } from "../client_state/connection_state.ts";
 import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
@@ -37,6 +38,26 @@ export class ServerConnection {
 
   get isOutdated(): boolean {
     return this.#isOutdated || this.state.isUnknown;
+  }
+
+  /** Whether it has state from before a migration, and its turn to be replaced has come. */
+  get mustBeReplaced(): boolean {
+    return this.loginInfo?.migrations?.mustClose(this.backend) === true;
+  }
+
+  /** Whether its functions have the types that the borrower would get on a connection of its own. */
+  suits({
+    connectedAt,
+    settings,
+  }: {
+    readonly connectedAt?: number;
+    readonly settings: SessionSettings;
+  }): boolean {
+    const migrations = this.loginInfo?.migrations;
+    if (migrations === undefined || connectedAt === undefined) return true;
+    return (
+      migrations.mayServe(this.backend, connectedAt) && this.state.hasTypesFor(migrations, settings)
+    );
   }
 
   /** Prevents reuse: the pool closes the connection on release. Cannot be undone. */

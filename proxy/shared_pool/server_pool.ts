@@ -30,6 +30,8 @@ const OVERTAKE_MS = 100;
 export interface Borrower extends Waiter {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
+  /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
+  readonly connectedAt?: number;
   /** An idle connection with this `acquireId` is preferred to all others. */
   readonly preferredAcquireId?: number | undefined;
   /** No other connection will do, so it waits for that one if an internal query has it. */
@@ -307,6 +309,7 @@ export class ServerPool {
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
     if (needsMore && (this.size < size || (borrower.holdsOther && isDeadlocked(this))))
       this.#openIfAllowed();
+    this.#replaceUnsuitable();
     const queued = this.#waiting.size - this.waitingInternalCount - this.#opening;
     if (maxWaiting > 0 && queued > maxWaiting) queueMicrotask(() => this.#reject(borrower));
   }
@@ -324,6 +327,19 @@ export class ServerPool {
 
   get #firstUrgent(): Borrower | undefined {
     return this.#urgent.size === 0 ? undefined : this.#urgent.values().next().value;
+  }
+
+  /** Makes room for waiters that cannot use the idle connections. Closes no more than they need. */
+  #replaceUnsuitable(): void {
+    while (this.#idle.length > 0 && this.#waiting.size > 0) {
+      if (this.hasRoom && this.refusal === undefined) return;
+      if (this.#countUnserved() <= this.#opening) return;
+      this.drop(this.#idle[0] as ServerConnection);
+    }
+  }
+
+  #countUnserved(): number {
+    return this.#waiting.all().filter((each) => bestIndex(this.#idle, each) < 0).length;
   }
 
   #reject(borrower: Borrower): void {
@@ -462,7 +478,10 @@ export class ServerPool {
     const expectsRelease = this.leasedCount > this.listenConnections.size;
     this.#isRefused =
       isReachable && (expectsRelease || (isTooManyConnections(error) && !shouldFailFast));
-    if (this.#isRefused) return;
+    if (this.#isRefused) {
+      this.#replaceUnsuitable();
+      return;
+    }
     const all = this.#waiting.all();
     for (const borrower of all) this.#endWait(borrower, now);
     for (const borrower of all) borrower.refused(error);
@@ -489,7 +508,7 @@ export class ServerPool {
     if (this.#all.get(server) === undefined) return;
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
-    const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
+    const isExpired = (lifeMs > 0 && now - server.openedAt > lifeMs) || server.mustBeReplaced;
     const isUsable = !isExpired && isReusable(server) && !this.#abandoned.has(server);
     if (!isUsable || (this.#mayHaveExcess && this.#isExcess(server))) {
       this.drop(server);
@@ -503,7 +522,12 @@ export class ServerPool {
       this.#overload.next(this.#waiting, now, waitMs) ??
       this.#waiterFor(server, now);
     const hasChoice = claimant === undefined && this.#idle.length > 0;
-    if (next === undefined || hasChoice || !server.state.canApply(next.settings)) {
+    if (
+      next === undefined ||
+      hasChoice ||
+      !server.suits(next) ||
+      !server.state.canApply(next.settings)
+    ) {
       this.#addIdle(server);
       if (claimant !== undefined) this.#endClaim(server);
       else if (next !== undefined) this.serve();
@@ -636,6 +660,7 @@ export class ServerPool {
       this.#endWait(borrower, this.#deps.clock());
       borrower.onGranted(server);
     }
+    this.#replaceUnsuitable();
     const { size } = this.#deps.limits();
     if (this.#waiting.size > this.#opening && this.size < size && !this.#isRefused)
       this.#openIfAllowed();
@@ -715,7 +740,7 @@ export class ServerPool {
 
   #ageIdle({ min, idleMs, lifeMs, checkMs }: PoolLimits, now: number): void {
     for (const server of [...this.#idle]) {
-      const isExpired = lifeMs > 0 && now - server.openedAt > lifeMs;
+      const isExpired = (lifeMs > 0 && now - server.openedAt > lifeMs) || server.mustBeReplaced;
       const isUnused = idleMs > 0 && now - server.idleSince > idleMs && this.size > min;
       if (isExpired || isUnused || this.#isOversized) this.drop(server);
       else server.needsCheck = checkMs > 0 && now - server.idleSince >= checkMs;
@@ -765,9 +790,12 @@ function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): numbe
   const { preferredAcquireId, settings } = borrower;
   const last = idle.length - 1;
   if (preferredAcquireId !== undefined)
-    for (let at = last; at >= 0; at--) if (idle[at]?.acquireId === preferredAcquireId) return at;
-  for (let at = last; at >= 0; at--) if (idle[at]?.state.settings.key === settings.key) return at;
-  return last;
+    for (let at = last; at >= 0; at--)
+      if (idle[at]?.acquireId === preferredAcquireId && idle[at]?.suits(borrower)) return at;
+  for (let at = last; at >= 0; at--)
+    if (idle[at]?.state.settings.key === settings.key && idle[at]?.suits(borrower)) return at;
+  for (let at = last; at >= 0; at--) if (idle[at]?.suits(borrower)) return at;
+  return -1;
 }
 
 /**

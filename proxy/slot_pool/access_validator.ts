@@ -12,6 +12,8 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { Backend, BackendAuthMethod } from "../backend/backend.ts";
 import { type QueryRunner, queryRow } from "../backend/backend_query.ts";
 import { EQUALS } from "../cache/catalog_sql.ts";
+import type { MigrationMonitor } from "../catalog/migration_monitor.ts";
+import { checkMigrations } from "./migration_check.ts";
 
 /** The result of the last checks for a user and a database. */
 type CheckResult = {
@@ -49,6 +51,8 @@ export type LoginInfo = {
    * `auth_query`.
    */
   readonly hasSamePassword?: (() => Promise<boolean>) | undefined;
+  /** That of the database. Each check of the role also updates it. */
+  readonly migrations?: MigrationMonitor | undefined;
 };
 
 /** Whether two logins had the same role, database, privileges and settings. */
@@ -87,13 +91,15 @@ const CACHE_SIZE_MAX = 10_000;
 
 export class AccessValidator {
   readonly #clock: Clock;
+  readonly #migrationsOf: ((database: string) => MigrationMonitor) | undefined;
   /** By user and database. */
   readonly #checks = new Map<string, CheckResult>();
   #bypassUntil = Number.NEGATIVE_INFINITY;
 
   /** `clock` must be monotonic. */
-  constructor(clock: Clock) {
+  constructor(clock: Clock, migrationsOf?: (database: string) => MigrationMonitor) {
     this.#clock = clock;
+    this.#migrationsOf = migrationsOf;
   }
 
   /** Queries the role metadata of new connections. */
@@ -101,6 +107,7 @@ export class AccessValidator {
     backends: readonly (Backend | undefined)[],
     opened: Pick<LoginInfo, "node" | "since" | "hasSamePassword"> & {
       readonly demand: BackendAuthMethod;
+      readonly database?: string;
       /** Clients are verified independently of the password that opened the connections. */
       readonly ignoresTokenAge?: boolean;
     },
@@ -118,7 +125,10 @@ export class AccessValidator {
       demand === "trust" ? Infinity : this.#clock() + main.validMs,
     );
     const { validMs: _, ...info } = main;
-    return { ...info, since, node, expiresAt, hasSamePassword };
+    const { database } = opened;
+    const migrations = database === undefined ? undefined : this.#migrationsOf?.(database);
+    if (main.query !== undefined) await checkMigrations(migrations, backends, node);
+    return { ...info, since, node, expiresAt, hasSamePassword, migrations };
   }
 
   /** Whether a cached check allows reuse. If false, call `isCurrent`. */
@@ -126,6 +136,7 @@ export class AccessValidator {
     const now = this.#clock();
     if (loginInfo === undefined || now >= loginInfo.expiresAt) return false;
     if (loginInfo.query === undefined) return true;
+    if (loginInfo.migrations?.hasUncheckedDdl(loginInfo.node)) return false;
     const cached = this.#checks.get(keyOf(identity));
     if (cached === undefined || now < this.#bypassUntil || !isFresh(cached, loginInfo, now))
       return false;
@@ -166,7 +177,8 @@ export class AccessValidator {
     const isSame =
       backend !== undefined &&
       (hasSamePassword === undefined || (await hasSamePassword())) &&
-      (await queryFingerprint(backend, query, runQuery)) === loginInfo.fingerprint;
+      (await queryFingerprint(backend, query, runQuery)) === loginInfo.fingerprint &&
+      (await checkMigrations(loginInfo.migrations, backends, loginInfo.node));
     if (this.#checks.size >= CACHE_SIZE_MAX) this.#checks.clear();
     if (isSame) this.#checks.set(name, mergeIntervals(this.#checks.get(name), since, now));
     else this.#checks.delete(name);

@@ -13,6 +13,7 @@ import { isDoBlock } from "../../catalog/statement_reach.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 
+const migration: IsolationCause = { reason: "utility_statement" };
 const sessionTenants: IsolationCause = { reason: "session_tenant" };
 
 /** Whether no client may use another's plans. */
@@ -25,16 +26,18 @@ export const needsOwnPlans = ({ implicitCode }: PoolContext): boolean =>
  */
 export function mustDiscardPlans(
   pool: PoolContext,
-  { planOrigin, backend }: ConnectionState,
+  { planOrigin, compiledFunctions, backend }: ConnectionState,
   settings: SessionSettings,
   isFinal: boolean,
   isOtherClient: boolean,
 ): boolean {
   const known = isFinal ? settings : undefined;
   planOrigin.onAcquire(known, isOtherClient);
-  const cause = planOrigin.isShared
+  let cause = planOrigin.isShared
     ? causeOfDiscard(pool, backend.node, planOrigin.varied)
     : undefined;
+  if (compiledFunctions.takeOutdatedPlans(pool.implicitCode.catalog.migrations))
+    cause ??= migration;
   if (cause === undefined) return false;
   planOrigin.restart(known);
   pool.isolation.record("plan_discard", cause);

@@ -91,6 +91,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   #closed = false;
   /** The connection that the server closed, if any. */
   lost: { readonly openedAt: number; readonly processId: number } | undefined;
+  readonly connectedAt = performance.now();
   readonly peer = noPeer;
   readonly tls = undefined;
 

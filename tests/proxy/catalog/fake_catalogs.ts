@@ -118,6 +118,7 @@ export const modelOf = (schema: Schema): DatabaseModel => runOn(schema, readMode
 
 export const newCatalog = (clock = () => 0): DatabaseCatalog => {
   const catalog: DatabaseCatalog = new DatabaseCatalog({
+    database: "test",
     clock,
     primary: () => undefined,
     onInvalidated() {},

@@ -1,0 +1,214 @@
+/**
+ * Tracks which connections to one database have state from before a migration. A client that connects
+ * afterwards never gets one, as without a pooler. For other clients they are replaced gradually.
+ */
+import { isDeepStrictEqual } from "node:util";
+import { BackendRefused } from "../../core/auth/client.ts";
+import type { Log } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { type CatalogQuery, runRead } from "./catalog_read.ts";
+import { type CompiledDependencies, readCompiledDependencies } from "./compiled_dependencies.ts";
+import { AmbiguousTypes, causeOfReplacement } from "./compiled_facts.ts";
+
+/** Stale connections are closed at times that are spread over this period. */
+const REPLACEMENT_PERIOD_MS = 10_000;
+/** Each login checks, unless a read visits more rows than this. */
+const SMALL_SIZE = 1000;
+/** Otherwise logins share a check for a time that limits checks to a few percent of a CPU. */
+const ROWS_PER_SHARED_MS = 50;
+const SHARED_MS_MAX = 5000;
+/** Without PL/pgSQL or another extension, a database must get two migrations to have stale state. */
+const EMPTY_SHARED_MS = 1000;
+const RETRY_AFTER_REFUSAL_MS = 60_000;
+const NEVER = Number.NEGATIVE_INFINITY;
+
+export interface MigrationMonitorDeps {
+  readonly database: string;
+  readonly log: Pick<Log, "write"> | undefined;
+  /** Incremented on possible DDL. */
+  generation(): number;
+  primary(): NodeId | undefined;
+  /** Only shared pools keep plans: a session's reset discards them. */
+  hasSharedPools(): boolean;
+}
+
+type Connection = { readonly node: NodeId; readonly openedAt: number };
+
+/** Times are from `performance.now()`, like `Backend.openedAt`. */
+class NodeState {
+  dependencies: CompiledDependencies | undefined;
+  /** When the read of `dependencies` started. */
+  readAt = NEVER;
+  generation = -1;
+  retryAt = NEVER;
+  /** Connections that were opened earlier are stale. */
+  staleBefore = NEVER;
+  /** Clients that connected earlier did so before the migration. */
+  migratedAfter = NEVER;
+  /** A standby has not replayed the primary's last migration. */
+  isBehind = false;
+  loginCheck: Promise<void> | undefined;
+  isPolling = false;
+}
+
+export class MigrationMonitor {
+  readonly #deps: MigrationMonitorDeps;
+  /** By node id. */
+  readonly #nodes: (NodeState | undefined)[] = [];
+  /** Incremented when the plans in functions may be outdated. */
+  planVersion = 0;
+  ambiguousTypes: AmbiguousTypes | undefined;
+
+  constructor(deps: MigrationMonitorDeps) {
+    this.#deps = deps;
+  }
+
+  #stateOf(node: NodeId): NodeState {
+    this.#nodes[node] ??= new NodeState();
+    return this.#nodes[node];
+  }
+
+  // ---------------------------------------------------------------- connections
+
+  isStale({ node, openedAt }: Connection): boolean {
+    return openedAt < this.#stateOf(node).staleBefore;
+  }
+
+  hasStale(connections: readonly (Connection | undefined)[]): boolean {
+    for (const each of connections) if (each !== undefined && this.isStale(each)) return true;
+    return false;
+  }
+
+  /** Whether a client that connected at this time may use the connection. */
+  mayServe(connection: Connection, connectedAt: number): boolean {
+    return !this.isStale(connection) || connectedAt < this.#stateOf(connection.node).migratedAfter;
+  }
+
+  /** Whether the connection is stale, and its turn to be closed has come. */
+  mustClose(connection: Connection): boolean {
+    if (!this.isStale(connection)) return false;
+    // The fraction of a millisecond is as good as a random number.
+    const delayMs = (connection.openedAt % 1) * REPLACEMENT_PERIOD_MS;
+    return performance.now() >= this.#stateOf(connection.node).staleBefore + delayMs;
+  }
+
+  // ---------------------------------------------------------------- checks
+
+  /** Whether DDL has passed through pgpool since the last check. */
+  hasUncheckedDdl(node: NodeId): boolean {
+    const { generation, retryAt } = this.#stateOf(node);
+    return generation !== this.#deps.generation() && performance.now() >= retryAt;
+  }
+
+  isBehind(node: NodeId): boolean {
+    return this.#stateOf(node).isBehind;
+  }
+
+  /** Checks through a connection that a login holds. Concurrent logins share checks. */
+  async checkForLogin(node: NodeId, query: CatalogQuery): Promise<void> {
+    const state = this.#stateOf(node);
+    const [loginAt, generation] = [performance.now(), this.#deps.generation()];
+    while (state.loginCheck !== undefined) await state.loginCheck.catch(() => {});
+    const isRecent = loginAt - state.readAt <= sharedMs(state.dependencies);
+    if ((isRecent && state.generation >= generation) || loginAt < state.retryAt) return;
+    state.loginCheck = this.#check(node, query).finally(() => {
+      state.loginCheck = undefined;
+    });
+    await state.loginCheck;
+  }
+
+  /** Called once a second while clients use the node. */
+  poll(node: NodeId, query: CatalogQuery): void {
+    const state = this.#stateOf(node);
+    const now = performance.now();
+    const isRecent = now - state.readAt < 2 * sharedMs(state.dependencies);
+    if (state.isPolling || now < state.retryAt || (isRecent && !this.hasUncheckedDdl(node))) return;
+    state.isPolling = true;
+    void this.#check(node, query)
+      .catch(() => {}) // clients report a lost server
+      .finally(() => {
+        state.isPolling = false;
+      });
+  }
+
+  async #check(node: NodeId, query: CatalogQuery): Promise<void> {
+    const state = this.#stateOf(node);
+    const [startedAt, generation] = [performance.now(), this.#deps.generation()];
+    try {
+      const read = readCompiledDependencies(state.dependencies, this.#deps.hasSharedPools());
+      const dependencies = await runRead(read, query);
+      if (startedAt < state.readAt) return;
+      this.#install(node, dependencies);
+      state.readAt = startedAt;
+      state.generation = generation;
+    } catch (error) {
+      // Logins must not keep waiting for an unresponsive standby.
+      if (state.isBehind) state.retryAt = performance.now() + SHARED_MS_MAX;
+      if (!(error instanceof BackendRefused)) throw error;
+      // The user may not be allowed to read the catalogs.
+      if (error.code === "42501") state.retryAt = startedAt + RETRY_AFTER_REFUSAL_MS;
+    }
+  }
+
+  #install(node: NodeId, after: CompiledDependencies): void {
+    const state = this.#stateOf(node);
+    const before = state.dependencies;
+    const primary = this.#deps.primary() ?? node;
+    const ofPrimary = this.#stateOf(primary).dependencies;
+    state.dependencies = after;
+    const isSame =
+      after.declarations === before?.declarations &&
+      isDeepStrictEqual(after.candidates, before.candidates);
+    if (!isSame && (node === primary || ofPrimary === undefined))
+      this.#setAmbiguous(AmbiguousTypes.of(after));
+    if (before === undefined) return;
+    if (after.planChecksum !== undefined && after.planChecksum !== before.planChecksum)
+      this.planVersion++;
+    const cause = causeOfReplacement(before, after);
+    if (cause !== undefined) {
+      const { database, log } = this.#deps;
+      log?.write(
+        "LOG",
+        `replacing pooled connections to database "${database}" on DB node ${node}`,
+        {
+          detail: cause,
+        },
+      );
+      // A standby may replay the migration before its next check.
+      for (const other of node === primary ? this.#nodes : [state]) {
+        if (other === undefined) continue;
+        other.dependencies ??= before;
+        markStale(other, state.readAt);
+        other.isBehind = other !== state;
+      }
+    }
+    if (node !== primary && ofPrimary !== undefined)
+      state.isBehind = causeOfReplacement(after, ofPrimary) !== undefined;
+  }
+
+  #setAmbiguous(types: AmbiguousTypes | undefined): void {
+    const isNew = this.ambiguousTypes === undefined;
+    this.ambiguousTypes = types;
+    if (types === undefined || !isNew) return;
+    const { database, log } = this.#deps;
+    log?.write("LOG", `variable types in database "${database}" depend on search_path`, {
+      detail: `Function ${types.functions[0]?.label} declares a variable whose type differs between schemas. pgpool does not reuse its connections for clients that may need another type.`,
+      hint: "Qualify the type with its schema, add a SET search_path clause, or create the function in each schema.",
+    });
+  }
+}
+
+function markStale(state: NodeState, migratedAfter: number): void {
+  const now = performance.now();
+  // Connections from before the previous migration may remain.
+  const isReplacing = state.isBehind || now < state.staleBefore + REPLACEMENT_PERIOD_MS;
+  if (!isReplacing) state.migratedAfter = migratedAfter;
+  state.staleBefore = now;
+}
+
+function sharedMs(dependencies: CompiledDependencies | undefined): number {
+  if (dependencies === undefined) return 0;
+  const { size, declarations, extensions } = dependencies;
+  if (size > SMALL_SIZE) return Math.min(size / ROWS_PER_SHARED_MS, SHARED_MS_MAX);
+  return declarations.hasFunctions || extensions.length > 1 ? 0 : EMPTY_SHARED_MS;
+}

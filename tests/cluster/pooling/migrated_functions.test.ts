@@ -1,0 +1,205 @@
+/** A client that connects after a migration must not get what functions have cached before it. */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import {
+  defaultChecks,
+  eventually,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+} from "../harness/harness.ts";
+
+const scope = new Scope();
+const pgpools = new Map<string, Pgpool>();
+let primary: Postgres;
+let standby: Postgres;
+let schemaCount = 0;
+
+const POOL_SIZE = 4;
+const modes = {
+  transaction: { pool_mode: "transaction", default_pool_size: POOL_SIZE },
+  slot: { pool_mode: "session" },
+};
+
+beforeAll(async () => {
+  primary = await Postgres.create(scope);
+  standby = await primary.createStandby();
+  for (const [mode, settings] of Object.entries(modes)) {
+    const config = { ...defaultChecks, ...settings };
+    pgpools.set(mode, await Pgpool.create(scope, { backends: [primary], config }));
+    const balanced = { ...config, load_balance_mode: "on", backend_weight0: 0 };
+    pgpools.set(
+      `${mode} standby`,
+      await Pgpool.create(scope, { backends: [primary, standby], config: balanced }),
+    );
+  }
+  for (const pgpool of pgpools.values()) await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+const plpgsql = (name: string, body: string) =>
+  `CREATE FUNCTION ${name} STABLE LANGUAGE plpgsql AS $$${body}$$;`;
+const accounts = `CREATE TABLE accounts (id int, balance int); INSERT INTO accounts VALUES (1, 1);
+  ${plpgsql("f() RETURNS text", "DECLARE v accounts.balance%TYPE := 1.4; BEGIN RETURN v; END")}`;
+const toNumeric = "ALTER TABLE accounts ALTER balance TYPE numeric";
+
+describe.each(Object.keys(modes))("%s mode", (mode) => {
+  /** Names are unique to a test, or they would count as ambiguous. */
+  async function application(schema: string, pgpool = pgpools.get(mode) as Pgpool) {
+    const suffix = ++schemaCount;
+    const own = (sql: string) =>
+      sql.replace(/\b(accounts|f|g|mood|other|scratch)\b/g, `$1_${suffix}`);
+    const login = { user: "postgres", database: "test" };
+    const session = <T>(body: (client: RawClient) => Promise<T>) =>
+      RawClient.session(pgpool.tcp, login, body);
+    const value = async (client: RawClient, sql: string) =>
+      Object.values((await client.rows(own(sql))).at(-1) ?? {})[0];
+    const run = (sql: string) => session((client) => value(client, sql));
+    // Through pgpool, since logins share a check for a second while there are no functions.
+    await run(schema);
+    return { own, session, value, run, direct: (sql: string) => primary.sql(own(sql)) };
+  }
+
+  const migrations = [
+    ["%TYPE", accounts, "SELECT f()", toNumeric, "1.4"],
+    [
+      "%TYPE of a replaced table",
+      accounts,
+      "SELECT f()",
+      "ALTER TABLE accounts RENAME TO scratch; CREATE TABLE accounts (balance numeric)",
+      "1.4",
+    ],
+    [
+      "a recreated type",
+      `CREATE TYPE mood AS ENUM ('a'); ${plpgsql("f() RETURNS text", "DECLARE v mood; BEGIN RETURN enum_last(v); END")}`,
+      "SELECT f()",
+      "DROP TYPE mood; CREATE TYPE mood AS ENUM ('b')",
+      "b",
+    ],
+    [
+      "a field of NEW",
+      `CREATE TABLE accounts (name varchar(9));
+        CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN NEW.name := upper(NEW.name); RETURN NEW; END$$;
+        CREATE TRIGGER t BEFORE INSERT ON accounts FOR EACH ROW EXECUTE FUNCTION f()`,
+      "INSERT INTO accounts VALUES ('a') RETURNING name",
+      "ALTER TABLE accounts ALTER name TYPE text",
+      "A",
+    ],
+    [
+      "a field of a record",
+      `CREATE TABLE accounts AS SELECT 1 AS balance;
+        ${plpgsql("f() RETURNS text", "DECLARE r record; BEGIN SELECT * INTO r FROM accounts; RETURN r.balance / 2; END")}`,
+      "SELECT f()",
+      "ALTER TABLE accounts ALTER balance TYPE float8",
+      "0.5",
+    ],
+    [
+      "a new overload",
+      `${plpgsql("g(numeric) RETURNS text", "BEGIN RETURN 'old'; END")} ${plpgsql("f() RETURNS text", "BEGIN RETURN g(1); END")}`,
+      "SELECT f()",
+      plpgsql("g(int) RETURNS text", "BEGIN RETURN 'new'; END"),
+      "new",
+    ],
+  ];
+
+  describe.each(["run", "direct"] as const)("migration: %s", (migrate) => {
+    test.each(migrations)("%s", async (_, schema, use, migration, expected) => {
+      const app = await application(schema);
+      await app.run(use);
+      await app[migrate](migration);
+      // Logins in a burst share a check.
+      if (migrate === "direct") await Bun.sleep(10);
+      expect(await app.run(use)).toBe(expected);
+    });
+  });
+
+  test("a function that the migration itself has compiled", async () => {
+    const app = await application("SELECT");
+    await app.run(`${accounts} ${toNumeric}`);
+    expect(await app.run("SELECT f()")).toBe("1.4");
+  });
+
+  test("only an extension's update replaces connections", async () => {
+    const app = await application(accounts);
+    await app.run("SELECT f()");
+    /** Whether the next client gets a connection that was opened before the DDL. */
+    const keepsConnection = async (ddl: string) => {
+      const startedAt = await primary.value("SELECT now()");
+      await app.run(ddl);
+      return await app.run(
+        `SELECT backend_start < '${startedAt}' FROM pg_stat_activity WHERE pid = pg_backend_pid()`,
+      );
+    };
+    for (const ddl of [
+      "CREATE INDEX ON accounts (id)",
+      "ALTER TABLE accounts ADD note text, ALTER balance SET NOT NULL",
+      "CREATE TABLE scratch (n int); ALTER TABLE scratch ALTER n TYPE text; DROP TABLE scratch",
+      "CREATE TABLE scratch (n int) PARTITION BY LIST (n); CREATE TABLE g PARTITION OF scratch DEFAULT",
+      `CREATE SCHEMA other; SET LOCAL search_path = other; ${accounts}`,
+      "DROP SCHEMA other CASCADE",
+      "CREATE EXTENSION citext VERSION '1.4'",
+    ])
+      expect([ddl, await keepsConnection(ddl)]).toEqual([ddl, "t"]);
+    expect(await keepsConnection("ALTER EXTENSION citext UPDATE")).toBe("f");
+    await app.run("DROP EXTENSION citext");
+  });
+
+  test("a standby's connections are replaced after replay", async () => {
+    const app = await application(accounts, pgpools.get(`${mode} standby`));
+    const call = () => app.run(`SELECT concat(current_setting('port') = '${standby.port}', f())`);
+    await eventually(async () => (await call().catch(() => {})) === "t1");
+    await standby.sql("SELECT pg_wal_replay_pause()");
+    await eventually(
+      async () => (await standby.value("SELECT pg_get_wal_replay_pause_state()")) === "paused",
+    );
+    await app.direct(toNumeric);
+    await Bun.sleep(10);
+    expect(await call()).toBe("t1");
+    await standby.sql("SELECT pg_wal_replay_resume()");
+    await eventually(async () => (await call()) === "t1.4");
+  });
+
+  test("tenants with different types do not share a compiled function", async () => {
+    const app = await application(
+      `${accounts} CREATE SCHEMA other; CREATE TABLE other.accounts (balance numeric)`,
+    );
+    const inPath = (path: string) =>
+      app.session(async (client) => {
+        await app.value(client, `SET search_path = ${path}`);
+        return await app.value(client, "SELECT f()");
+      });
+    const results = [];
+    for (const path of ["public", "other, public", "public", "other, public"])
+      results.push(await inPath(path));
+    expect(results).toEqual(["1", "1.4", "1", "1.4"]);
+    await app.run("DROP SCHEMA other CASCADE");
+  });
+
+  test.if(mode === "transaction")(
+    "a full pool replaces one connection for a new client, and the rest later",
+    async () => {
+      const app = await application(accounts);
+      const pids = new Set<unknown>();
+      const countOld = async () =>
+        Number(
+          await primary.value(`SELECT count(*) FROM pg_stat_activity WHERE pid IN (${[...pids]})`),
+        );
+      const fill = (depth: number): Promise<void> =>
+        app.session(async (client) => {
+          pids.add(await app.value(client, "BEGIN; SELECT f(); SELECT pg_backend_pid()"));
+          if (depth > 1) await fill(depth - 1);
+          await client.rows("COMMIT");
+        });
+      await fill(POOL_SIZE);
+      const startedAt = await primary.value("SELECT now()");
+      await app.run(toNumeric);
+      expect(await app.run("SELECT f()")).toBe("1.4");
+      expect(
+        await primary.value(
+          `SELECT count(*) FROM pg_stat_activity WHERE backend_start > '${startedAt}' AND query ~ 'f_\\d+\\(\\)' AND pid <> pg_backend_pid()`,
+        ),
+      ).toBe("1");
+      await eventually(async () => (await countOld()) === 0);
+    },
+  );
+});
