@@ -21,6 +21,7 @@ import { UTF8 } from "../../core/wire/encodings.ts";
 import { aroundQuery } from "../catalog/catalog_read.ts";
 import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import type { DatabaseModel } from "../catalog/database_model.ts";
+import type { ModelSource } from "../catalog/model_source.ts";
 import { absentRelation, routingFactsOf } from "../catalog/routing_facts.ts";
 import type {
   CatalogLookup,
@@ -185,7 +186,10 @@ export class SessionCatalog implements CatalogLookups {
     const shared = this.model.shared(kind, name);
     const { expireMs, clock } = this.#cache;
     if (expireMs > 0) this.#firstExpiry = Math.min(this.#firstExpiry, clock() + expireMs);
-    if (shared !== undefined) return shared;
+    if (shared !== undefined) {
+      this.#usedSource = this.model.source;
+      return shared;
+    }
     const { own } = this.model;
     if (own !== undefined) this.#firstExpiry = Number.NEGATIVE_INFINITY;
     // No lookup will show that the next transaction's snapshot is newer.
@@ -381,6 +385,14 @@ export class SessionCatalog implements CatalogLookups {
     return first;
   }
   #firstExpiry = Number.POSITIVE_INFINITY;
+
+  /** The source of the shared model, if that was used since the last call. */
+  takeSource(): ModelSource | undefined {
+    const source = this.#usedSource;
+    this.#usedSource = undefined;
+    return source;
+  }
+  #usedSource: ModelSource | undefined;
 
   /** A standby cannot see this transaction's DDL. */
   get canUseStandby(): boolean {

@@ -78,6 +78,8 @@ export class ModelSource {
   #suspicions = 1;
   #checkedSuspicions = 0;
   #confirmedUntil = NEVER;
+  /** Whether `#confirmedUntil` has passed. A timer sets it, so that cached routes read no clock. */
+  isDue = true;
   /** Reads are numbered, so that a slow one does not replace the result of a later one. */
   #startedReads = 0;
   #installedRead = 0;
@@ -235,6 +237,14 @@ export class ModelSource {
   #confirm(at: number): void {
     const slackMs = this.scansInBackground ? 2 * POLL_INTERVAL_MS : 0;
     this.#confirmedUntil = Math.max(this.#confirmedUntil, at + this.#pollIntervalMs + slackMs);
+    if (this.isDue) this.#updateDue();
+  }
+
+  #updateDue(): void {
+    const remainingMs = this.#confirmedUntil - this.#deps.clock();
+    this.isDue = remainingMs <= 0;
+    if (!this.isDue)
+      void setTimeout(remainingMs, undefined, { ref: false }).then(() => this.#updateDue());
   }
 
   // ---------------------------------------------------------------- background

@@ -26,7 +26,13 @@ export type RoutingInputs = {
 };
 
 /** The dependencies and expiry time of cached routes. */
-export type RouteDependencies = RoutingInputs & { expiresAt: number };
+export type RouteDependencies = RoutingInputs & {
+  expiresAt: number;
+  /** The source of the model, if a route used it. The routes survive if any session polls in time. */
+  source?: PolledSource | undefined;
+};
+
+type PolledSource = { readonly isDue: boolean };
 
 /**
  * Whether the routes are still valid, assuming unchanged rules. Uses the coarse clock, so expiry
@@ -35,6 +41,7 @@ export type RouteDependencies = RoutingInputs & { expiresAt: number };
 export const areCurrent = (dependencies: RouteDependencies): boolean =>
   dependencies.engine.state === dependencies.cluster &&
   dependencies.database.generation === dependencies.generation &&
+  dependencies.source?.isDue !== true &&
   dependencies.engine.coarseNow < dependencies.expiresAt;
 
 export class RouteCache {
@@ -61,7 +68,7 @@ export class RouteCache {
       dependencies.cluster === cluster &&
       dependencies.rules === rules &&
       dependencies.generation === generation;
-    if (isSame && now < dependencies.expiresAt) return true;
+    if (isSame && now < dependencies.expiresAt && dependencies.source?.isDue !== true) return true;
     this.clear();
     return false;
   }
@@ -80,7 +87,7 @@ export class RouteCache {
     if (this.#dependencies === undefined) {
       this.#first = analysis;
       this.#firstRoute = route;
-      this.#dependencies = { ...dependencies, expiresAt };
+      this.#dependencies = { ...dependencies, expiresAt, source: undefined };
       return;
     }
     this.expireBy(expiresAt);
@@ -92,6 +99,11 @@ export class RouteCache {
   expireBy(expiresAt: number): void {
     if (this.#dependencies !== undefined && expiresAt < this.#dependencies.expiresAt)
       this.#dependencies.expiresAt = expiresAt;
+  }
+
+  dependOn(source: PolledSource | undefined): void {
+    if (this.#dependencies !== undefined && source !== undefined)
+      this.#dependencies.source = source;
   }
 
   get dependencies(): RouteDependencies | undefined {

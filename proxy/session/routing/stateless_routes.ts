@@ -102,6 +102,7 @@ export class StatelessRoutes {
     if (lookups.areActive || showsPrepared(analysis.readTables)) return route;
     const until = Math.min(now + ROUTE_TTL_MS, catalog.takeExpiry());
     this.#cache.add(analysis, unfenced, dependencies, until);
+    this.#cache.dependOn(catalog.takeSource());
     return route;
   }
 
@@ -144,7 +145,9 @@ export class StatelessRoutes {
    * Expires cached routes with the catalog entries they used, since the fast path may reuse them.
    */
   onDecided(): void {
-    this.#cache.expireBy(this.#router.catalog.takeExpiry());
+    const { catalog } = this.#router;
+    this.#cache.expireBy(catalog.takeExpiry());
+    this.#cache.dependOn(catalog.takeSource());
   }
 
   /**
