@@ -82,17 +82,18 @@ const jsonValue = (value: unknown): string =>
 
 // ---------------------------------------------------------------- declarations
 
-/** The functions of an extension change only with its version. */
+/** The functions of an extension change only with its version. Joins are slow with stale statistics. */
 const declarationsSql = `SELECT json_build_object(
   'functionGroups', ${rowsOf(
-    `${inHex("prosrc")}, array_agg(DISTINCT ${schemaOf("coalesce(relnamespace, pronamespace)")}),
-      array_agg(DISTINCT p.oid::int8), min(concat(pronamespace::regnamespace, '.', quote_ident(proname))),
-      bool_and(concat(proconfig) ~ '[{,"]search_path='), min(position)`,
-    `(SELECT oid, proname, pronamespace, prosrc, proconfig, ${positionOf("pg_proc")} AS position FROM pg_proc
-        WHERE ${isPlpgsql} AND ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL) AS p
-      LEFT JOIN (SELECT tgfoid, relname, relnamespace FROM pg_trigger JOIN pg_class AS c ON c.oid = tgrelid
-        WHERE ${isUserTrigger}) AS t ON tgfoid = p.oid
-      GROUP BY prosrc, proname, CASE WHEN prosrc ~* 'declare' THEN relname END`,
+    `${inHex("prosrc")}, array_agg(${schemaOf("pronamespace")}), array_agg(oid::int8),
+      min(concat(pronamespace::regnamespace, '.', quote_ident(proname))),
+      bool_and(concat(proconfig) ~ '[{,"]search_path='), min(${positionOf("pg_proc")})`,
+    `pg_proc WHERE ${isPlpgsql} AND ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL GROUP BY prosrc, proname`,
+  )},
+  'triggerTables', ${rowsOf(
+    `tgfoid::int8, relname, ${schemaOf("relnamespace")}`,
+    `pg_trigger, LATERAL (SELECT relname, relnamespace FROM pg_class WHERE oid = tgrelid OFFSET 0) AS c
+      WHERE ${isUserTrigger}`,
   )},
   'rowTypes', ARRAY(SELECT DISTINCT typname FROM pg_type WHERE typtype = 'c' AND oid = ANY (ARRAY(
     SELECT unnest(prorettype || proargtypes::oid[]) FROM pg_proc WHERE ${isUserObject}))))`;
@@ -106,6 +107,7 @@ type DeclarationsJson = {
     setsSearchPath: boolean,
     position: Position,
   ])[];
+  readonly triggerTables: readonly (readonly [function: number, table: string, schema: string])[];
   /** Those that functions take or return. */
   readonly rowTypes: readonly string[];
 };
@@ -114,16 +116,22 @@ type DeclarationsJson = {
 const isDecoded = (name = ""): boolean => !name.includes("\uFFFD");
 
 function* readDeclarations(checksum: string): CatalogRead<Declarations> {
-  const { functionGroups, rowTypes } = yield* queryJson<DeclarationsJson>(declarationsSql);
+  const { functionGroups, triggerTables, rowTypes } =
+    yield* queryJson<DeclarationsJson>(declarationsSql);
   const types = new Map<string, Declaration>();
   const relations = new Set(rowTypes);
+  const tablesByFunction = Map.groupBy(triggerTables, ([oid]) => oid);
   const bySource = Map.groupBy(functionGroups, ([source]) => source);
   let count = 0;
   for (const [source, groups] of bySource) {
     const names = compiledNamesOf(Buffer.from(source, "hex").toString());
-    const users = groups.map(([, schemas, oids, label, setsSearchPath, position]) => ({
-      ...{ schemas, oids, label, setsSearchPath, position },
-    }));
+    const users = groups.flatMap(([, schemas, oids, label, setsSearchPath, position]) => {
+      const tables = oids.flatMap((oid) => tablesByFunction.get(oid) ?? []);
+      const byTable = [...Map.groupBy(tables, ([, name]) => name).values()];
+      const copies =
+        tables.length === 0 ? [schemas] : byTable.map((each) => each.map(([, , schema]) => schema));
+      return copies.map((schemas) => ({ schemas, oids, label, setsSearchPath, position }));
+    });
     for (const name of names.relations) relations.add(name);
     for (const type of names.types) {
       const parts = [type.schema, type.name, type.column];

@@ -9,7 +9,7 @@ import type {
   Position,
 } from "./compiled_dependencies.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
-import { effectOfStatement, isDoBlock, mayUseTables } from "./statement_reach.ts";
+import { effectOfStatement, isDoBlock, usesCatalog } from "./statement_reach.ts";
 
 /** Why connections that were open at `before` must be replaced; undefined if they need not be. */
 export function causeOfReplacement(
@@ -27,7 +27,11 @@ export function causeOfReplacement(
     const name = [type.schema, type.name, type.column].filter(Boolean).join(".");
     return `The type of ${name} has changed, and function ${users[0]?.label} declares a variable with it.`;
   }
-  return undefined;
+  // Connections have not recorded for which search_path they compiled it.
+  const versionOf = ({ oids, position }: FunctionGroup) => [oids, position].join();
+  const known = new Set(AmbiguousTypes.of(before)?.functions.map(versionOf));
+  const added = AmbiguousTypes.of(after)?.functions.find((each) => !known.has(versionOf(each)));
+  return added && `The variable types of function ${added.label} depend on search_path.`;
 }
 
 /** Adding or dropping a schema with the same types, as for a tenant, is not a change. */
@@ -115,7 +119,7 @@ export class AmbiguousTypes {
 
   /** Whether the statement may run one of the functions. */
   mayReach(model: DatabaseModel | undefined, analysis: StatementAnalysis): boolean {
-    if (analysis.userFunctions.length === 0 && !mayUseTables(analysis)) return false;
+    if (!usesCatalog(analysis)) return false;
     const effects = model && this.#callersIn(model).effects;
     return !effects || isDoBlock(analysis) || effectOfStatement(effects, analysis) !== undefined;
   }

@@ -12,13 +12,14 @@ import { AmbiguousTypes, causeOfReplacement } from "./compiled_facts.ts";
 
 /** Stale connections are closed at times that are spread over this period. */
 const REPLACEMENT_PERIOD_MS = 10_000;
-/** Each login checks, unless a read visits more rows than this. */
-const SMALL_SIZE = 1000;
-/** Otherwise logins share a check for a time that limits checks to a few percent of a CPU. */
-const ROWS_PER_SHARED_MS = 50;
-const SHARED_MS_MAX = 5000;
+/** The average interval of login checks grows with their cost, which limits them to a few percent of a CPU. */
+const INTERVAL_MIN_MS = 100;
+const INTERVAL_MAX_MS = 5000;
+const ROWS_PER_INTERVAL_MS = 10;
 /** Without PL/pgSQL or another extension, a database must get two migrations to have stale state. */
-const EMPTY_SHARED_MS = 1000;
+const EMPTY_INTERVAL_MS = 1000;
+/** How far checks may be ahead of that average, so that each login checks while they are rare. */
+const BURST_MS = 2000;
 const RETRY_AFTER_REFUSAL_MS = 60_000;
 const NEVER = Number.NEGATIVE_INFINITY;
 
@@ -41,6 +42,8 @@ class NodeState {
   readAt = NEVER;
   generation = -1;
   retryAt = NEVER;
+  /** When the next login would check if checks kept to their average interval. */
+  nextLoginCheckAt = NEVER;
   /** Connections that were opened earlier are stale. */
   staleBefore = NEVER;
   /** Clients that connected earlier did so before the migration. */
@@ -109,8 +112,12 @@ export class MigrationMonitor {
     const state = this.#stateOf(node);
     const [loginAt, generation] = [performance.now(), this.#deps.generation()];
     while (state.loginCheck !== undefined) await state.loginCheck.catch(() => {});
-    const isRecent = loginAt - state.readAt <= sharedMs(state.dependencies);
+    const interval = intervalMs(state.dependencies);
+    const sharedMs = state.nextLoginCheckAt - loginAt > BURST_MS ? interval : 0;
+    const isRecent = loginAt - state.readAt <= sharedMs;
     if ((isRecent && state.generation >= generation) || loginAt < state.retryAt) return;
+    const aheadMs = Math.min(Math.max(state.nextLoginCheckAt - loginAt, 0), BURST_MS);
+    state.nextLoginCheckAt = loginAt + aheadMs + interval;
     state.loginCheck = this.#check(node, query).finally(() => {
       state.loginCheck = undefined;
     });
@@ -121,7 +128,7 @@ export class MigrationMonitor {
   poll(node: NodeId, query: CatalogQuery): void {
     const state = this.#stateOf(node);
     const now = performance.now();
-    const isRecent = now - state.readAt < 2 * sharedMs(state.dependencies);
+    const isRecent = now - state.readAt < intervalMs(state.dependencies);
     if (state.isPolling || now < state.retryAt || (isRecent && !this.hasUncheckedDdl(node))) return;
     state.isPolling = true;
     void this.#check(node, query)
@@ -143,7 +150,7 @@ export class MigrationMonitor {
       state.generation = generation;
     } catch (error) {
       // Logins must not keep waiting for an unresponsive standby.
-      if (state.isBehind) state.retryAt = performance.now() + SHARED_MS_MAX;
+      if (state.isBehind) state.retryAt = performance.now() + INTERVAL_MAX_MS;
       if (!(error instanceof BackendRefused)) throw error;
       // The user may not be allowed to read the catalogs.
       if (error.code === "42501") state.retryAt = startedAt + RETRY_AFTER_REFUSAL_MS;
@@ -206,9 +213,9 @@ function markStale(state: NodeState, migratedAfter: number): void {
   state.staleBefore = now;
 }
 
-function sharedMs(dependencies: CompiledDependencies | undefined): number {
+function intervalMs(dependencies: CompiledDependencies | undefined): number {
   if (dependencies === undefined) return 0;
   const { size, declarations, extensions } = dependencies;
-  if (size > SMALL_SIZE) return Math.min(size / ROWS_PER_SHARED_MS, SHARED_MS_MAX);
-  return declarations.hasFunctions || extensions.length > 1 ? 0 : EMPTY_SHARED_MS;
+  if (!declarations.hasFunctions && extensions.length <= 1) return EMPTY_INTERVAL_MS;
+  return Math.min(Math.max(size / ROWS_PER_INTERVAL_MS, INTERVAL_MIN_MS), INTERVAL_MAX_MS);
 }

@@ -16,6 +16,8 @@ let standby: Postgres;
 let schemaCount = 0;
 
 const POOL_SIZE = 4;
+/** Frequent logins share a check for up to 100 ms. */
+const SHARED_CHECK_MS = 110;
 const modes = {
   transaction: { pool_mode: "transaction", default_pool_size: POOL_SIZE },
   slot: { pool_mode: "session" },
@@ -107,8 +109,7 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
       const app = await application(schema);
       await app.run(use);
       await app[migrate](migration);
-      // Logins in a burst share a check.
-      if (migrate === "direct") await Bun.sleep(10);
+      if (migrate === "direct") await Bun.sleep(SHARED_CHECK_MS);
       expect(await app.run(use)).toBe(expected);
     });
   });
@@ -122,14 +123,8 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
   test("only an extension's update replaces connections", async () => {
     const app = await application(accounts);
     await app.run("SELECT f()");
-    /** Whether the next client gets a connection that was opened before the DDL. */
-    const keepsConnection = async (ddl: string) => {
-      const startedAt = await primary.value("SELECT now()");
-      await app.run(ddl);
-      return await app.run(
-        `SELECT backend_start < '${startedAt}' FROM pg_stat_activity WHERE pid = pg_backend_pid()`,
-      );
-    };
+    const pgpool = pgpools.get(mode) as Pgpool;
+    const logStart = pgpool.log().length;
     for (const ddl of [
       "CREATE INDEX ON accounts (id)",
       "ALTER TABLE accounts ADD note text, ALTER balance SET NOT NULL",
@@ -139,8 +134,16 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
       "DROP SCHEMA other CASCADE",
       "CREATE EXTENSION citext VERSION '1.4'",
     ])
-      expect([ddl, await keepsConnection(ddl)]).toEqual([ddl, "t"]);
-    expect(await keepsConnection("ALTER EXTENSION citext UPDATE")).toBe("f");
+      await app.run(ddl);
+    const updatedAt = await primary.value("SELECT now()");
+    await app.run("ALTER EXTENSION citext UPDATE");
+    const isNew = `SELECT backend_start > '${updatedAt}' FROM pg_stat_activity WHERE pid = pg_backend_pid()`;
+    expect(await app.run(isNew)).toBe("t");
+    const log = await eventually(
+      () => pgpool.log().slice(logStart),
+      (text) => text.includes("An extension was updated"),
+    );
+    expect(log.match(/replacing pooled connections/g)).toHaveLength(1);
     await app.run("DROP EXTENSION citext");
   });
 
@@ -153,7 +156,7 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
       async () => (await standby.value("SELECT pg_get_wal_replay_pause_state()")) === "paused",
     );
     await app.direct(toNumeric);
-    await Bun.sleep(10);
+    await Bun.sleep(SHARED_CHECK_MS);
     expect(await call()).toBe("t1");
     await standby.sql("SELECT pg_wal_replay_resume()");
     await eventually(async () => (await call()) === "t1.4");
