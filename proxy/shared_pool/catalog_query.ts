@@ -45,7 +45,7 @@ export async function withBackgroundConnection(
 ): Promise<void> {
   if ((await choosePools(() => [pools], node)) === undefined)
     throw new BackendUnavailable("no connection for a background query");
-  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, settings);
+  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, { settings });
 }
 
 /**
@@ -86,12 +86,17 @@ function lastAcquireId(users: readonly UserPools[], node: NodeId): number {
 
 /** Returns a server error instead of throwing it, since that would close the connection. */
 const runOn = (pools: UserPools, node: NodeId, sql: string) =>
-  pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), async (backend) => {
-    try {
-      const query = inOwnTransaction(sql, STATEMENT_TIMEOUT_MS);
-      return (await queryRows(backend, query, 2 * STATEMENT_TIMEOUT_MS))[0]?.[0] ?? "";
-    } catch (error) {
-      if (error instanceof BackendRefused) return error;
-      throw error;
-    }
-  });
+  pools.runQuery(
+    node,
+    AbortSignal.timeout(ACQUIRE_TIMEOUT_MS),
+    async (backend) => {
+      try {
+        const query = inOwnTransaction(sql, STATEMENT_TIMEOUT_MS);
+        return (await queryRows(backend, query, 2 * STATEMENT_TIMEOUT_MS))[0]?.[0] ?? "";
+      } catch (error) {
+        if (error instanceof BackendRefused) return error;
+        throw error;
+      }
+    },
+    { isPoll: true },
+  );

@@ -45,6 +45,8 @@ export interface Borrower extends Waiter {
   readonly isPinned?: boolean;
   /** It acquires for a login or a reconnection, not for a statement. */
   readonly isInternal?: boolean;
+  /** It runs a frequent, brief query, which must not change the connections that clients get. */
+  readonly isPoll?: boolean;
   /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
   canReject?(): boolean;
   /** It gets a released connection first, because it would otherwise open an extra one. */
@@ -307,11 +309,16 @@ export class ServerPool {
     if (borrower.isInternal) this.waitingInternalCount++;
     const { size, maxWaiting } = this.#deps.limits();
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
-    if (needsMore && (this.size < size || (borrower.holdsOther && isDeadlocked(this))))
-      this.#openIfAllowed();
+    const mayGrow = needsMore && this.size < size && !this.#awaitsPoll;
+    if (mayGrow || (needsMore && borrower.holdsOther && isDeadlocked(this))) this.#openIfAllowed();
     this.#replaceUnsuitable();
     const queued = this.#waiting.size - this.waitingInternalCount - this.#opening;
     if (maxWaiting > 0 && queued > maxWaiting) queueMicrotask(() => this.#reject(borrower));
+  }
+
+  /** A poll usually ends sooner than a login. Otherwise `checkTimeouts` opens the connection. */
+  get #awaitsPoll(): boolean {
+    return this.#waiting.size === this.#opening + 1 && this.borrowers.some(({ isPoll }) => isPoll);
   }
 
   /**
@@ -457,8 +464,11 @@ export class ServerPool {
   }
 
   #addIdle(server: ServerConnection): void {
-    server.idleSince = this.#deps.clock();
-    this.#idle.push(server);
+    if (this.#all.get(server)?.isPoll) this.#idle.splice(-1, 0, server);
+    else {
+      server.idleSince = this.#deps.clock();
+      this.#idle.push(server);
+    }
     this.#all.set(server, undefined);
     this.#deps.watch(server);
   }
@@ -789,6 +799,7 @@ const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
 function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): number {
   const { preferredAcquireId, settings } = borrower;
   const last = idle.length - 1;
+  if (borrower.isPoll) return last > 0 ? last - 1 : last;
   if (preferredAcquireId !== undefined)
     for (let at = last; at >= 0; at--)
       if (idle[at]?.acquireId === preferredAcquireId && idle[at]?.suits(borrower)) return at;

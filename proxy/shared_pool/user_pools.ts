@@ -269,17 +269,17 @@ export class UserPools {
     node: NodeId,
     settings: SessionSettings,
     signal: AbortSignal,
-    { hasPriority = false } = {},
+    { hasPriority = false, isPoll = false } = {},
   ): Promise<ServerConnection> {
     for (;;) {
-      const server = await this.#acquire(node, { settings, hasPriority }, signal);
+      const server = await this.#acquire(node, { settings, hasPriority, isPoll }, signal);
       if (!server.needsCheck || (await this.pool(node).check(server))) return server;
     }
   }
 
   #acquire(
     node: NodeId,
-    request: Pick<Borrower, "settings" | "hasPriority">,
+    request: Pick<Borrower, "settings" | "hasPriority" | "isPoll">,
     signal: AbortSignal,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
@@ -319,9 +319,9 @@ export class UserPools {
     node: NodeId,
     signal: AbortSignal,
     query: (backend: Backend) => Promise<T>,
-    settings?: SessionSettings,
+    { settings, isPoll = false }: { settings?: SessionSettings; isPoll?: boolean } = {},
   ): Promise<T> {
-    const server = await this.lease(node, settings ?? noSettings, signal);
+    const server = await this.lease(node, settings ?? noSettings, signal, { isPoll });
     try {
       await server.state.clearShortTimeout();
       if (settings !== undefined) await server.state.applySettings(settings);

@@ -90,6 +90,28 @@ class Client implements Borrower {
 /** Completes all pending connection attempts. */
 const settle = () => new Promise((resolve) => setImmediate(resolve));
 
+test("a poll neither enlarges the pool nor changes which connection is next", async () => {
+  const { pool } = new Fixture();
+  const poll = () => Object.assign(new Client(), { isPoll: true }).ask(pool);
+  const first = new Client().ask(pool);
+  await settle();
+  const only = first.server as ServerConnection;
+  pool.release(only);
+  poll();
+  const waiter = new Client().ask(pool);
+  await settle();
+  pool.release(only);
+  expect([pool.size, waiter.server === only]).toEqual([1, true]);
+
+  const second = new Client().ask(pool);
+  await settle();
+  for (const server of [second.server, only]) pool.release(server as ServerConnection);
+  const { server: polled } = poll();
+  expect(polled === second.server).toBe(true);
+  pool.release(polled as ServerConnection);
+  expect(new Client().ask(pool).server === only).toBe(true);
+});
+
 test("the pool respects its size and serves clients in FIFO order", async () => {
   const { pool } = new Fixture();
   const clients = [1, 2, 3, 4].map(() => new Client().ask(pool));
