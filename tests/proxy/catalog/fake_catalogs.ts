@@ -32,6 +32,11 @@ const builtinNames = Object.entries(builtins).flatMap(([volatility, names]) =>
   names.split(" ").map((name) => [volatility, name] as const),
 );
 
+const noCompiledCode = {
+  ...{ functionRows: [0, null], triggerRows: [0, null], castRows: null, columnRows: null },
+  ...{ extensions: [], candidates: [] },
+};
+
 const hex = (text: string) => Buffer.from(text).toString("hex");
 const split = (name: string) => (name.includes(".") ? name.split(".") : ["public", name]);
 
@@ -40,6 +45,7 @@ function jsonOf(sql: string, schema: Schema): unknown {
   const checksum = JSON.stringify(schema);
   if (sql.includes("'checksum'")) return { checksum, xmin: 1, size };
   if (sql.includes("'changedOwners'")) return { changedOwners: [], sources: [], trees: [] };
+  if (sql.includes("'functionRows'")) return noCompiledCode;
   const isObjects = sql.includes("'extensionRelations'");
   if (!isObjects && !sql.includes("'hasComputedDefault'")) return undefined;
 
