@@ -21,6 +21,8 @@ const EMPTY_INTERVAL_MS = 1000;
 /** How far checks may be ahead of that average, so that each login checks while they are rare. */
 const BURST_MS = 2000;
 const RETRY_AFTER_REFUSAL_MS = 60_000;
+/** The pause after another error, relative to the time that the check took. */
+const RETRY_FACTOR = 10;
 const NEVER = Number.NEGATIVE_INFINITY;
 
 export interface MigrationMonitorDeps {
@@ -152,8 +154,10 @@ export class MigrationMonitor {
       // Logins must not keep waiting for an unresponsive standby.
       if (state.isBehind) state.retryAt = performance.now() + INTERVAL_MAX_MS;
       if (!(error instanceof BackendRefused)) throw error;
-      // The user may not be allowed to read the catalogs.
-      if (error.code === "42501") state.retryAt = startedAt + RETRY_AFTER_REFUSAL_MS;
+      // The user may not be allowed to read the catalogs. A check that times out must not delay each login.
+      const now = performance.now();
+      state.retryAt =
+        now + (error.code === "42501" ? RETRY_AFTER_REFUSAL_MS : (now - startedAt) * RETRY_FACTOR);
     }
   }
 
