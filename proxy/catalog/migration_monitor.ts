@@ -171,7 +171,7 @@ export class MigrationMonitor {
       after.declarations === before?.declarations &&
       isDeepStrictEqual(after.candidates, before.candidates);
     if (!isSame && (node === primary || ofPrimary === undefined))
-      this.#setAmbiguous(AmbiguousTypes.of(after));
+      this.ambiguousTypes = AmbiguousTypes.of(after);
     if (before === undefined) return;
     if (after.planChecksum !== undefined && after.planChecksum !== before.planChecksum)
       this.planVersion++;
@@ -195,17 +195,6 @@ export class MigrationMonitor {
     }
     if (node !== primary && ofPrimary !== undefined)
       state.isBehind = causeOfReplacement(after, ofPrimary) !== undefined;
-  }
-
-  #setAmbiguous(types: AmbiguousTypes | undefined): void {
-    const isNew = this.ambiguousTypes === undefined;
-    this.ambiguousTypes = types;
-    if (types === undefined || !isNew) return;
-    const { database, log } = this.#deps;
-    log?.write("LOG", `variable types in database "${database}" depend on search_path`, {
-      detail: `Function ${types.functions[0]?.label} declares a variable whose type differs between schemas. pgpool does not reuse its connections for clients that may need another type.`,
-      hint: "Qualify the type with its schema, add a SET search_path clause, or create the function in each schema.",
-    });
   }
 }
 

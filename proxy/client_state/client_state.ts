@@ -202,10 +202,14 @@ export class ClientState implements PooledState {
     const hasCalls = analysis.userFunctions.length > 0;
     const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
     if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode);
-    // In session mode, the next client may change its search_path after the acquire.
-    const isPathKnown = this.mode !== "session" && !this.localSettings.affectsNamesOn(node);
-    const settings = isPathKnown ? this.#settings : undefined;
-    connection.compiledFunctions.onStatement(implicitCode.catalog, node, analysis, settings);
+    // A search_path that is set after the acquire cannot affect the choice of a connection.
+    if (this.mode !== "session" && !this.localSettings.affectsNamesOn(node))
+      connection.compiledFunctions.onStatement(
+        implicitCode.catalog,
+        node,
+        analysis,
+        this.#settings,
+      );
     if (callsDdl) connection.codeUse.onChange(implicitCode);
     connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }

@@ -119,7 +119,7 @@ export class ConnectionState {
 
   /** If true, no other client may use the connection. */
   get isUnknown(): boolean {
-    return this.#isUnknown || this.compiledFunctions.isUnknown;
+    return this.#isUnknown;
   }
 
   /** Records the reported parameters as matching `settings`. */

@@ -361,10 +361,8 @@ export class ClusterEngine implements LoginEngine {
     set.cluster = this;
     const now = this.clock();
     const isLong = now - set.acquiredAt >= LONG_SESSION_MS;
-    // The next session may set another search_path, and would get this one's variable types.
-    const hasOwnTypes = set.loginInfo?.migrations?.ambiguousTypes !== undefined;
     const isOutdated =
-      set.isOutdated || isLong || hasOwnTypes || set.loginInfo === undefined || set.hasUserChanged;
+      set.isOutdated || isLong || set.loginInfo === undefined || set.hasUserChanged;
     if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
       this.discard(set);
       return;

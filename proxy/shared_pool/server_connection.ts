@@ -4,6 +4,8 @@ import type { SessionSettings } from "../backend/session_settings.ts";
 import { ConnectionState } from "../client_state/connection_state.ts";
 import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
+type Requester = { readonly connectedAt?: number; readonly settings: SessionSettings };
+
 export class ServerConnection {
   readonly backend: Backend;
   /** What its last client has left on it. */
@@ -45,19 +47,18 @@ export class ServerConnection {
     return this.loginInfo?.migrations?.mustClose(this.backend) === true;
   }
 
-  /** Whether its functions have the types that the borrower would get on a connection of its own. */
-  suits({
-    connectedAt,
-    settings,
-  }: {
-    readonly connectedAt?: number;
-    readonly settings: SessionSettings;
-  }): boolean {
+  /** False if it predates a migration, and the borrower's client does not. */
+  mayServe({ connectedAt }: Requester): boolean {
     const migrations = this.loginInfo?.migrations;
     if (migrations === undefined || connectedAt === undefined) return true;
-    return (
-      migrations.mayServe(this.backend, connectedAt) && this.state.hasTypesFor(migrations, settings)
-    );
+    return migrations.mayServe(this.backend, connectedAt);
+  }
+
+  /** Whether its functions also have the variable types of the borrower's search_path. */
+  suits(borrower: Requester): boolean {
+    const migrations = this.loginInfo?.migrations;
+    if (migrations === undefined || borrower.connectedAt === undefined) return true;
+    return this.mayServe(borrower) && this.state.hasTypesFor(migrations, borrower.settings);
   }
 
   /** Prevents reuse: the pool closes the connection on release. Cannot be undone. */

@@ -264,7 +264,7 @@ export class ServerPool {
    */
   peek(borrower: Borrower): ServerConnection | undefined {
     if (this.#idle.length === 0) return this.newest;
-    const server = this.#idle[bestIndex(this.#idle, borrower)];
+    const server = this.#idle[this.#bestIndex(borrower)];
     return server?.state.canApply(borrower.settings) ? server : undefined;
   }
 
@@ -274,7 +274,7 @@ export class ServerPool {
 
   #acquireIdle(borrower: Borrower): ServerConnection | undefined {
     const idle = this.#idle;
-    const at = bestIndex(idle, borrower);
+    const at = this.#bestIndex(borrower);
     const server = idle[at];
     if (server === undefined) return undefined;
     if (!server.state.canApply(borrower.settings)) {
@@ -345,8 +345,16 @@ export class ServerPool {
     }
   }
 
+  /** Other variable types justify a new connection only if there is room: tenants may outnumber connections. */
+  #bestIndex(borrower: Borrower): number {
+    const at = bestIndex(this.#idle, borrower);
+    if (at >= 0 || this.#idle.length === 0) return at;
+    const mayGrow = this.hasRoom && !this.#isRefused && this.refusal === undefined;
+    return mayGrow ? -1 : this.#idle.findLastIndex((server) => server.mayServe(borrower));
+  }
+
   #countUnserved(): number {
-    return this.#waiting.all().filter((each) => bestIndex(this.#idle, each) < 0).length;
+    return this.#waiting.all().filter((each) => this.#bestIndex(each) < 0).length;
   }
 
   #reject(borrower: Borrower): void {
@@ -489,7 +497,7 @@ export class ServerPool {
     this.#isRefused =
       isReachable && (expectsRelease || (isTooManyConnections(error) && !shouldFailFast));
     if (this.#isRefused) {
-      this.#replaceUnsuitable();
+      this.serve();
       return;
     }
     const all = this.#waiting.all();

@@ -1,18 +1,15 @@
 /** What PL/pgSQL has cached on one connection: plans, and variable types that depend on search_path. */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { AUTHORIZATION, ROLE, type SessionSettings } from "../../backend/session_settings.ts";
-import type { AmbiguousTypes } from "../../catalog/compiled_facts.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
 import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
 import type { MigrationMonitor } from "../../catalog/migration_monitor.ts";
 
 export class CompiledFunctions {
   /** Undefined before the first client. */
   #planVersion: number | undefined;
-  /** The key of the types that functions may have compiled; undefined if they have run none. */
-  #typesKey: string | undefined;
-  /** The types are those of an unknown search_path, so no other client may use the connection. */
-  isUnknown = false;
+  /** The search_path of the first statement that may have run a function with ambiguous types. */
+  #searchPath: string | undefined;
 
   /** Called on acquire. Returns whether DISCARD PLANS must run first. */
   takeOutdatedPlans({ planVersion }: MigrationMonitor): boolean {
@@ -27,25 +24,21 @@ export class CompiledFunctions {
   }
 
   /** Whether a client with these settings would compile the same types. */
-  suits({ ambiguousTypes }: MigrationMonitor, settings: SessionSettings): boolean {
-    if (this.#typesKey === undefined || ambiguousTypes === undefined) return true;
-    return this.#typesKey === keyOf(ambiguousTypes, settings);
+  suits({ ambiguousTypes: types }: MigrationMonitor, settings: SessionSettings): boolean {
+    if (this.#searchPath === undefined || types === undefined) return true;
+    return types.keyOf(this.#searchPath) === types.keyOf(searchPathOf(settings));
   }
 
-  /** `settings` is undefined if the client may have changed its search_path since the acquire. */
   onStatement(
     catalog: DatabaseCatalog,
     node: NodeId,
     analysis: StatementAnalysis,
-    settings: SessionSettings | undefined,
+    settings: SessionSettings,
   ): void {
-    const types = catalog.migrations.ambiguousTypes;
-    if (types === undefined || !types.mayReach(catalog.sourceOn(node).model, analysis)) return;
-    const key = settings && keyOf(types, settings);
-    this.#typesKey ??= key;
-    this.isUnknown ||= key === undefined || key !== this.#typesKey;
+    if (this.#searchPath !== undefined) return;
+    if (catalog.migrations.ambiguousTypes?.mayReach(catalog.sourceOn(node).model, analysis))
+      this.#searchPath = searchPathOf(settings);
   }
 }
 
-const keyOf = (types: AmbiguousTypes, { values }: SessionSettings): string =>
-  types.keyOf(values.get("search_path"), values.get(ROLE) ?? values.get(AUTHORIZATION) ?? "");
+const searchPathOf = ({ values }: SessionSettings): string => values.get("search_path") ?? "public";

@@ -24,7 +24,7 @@ const modes = {
 };
 
 beforeAll(async () => {
-  primary = await Postgres.create(scope);
+  primary = await Postgres.create(scope, { settings: { log_connections: "on" } });
   standby = await primary.createStandby();
   for (const [mode, settings] of Object.entries(modes)) {
     const config = { ...defaultChecks, ...settings };
@@ -162,22 +162,6 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
     await eventually(async () => (await call()) === "t1.4");
   });
 
-  test("tenants with different types do not share a compiled function", async () => {
-    const app = await application(
-      `${accounts} CREATE SCHEMA other; CREATE TABLE other.accounts (balance numeric)`,
-    );
-    const inPath = (path: string) =>
-      app.session(async (client) => {
-        await app.value(client, `SET search_path = ${path}`);
-        return await app.value(client, "SELECT f()");
-      });
-    const results = [];
-    for (const path of ["public", "other, public", "public", "other, public"])
-      results.push(await inPath(path));
-    expect(results).toEqual(["1", "1.4", "1", "1.4"]);
-    await app.run("DROP SCHEMA other CASCADE");
-  });
-
   test.if(mode === "transaction")(
     "a full pool replaces one connection for a new client, and the rest later",
     async () => {
@@ -203,6 +187,97 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
         ),
       ).toBe("1");
       await eventually(async () => (await countOld()) === 0);
+    },
+  );
+});
+
+describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
+  /** Each test has its own database, and so its own pool. */
+  async function application(schema: string) {
+    const database = `paths_${++schemaCount}`;
+    await primary.sql(`CREATE DATABASE ${database}`);
+    await primary.sql(schema, database);
+    const { tcp } = pgpools.get(mode) as Pgpool;
+    /** Runs the statements in a new session, and returns the last value. */
+    const run = (...statements: string[]) =>
+      RawClient.session(tcp, { user: "postgres", database }, async (client) => {
+        let value: unknown;
+        for (const sql of statements)
+          value = Object.values((await client.rows(sql))[0] ?? {})[0] ?? value;
+        return value;
+      });
+    const logins = () =>
+      primary.log().match(new RegExp(`connection authorized.* database=${database}\\b`, "g"))
+        ?.length ?? 0;
+    /** A reconnect per session would exceed the pool's size. */
+    async function expectReuse(statements: (tenant: string) => string[]) {
+      const before = logins();
+      for (let index = 0; index < 2 * tenants.length; index++)
+        await run(...statements(tenants[index % tenants.length] as string));
+      expect(logins()).toBeGreaterThan(0);
+      expect(logins() - before).toBeLessThanOrEqual(POOL_SIZE);
+    }
+    return { run, expectReuse };
+  }
+
+  const tenants = ["t0", "t1", "t2", "t3", "t4", "t5"];
+  const orders = (schema: string) => `CREATE SCHEMA ${schema}; SET LOCAL search_path = ${schema};
+    CREATE TYPE status AS ENUM ('a'); CREATE TABLE orders (id int, s status);`;
+  const withTrigger = (schema: string) => `${orders(schema)}
+    CREATE FUNCTION tg() RETURNS trigger LANGUAGE plpgsql AS $$DECLARE r orders%ROWTYPE; BEGIN RETURN NEW; END$$;
+    CREATE TRIGGER t BEFORE INSERT ON orders FOR EACH ROW EXECUTE FUNCTION tg();`;
+  const insert = "INSERT INTO orders VALUES (1)";
+
+  test("tenants with their own copy of a function reuse connections", async () => {
+    const app = await application(
+      `CREATE TABLE orders (id int); ${tenants.map(withTrigger).join("")}`,
+    );
+    await app.expectReuse((tenant) => [`SET search_path = ${tenant}, public`, insert]);
+    for (const set of ["SET LOCAL", "SET"])
+      await app.expectReuse((tenant) => ["BEGIN", `${set} search_path = ${tenant}`, insert, "END"]);
+    const pgpool = pgpools.get(mode) as Pgpool;
+    const logStart = pgpool.log().length;
+    for (const ddl of [withTrigger("t6"), "DROP SCHEMA t0 CASCADE"]) {
+      await app.run(ddl);
+      await app.expectReuse(() => ["SET search_path = t6", insert]);
+    }
+    expect(pgpool.log().slice(logStart)).not.toContain("replacing pooled connections");
+  });
+
+  test("PostgREST reuses connections with auth.users beside public.users", async () => {
+    const app = await application(`CREATE SCHEMA auth; CREATE TABLE auth.users (id uuid);
+      CREATE TABLE users (id int); CREATE TABLE orders (id int);
+      ${plpgsql("me() RETURNS int", "DECLARE u users; BEGIN RETURN 1; END")}`);
+    for (const [name, value, sql] of [
+      ["search_path", "public, extensions", insert],
+      ["search_path", "public, extensions", "SELECT me()"],
+      ["role", "postgres", "SELECT me()"],
+    ] as const)
+      await app.expectReuse(() => [
+        "BEGIN",
+        `SELECT set_config('${name}', '${value}', true)`,
+        sql,
+        "END",
+      ]);
+    await app.expectReuse(() => ["SELECT 1"]);
+  });
+
+  test("more tenants than connections share a function without reconnects", async () => {
+    const app = await application(`CREATE TABLE orders (id int);
+      ${plpgsql("f() RETURNS int", "DECLARE r orders%ROWTYPE; BEGIN RETURN 1; END")} ${tenants.map(orders).join("")}`);
+    await app.expectReuse((tenant) => [`SET search_path = ${tenant}, public`, "SELECT f()"]);
+  });
+
+  test.if(mode === "transaction")(
+    "tenants get their own types while the pool has room",
+    async () => {
+      const app = await application(
+        `${accounts} CREATE SCHEMA other; CREATE TABLE other.accounts (balance numeric)`,
+      );
+      const results = [];
+      for (const path of ["public", "other, public", "DEFAULT", "other, public"])
+        results.push(await app.run(`SET search_path = ${path}`, "SELECT f()"));
+      expect(results).toEqual(["1", "1.4", "1", "1.4"]);
     },
   );
 });
