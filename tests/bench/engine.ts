@@ -184,7 +184,11 @@ const serve = () => new RespondingConn(responseTo);
 const parser = await StatementParser.load();
 
 /** One server behind a pgpool with these settings. */
-export function engineOf(settings: Settings, connect: () => RespondingConn = serve): Engine {
+export function engineOf(
+  settings: Settings,
+  connect: () => RespondingConn = serve,
+  steadyClock = () => performance.now(),
+): Engine {
   const { config } = configOf(settings, 1);
   const log = createLog(
     { settings: () => config, write() {}, clock: Date.now },
@@ -195,7 +199,7 @@ export function engineOf(settings: Settings, connect: () => RespondingConn = ser
     parser,
     log,
     clock: Date.now,
-    steadyClock: () => performance.now(),
+    steadyClock,
     connect,
   });
 }

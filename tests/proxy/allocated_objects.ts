@@ -66,7 +66,10 @@ async function count(
   };
   const server = new CountingConn(responseOf);
   const client = new CountingConn(() => undefined);
-  engineOf({ pool_mode: poolMode, default_pool_size: "1" }, () => server).accept(client);
+  // With a clock that advances, a slow run would also count a poll of the catalogs.
+  const stoppedClock = () => 0;
+  const settings = { pool_mode: poolMode, default_pool_size: "1" };
+  engineOf(settings, () => server, stoppedClock).accept(client);
   const send = async (bytes: Uint8Array) => {
     client.receive(bytes);
     await settled();

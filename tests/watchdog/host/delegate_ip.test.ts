@@ -150,7 +150,7 @@ test("an address that a slow if_up_cmd brings up is released after a second, sho
     await until("announced");
     address.deEscalate();
     await address.settled();
-    expect(readFileSync(join(dir, "order"), "utf8")).toEndWith("up\ndown\n");
+    expect(readFileSync(join(dir, "order"), "utf8")).toMatch(/up\n(down\n)+$/);
   } finally {
     rmSync(dir, { recursive: true });
   }

@@ -70,7 +70,7 @@ export class LeaseFixture {
         this.events.push(`${severity} ${sqlstate}`),
     };
     const deps = {
-      engine: { parser, steadyClock: () => 0 },
+      engine: { parser, steadyClock: () => 0, config: { custom_setting_list: [] } },
       user: "u",
       isolation: { record() {} },
     };
