@@ -126,7 +126,7 @@ export class DatabaseModel {
   /** The view definition and policies that a read evaluates. A materialized view has its own rows. */
   codeOfRead(relation: Relation): readonly AttachedCode[] {
     return this.codeOfRelation(relation).filter(({ kind }) =>
-      kind === "view" ? relation.kind === "v" : kind === "select_policy",
+      kind === "view" ? relation.kind === "v" : kind === "select_policy" && relation.hasRowSecurity,
     );
   }
 
@@ -146,9 +146,12 @@ export class DatabaseModel {
 export const isSystemSchema = (schema: string): boolean =>
   schema === "pg_catalog" || schema === "information_schema";
 
-/** A name in another encoding may be any name that is not ASCII. */
+const asciiPrefix = (name: string): string => name.slice(0, 63).replace(/[^ -~].*/s, "");
+
+/** A name in another encoding may be any name that is not ASCII and begins with the same ASCII characters. */
 function mayMatch(written: string | undefined, stored = ""): boolean {
   if (written === undefined || written === stored) return true;
   const isInexact = written.length > 63 || !isComparableName(written) || !isComparableName(stored);
-  return isInexact && nameKey(written) === nameKey(stored);
+  if (!isInexact || nameKey(written) !== nameKey(stored)) return false;
+  return asciiPrefix(written) === asciiPrefix(stored);
 }

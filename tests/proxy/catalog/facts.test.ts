@@ -30,8 +30,9 @@ test("a lock needs the primary through any view, policy or stable function", () 
     modelOf({
       relations: {
         locking: { kind: "v", calls: ["pg_advisory_lock"] },
-        guarded: { calls: ["reader"] },
-        tenants: { calls: ["tenant"] },
+        guarded: { calls: ["reader"], rowSecurity: true },
+        tenants: { calls: ["tenant"], rowSecurity: true },
+        unguarded: { calls: ["reader"] },
       },
       functions: {
         reader: body("RETURN (SELECT 1 FROM locking)", "s"),
@@ -40,8 +41,8 @@ test("a lock needs the primary through any view, policy or stable function", () 
       },
     }),
   );
-  const tables = ["locking", "guarded", "tenants"].map((name) => facts.relation(named(name)));
-  expect(tables.map(({ callsVolatile }) => callsVolatile)).toEqual([true, true, false]);
+  const tables = ["locking", "guarded", "tenants", "unguarded"].map((name) => facts.relation(named(name)));
+  expect(tables.map(({ callsVolatile }) => callsVolatile)).toEqual([true, true, false, false]);
   expect(["reader", "counter"].map((name) => facts.function(named(name)).volatile)).toEqual([
     true,
     false,
