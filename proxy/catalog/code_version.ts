@@ -115,6 +115,10 @@ export type CodeVersion = {
   readonly size: number;
 };
 
+/** Whether the first version is known to be from an older snapshot. Transaction IDs wrap around. */
+export const precedes = (first: CodeVersion, second: CodeVersion): boolean =>
+  ((first.xmin - second.xmin) | 0) < 0;
+
 const checksums = [
   ...catalogs.map(
     ({ name, filter }) =>

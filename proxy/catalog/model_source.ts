@@ -13,7 +13,7 @@ import { GenerationalCache } from "../util/generational_cache.ts";
 import { type CatalogQuery, type CatalogRead, PAUSE, runRead } from "./catalog_read.ts";
 import { type CodeEffects, effectsOfChanges } from "./code_effects.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";
-import { type CodeVersion, readChanges, readVersion } from "./code_version.ts";
+import { type CodeVersion, precedes, readChanges, readVersion } from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
 
@@ -215,8 +215,11 @@ export class ModelSource {
   *pollStandby(): CatalogRead<undefined> {
     const startedAt = this.#deps.clock();
     this.#extendDuringPoll();
-    const { checksum } = yield* readVersion();
-    if (checksum === this.#latest?.checksum) this.#confirm(startedAt);
+    const version = yield* readVersion();
+    const latest = this.#latest;
+    // A lagging standby has nothing new. The background poll covers the primary.
+    const isLagging = this.scansInBackground && latest !== undefined && precedes(version, latest);
+    if (isLagging || version.checksum === latest?.checksum) this.#confirm(startedAt);
     else this.suspect();
   }
 

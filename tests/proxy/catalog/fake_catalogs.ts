@@ -21,6 +21,7 @@ export type Schema = {
   readonly inheritance?: readonly (readonly [string, string])[];
   readonly cascades?: readonly (readonly [string, string])[];
   readonly size?: number;
+  readonly xmin?: number;
 };
 
 const builtins = {
@@ -43,7 +44,7 @@ const split = (name: string) => (name.includes(".") ? name.split(".") : ["public
 function jsonOf(sql: string, schema: Schema): unknown {
   const { relations = {}, functions = {}, inheritance = [], cascades = [], size = 400 } = schema;
   const checksum = JSON.stringify(schema);
-  if (sql.includes("'checksum'")) return { checksum, xmin: 1, size };
+  if (sql.includes("'checksum'")) return { checksum, xmin: schema.xmin ?? 1, size };
   if (sql.includes("'changedOwners'")) return { changedOwners: [], sources: [], trees: [] };
   if (sql.includes("'functionRows'")) return noCompiledCode;
   const isObjects = sql.includes("'extensionRelations'");

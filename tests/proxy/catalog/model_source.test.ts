@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { nodeId } from "../../../core/base/state.ts";
-import { catalogValue, newCatalog, type Schema } from "./fake_catalogs.ts";
+import { catalogValue, newCatalog, runOn, type Schema } from "./fake_catalogs.ts";
 
 const emptyQuery = async (sql: string) => catalogValue(sql) ?? "";
 
@@ -67,6 +67,16 @@ test("a poll that waits for a busy pool does not cause inspections", async () =>
   const { server, source, pass } = await scanned();
   server.onVersion = () => new Promise(() => {});
   expect([await pass(10), source.changes]).toEqual([["version"], "none"]);
+});
+
+test.each([
+  ["lags", 7, 5, "none"],
+  ["lags across a wraparound", 7, 2 ** 32 - 1, "none"],
+  ["is ahead", 7, 9, undefined],
+])("a poll of a standby with other catalogs that %s", async (_, primary, standby, changes) => {
+  const { source } = await scanned({ xmin: primary });
+  runOn({ xmin: standby }, source.pollStandby());
+  expect(source.confirmedChanges()).toBe(changes);
 });
 
 test("only an unannounced version change causes an invalidation", async () => {
