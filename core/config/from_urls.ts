@@ -162,6 +162,11 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
         values: { auto_prepare: "on" },
       },
       {
+        comment:
+          "Statements that wait for a lock do not stop the others, which get extra connections.",
+        values: { stall_reserve_size: "10" },
+      },
+      {
         comment: "Statistics for SHOW pool_statements and pgpool doctor.",
         values: { track_statements: "on" },
       },

@@ -25,6 +25,7 @@ export class PoolConfig {
     const total = limitsAllModes(config) ? poolSizeOf(config, settings) : settings.size;
     const size = limitShareOf(total, share);
     const reserve = shareOf(settings.reserveSize, share);
+    const stallReserve = limitShareOf(Math.min(config.stall_reserve_size, total), share);
     this.source = config;
     this.settings = settings;
     this.totalSize = total;
@@ -32,6 +33,7 @@ export class PoolConfig {
       size,
       min: shareOf(settings.minSize, share),
       reserve,
+      stallReserve,
       reserveAfterMs: config.reserve_pool_timeout * 1000,
       waitMs: settings.queryWaitTimeoutMs,
       maxWaiting: limitShareOf(config.max_waiting_clients, share),
@@ -50,7 +52,7 @@ export class PoolConfig {
       {
         name: "pool_size",
         scope: `${name}\0${user}`,
-        limit: settings.isListed ? size + reserve : 0,
+        limit: settings.isListed ? size + reserve + stallReserve : 0,
       },
       cap("max_db_connections", name, settings.maxDbConnections),
       cap("max_user_connections", user, settings.maxUserConnections),

@@ -10,7 +10,8 @@ import type { WaitFailure } from "../stats/meter.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import { OverloadPolicy } from "./overload_policy.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type Waiter, WaitQueue } from "./wait_queue.ts";
+import { type GatedBorrower, StallGate } from "./stalls/stall_gate.ts";
+import { WaitQueue } from "./wait_queue.ts";
 
 /** How long a connection stays reserved for the call after an INSERT. */
 export const RESERVATION_MS = 200;
@@ -27,7 +28,7 @@ const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
 
 /** A lease that needs a connection. */
-export interface Borrower extends Waiter {
+export interface Borrower extends GatedBorrower {
   /** The settings that the connection must have. A connection that has them already is preferred. */
   readonly settings: SessionSettings;
   /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
@@ -51,6 +52,10 @@ export interface Borrower extends Waiter {
   canReject?(): boolean;
   /** It gets a released connection first, because it would otherwise open an extra one. */
   readonly hasPriority?: boolean;
+  /** Whether it waits only to send a BEGIN. */
+  readonly awaitsBegin?: boolean;
+  /** Leaves the queue. The session defers the BEGIN if it can, and otherwise waits again. */
+  retryBegin?(): void;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }
@@ -61,6 +66,8 @@ export type PoolLimits = {
   readonly min: number;
   readonly reserve: number;
   readonly reserveAfterMs: number;
+  /** Extra connections while stalled statements hold others. 0 disables the `StallGate`. */
+  readonly stallReserve: number;
   readonly waitMs: number;
   readonly maxWaiting: number;
   readonly idleMs: number;
@@ -138,6 +145,8 @@ export class ServerPool {
   readonly #reserved = new Map<ServerConnection, ReturnType<typeof setTimeout>>();
   readonly listenConnections: ListenConnections = new ListenConnections(this);
   readonly #waiting = new WaitQueue<Borrower>();
+  /** Its held borrowers enter `#waiting` later, with their original time. */
+  readonly #stalls = new StallGate<Borrower>();
   readonly #overload = new OverloadPolicy();
   /** The members of `#waiting` that have priority. */
   readonly #priority = new Set<Borrower>();
@@ -186,7 +195,16 @@ export class ServerPool {
     return this.#all.size - this.#idle.length;
   }
   get waitingCount(): number {
-    return this.#waiting.size;
+    return this.#waiting.size + this.#stalls.held.size;
+  }
+  /** The connections that stalled statements hold, if those are limited. */
+  get stalledCount(): number {
+    return this.#stalls.stalledCount;
+  }
+  /** The normal size, plus the reserve for stalled connections. */
+  get #targetSize(): number {
+    const { size, stallReserve } = this.#deps.limits();
+    return size + Math.min(this.#stalls.stalledCount, stallReserve);
   }
   get hasConnections(): boolean {
     return this.#all.size > 0;
@@ -202,7 +220,7 @@ export class ServerPool {
   /** Whether a new request would wait for another client's connection. */
   get isFull(): boolean {
     if (this.#waiting.size > this.#opening) return true;
-    return this.#idle.length === 0 && this.size >= this.#deps.limits().size;
+    return this.#idle.length === 0 && this.size >= this.#targetSize;
   }
   /** Connections in use, plus waiting clients. */
   get demand(): number {
@@ -217,7 +235,7 @@ export class ServerPool {
   }
   /** No client uses the pool, and it has no connections. */
   get isEmpty(): boolean {
-    return this.size === 0 && this.#waiting.size === 0;
+    return this.size === 0 && this.waitingCount === 0;
   }
 
   /** The idle ones come first. */
@@ -228,17 +246,19 @@ export class ServerPool {
 
   /** Enqueue time of the oldest waiter. */
   get waitingSince(): number | undefined {
-    return this.#waiting.since;
+    const [queued, held] = [this.#waiting.since, this.#stalls.held.since];
+    return held === undefined ? queued : Math.min(held, queued ?? held);
   }
 
   get isStalled(): boolean {
-    const { since } = this.#waiting;
+    const since = this.waitingSince;
     return since !== undefined && this.#deps.clock() - since >= STALLED_MS;
   }
 
   /** Acquires an idle connection unless others are waiting. */
   tryAcquire(borrower: Borrower): ServerConnection | undefined {
     if (this.#waiting.size > 0 || this.#idle.length === 0) return undefined;
+    if (this.#stalls.isClosed && mayBeHeld(borrower)) return undefined;
     return this.#claimable(borrower) === undefined ? this.#acquireIdle(borrower) : undefined;
   }
 
@@ -304,12 +324,18 @@ export class ServerPool {
       this.#claims.set(claimed, borrower);
       return;
     }
+    if (this.#stalls.isClosed && mayBeHeld(borrower)) {
+      this.#stalls.held.add(borrower, this.now);
+      // The session knows its statement only after it has asked for the connection.
+      queueMicrotask(() => this.#onHeld(borrower));
+      return;
+    }
     this.#waiting.add(borrower, this.#deps.clock());
     if (borrower.hasPriority) this.#priority.add(borrower);
     if (borrower.isInternal) this.waitingInternalCount++;
-    const { size, maxWaiting } = this.#deps.limits();
+    const { maxWaiting } = this.#deps.limits();
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
-    const mayGrow = needsMore && this.size < size && !this.#awaitsPoll;
+    const mayGrow = needsMore && this.size < this.#targetSize && !this.#awaitsPoll;
     if (mayGrow || (needsMore && borrower.holdsOther && isDeadlocked(this))) this.#openIfAllowed();
     this.#replaceUnsuitable();
     const queued = this.#waiting.size - this.waitingInternalCount - this.#opening;
@@ -326,6 +352,9 @@ export class ServerPool {
    * pool's size is opened if the caps allow it, and closed on the next release.
    */
   expedite(borrower: Borrower): void {
+    const heldSince = this.#stalls.held.sinceOf(borrower);
+    this.#stalls.held.remove(borrower);
+    if (heldSince !== undefined) this.#waiting.add(borrower, heldSince);
     if (this.#waiting.sinceOf(borrower) === undefined) return;
     this.#urgent.add(borrower);
     this.#mayHaveExcess = true;
@@ -357,9 +386,66 @@ export class ServerPool {
     return this.#waiting.all().filter((each) => this.#bestIndex(each) < 0).length;
   }
 
+  /** max_waiting_clients applies to each queue separately, so that held statements displace no others. */
+  #onHeld(borrower: Borrower): void {
+    const { maxWaiting } = this.#deps.limits();
+    this.#admit([borrower]);
+    const queue = this.#queueOf(borrower);
+    if (maxWaiting > 0 && queue !== undefined && queue.size - this.#opening > maxWaiting)
+      this.#reject(borrower);
+  }
+
+  #admit(borrowers: readonly Borrower[]): void {
+    const { held } = this.#stalls;
+    const [{ size }, { now }] = [this.#deps.limits(), this];
+    for (const borrower of borrowers) {
+      const since = held.sinceOf(borrower);
+      if (since === undefined) continue;
+      // The first statement of a transaction shows whether it would stall.
+      if (borrower.awaitsBegin) borrower.retryBegin?.();
+      if (held.sinceOf(borrower) === undefined || !this.#stalls.tryAdmit(borrower, size, now))
+        continue;
+      held.remove(borrower);
+      this.#waiting.add(borrower, since);
+    }
+    this.serve();
+  }
+
+  /** The borrower has released this connection, or without one has lost it or left the queue. */
+  #onAdmissionEnded(borrower: Borrower | undefined, released?: ServerConnection): void {
+    if (!this.#stalls.isClosed || borrower === undefined) return;
+    if (this.#stalls.onEnd(borrower, this.now, released) && this.#stalls.held.size > 0)
+      queueMicrotask(() => this.#admit(this.#stalls.held.all()));
+  }
+
+  #checkStalls({ size, stallReserve }: PoolLimits, now: number): void {
+    const stalls = this.#stalls;
+    const wasClosed = stalls.isClosed;
+    if (!wasClosed && (stallReserve === 0 || this.#waiting.size <= this.#opening)) {
+      stalls.clearSamples();
+      return;
+    }
+    stalls.sample(stallReserve === 0 ? [] : this.#all, this.#waiting, size, now);
+    if (stalls.isClosed && !wasClosed) {
+      for (const borrower of this.#waiting.all().filter(mayBeHeld)) {
+        if (this.#urgent.has(borrower)) continue;
+        const since = this.#waiting.sinceOf(borrower) ?? now;
+        this.#waiting.remove(borrower);
+        stalls.held.add(borrower, since);
+      }
+    }
+    this.#mayHaveExcess ||= wasClosed;
+    if (stalls.held.size > 0) this.#admit(stalls.held.all());
+  }
+
+  #queueOf(borrower: Borrower): WaitQueue<Borrower> | undefined {
+    if (this.#waiting.sinceOf(borrower) !== undefined) return this.#waiting;
+    return this.#stalls.held.sinceOf(borrower) === undefined ? undefined : this.#stalls.held;
+  }
+
   #reject(borrower: Borrower): void {
     if (this.#urgent.has(borrower)) return;
-    if (borrower.canReject?.() !== true || this.#waiting.sinceOf(borrower) === undefined) return;
+    if (borrower.canReject?.() !== true || this.#queueOf(borrower) === undefined) return;
     this.#endWait(borrower, this.now, "rejections");
     borrower.refused(queueFull);
   }
@@ -372,6 +458,7 @@ export class ServerPool {
     if (since !== undefined && !borrower.isInternal && !isRerouted)
       this.#overload.onWaitCanceled(now - since, now);
     this.#endWait(borrower, now);
+    this.#onAdmissionEnded(borrower);
   }
 
   /**
@@ -381,9 +468,9 @@ export class ServerPool {
   get wantsMore(): boolean {
     const { size: waiting, since = 0 } = this.#waiting;
     if (waiting <= this.#opening || this.#isRefused) return false;
-    const { size, reserve, reserveAfterMs } = this.#deps.limits();
+    const { reserve, reserveAfterMs } = this.#deps.limits();
     const mayUseReserve = this.#deps.clock() - since >= reserveAfterMs;
-    if (this.size < (mayUseReserve ? size + reserve : size)) return true;
+    if (this.size < this.#targetSize + (mayUseReserve ? reserve : 0)) return true;
     if (this.#urgent.size > 0 && !this.isOpening && !this.#isOversized) return true;
     return isDeadlocked(this) && this.#waiting.all().some((each) => each.holdsOther);
   }
@@ -502,6 +589,7 @@ export class ServerPool {
     }
     const all = this.#waiting.all();
     for (const borrower of all) this.#endWait(borrower, now);
+    for (const borrower of all) this.#onAdmissionEnded(borrower);
     for (const borrower of all) borrower.refused(error);
   }
 
@@ -523,7 +611,9 @@ export class ServerPool {
 
   /** Hands the connection to a waiter, or returns it to the pool. */
   release(server: ServerConnection): void {
-    if (this.#all.get(server) === undefined) return;
+    const holder = this.#all.get(server);
+    if (holder === undefined) return;
+    this.#onAdmissionEnded(holder, server);
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
     const isExpired = (lifeMs > 0 && now - server.openedAt > lifeMs) || server.mustBeReplaced;
@@ -577,13 +667,15 @@ export class ServerPool {
   }
 
   #endWait(waiter: Borrower, now: number, failure?: WaitFailure): void {
-    const since = this.#waiting.sinceOf(waiter);
-    if (since === undefined) return;
-    this.#waiting.remove(waiter);
+    const queue = this.#queueOf(waiter);
+    const since = queue?.sinceOf(waiter);
+    if (queue === undefined || since === undefined) return;
+    queue.remove(waiter);
     if (waiter.hasPriority) this.#priority.delete(waiter);
     if (this.#urgent.size > 0) this.#urgent.delete(waiter);
     if (waiter.isInternal) this.waitingInternalCount--;
     if (failure !== undefined) this[failure]++;
+    if (failure !== undefined) this.#onAdmissionEnded(waiter);
     this.#deps.onWaitEnded?.(now - since, failure);
   }
 
@@ -593,8 +685,8 @@ export class ServerPool {
 
   /** A deadlock or a reload has left more connections than the pool may have. */
   get #isOversized(): boolean {
-    const { size, reserve } = this.#deps.limits();
-    return this.size > size + reserve;
+    const { size, reserve, stallReserve } = this.#deps.limits();
+    return this.size > size + reserve + (this.#stalls.isClosed ? stallReserve : 0);
   }
 
   /**
@@ -661,6 +753,7 @@ export class ServerPool {
     const at = this.#idle.indexOf(server);
     if (at >= 0) this.#idle.splice(at, 1);
     server.backend.close();
+    this.#onAdmissionEnded(this.#all.get(server));
     if (!this.#all.delete(server)) return;
     this.unreserve(server);
     this.#isRefused = false;
@@ -679,8 +772,7 @@ export class ServerPool {
       borrower.onGranted(server);
     }
     this.#replaceUnsuitable();
-    const { size } = this.#deps.limits();
-    if (this.#waiting.size > this.#opening && this.size < size && !this.#isRefused)
+    if (this.#waiting.size > this.#opening && this.size < this.#targetSize && !this.#isRefused)
       this.#openIfAllowed();
   }
 
@@ -704,15 +796,21 @@ export class ServerPool {
   checkTimeouts(): void {
     const limits = this.#deps.limits();
     const now = this.#deps.clock();
+    this.#expireWaits(this.#waiting, limits, now);
+    this.#expireWaits(this.#stalls.held, limits, now);
+    this.#checkStalls(limits, now);
+    this.openWanted();
+    this.#ageIdle(limits, now);
+  }
+
+  #expireWaits(queue: WaitQueue<Borrower>, limits: PoolLimits, now: number): void {
     while (limits.waitMs > 0) {
-      const { first: borrower, since = now } = this.#waiting;
+      const { first: borrower, since = now } = queue;
       if (borrower === undefined || now - since < limits.waitMs) break;
       this.#endWait(borrower, now, "timeouts");
       const cap = this.size < limits.size ? this.#deps.caps?.reachedLimit(this) : undefined;
-      borrower.refused(acquireTimeout(limits, cap));
+      borrower.refused(queue === this.#waiting ? acquireTimeout(limits, cap) : heldTimeout(limits));
     }
-    this.openWanted();
-    this.#ageIdle(limits, now);
   }
 
   /** Called once a second. */
@@ -800,6 +898,10 @@ export class ServerPool {
   }
 }
 
+/** A client that holds a connection, or that others wait for, could be part of the stall's cause. */
+const mayBeHeld = ({ isInternal, hasPriority, holdsOther }: Borrower): boolean =>
+  !isInternal && !hasPriority && !holdsOther;
+
 const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
   !isOutdated && !backend.closed && !backend.mayBeCancelled;
 
@@ -854,6 +956,12 @@ const acquireTimeout = ({ size, waitMs }: PoolLimits, cap: string | undefined) =
       ? `All connections that ${cap} allows were in use for ${waitMs / 1000} s.`
       : `All ${size} connections of this user, database and server were in use for ${waitMs / 1000} s.`,
     hint: `Raise ${cap ?? "default_pool_size or the pool_size in pools_file"}, or check SHOW pool_clients for pinned sessions.`,
+  });
+
+const heldTimeout = ({ waitMs }: PoolLimits) =>
+  new QueryWaitTimeout({
+    detail: `Similar statements held their connections without progress for ${waitMs / 1000} s.`,
+    hint: "They may be waiting for a lock. Run pgpool doctor.",
   });
 
 const queueFull = new AcquireTimeout("too many clients are waiting for a server connection", {

@@ -112,7 +112,8 @@ function maxBackendConnections(config: Config): number {
   const { num_init_children, max_pool, max_server_connections, default_pool_size } = config;
   return usesSlots(config)
     ? num_init_children * max_pool
-    : max_server_connections || default_pool_size;
+    : max_server_connections ||
+        default_pool_size + Math.min(config.stall_reserve_size, default_pool_size);
 }
 
 const CLOCK_TOLERANCE_MS = 2000;

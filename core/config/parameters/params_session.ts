@@ -626,6 +626,14 @@ export const poolingParams = {
     since: "0.1",
     brief: "Extra connections allowed per pool after reserve_pool_timeout",
   },
+  stall_reserve_size: {
+    type: "int",
+    initial: 0,
+    min: 0,
+    context: "reload",
+    since: "0.6",
+    brief: "Extra connections per pool for other statements while stalled ones hold it; 0 disables",
+  },
   reserve_pool_timeout: {
     type: "int",
     initial: 5,

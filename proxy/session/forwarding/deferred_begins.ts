@@ -48,6 +48,7 @@ interface SessionDeps {
 interface Leases {
   acquire(links: readonly NodeLink[]): boolean;
   canDeferBegin(node: NodeId): boolean;
+  hasStalls?(link: NodeLink): boolean;
   deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
 }
 
@@ -72,6 +73,14 @@ function mayFollowBegin(need: ServerNeed): boolean {
   );
 }
 
+/** A BEGIN for one node is deferred only while its pool must see the first statement. */
+export const defersForStalls = (
+  { ports }: Pick<SessionDeps, "ports">,
+  analysis: StatementAnalysis,
+  links: readonly NodeLink[],
+): boolean =>
+  beginsTransaction(analysis) && links.length === 1 && ports.leases?.hasStalls?.(links[0] as NodeLink) === true;
+
 /** Must be called before a statement is sent, as it may begin a transaction. Its message is at `at`. */
 export function deferBegin(
   session: SessionDeps,
@@ -82,8 +91,8 @@ export function deferBegin(
 ): void {
   const { ports, primaryLink, responses, router, segment, transaction } = session;
   if (
-    links.length === 1 ||
     !beginsTransaction(analysis) ||
+    (links.length === 1 && !defersForStalls(session, analysis, links)) ||
     analysis.multiStatement ||
     ports.leases === undefined
   )

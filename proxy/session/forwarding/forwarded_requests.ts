@@ -136,6 +136,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     router.statements.locator = this.#extended.locations;
   }
 
+  get lastStatement(): StatementAnalysis | undefined {
+    return this.fastPath?.pendingStatement ?? this.router.lastRouted;
+  }
+
   get defersPrimary(): boolean {
     return this.nodes.deferred?.has(this.primaryLink) === true;
   }

@@ -129,6 +129,8 @@ export interface PooledConnections {
   readonly loads?: PoolLoads | undefined;
   /** Whether a transaction can begin before the session has a connection to this node. */
   canDeferBegin(node: NodeId): boolean;
+  /** Whether the node's pool must see a transaction's first statement before it grants a connection. */
+  hasStalls?(link: NodeLink): boolean;
   /**
    * Inspects settings and releases idle connections, even though a message is waiting. Requires
    * that no response is pending.

@@ -119,6 +119,8 @@ interface ClientMessages extends MessageReader {
   afterFailedBegin?(message: Uint8Array, isComplete: boolean): boolean;
   terminate(): boolean;
 
+  /** The statement that was routed last. Correct without `catchUp`. */
+  readonly lastStatement?: StatementAnalysis | undefined;
   /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
   rejectWaiting(type: number, error: Uint8Array): boolean;
   /** A cancel request arrived. `sending` resolves when the busy nodes, if any, have received it. */

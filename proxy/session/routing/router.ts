@@ -156,6 +156,8 @@ export class SessionRouter extends SqlDecoder {
     this.stateless = new StatelessRoutes(this, options.engine, shared);
   }
 
+  lastRouted: StatementAnalysis | undefined;
+
   /** One of these enforces `read_consistency`, unless that is `eventual`. */
   freshness: TrackedFreshness | undefined;
   fence: SessionFence | undefined;
@@ -292,6 +294,7 @@ export class SessionRouter extends SqlDecoder {
   }
 
   decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
+    this.lastRouted = analysis;
     const cluster = this.#cluster.follow();
     if (this.fence?.lacksPrimary(analysis, cluster)) return rejectWithoutPrimary;
     this.lookups.beforeDecision();
@@ -447,6 +450,7 @@ export class SessionRouter extends SqlDecoder {
   }
 
   onSent(analysis: StatementAnalysis): void {
+    this.lastRouted = analysis;
     const mayCreate = mayCreateTemporary(analysis) && !onlySetsLocally(analysis);
     if ((mayCreate && !this.catalog.temporariesPossible) || this.#mayChangeRoutes(analysis))
       this.stateless.invalidate();

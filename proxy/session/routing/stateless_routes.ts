@@ -37,6 +37,7 @@ interface Router {
   readonly fence: SessionFence | undefined;
   readonly hasFollowedCluster: boolean;
   readonly logsDecisions: boolean;
+  lastRouted: StatementAnalysis | undefined;
   decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route;
 }
 
@@ -81,6 +82,7 @@ export class StatelessRoutes {
    * Like `SessionRouter.decide`, for a stateless statement. Caches the route outside a transaction.
    */
   decide(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
+    this.#router.lastRouted = analysis;
     if (this.#router.session.status !== "I")
       return this.#decideInTransaction(analysis, sql, protocol);
     const dependencies = this.#dependencies;

@@ -278,6 +278,10 @@ export class ClientLeases
     return lease.pool.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
 
+  hasStalls({ id }: NodeLink): boolean {
+    return (this.#leases[id]?.pool.stalledCount ?? 0) > 0;
+  }
+
   /** Releases the connections of a cancelled statement. */
   cancelWait(): void {
     for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.cancelWait();

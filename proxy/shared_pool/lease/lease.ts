@@ -165,6 +165,27 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.#owner.host.awaitsDrain === true;
   }
 
+  get statement(): StatementAnalysis | undefined {
+    const awaited = this.awaitedPool;
+    if (this.#closed || this.isBusy || (awaited !== undefined && this.server !== undefined))
+      return undefined;
+    const session = this.#owner.host.activeSession;
+    const analysis = session?.busy ? session.requests.lastStatement : undefined;
+    // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
+    return analysis?.statement.kind === "transaction" ? undefined : analysis;
+  }
+
+  get awaitsBegin(): boolean {
+    const analysis = this.#owner.host.activeSession?.requests.lastStatement;
+    return analysis !== undefined && isBegin(analysis.statement) && !this.hasUnsent;
+  }
+
+  retryBegin(): void {
+    const session = this.#owner.host.activeSession;
+    this.cancelWait({ isRerouted: true });
+    session?.nodesChanged();
+  }
+
   get isPinned(): boolean {
     return this.#owner.state.isPinned(this.node);
   }

@@ -20,6 +20,7 @@ const limits: PoolLimits = {
   min: 0,
   reserve: 0,
   reserveAfterMs: 5000,
+  stallReserve: 0,
   waitMs: 10_000,
   maxWaiting: 0,
   idleMs: 60_000,

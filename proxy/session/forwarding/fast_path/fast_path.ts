@@ -97,6 +97,13 @@ export class FastPath {
     return this.#state !== "unchecked";
   }
 
+  /** The request that waits for a connection or a response. */
+  get pendingStatement(): FastPathRequest["analysis"] | undefined {
+    return this.#state === "waiting" || this.#state === "sent"
+      ? this.#last?.cached.analysis
+      : undefined;
+  }
+
   /** Whether the last request has completed and nothing else has happened. */
   get isIdle(): boolean {
     return this.#state === "idle";
@@ -505,6 +512,7 @@ export class FastPath {
     if (pendingBegin?.responses.isDeferred === false)
       this.#replayPendingBegin(pendingBegin, last, state);
     else this.#replayRequest(last, state);
+    if (state === "waiting" || state === "sent") this.#host.onPending(last.cached.analysis);
     if (
       pendingBegin?.responses.isDeferred &&
       !this.#client.send(pendingBegin.responses.pipelined.response)

@@ -62,6 +62,8 @@ export interface FastPathHost {
   replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void;
   /** Records the route's last request, so far only counted, as its nodes' last statement. */
   recordLast(route: FastPathRoute): void;
+  /** The last request waits for a connection or a response. */
+  onPending(analysis: FastPathRequest["analysis"]): void;
   /** Requeues a request that is waiting for a connection. */
   stall(request: Uint8Array): void;
   /** Queues the pending response for the route's last request. */

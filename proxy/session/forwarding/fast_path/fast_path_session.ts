@@ -210,6 +210,10 @@ export class FastPathSession implements FastPathHost {
     recordFastPathRun(this.#sender, this.#requestOf(cached, route));
   }
 
+  onPending(analysis: FastPathRequest["analysis"]): void {
+    this.#session.router.lastRouted = analysis;
+  }
+
   stall(bytes: Uint8Array): void {
     this.#session.stream.unshift(bytes);
   }

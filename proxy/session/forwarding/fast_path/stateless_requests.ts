@@ -5,6 +5,7 @@
  * handling.
  */
 
+import { defersForStalls } from "../deferred_begins.ts";
 import { isDiverted } from "../../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { mayBroadcastLocalSettings } from "../../../routing/local_settings.ts";
@@ -468,6 +469,7 @@ export class StatelessRequests implements RequestSender {
     const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
     if (links !== chosen || links.length !== route.nodes.length) return "fallback";
     if (links.length > 1 && !links.includes(primaryLink)) return "fallback";
+    if (defersForStalls(this.session, analysis, links)) return "fallback";
     for (const link of links) if (link.status !== primaryLink.status) return "fallback";
     return links;
   }

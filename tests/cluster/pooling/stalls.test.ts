@@ -1,0 +1,124 @@
+/** Statements that wait for a lock do not stop the others. */
+import { afterAll, beforeAll, expect, test } from "bun:test";
+import {
+  bind,
+  cString,
+  eventually,
+  execute,
+  frame,
+  gatherResult,
+  Pgpool,
+  Postgres,
+  parse,
+  RawClient,
+  Scope,
+  sync,
+} from "../harness/harness.ts";
+
+const scope = new Scope();
+const user = { user: "postgres", database: "test" };
+const [SIZE, VICTIMS] = [3, 10];
+let server: Postgres;
+
+beforeAll(async () => {
+  server = await Postgres.create(scope);
+  await server.sql("CREATE TABLE orders AS SELECT 1 AS id, 0 AS n; CREATE TABLE users (id int)");
+}, 300_000);
+afterAll(() => scope.close());
+
+async function start(own: Scope, config: object = {}) {
+  const pgpool = await Pgpool.create(own, {
+    backends: [server],
+    config: { pool_mode: "transaction", default_pool_size: SIZE, stall_reserve_size: 2, ...config },
+  });
+  await pgpool.untilServing();
+  return pgpool;
+}
+
+const update = "UPDATE orders SET n = n + 1 WHERE id = 1";
+const query = (sql: string) => frame("Q", cString(sql));
+const unnamed = (sql: string) => [parse("", sql), bind("", []), execute(), sync];
+/** Each has one ReadyForQuery per element. */
+const requests = {
+  "a simple query": [[query(update)]],
+  "an unnamed statement": [unnamed(update)],
+  "a block with a pipelined BEGIN": [
+    [...unnamed("BEGIN").slice(0, -1), ...unnamed(update)],
+    unnamed("COMMIT"),
+  ],
+  "a block": [[query("BEGIN")], [query(update)], [query("COMMIT")]],
+};
+
+async function run(client: RawClient, request: readonly (readonly Buffer[])[]): Promise<void> {
+  for (const messages of request) {
+    client.send(...messages);
+    expect(gatherResult(await client.until("Z")).errors).toEqual([]);
+  }
+}
+
+/** Returns once all victims wait. The result lifts the lock, and checks that each has run once. */
+async function block(pgpool: Pgpool, lock: string, request: readonly (readonly Buffer[])[]) {
+  const victims = await Promise.all(
+    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
+  );
+  // Repetition enables the fast path.
+  for (const victim of victims.slice(0, 5)) for (let n = 0; n < 5; n++) await run(victim, request);
+  const holder = await RawClient.login(server, user);
+  await holder.rows(`UPDATE orders SET n = 0`);
+  await holder.rows(`BEGIN; ${lock}`);
+  const running = victims.map((victim) => run(victim, request));
+  await eventually(async () => (await waitingOnServer()) === SIZE);
+  return async () => {
+    await holder.rows("COMMIT");
+    await Promise.all(running);
+    expect(await server.value("SELECT n FROM orders")).toBe(String(VICTIMS));
+    for (const client of [holder, ...victims]) await client.terminate();
+  };
+}
+
+const waitingOnServer = async () =>
+  Number(
+    await server.value("SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"),
+  );
+
+test.each([
+  ["LOCK orders", "a simple query"],
+  ["LOCK orders", "a block"],
+  ["LOCK orders", "a block with a pipelined BEGIN"],
+  ["SELECT FROM orders FOR UPDATE", "an unnamed statement"],
+] as const)("during %s, %s waits in pgpool while others run", async (lock, kind) => {
+  await using own = new Scope();
+  const pgpool = await start(own);
+  const other = await RawClient.login(pgpool.tcp, user, 5000);
+  const lift = await block(pgpool, lock, requests[kind]);
+  for (let n = 0; n < 10; n++) await other.rows(`INSERT INTO users VALUES (${n})`);
+  expect(await waitingOnServer()).toBe(SIZE);
+  await lift();
+  await eventually(async () => {
+    const [{ in_use, idle } = {}] = await other.rows("SHOW pool_server_pools");
+    return Number(in_use) + Number(idle) <= SIZE;
+  });
+  await other.terminate();
+});
+
+test.each(["max_db_connections", "max_user_connections", "max_server_connections"])(
+  "the reserve does not exceed %s",
+  async (limit) => {
+    await using own = new Scope();
+    const pgpool = await start(own, { [limit]: SIZE, query_wait_timeout: 2 });
+    const [holder, other] = [
+      await RawClient.login(server, user),
+      await RawClient.login(pgpool.tcp, user),
+    ];
+    const victims = await Promise.all(
+      Array.from({ length: SIZE }, () => RawClient.login(pgpool.tcp, user)),
+    );
+    await holder.rows("BEGIN; LOCK orders");
+    for (const victim of victims) victim.send(query(update));
+    await eventually(async () => (await waitingOnServer()) === SIZE);
+    expect((await other.query("TABLE users")).errors.map(({ C }) => C)).toEqual(["53300"]);
+    await holder.terminate();
+    for (const victim of victims) await victim.until("Z");
+    for (const client of [other, ...victims]) await client.terminate();
+  },
+);
