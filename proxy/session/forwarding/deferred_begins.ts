@@ -79,7 +79,9 @@ export const defersForStalls = (
   analysis: StatementAnalysis,
   links: readonly NodeLink[],
 ): boolean =>
-  beginsTransaction(analysis) && links.length === 1 && ports.leases?.hasStalls?.(links[0] as NodeLink) === true;
+  beginsTransaction(analysis) &&
+  links.length === 1 &&
+  ports.leases?.hasStalls?.(links[0] as NodeLink) === true;
 
 /** Must be called before a statement is sent, as it may begin a transaction. Its message is at `at`. */
 export function deferBegin(

@@ -5,7 +5,6 @@
  * handling.
  */
 
-import { defersForStalls } from "../deferred_begins.ts";
 import { isDiverted } from "../../../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { mayBroadcastLocalSettings } from "../../../routing/local_settings.ts";
@@ -31,6 +30,7 @@ import { isBoundAsText } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
+import { defersForStalls } from "../deferred_begins.ts";
 import type { InternalQueries } from "../internal_queries.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
