@@ -119,6 +119,18 @@ test.each<[string, string[], string]>([
     "DELETE FROM t WHERE n = (SELECT min(n) FROM t)",
   ],
   [
+    "a cascade to a partition",
+    [
+      keyedTable,
+      "INSERT INTO t SELECT generate_series(1, 9)",
+      "CREATE TABLE u (n int REFERENCES t ON DELETE CASCADE) PARTITION BY LIST (n)",
+      "CREATE TABLE u1 PARTITION OF u DEFAULT",
+      "INSERT INTO u TABLE t",
+      trigger("u1"),
+    ],
+    "DELETE FROM t WHERE n = (SELECT min(n) FROM t)",
+  ],
+  [
     "TRUNCATE CASCADE",
     [
       keyedTable,
