@@ -73,11 +73,14 @@ test.each([
   ["lags", 7, 5, "none"],
   ["lags across a wraparound", 7, 2 ** 32 - 1, "none"],
   ["is ahead", 7, 9, undefined],
-])("a poll of a standby with other catalogs that %s", async (_, primary, standby, changes) => {
-  const { source } = await scanned({ xmin: primary });
-  runOn({ xmin: standby }, source.pollStandby());
-  expect(source.confirmedChanges()).toBe(changes);
-});
+] as const)(
+  "a poll of a standby with other catalogs that %s",
+  async (_, primary, standby, changes) => {
+    const { source } = await scanned({ xmin: primary });
+    runOn({ xmin: standby }, source.pollStandby());
+    expect(source.confirmedChanges()).toBe(changes);
+  },
+);
 
 test("only an unannounced version change causes an invalidation", async () => {
   const { server, catalog, source, pass } = await scanned();
