@@ -69,6 +69,7 @@ import { TimeoutWatch } from "./timeout_watch.ts";
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly isClosing: boolean;
+  readonly slots: { readonly waitingCount: number };
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly clients: {
     readonly watched: ChangingSet<TimeoutWatch<Client>>;

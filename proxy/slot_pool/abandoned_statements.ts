@@ -10,28 +10,42 @@ import { type CancelDeps, cancelOn } from "../backend/cancel_keys.ts";
 export interface AbandonDeps extends CancelDeps {
   readonly state: ClusterState;
   readonly isClosing: boolean;
+  readonly slots: { readonly waitingCount: number };
 }
+
+type Cancellation = {
+  readonly cancelAt: number;
+  /** Whether to cancel sooner if a client waits for a slot. */
+  readonly yieldsSlot: boolean;
+};
 
 export class AbandonedStatements {
   readonly #running: Set<Backend>;
   readonly #cancelAt: number;
+  readonly #yieldsSlot: boolean;
   readonly #onEnded: () => void;
 
-  constructor(backends: readonly Backend[], cancelAt: number, onEnded: () => void) {
+  constructor(
+    backends: readonly Backend[],
+    { cancelAt, yieldsSlot }: Cancellation,
+    onEnded: () => void,
+  ) {
     this.#running = new Set(backends);
     this.#cancelAt = cancelAt;
+    this.#yieldsSlot = yieldsSlot;
     this.#onEnded = onEnded;
     for (const backend of backends) backend.terminate(() => this.#close(backend));
   }
 
   /** Called once a second. */
   tick(now: number, deps: AbandonDeps, log: Log): void {
+    const mustCancel = now >= this.#cancelAt || (this.#yieldsSlot && deps.slots.waitingCount > 0);
     const { state, isClosing } = deps;
     for (const backend of this.#running) {
       const node = state.nodes[backend.node];
       // A failed server may never close the connection.
       if (isClosing || backend.isRetired || !node || !isLive(node)) this.#close(backend);
-      else if (now >= this.#cancelAt) void cancelOn(backend, deps, log);
+      else if (mustCancel) void cancelOn(backend, deps, log);
     }
   }
 

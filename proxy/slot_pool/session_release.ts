@@ -92,7 +92,11 @@ export class SessionRelease {
     }
     for (const backend of set.backends) if (backend && !running.includes(backend)) backend.close();
     const cancelAt = this.#deps.clock() + (timeouts?.settings.queryTimeoutMs || Infinity);
-    this.#abandoned = new AbandonedStatements(running, cancelAt, () => this.discard());
+    // A client that sent Terminate may rely on its last statement. One that was killed cannot.
+    const yieldsSlot = !session.hasSentTerminate;
+    this.#abandoned = new AbandonedStatements(running, { cancelAt, yieldsSlot }, () =>
+      this.discard(),
+    );
   }
 
   /** Frees the slot without waiting for running statements. */

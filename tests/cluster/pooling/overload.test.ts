@@ -133,6 +133,16 @@ describe.each([
     expect(await pgpool.sql("DELETE FROM t RETURNING id::text")).toEqual([{ id: "3" }]);
   });
 
+  test("of a killed client does not keep the next one waiting", async () => {
+    const client = await login(pgpool);
+    client.send(query("DO $$BEGIN RAISE NOTICE 'started'; END$$; SELECT pg_sleep(600)"));
+    await client.until("N");
+    client.destroy();
+    expect(await pgpool.sql("TABLE t")).toEqual([]);
+    const sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    await eventually(async () => (await primary.sql(sleeping)).length === 0);
+  });
+
   test("is not read to the end of a large result", async () => {
     await abandon("SELECT pg_sleep(0.1); SELECT repeat('x', 9000), generate_series(1, 1e12)");
     expect(await pgpool.sql("TABLE t")).toEqual([]);
