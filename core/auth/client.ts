@@ -52,8 +52,17 @@ export class BackendRefused extends AuthenticationFailed {
 
   /** The SQLSTATE; undefined when the server gave none. */
   get code(): string | undefined {
+    return this.#field("C");
+  }
+
+  /** The server's source function that raised the error. */
+  get routine(): string | undefined {
+    return this.#field("R");
+  }
+
+  #field(type: "C" | "R"): string | undefined {
     const message = decodeBackend(frameOf(this.response));
-    return message.kind === "ErrorResponse" ? errorField(message, "C") : undefined;
+    return message.kind === "ErrorResponse" ? errorField(message, type) : undefined;
   }
 
   /** Whether a retry may succeed: the server is starting, stopping or out of connections. */

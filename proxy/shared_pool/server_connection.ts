@@ -4,6 +4,9 @@ import type { SessionSettings } from "../backend/session_settings.ts";
 import { ConnectionState } from "../client_state/connection_state.ts";
 import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
+/** Connections that were opened together expire within this last fraction of server_lifetime. */
+const LIFETIME_JITTER = 0.1;
+
 type Requester = { readonly connectedAt?: number; readonly settings: SessionSettings };
 
 export class ServerConnection {
@@ -14,6 +17,7 @@ export class ServerConnection {
   readonly loginInfo: LoginInfo | undefined;
   /** Monotonic milliseconds. */
   readonly openedAt: number;
+  readonly #lifetimeFactor = 1 - LIFETIME_JITTER * Math.random();
   idleSince: number;
   /** It has been idle for server_check_delay. The tick sets this, so that acquiring it reads no clock. */
   needsCheck = false;
@@ -42,8 +46,9 @@ export class ServerConnection {
     return this.#isOutdated || this.state.isUnknown;
   }
 
-  /** Whether it has state from before a migration, and its turn to be replaced has come. */
-  get mustBeReplaced(): boolean {
+  /** Whether it is too old, or has state from before a migration and its turn to be replaced has come. */
+  hasExpired(lifeMs: number, now: number): boolean {
+    if (lifeMs > 0 && now - this.openedAt > lifeMs * this.#lifetimeFactor) return true;
     return this.loginInfo?.migrations?.mustClose(this.backend) === true;
   }
 

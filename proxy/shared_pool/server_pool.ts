@@ -616,7 +616,7 @@ export class ServerPool {
     this.#onAdmissionEnded(holder, server);
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
-    const isExpired = (lifeMs > 0 && now - server.openedAt > lifeMs) || server.mustBeReplaced;
+    const isExpired = server.hasExpired(lifeMs, now);
     const isUsable = !isExpired && isReusable(server) && !this.#abandoned.has(server);
     if (!isUsable || (this.#mayHaveExcess && this.#isExcess(server))) {
       this.drop(server);
@@ -835,11 +835,16 @@ export class ServerPool {
 
   /** Closes the connection that has been idle longest, to make room for another pool. */
   closeOneIdle(): void {
+    this.removeOneIdle()?.backend.close();
+  }
+
+  /** Like `closeOneIdle`, but the caller closes it. */
+  removeOneIdle(): ServerConnection | undefined {
     const server = this.#idle.shift();
-    if (server === undefined) return;
+    if (server === undefined) return undefined;
     this.#all.delete(server);
     this.#onResize();
-    server.backend.close();
+    return server;
   }
 
   /**
@@ -856,7 +861,7 @@ export class ServerPool {
 
   #ageIdle({ min, idleMs, lifeMs, checkMs }: PoolLimits, now: number): void {
     for (const server of [...this.#idle]) {
-      const isExpired = (lifeMs > 0 && now - server.openedAt > lifeMs) || server.mustBeReplaced;
+      const isExpired = server.hasExpired(lifeMs, now);
       const isUnused = idleMs > 0 && now - server.idleSince > idleMs && this.size > min;
       if (isExpired || isUnused || this.#isOversized) this.drop(server);
       else server.needsCheck = checkMs > 0 && now - server.idleSince >= checkMs;

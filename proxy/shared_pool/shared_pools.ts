@@ -66,6 +66,7 @@ export class SharedPools {
           states: this.#states,
           loginCapacity: this.#loginCapacity,
           isServing: (node) => this.#isServing(node, client.pool.name),
+          poolsOn: (node) => [...this.all()].filter((each) => each.node === node),
           withBackgroundConnection,
           cancel: (backend) => this.#cancel(backend),
         },

@@ -36,6 +36,7 @@ import type { Gate } from "../slot_pool/gate.ts";
 import type { Meters } from "../stats/meter.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
+import { type OwnedPool, openOrEvict } from "./idle_eviction.ts";
 import { CheckBatcher } from "./login/check_batcher.ts";
 import { openOrReplace } from "./login/full_server.ts";
 import { LoginCache } from "./login/login_cache.ts";
@@ -71,6 +72,8 @@ type UserPoolsDeps = {
   /** Whether the node is in use and the database is not paused. */
   isServing(node: NodeId): boolean;
   cancel(backend: Backend): void;
+  /** The pools of all users and databases for this node. */
+  poolsOn(node: NodeId): readonly OwnedPool[];
   withBackgroundConnection(
     pools: UserPools,
     ...args: Parameters<PoolStateDeps["withConnection"]>
@@ -243,12 +246,21 @@ export class UserPools {
   async #open(node: NodeId): Promise<ServerConnection> {
     const access = this.#access;
     if (access === undefined) throw new BackendUnavailable("no client has logged in yet");
-    const server = await this.#opener.withSecret(node, access.secret);
+    const open = () => this.#opener.withSecret(node, access.secret);
+    // A spare connection is not worth another pool's.
+    const isAwaited = this.pool(node).waitingCount > 0;
+    const server = await (isAwaited ? this.#openOrEvict(node, open) : open());
     // The next login may be checked on an older connection, after the change was reverted.
     if (node === this.#loginInfo?.node && !isSameAccess(server.loginInfo, this.#loginInfo))
       this.invalidateAccess();
     await undoTrigger(server);
     return server;
+  }
+
+  #openOrEvict(node: NodeId, open: () => Promise<ServerConnection>): Promise<ServerConnection> {
+    return openOrEvict(open, { pool: this.pool(node), pools: this }, () =>
+      this.#deps.poolsOn(node),
+    );
   }
 
   #watch(node: NodeId, server: ServerConnection): void {
@@ -593,7 +605,11 @@ export class UserPools {
       if (!hasOthers || (!needsServerLogin && this.#mayShare(node))) return undefined;
       return this.lease(node, noSettings, AbortSignal.any([signal, timeout]));
     };
-    return await openOrReplace(open, { pool, startedAt, lease }).catch((error: unknown) => {
+    return await openOrReplace(() => this.#openOrEvict(node, open), {
+      pool,
+      startedAt,
+      lease,
+    }).catch((error: unknown) => {
       throw authenticator.clientErrorFor(error);
     });
   }

@@ -332,7 +332,7 @@ test.each([
   const [first, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
   await settle();
   const server = first?.server as ServerConnection;
-  fixture.now = 1000;
+  fixture.now = 900;
   pool.release(server);
   expect(second?.server).toBe(server);
   spoil(fixture, server);
@@ -362,6 +362,16 @@ test("a pool grows to min_pool_size, and replaces connections older than server_
   fixture.now = 10_001;
   expect(await ticks(5)).toEqual([3, 6]);
   expect(old.map(({ backend }) => backend.closed)).toEqual([true, true, true]);
+});
+
+test("connections that were opened together do not expire together", async () => {
+  const fixture = new Fixture({ size: 100, min: 100, lifeMs: 10_000 });
+  fixture.pool.tick();
+  await settle();
+  const all = [...fixture.pool.connections()];
+  const expiredAt = (now: number) => all.filter((each) => each.hasExpired(10_000, now)).length;
+  expect([expiredAt(9000), expiredAt(10_001)]).toEqual([0, 100]);
+  expect(expiredAt(9500)).toBeWithin(1, 100);
 });
 
 test("idle connections are closed down to the minimum", async () => {
