@@ -46,7 +46,7 @@ import { QueryWaitTimeout } from "../shared_pool/server_pool.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { BackendSet } from "../slot_pool/pool.ts";
 import { SessionRelease } from "../slot_pool/session_release.ts";
-import type { Slot, SlotActivity, SlotHolder } from "../slot_pool/slots.ts";
+import type { Slot, SlotActivity, SlotHolder, Slots } from "../slot_pool/slots.ts";
 import { Meter } from "../stats/meter.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../transport/conn.ts";
@@ -69,7 +69,7 @@ import { TimeoutWatch } from "./timeout_watch.ts";
 /** Engine services for logged-in clients. */
 export interface ClientServices extends EngineServices {
   readonly isClosing: boolean;
-  readonly slots: { readonly waitingCount: number };
+  readonly slots: Slots;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly clients: {
     readonly watched: ChangingSet<TimeoutWatch<Client>>;
