@@ -1,13 +1,14 @@
 /** `pgpool doctor` inspects the files, the servers and the running pgpool, and says what to fix. */
 import { accessSync, constants, rmSync, statSync } from "node:fs";
 import { dirname } from "node:path";
-import { replicates } from "../../core/base/state.ts";
+import { type NodeId, replicates } from "../../core/base/state.ts";
 import {
   type Advice,
   diagnose,
   type Impact,
   sortBySeverity,
 } from "../../core/cluster/diagnosis/diagnosis.ts";
+import { lockAdvice } from "../../core/cluster/diagnosis/lock_chains.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
 import { locateAuthFile } from "../cli/auth_files.ts";
@@ -30,6 +31,7 @@ import {
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
 import { formatAdvice, formatAdviceJson } from "./doctor_format.ts";
+import { readLockWaits } from "./doctor_locks.ts";
 import { readServerInfo } from "./doctor_queries.ts";
 import {
   checkAsClient,
@@ -38,6 +40,7 @@ import {
   instanceAdvice,
   withoutDetachedNodes,
 } from "./doctor_running.ts";
+import type { LockWaiterCounts } from "./doctor_workload.ts";
 
 const flags = {
   "config-file": { short: "f", arg: "FILE", brief: "pgpool.conf" },
@@ -114,7 +117,7 @@ async function runChecks(
     isReplicated ? config : withoutDetachedNodes(config, instance),
     files,
   );
-  const [logins, servers, failover] = await Promise.all([
+  const [logins, { advice: servers, lockWaiters }, failover] = await Promise.all([
     checkLogins(deps, files),
     serverAdvice(deps),
     checkFailover(deps),
@@ -125,9 +128,8 @@ async function runChecks(
     const client: Options = options.compare ? {} : options;
     const mustAuthenticate = client.username !== undefined;
     const listen = instance.state?.listen ?? config;
-    advice.push(
-      ...(await checkAsClient(deps, listen, loginOf(config, client), { mustAuthenticate })),
-    );
+    const login = loginOf(config, client);
+    advice.push(...(await checkAsClient(deps, listen, login, { mustAuthenticate, lockWaiters })));
   }
   if (isReplicated) advice.push(...(await consistencyAdvice(deps, files, options)));
   return advice;
@@ -143,20 +145,28 @@ function loginOf(config: Config, { username, dbname }: Options): InternalLogin {
 
 const QUERY_TIMEOUT_MS = 10_000;
 
-async function serverAdvice(deps: ProbeDeps): Promise<readonly Advice[]> {
+async function serverAdvice(
+  deps: ProbeDeps,
+): Promise<{ readonly advice: readonly Advice[]; readonly lockWaiters: LockWaiterCounts }> {
   const config = deps.config();
   const limit = { timeoutMs: QUERY_TIMEOUT_MS, signal: new AbortController().signal };
   const failures: Advice[] = [];
+  const locks: Advice[] = [];
+  const lockWaiters = new Map<NodeId, number>();
   const infos = config.backends.filter(isUsed).map((backend) =>
-    withBackend(deps, backend.id, srCheckLogin(config), limit, (server) =>
-      readServerInfo(server, backendName(backend)),
-    ).catch((error: unknown) => {
+    withBackend(deps, backend.id, srCheckLogin(config), limit, async (server) => {
+      const info = await readServerInfo(server, backendName(backend));
+      const waits = await readLockWaits(server);
+      locks.push(...lockAdvice(info.name, waits));
+      lockWaiters.set(backend.id, waits.waiters.length);
+      return info;
+    }).catch((error: unknown) => {
       failures.push(...failureAdvice(config, backend, error));
       return [];
     }),
   );
   const servers = (await Promise.all(infos)).flat();
-  return [...failures, ...diagnose(config, servers)];
+  return { advice: [...failures, ...locks, ...diagnose(config, servers)], lockWaiters };
 }
 
 function failureAdvice(config: Config, backend: BackendConfig, error: unknown): readonly Advice[] {

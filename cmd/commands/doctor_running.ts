@@ -20,7 +20,12 @@ import { type ConfigLocation, configSource, pidFileOf } from "../cli/load_config
 import { readPidFile } from "../cli/pid_file.ts";
 import { type RuntimeState, readRuntimeState } from "../server/process/runtime_state.ts";
 import { backendName } from "./check_servers.ts";
-import { analyzeWorkload, readWorkload, type WorkloadResult } from "./doctor_workload.ts";
+import {
+  analyzeWorkload,
+  type LockWaiterCounts,
+  readWorkload,
+  type WorkloadResult,
+} from "./doctor_workload.ts";
 
 export type Instance =
   | { readonly kind: "running"; readonly state: RuntimeState | undefined }
@@ -151,7 +156,10 @@ export async function checkAsClient(
   deps: ProbeDeps,
   listen: RuntimeState["listen"],
   login: InternalLogin,
-  { mustAuthenticate }: { readonly mustAuthenticate: boolean },
+  {
+    mustAuthenticate,
+    lockWaiters,
+  }: { readonly mustAuthenticate: boolean; readonly lockWaiters: LockWaiterCounts },
 ): Promise<readonly Advice[]> {
   const untested = (reason: string): Advice => ({
     impact: "note",
@@ -181,7 +189,8 @@ export async function checkAsClient(
       fix: "See the pgpool log for the cause. After a timeout, check whether the pool is full, all client slots are in use, or the database is paused.",
     });
   }
-  if (workload !== undefined) advice.push(...(await analyzeWorkload(workload, deps, login)));
+  if (workload !== undefined)
+    advice.push(...(await analyzeWorkload(workload, deps, login, lockWaiters)));
   return advice;
 }
 

@@ -25,6 +25,9 @@ const LOOKUP_TIMEOUT_MS = 10_000;
 
 export type WorkloadResult = Workload | "other_version";
 
+/** By node, the number of processes that wait for a lock. */
+export type LockWaiterCounts = ReadonlyMap<number | undefined, number>;
+
 export async function readWorkload(pgpool: Backend): Promise<WorkloadResult> {
   try {
     const [row] = await queryRows(pgpool, "SHOW pool_workload");
@@ -40,6 +43,7 @@ export async function analyzeWorkload(
   workload: WorkloadResult,
   deps: ProbeDeps,
   login: InternalLogin,
+  lockWaiters: LockWaiterCounts,
 ): Promise<readonly Advice[]> {
   if (workload === "other_version") {
     const message = "the workload was not analyzed: the running pgpool is another version";
@@ -58,7 +62,11 @@ export async function analyzeWorkload(
       failures.push({ impact: "note", message: printableLine(message), fix });
     }
   }
-  return [...workloadAdvice(workload, login.user, checked), ...failures];
+  // A lock has its own advice, and a larger pool would not help.
+  const pools = workload.pools.filter(
+    ({ server, node, size }) => server !== undefined || (lockWaiters.get(node) ?? 0) < size / 2,
+  );
+  return [...workloadAdvice({ ...workload, pools }, login.user, checked), ...failures];
 }
 
 /** Omits built-in and extension functions, which users should not alter. */

@@ -65,6 +65,54 @@ test("doctor fails when clients cannot log in", async () => {
   expect(await runDoctor(pgpool, "-U", "ghost")).toMatchObject(failure('"ghost" through pgpool'));
 });
 
+test("doctor names the head of a lock chain instead of the pool size", async () => {
+  await using scope = new Scope();
+  const server = await Postgres.create(scope);
+  await server.sql("CREATE TABLE orders (i int); CREATE ROLE monitor LOGIN");
+  const config = { pool_mode: "transaction", default_pool_size: 2, sr_check_database: "test" };
+  const pgpool = await Pgpool.create(scope, { backends: [server], config });
+  await pgpool.untilServing();
+  const login = (address: Pgpool["tcp"], application_name: string) =>
+    RawClient.login(
+      address,
+      { user: "postgres", database: "test", parameters: { application_name } },
+      60_000,
+    );
+  const direct = { host: "127.0.0.1", port: server.port };
+  const [report, migration] = [await login(direct, "report"), await login(direct, "ddl")];
+  const readers = await Promise.all([1, 2, 3].map(() => login(pgpool.tcp, "web")));
+  const untilWaiting = (count: number) =>
+    eventually(
+      async () => (await server.sql("SELECT 1 FROM pg_locks WHERE NOT granted")).length === count,
+    );
+  const pid = (await report.rows("SELECT pg_backend_pid() AS pid"))[0]?.["pid"];
+  await report.rows("BEGIN; TABLE orders");
+  const pending = [migration.rows("ALTER TABLE orders ADD j int")];
+  await untilWaiting(1);
+  pending.push(...readers.map((each) => each.rows("TABLE orders")));
+  await untilWaiting(3);
+
+  const check = async (user: string) =>
+    (await runDoctor(pgpool, "-c", `sr_check_user=${user}`, "-U", "monitor", "--json")).stdout;
+  const head = `3 statements wait behind process ${pid} \\(application ..report.., user ..postgres.., database ..test..`;
+  const privileged = await check("postgres");
+  expect(privileged).toMatch(
+    new RegExp(
+      `${head}, idle in transaction, transaction started \\d+ s ago\\), which blocks AccessExclusiveLock on orders`,
+    ),
+  );
+  expect(privileged).toContain(`SELECT pg_terminate_backend(${pid});`);
+  expect(privileged).not.toContain("too small");
+  expect(await check("monitor")).toMatch(
+    new RegExp(`${head}\\).*visible only to its own role`, "s"),
+  );
+
+  await report.rows("COMMIT");
+  await Promise.all(pending);
+  expect(await check("postgres")).not.toContain("wait behind");
+  for (const client of [report, migration, ...readers]) await client.terminate();
+});
+
 test("reload and doctor report what only the running pgpool knows", async () => {
   await using scope = new Scope();
   const server = await Postgres.create(scope);
