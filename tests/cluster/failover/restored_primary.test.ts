@@ -257,11 +257,14 @@ async function replacePrimary(
 systemTest("a primary is used after pg_upgrade once an operator attaches it", () =>
   withTestCluster(1, synchronous, async (cluster) => {
     await cluster.pgpool.sql("CREATE TABLE t AS SELECT 1 AS v");
+    // A server from a template has small segments.
+    const [size] = await cluster.pgpool.sql("SHOW wal_segment_size");
+    const segmentMb = Number.parseInt(`${size?.["wal_segment_size"]}`, 10);
     const promoted = await replacePrimary(cluster, ({ install: { bin }, dataDir, port }) =>
       shell(
         cluster.scope,
         cluster.nodes[0] as Postgres,
-        `cd ..; mkdir upgrade; ${bin}/initdb -D new -U ${superuser} -E UTF8 --no-locale --no-sync
+        `cd ..; mkdir upgrade; ${bin}/initdb -D new -U ${superuser} -E UTF8 --no-locale --no-sync --wal-segsize=${segmentMb}
          ${bin}/pg_upgrade -b ${bin} -B ${bin} -d ${dataDir} -D new -U ${superuser} -p ${port} -P ${port} -s "$PWD/upgrade" --link -O '-c fsync=off'
          cp ${dataDir}/*.conf new; rm -r ${dataDir}; mv new ${dataDir}`,
       ),
