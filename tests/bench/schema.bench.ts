@@ -12,6 +12,8 @@ const { values: args } = parseArgs({
     rounds: { type: "string", default: "5" },
   },
 });
+/** Covers the first scan of the catalogs. */
+const LATER_MS = 3000;
 const schemas = Number(args.schemas);
 const login = { user: superuser, database: "test" };
 const addressOf = ({ port }: { readonly port: number }) => ({ host: "127.0.0.1", port });
@@ -32,7 +34,7 @@ const configs = {
   "+ read_consistency = global": { pool_mode: "transaction", read_consistency: "global" },
 };
 
-/** Mean milliseconds per read, for the first and the second pass over the tables. */
+/** Mean milliseconds per read, for the first and the second pass over the tables, and for later ones. */
 async function measure(config: object | undefined, prefix: string) {
   await using own = new Scope();
   const backends = [primary, standby];
@@ -46,7 +48,11 @@ async function measure(config: object | undefined, prefix: string) {
       for (let n = 0; n < TABLES_PER_SCHEMA; n++) await client.rows(`SELECT * FROM ${prefix}t${n}`);
       return (performance.now() - start) / TABLES_PER_SCHEMA;
     };
-    return { cold: await pass(), warm: await pass() };
+    const [cold, warm] = [await pass(), await pass()];
+    const later: number[] = [];
+    for (const end = performance.now() + LATER_MS; performance.now() < end; )
+      later.push(await pass());
+    return { cold, warm, later: later.reduce((sum, ms) => sum + ms) / later.length };
   });
 }
 
@@ -56,7 +62,7 @@ const median = (values: readonly number[]) =>
 console.log(
   `${schemas * TABLES_PER_SCHEMA} tables, ms per read, median of ${args.rounds} rounds\n`,
 );
-console.log("| names | connection | cold | warm |\n|---|---|---|---|");
+console.log("| names | connection | cold | warm | later |\n|---|---|---|---|---|");
 for (const [names, prefix] of Object.entries({ search_path: "", qualified: "s0." })) {
   const samples = [];
   for (let round = 0; round < Number(args.rounds); round++)
@@ -64,7 +70,8 @@ for (const [names, prefix] of Object.entries({ search_path: "", qualified: "s0."
       samples.push({ name, ...(await measure(config, prefix)) });
   for (const name of Object.keys(configs)) {
     const own = samples.filter((sample) => sample.name === name);
-    const [cold, warm] = [own.map((each) => each.cold), own.map((each) => each.warm)].map(median);
-    console.log(`| ${names} | ${name} | ${cold} | ${warm} |`);
+    const passes = ["cold", "warm", "later"] as const;
+    const medians = passes.map((pass) => median(own.map((each) => each[pass])));
+    console.log(`| ${names} | ${name} | ${medians.join(" | ")} |`);
   }
 }
