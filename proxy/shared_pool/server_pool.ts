@@ -379,7 +379,7 @@ export class ServerPool {
     const at = bestIndex(this.#idle, borrower);
     if (at >= 0 || this.#idle.length === 0) return at;
     const mayGrow = this.hasRoom && !this.#isRefused && this.refusal === undefined;
-    return mayGrow ? -1 : this.#idle.findLastIndex((server) => server.mayServe(borrower));
+    return mayGrow ? -1 : lastServingIndex(this.#idle, borrower);
   }
 
   #countUnserved(): number {
@@ -415,7 +415,12 @@ export class ServerPool {
   #onAdmissionEnded(borrower: Borrower | undefined, released?: ServerConnection): void {
     if (!this.#stalls.isClosed || borrower === undefined) return;
     if (this.#stalls.onEnd(borrower, this.now, released) && this.#stalls.held.size > 0)
-      queueMicrotask(() => this.#admit(this.#stalls.held.all()));
+      this.#admitHeldLater();
+  }
+
+  /** Separate, since a closure would make its caller allocate on every release. */
+  #admitHeldLater(): void {
+    queueMicrotask(() => this.#admit(this.#stalls.held.all()));
   }
 
   #checkStalls({ size, stallReserve }: PoolLimits, now: number): void {
@@ -909,6 +914,10 @@ const mayBeHeld = ({ isInternal, hasPriority, holdsOther }: Borrower): boolean =
 
 const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
   !isOutdated && !backend.closed && !backend.mayBeCancelled;
+
+/** Separate, since a closure would make its caller allocate on every acquire. */
+const lastServingIndex = (idle: readonly ServerConnection[], borrower: Borrower): number =>
+  idle.findLastIndex((server) => server.mayServe(borrower));
 
 /** The index of the best idle connection for the borrower; -1 if none. */
 function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): number {

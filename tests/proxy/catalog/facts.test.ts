@@ -41,7 +41,9 @@ test("a lock needs the primary through any view, policy or stable function", () 
       },
     }),
   );
-  const tables = ["locking", "guarded", "tenants", "unguarded"].map((name) => facts.relation(named(name)));
+  const tables = ["locking", "guarded", "tenants", "unguarded"].map((name) =>
+    facts.relation(named(name)),
+  );
   expect(tables.map(({ callsVolatile }) => callsVolatile)).toEqual([true, true, false, false]);
   expect(["reader", "counter"].map((name) => facts.function(named(name)).volatile)).toEqual([
     true,
