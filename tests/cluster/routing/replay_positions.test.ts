@@ -55,7 +55,9 @@ test.each([
     let connections = 0;
     const port = await freePort();
     await using _balancer = createServer((socket) => {
-      const target = connections++ % 2 === 0 ? follower : diverged;
+      // Not periodic, or the pool could always get the same standby, in turn with another connection.
+      const ones = (connections++).toString(2).replaceAll("0", "").length;
+      const target = ones % 2 === 0 ? follower : diverged;
       pipeline(socket, connect(target.port, "127.0.0.1"), socket, () => {});
     }).listen(port, "127.0.0.1");
     await using own = new Scope();
