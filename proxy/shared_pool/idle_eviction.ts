@@ -1,14 +1,13 @@
 /** Makes room on a full server by closing idle connections of other pools. */
 import { BackendRefused } from "../../core/auth/client.ts";
+import { terminateAndAwaitExit } from "../backend/await_exit.ts";
 import { isTooManyConnections } from "../backend/login_refused.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
 import type { ServerPool } from "./server_pool.ts";
 
 /** Other programs may take the capacity first, so a login closes no more connections than this. */
 const EVICTIONS_MAX = 3;
 /** Keeps two busy pools from taking each other's connections in turn. */
 const MIN_IDLE_MS = 1000;
-const CLOSE_TIMEOUT_MS = 1000;
 
 /** A pool for one server, and its user and database. */
 export type OwnedPool = {
@@ -34,9 +33,7 @@ export async function openOrEvict<Connection>(
       if (!isFull || evictions === EVICTIONS_MAX) throw error;
       const backend = poolToShrink(own, all(), error.routine)?.removeOneIdle()?.backend;
       if (backend === undefined) throw error;
-      // The server counts a connection until its process has ended.
-      const ended = new Promise((resolve) => backend.terminate(resolve));
-      await withTimeoutOr(ended, CLOSE_TIMEOUT_MS, undefined);
+      await terminateAndAwaitExit(backend);
       backend.close();
     }
   }

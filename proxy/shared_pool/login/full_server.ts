@@ -3,9 +3,9 @@
  * limit, so on too_many_connections the login replaces a pooled connection, if that makes room.
  */
 import { clampDelay } from "../../../core/base/timer.ts";
+import { terminateAndAwaitExit } from "../../backend/await_exit.ts";
 import { queryRow } from "../../backend/backend_query.ts";
 import { isTooManyConnections } from "../../backend/login_refused.ts";
-import { withTimeoutOr } from "../../util/timeout.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import type { ServerPool } from "../server_pool.ts";
 
@@ -13,7 +13,6 @@ import type { ServerPool } from "../server_pool.ts";
 const REPLACE_TIMEOUT_MS = 5000;
 /** For a login that spent that time waiting for other logins. */
 const MIN_REPLACE_TIMEOUT_MS = 200;
-const CLOSE_TIMEOUT_MS = 1000;
 
 type ReplaceOptions = {
   readonly pool: ServerPool;
@@ -48,13 +47,7 @@ export async function openOrReplace(
         pool.release(replaced);
         throw error;
       }
-      // The server counts a connection until its process has ended.
-      const { backend } = replaced;
-      await withTimeoutOr(
-        new Promise((resolve) => backend.terminate(resolve)),
-        CLOSE_TIMEOUT_MS,
-        undefined,
-      );
+      await terminateAndAwaitExit(replaced.backend);
     }
   }
 }
