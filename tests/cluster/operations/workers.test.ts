@@ -234,7 +234,9 @@ describe("workers = 2", () => {
       async (pgpool) => {
         const [victim = 0, other = 0] = workersOf(pgpool);
         const clients = await enter(pgpool, 4);
-        // What has changed on the disk meanwhile is not in force.
+        // Usually two, but a worker that is slow to start is skipped.
+        const survivors = clientsAt(other, pgpool);
+        // Changed files take effect only after a reload.
         writeFileSync(`${pgpool.dir}/pool_hba.conf`, "host all all 127.0.0.1/32 reject\n");
         rmSync(`${pgpool.dir}/.pgpoolkey`);
         if (pgpool.program.kind === "ours") rmSync(pgpool.program.path);
@@ -243,12 +245,12 @@ describe("workers = 2", () => {
           () => isRunning(victim),
           (runs) => !runs,
         );
-        expect((await aliveOf(clients)).filter(Boolean)).toHaveLength(2);
+        expect((await aliveOf(clients)).filter(Boolean)).toHaveLength(survivors);
         await pgpool.logged(/worker \d is process \d+ now/);
         const workers = workersOf(pgpool);
         expect(workers).toHaveLength(2);
         expect(workers).toContain(other);
-        const newcomers = await enter(pgpool, 4, bob); // all places are there again
+        const newcomers = await enter(pgpool, 4, bob); // its slots are available again
         expect(await aliveOf(newcomers)).toEqual([true, true, true, true]);
         await leave(newcomers);
       },

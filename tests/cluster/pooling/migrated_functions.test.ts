@@ -162,9 +162,8 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
     await eventually(async () => (await call()) === "t1.4");
   });
 
-  test.if(mode === "transaction")(
-    "a full pool replaces one connection for a new client, and the rest later",
-    async () => {
+  if (mode === "transaction")
+    test("a full pool replaces one connection for a new client, and the rest later", async () => {
       const app = await application(accounts);
       const pids = new Set<unknown>();
       const countOld = async () =>
@@ -187,8 +186,7 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
         ),
       ).toBe("1");
       await eventually(async () => (await countOld()) === 0);
-    },
-  );
+    });
 });
 
 describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
@@ -268,9 +266,8 @@ describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
     await app.expectReuse((tenant) => [`SET search_path = ${tenant}, public`, "SELECT f()"]);
   });
 
-  test.if(mode === "transaction")(
-    "tenants get their own types while the pool has room",
-    async () => {
+  if (mode === "transaction")
+    test("tenants get their own types while the pool has room", async () => {
       const app = await application(
         `${accounts} CREATE SCHEMA other; CREATE TABLE other.accounts (balance numeric)`,
       );
@@ -278,6 +275,5 @@ describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
       for (const path of ["public", "other, public", "DEFAULT", "other, public"])
         results.push(await app.run(`SET search_path = ${path}`, "SELECT f()"));
       expect(results).toEqual(["1", "1.4", "1", "1.4"]);
-    },
-  );
+    });
 });
