@@ -51,6 +51,8 @@ export interface SessionFence extends Freshness {
   readonly awaitedNode: NodeId | undefined;
   /** The waiting message is retried afterwards. */
   run(step: FenceStep, protocol: "simple" | "extended"): void;
+  /** If the waiting read has found no current standby, routes it again once this one is current. */
+  retry(node: NodeId): void;
   onClientData(): void;
   onNodeData(node: NodeId, chunk: Uint8Array): void;
   onCancel(): void;

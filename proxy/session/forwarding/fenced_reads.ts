@@ -35,7 +35,7 @@ export interface FencedReadsDeps {
 
 interface FencedSession extends SessionContext {
   /** Sends a read that waits on the fast path, or else routes the waiting message again. */
-  onFenceDone(): void;
+  onFenceDone(options?: { readonly isRerouted: true }): void;
 }
 
 /** A read needs at most a wait, a connection and a check. More steps mean constant interruptions. */
@@ -56,6 +56,9 @@ export class FencedReads implements SessionFence {
   /** `checked`: the position was queried on the read's own connection. */
   #state: "new" | "waiting" | "passed" | "checked" | "expired" = "new";
   #steps = 0;
+  #decisionCount = 0;
+  /** The number of the last decision, if that was "stale". */
+  #stale: number | undefined;
   /** The standby of the last decision. */
   #node: NodeId | undefined;
   /** The last read's server and time, under `session`. */
@@ -82,6 +85,7 @@ export class FencedReads implements SessionFence {
   of(analysis: StatementAnalysis | undefined, node: NodeId): Visibility {
     const now = this.#fence.clock();
     const visibility = this.#decide(analysis, node, now);
+    this.#stale = visibility === "stale" ? ++this.#decisionCount : undefined;
     if (visibility !== "stale") this.#node = node;
     if (typeof visibility === "object") return visibility;
     this.#steps = 0;
@@ -217,6 +221,23 @@ export class FencedReads implements SessionFence {
     fence.wait(node, { point, openedAt, startedAt, onDone });
   }
 
+  retry(node: NodeId): void {
+    const stale = this.#stale;
+    const connection = this.#deps.connectionTo(node);
+    if (stale === undefined || !this.#isPolled(node, connection)) return;
+    // A new point, since a standby that has only reached the read's old one is still behind.
+    const point = this.#fence.nextPoint;
+    const onDone = (hasPassed: boolean) => {
+      if (!hasPassed || this.#stale !== stale) return;
+      this.#stale = undefined;
+      this.#point = point;
+      this.#state = "passed";
+      this.#session.onFenceDone({ isRerouted: true });
+    };
+    const [openedAt, startedAt] = [connection?.openedAt ?? 0, this.#fence.clock()];
+    this.#fence.wait(node, { point, openedAt, startedAt, onDone });
+  }
+
   #checkConnection(link: NodeLink, protocol: Protocol): void {
     const { clock, positions } = this.#fence;
     const [serverId, sentAt] = [this.#deps.connectionTo(link.id)?.serverId, clock()];
@@ -258,7 +279,7 @@ export class FencedReads implements SessionFence {
 
   /** The client may know of later commits now. */
   #invalidate(): void {
-    this.#point = undefined;
+    this.#point = this.#stale = undefined;
     this.#state = "new";
   }
 }

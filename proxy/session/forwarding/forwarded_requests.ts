@@ -53,7 +53,7 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { ResponseEvents } from "./pending_queue.ts";
-import { balanceReads } from "./read_balancing.ts";
+import { balanceReads, retryOnStandby } from "./read_balancing.ts";
 import { ResponseEffects } from "./response_effects.ts";
 import { PENDING_MAX, Responses } from "./responses.ts";
 import { Segment } from "./segment.ts";
@@ -276,9 +276,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.fastPath?.sendWaiting(node) === true;
   }
 
-  onFenceDone(): void {
+  onFenceDone(options?: { readonly isRerouted: true }): void {
     runIsolated(this.ports, () => {
-      if (!this.ended && this.fastPath?.sendFenced() !== true) this.nodesChanged();
+      if (this.ended) return;
+      if (options?.isRerouted || this.fastPath?.sendFenced() !== true) this.nodesChanged();
     });
   }
 
@@ -358,10 +359,15 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.stream.receive(chunk);
   }
 
-  rebalanceWaiting(): void {
-    this.catchUp();
-    if (this.responses.empty && balanceReads(this, this.#extended.stateless.learner, true))
-      this.nodesChanged();
+  rebalanceWaiting(node: NodeLink["id"]): void {
+    const { router, responses } = this;
+    if (node !== router.loadBalanceNode) {
+      if (node === this.primaryLink.id && retryOnStandby(this) === "reroute") this.nodesChanged();
+    } else if (router.isAdaptive && !this.inTransaction) {
+      this.catchUp();
+      if (responses.empty && balanceReads(this, this.#extended.stateless.learner, true))
+        this.nodesChanged();
+    }
   }
 
   respondFromCache(chunk: Uint8Array): boolean {

@@ -141,8 +141,8 @@ interface ServerEvents {
 
   // Called only in a shared pool.
   connectionAcquired(node: ByteSink): boolean;
-  /** Chooses the read node again for a request that waits for a connection. */
-  rebalanceWaiting?(): void;
+  /** Moves a read that waits for a connection to this node, if another can serve it. */
+  rebalanceWaiting?(node: NodeId): void;
   /** Whether the client must keep an idle connection for now, to limit memory. */
   delaysRelease?(): boolean;
   released(link: NodeLink): boolean;

@@ -7,6 +7,7 @@ import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { LookupQuery, SessionCatalog } from "../../cache/session_catalog.ts";
+import { isModelLookup } from "../../cache/session_model.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
 import type { PreparedStatements } from "../../routing/prepared_statements.ts";
 import { mayChangeSettings } from "../../routing/replicated.ts";
@@ -31,6 +32,8 @@ export class CatalogQueries {
   #sql = "";
   #isolationQueriedAt = 0;
   #retryAt = 0;
+  /** `needed`: a read awaits the model. `standby`: it reads it there, since the primary's pool is full. */
+  #model: "none" | "needed" | "standby" = "none";
 
   constructor(options: {
     readonly session: RoutingSession;
@@ -109,8 +112,26 @@ export class CatalogQueries {
     this.#retryAt = this.#clock() + RETRY_AFTER_MS;
   }
 
+  get avoidsPrimary(): boolean {
+    return this.#model === "standby";
+  }
+
+  /** Returns whether the waiting read should be routed again, with the model of its standby. */
+  tryAvoidPrimary(): boolean {
+    if (this.#model !== "needed") return false;
+    this.#model = "standby";
+    return true;
+  }
+
+  /** The decision for this statement needs these lookups first. */
+  onLookups({ destination }: StatementAnalysis, lookups: readonly CatalogLookup[]): void {
+    const needsModel = lookups.length > 0 && lookups.every(isModelLookup);
+    if (needsModel && destination !== "primary" && this.#model === "none") this.#model = "needed";
+  }
+
   /** Discards results that were valid only for the previous statement. */
   beforeDecision(): void {
+    if (this.#model === "needed") this.#model = "none";
     const { catalogAccess } = this.#catalog;
     catalogAccess.isSuspended &&= this.#clock() < this.#retryAt;
     this.#catalog.beginDecision();
@@ -128,6 +149,7 @@ export class CatalogQueries {
 
   /** Invalidates results that this statement may affect. */
   onSent(analysis: StatementAnalysis, statements: PreparedStatements): void {
+    this.#model = "none";
     if (analysis.statement.kind === "transaction") this.expireIsolation();
     if (!this.#catalog.dependsOnSettings || !mayChangeSettings(analysis, statements)) return;
     this.#catalog.invalidateSettings();

@@ -237,7 +237,9 @@ export class SessionRouter extends SqlDecoder {
   get modelNode(): NodeId {
     const { loadBalanceNode } = this.session;
     const usesReader =
-      (this.rules.looksUpOnReadNode || this.requests?.defersPrimary === true) &&
+      (this.rules.looksUpOnReadNode ||
+        this.requests?.defersPrimary === true ||
+        this.lookups.avoidsPrimary) &&
       this.replaysWal &&
       this.catalog.canUseStandby &&
       !this.tracksChanges;
@@ -329,8 +331,11 @@ export class SessionRouter extends SqlDecoder {
     if (route.kind === "nodes" && !isBalanced(route.why) && analysis.readTables.length > 0)
       this.catalog.recheckTemporaries();
     if (route.kind !== "lookup") this.lookups.afterDecision();
-    // The result may be cached until the next write, which therefore must not take the fast path.
-    else if (route.lookups.some(({ kind }) => kind === "temporary")) this.stateless.invalidate();
+    else {
+      this.lookups.onLookups(analysis, route.lookups);
+      // The result may be cached until the next write, which therefore must not take the fast path.
+      if (route.lookups.some(({ kind }) => kind === "temporary")) this.stateless.invalidate();
+    }
     // Count the retry even if refreshed metadata now gives another reason for the primary.
     if (
       this.session.isRetrying &&

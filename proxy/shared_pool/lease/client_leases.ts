@@ -368,8 +368,8 @@ export class ClientLeases
       session.run(() =>
         leaveStalledStandby(session, awaited, this.state.isPinned(session.primaryLink.id)),
       );
-    if (awaited !== undefined && isWaitingForReadNode(session, awaited))
-      session.run(() => session.requests.rebalanceWaiting?.());
+    if (awaited?.hasUnsent === false)
+      session.run(() => session.requests.rebalanceWaiting?.(awaited.node));
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
@@ -466,12 +466,6 @@ export class ClientLeases
     return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
   }
 }
-
-const isWaitingForReadNode = ({ router, inTransaction }: Session, awaited: Lease): boolean =>
-  router.isAdaptive &&
-  !inTransaction &&
-  router.loadBalanceNode === awaited.node &&
-  !awaited.hasUnsent;
 
 class NoTransactions extends PgpoolError {
   override readonly sqlstate = "0A000";

@@ -21,7 +21,7 @@ let pgpool: Pgpool;
 
 beforeAll(async () => {
   primary = await Postgres.create(scope);
-  const tables = ["t", "simple", "extended", "named"];
+  const tables = ["t", "simple", "extended", "named", "unread"];
   await primary.sql(tables.map((name) => `CREATE TABLE ${name} AS SELECT 1 AS id`).join(";"));
   standby = await primary.createSynchronousStandby();
   pgpool = await Pgpool.create(scope, {
@@ -41,9 +41,9 @@ beforeAll(async () => {
 afterAll(() => scope.close());
 
 /** The application names `primary` and `standby` redirect reads. */
-async function login(own: Scope, application_name = "any"): Promise<RawClient> {
+async function login(own: Scope, application_name = "any", at = pgpool): Promise<RawClient> {
   const startup = { user: "postgres", database: "test", parameters: { application_name } };
-  const client = await RawClient.login(pgpool.tcp, startup, 30_000);
+  const client = await RawClient.login(at.tcp, startup, 30_000);
   own.defer(() => client.destroy());
   return client;
 }
@@ -131,6 +131,80 @@ describe("while the standby's pool is full", () => {
     expect(await next(client, read)).toBe(expected);
     await eventually(async () => (await next(client, query(portSql))) === String(standby.port));
     expect(await next(client, read)).toBe(expected);
+  });
+});
+
+describe("while the primary's pool is full", () => {
+  let impatient: Pgpool;
+  beforeAll(async () => {
+    impatient = await Pgpool.create(scope, {
+      backends: [primary, standby],
+      config: {
+        pool_mode: "transaction",
+        default_pool_size: 1,
+        read_consistency: "strict",
+        wal_fence_timeout: 50,
+        app_name_redirect_preference_list: "standby:1,primary:primary",
+      },
+    });
+    await impatient.untilServing();
+  }, 300_000);
+
+  async function fillPrimary(own: Scope): Promise<RawClient> {
+    const holder = await login(own, "primary", impatient);
+    await holder.rows("BEGIN; SELECT txid_current()");
+    return holder;
+  }
+
+  const read = "SELECT current_setting('port') || ' ' || id FROM t";
+  test.each([
+    ["simple", 11, [query(read)]],
+    ["extended", 12, [parse(read), ...execute(), sync]],
+  ])("a %s read moves to a standby that has caught up", async (_, id, messages) => {
+    await using own = new Scope();
+    const client = await login(own, "standby", impatient);
+    const observer = await login(own, "standby", impatient);
+    // Repeats take the fast path.
+    for (let count = 0; count < 5; count++) await next(client, ...messages);
+    await fillPrimary(own);
+    own.defer(async () => {
+      await standby.sql("SELECT pg_wal_replay_resume()");
+    });
+    await standby.sql("SELECT pg_wal_replay_pause()");
+    await eventually(
+      async () => (await standby.value("SELECT pg_get_wal_replay_pause_state()")) === "paused",
+    );
+    await primary.sql(`SET synchronous_commit = local; UPDATE t SET id = ${id}`);
+    client.send(...messages);
+    await untilWaiting(observer, 1);
+    await standby.sql("SELECT pg_wal_replay_resume()");
+    expect(await next(client)).toBe(`${standby.port} ${id}`);
+  });
+
+  test("the first read of a table uses the standby's catalogs", async () => {
+    await using own = new Scope();
+    const client = await login(own, "standby", impatient);
+    await client.rows(read);
+    await fillPrimary(own);
+    const port = await next(client, query("SELECT current_setting('port') FROM unread"));
+    expect(port).toBe(String(standby.port));
+  });
+
+  test("the first call of a function that writes still waits for the primary", async () => {
+    await using own = new Scope();
+    const client = await login(own, "standby", impatient);
+    await client.rows(read);
+    const holder = await fillPrimary(own);
+    await primary.sql(`CREATE FUNCTION locked_port() RETURNS text LANGUAGE sql
+      AS $$ SELECT current_setting('port') FROM pg_advisory_xact_lock(1) $$`);
+    client.send(query("SELECT locked_port()"));
+    await eventually(async () =>
+      (await holder.rows("SHOW pool_server_pools")).some(
+        ({ longest_wait }) => Number(longest_wait) > 2,
+      ),
+    );
+    await holder.rows("COMMIT");
+    expect(await next(client)).toBe(String(primary.port));
   });
 });
 

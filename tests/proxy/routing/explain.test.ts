@@ -266,7 +266,7 @@ test.each([
   const ignore = () => {};
   router.fence = {
     ...{ of: () => visibility, ofFallback: () => visibility, lacksPrimary: () => false },
-    ...{ run: ignore, onClientData: ignore, onNodeData: ignore, onCancel: ignore },
+    ...{ run: ignore, retry: ignore, onClientData: ignore, onNodeData: ignore, onCancel: ignore },
     awaitedNode: undefined,
   };
   const sql = "SELECT * FROM t";
