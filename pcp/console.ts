@@ -62,6 +62,7 @@ async function show(
     await services.refresh();
     const info = await services.consoleInfo({ withHosts: what === "dns_hosts" });
     const statements = what === "pool_statements" ? await services.statements() : [];
+    if (what === "pool_locks") await services.checkLocks();
     const view = { ...services.view(), statements: () => statements };
     return encodeTypedTable(consoleTable(what, view, info));
   }

@@ -44,6 +44,8 @@ export interface PcpServices {
   activity(): readonly ActivitySample[];
   /** Queries a server's role. Never rejects, and times out after a few seconds. */
   probe(node: NodeId): Promise<NodeProbe>;
+  /** Updates the lock reports in `view`. Never rejects, and times out after a few seconds. */
+  checkLocks(): Promise<void>;
   /** Why neither recovery nor a stop is possible now, such as `failover is in progress`. */
   busyReason(): string | undefined;
   attachNode(node: NodeId): Promise<void>;

@@ -11,6 +11,7 @@ import {
 import { lockAdvice } from "../../core/cluster/diagnosis/lock_chains.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
+import { readLockReport } from "../../proxy/cluster/health/lock_queries.ts";
 import { locateAuthFile } from "../cli/auth_files.ts";
 import { defaultKeyFile, workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
@@ -31,7 +32,6 @@ import {
 import { checkStart } from "./check_start.ts";
 import { compareNodes } from "./doctor_compare.ts";
 import { formatAdvice, formatAdviceJson } from "./doctor_format.ts";
-import { readLockWaits } from "./doctor_locks.ts";
 import { readServerInfo } from "./doctor_queries.ts";
 import {
   checkAsClient,
@@ -156,9 +156,12 @@ async function serverAdvice(
   const infos = config.backends.filter(isUsed).map((backend) =>
     withBackend(deps, backend.id, srCheckLogin(config), limit, async (server) => {
       const info = await readServerInfo(server, backendName(backend));
-      const waits = await readLockWaits(server);
-      locks.push(...lockAdvice(info.name, waits));
-      lockWaiters.set(backend.id, waits.waiters.length);
+      const report = await readLockReport(deps, server, limit.signal);
+      locks.push(...lockAdvice(info.name, report));
+      lockWaiters.set(
+        backend.id,
+        report.chains.reduce((sum, { waiting }) => sum + waiting, 0),
+      );
       return info;
     }).catch((error: unknown) => {
       failures.push(...failureAdvice(config, backend, error));

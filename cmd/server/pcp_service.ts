@@ -161,6 +161,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
     activity: () => activity.samples,
     changes: () => history.changes,
     probe: (node) => probe(probeDeps, node),
+    checkLocks: () => cluster.locks.check(),
     busyReason: () => {
       // During a smart shutdown the end of the leader's failover may never be reported. That must
       // not block a faster shutdown.

@@ -12,7 +12,7 @@ type ClientCounts = {
   readonly waiting: number;
 };
 
-/** The counters of one process. All but `clients` are cumulative. */
+/** The counters of one process. All but the last two are cumulative. */
 export type ActivityCounters = {
   readonly queries: number;
   readonly transactions: number;
@@ -24,6 +24,8 @@ export type ActivityCounters = {
   readonly requests: Histogram;
   readonly overhead: Histogram;
   readonly clients: ClientCounts;
+  /** The time since a statement last became stalled. Undefined if none is stalled. */
+  readonly newestStallMs?: number | undefined;
 };
 
 /** As in the HTTP API. Latencies are null if there was no request. */

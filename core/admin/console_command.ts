@@ -11,6 +11,7 @@ export const consoleShows = [
     "pool_isolation",
     "pool_isolation_causes",
     "pool_holders",
+    "pool_locks",
     "help",
   ],
 ] as const;
@@ -110,6 +111,7 @@ export const CONSOLE_HELP = `
 \tSHOW LISTS|MEM|STATE|DNS_HOSTS|PEERS
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
 \tSHOW POOL_STATEMENTS|POOL_ISOLATION|POOL_ISOLATION_CAUSES
+\tSHOW POOL_HOLDERS|POOL_LOCKS
 \tRESET POOL_STATEMENTS
 \tSET <key> = <value>
 \tRELOAD

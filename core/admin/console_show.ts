@@ -25,6 +25,7 @@ import { stats, statsAverages, statsTotals, totals } from "./console_stats.ts";
 import { pgpoolShowAll } from "./pgpool_show.ts";
 import { showPoolHolders } from "./show_holders.ts";
 import { showPoolIsolation, showPoolIsolationCauses } from "./show_isolation.ts";
+import { showPoolLocks } from "./show_locks.ts";
 import { showPoolStatements } from "./show_statements.ts";
 import type { Table } from "./table.ts";
 import type { AdminView } from "./view.ts";
@@ -51,6 +52,7 @@ export function consoleTable(
   if (what === "pool_isolation") return showPoolIsolation(view);
   if (what === "pool_isolation_causes") return showPoolIsolationCauses(view);
   if (what === "pool_holders") return showPoolHolders(view);
+  if (what === "pool_locks") return showPoolLocks(view);
   return reportTable(what, view.config, reports[what](view, info));
 }
 

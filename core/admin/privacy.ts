@@ -3,6 +3,7 @@
  * to superusers, members of pg_read_all_stats, and the session's user.
  */
 
+import type { LockReport } from "../cluster/diagnosis/lock_chains.ts";
 import { type PoolSettings, resolvePool } from "../config/pools/resolve.ts";
 import type { Config } from "../config/schema.ts";
 import { NO_SOURCE } from "./holder.ts";
@@ -49,6 +50,9 @@ export const redactLoginDelays = (viewer: Viewer, delays: LoginDelaysView): Logi
 const usesClusterRole = (pool: PoolSettings | undefined): boolean =>
   pool !== undefined && pool.server === undefined && !pool.isUserForced;
 
+const isStatsUser = (viewer: PoolSettings, { admin_users, stats_users }: Config): boolean =>
+  usesClusterRole(viewer) && [...admin_users, ...stats_users].includes(viewer.clientUser);
+
 /** Users see their own statements; admin_users and stats_users see all. */
 function mayReadStatements(
   owner: Pick<StatementView, "database" | "user">,
@@ -58,8 +62,7 @@ function mayReadStatements(
   const { clientUser, name } = viewer;
   const isOwn = owner.user === clientUser;
   if (!usesClusterRole(viewer)) return isOwn && owner.database === name;
-  if (config.admin_users.includes(clientUser) || config.stats_users.includes(clientUser))
-    return true;
+  if (isStatsUser(viewer, config)) return true;
   return isOwn && usesClusterRole(resolvePool(config, owner));
 }
 
@@ -89,6 +92,26 @@ export const redactHolders = (
       return { ...holder, ...NO_SOURCE, isRedacted: true };
     }),
   );
+
+/** Table names are private to their database. `database` is the viewer's, on the server. */
+export function redactLocks(
+  report: LockReport,
+  viewer: Viewer & { readonly pool: PoolSettings; readonly database: string },
+  config: Config,
+): LockReport {
+  if (viewer.server !== undefined) return { chains: [] };
+  if (viewer.readsAll === true || isStatsUser(viewer.pool, config)) return report;
+  const chains = report.chains
+    .filter(({ lock }) => lock.database === viewer.database)
+    .map((chain) => {
+      const { session } = chain;
+      if (session === undefined) return chain;
+      if (usesClusterRole(viewer.pool) && session.user === viewer.user) return chain;
+      const hidden = { application: "", state: undefined, transactionSeconds: undefined };
+      return { ...chain, session: { ...session, ...hidden } };
+    });
+  return { chains, error: report.error && "the reason is visible to stats_users" };
+}
 
 /** Copies only the public fields. */
 const redactPool = (pool: PoolView): PoolView => ({

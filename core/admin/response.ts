@@ -9,6 +9,7 @@ import { commandComplete, noticeResponse, toErrorResponse } from "../wire/backen
 import { pgpoolShow, pgpoolShowAll } from "./pgpool_show.ts";
 import { showPoolHolders } from "./show_holders.ts";
 import { showPoolIsolation, showPoolIsolationCauses } from "./show_isolation.ts";
+import { showPoolLocks } from "./show_locks.ts";
 import { showPoolLoginDelays } from "./show_login_delays.ts";
 import {
   showPoolBackendStats,
@@ -41,6 +42,7 @@ const SHOWS = {
   pool_isolation: showPoolIsolation,
   pool_isolation_causes: showPoolIsolationCauses,
   pool_holders: showPoolHolders,
+  pool_locks: showPoolLocks,
   pool_login_delays: showPoolLoginDelays,
   pool_statements: (view) => showPoolStatements(view.statements()),
   pool_workload: showPoolWorkload,

@@ -5,6 +5,7 @@
 
 import type { PrepareOutcome } from "../base/prepare_outcomes.ts";
 import type { ClusterState, NodeId } from "../base/state.ts";
+import type { LockReport } from "../cluster/diagnosis/lock_chains.ts";
 import type { HealthCheckView } from "../cluster/health/health.ts";
 import type { Config } from "../config/schema.ts";
 import type { RouteReason } from "../routing/reasons.ts";
@@ -250,6 +251,8 @@ export type NodeView = {
   readonly pgStatus: "up" | "down" | "unknown";
   /** Undefined while the node is not checked. */
   readonly healthCheck: HealthCheckView | undefined;
+  /** Set while statements are stalled. */
+  readonly locks?: LockReport | undefined;
 };
 
 /** A client slot, the equivalent of a Pgpool-II child process. */

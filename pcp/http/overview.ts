@@ -17,6 +17,7 @@ import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
 import { withShares } from "../../core/admin/pool_holders.ts";
 import { type PoolUsage, pinsOf, poolUsageOf } from "../../core/admin/pool_usage.ts";
 import { readRoutesOf } from "../../core/admin/read_routes.ts";
+import { lockRowsOf } from "../../core/admin/show_locks.ts";
 import type {
   AdminView,
   DatabaseTraffic,
@@ -66,6 +67,7 @@ export async function overviewOf(services: PcpServices, now: number): Promise<Ov
     reads: readRoutesOf(view),
     isolation: isolationJson(view.isolation()),
     holders: holdersJson(view.holders()),
+    locks: lockRowsOf(view),
     cache:
       cache === undefined
         ? null

@@ -235,6 +235,20 @@ const holderSchema = poolSchema
     query: z.string().nullable(),
   });
 
+const lockSchema = z.object({
+  node_id: count,
+  waiting: count.nullable().describe("server processes behind the head"),
+  lock: z.string().nullable().describe("null if the node could not be checked"),
+  database: z.string().nullable(),
+  pid: count.nullable().describe("the server process at the head of the chain"),
+  user: z.string().nullable(),
+  application: z.string().nullable(),
+  state: z.string().nullable(),
+  transaction_seconds: count.nullable(),
+  terminate: z.string().nullable().describe("the statement that ends the chain"),
+  note: z.string().nullable(),
+});
+
 const isolationSchema = z.object({
   pools: z
     .array(
@@ -310,6 +324,7 @@ export const overviewSchema = z.object({
     .array(holderSchema)
     .readonly()
     .describe("who held the connections of full pools, longest time first"),
+  locks: z.array(lockSchema).readonly().describe("lock chains, while statements are stalled"),
   cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
   watchdog: z
     .object({

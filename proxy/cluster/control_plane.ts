@@ -56,6 +56,7 @@ import { runCommand } from "./command.ts";
 import { Controller, type StatusStore, type Subscriber } from "./controller.ts";
 import { Failover } from "./failover.ts";
 import { HealthChecks, type ProbeResult } from "./health/health_check.ts";
+import { LockMonitor } from "./health/lock_monitor.ts";
 import { StreamingCheck, srCheckLogin } from "./health/probes.ts";
 import { Reachability } from "./health/reachability.ts";
 import { Reattacher } from "./health/reattacher.ts";
@@ -109,6 +110,7 @@ const SWITCHOVER_CONFIRM_MS = 3000;
 const SWITCHOVER_POLL_MS = 100;
 
 export class ControlPlane implements ClusterControl, EngineControl {
+  readonly locks: LockMonitor;
   readonly #options: ControlPlaneOptions;
   readonly #controller: Controller;
   readonly #lastPrimary: LastPrimary;
@@ -334,6 +336,12 @@ export class ControlPlane implements ClusterControl, EngineControl {
       log,
     });
     this.subscribe((state) => this.#reattacher.clusterChanged(state));
+    this.locks = new LockMonitor({
+      deps,
+      state: () => this.state,
+      clock,
+      signal: this.#stop.signal,
+    });
     this.#statsReaders = new StatsReaders({
       targetNode: () =>
         deps.config().sr_check_user === "" ? undefined : primaryOrMain(this.state),
@@ -489,7 +497,11 @@ export class ControlPlane implements ClusterControl, EngineControl {
   }
 
   healthOf(node: NodeId): NodeHealth {
-    return { stats: this.#health.statsOf(node), isReachable: this.#health.isReachable(node) };
+    return {
+      stats: this.#health.statsOf(node),
+      isReachable: this.#health.isReachable(node),
+      locks: this.locks.reportOf(node),
+    };
   }
 
   /** Whether this user can see other users' queries without being a superuser. */

@@ -1,21 +1,31 @@
-/** Reads the counters for the activity history. It runs periodically, so it builds no client views. */
+/** Reads the counters for the activity history and the lock monitor. It runs often, so it builds no client views. */
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { Histogram } from "../../core/admin/view.ts";
 import type { Engine } from "./engine.ts";
+import { replicationOf } from "./login_view.ts";
 import { waitingClients } from "./waiting_clients.ts";
+
+/** The clock advances once a second, so this is one to two seconds without a response. */
+const STALL_MS = 1500;
 
 export function activityCounters({
   clients,
+  coarseNow,
   cluster,
   meters,
   loginFailures,
 }: Engine): ActivityCounters {
   let active = 0;
   let waiting = waitingClients(clients).length;
-  for (const { session, leases, wait } of clients.inSession) {
+  let newestStallMs = Number.POSITIVE_INFINITY;
+  for (const client of clients.inSession) {
+    const { session, leases, wait } = client;
     if (!session.busy || wait !== undefined) continue;
     if (leases?.isWaiting) waiting++;
     else active++;
+    const stalledMs = coarseNow - client.lastReceivedAt - STALL_MS;
+    if (stalledMs >= 0 && client.cluster === cluster && replicationOf(client.request) === undefined)
+      newestStallMs = Math.min(newestStallMs, stalledMs);
   }
   const traffic = [...meters.databases.values()];
   const nodes = cluster.state.nodes.map(({ id }) => cluster.counters.of(id));
@@ -31,6 +41,7 @@ export function activityCounters({
     requests: copyOf(meters.requests),
     overhead: copyOf(meters.overhead),
     clients: { connected: clients.count, active, waiting },
+    newestStallMs: Number.isFinite(newestStallMs) ? newestStallMs : undefined,
   };
 }
 

@@ -7,6 +7,7 @@ import {
   redactClient,
   redactHolders,
   redactIsolation,
+  redactLocks,
   redactLoginDelays,
   redactProcess,
   type Viewer,
@@ -67,8 +68,15 @@ export function adminResponse(
   const hiddenCalls = () => totalCalls(view.statements()) - totalCalls(statements());
   const isolation = () =>
     view.isolation().map((pool) => redactIsolation(pool, client.request.pool, view.base));
+  const node = (id: NodeId): NodeView => {
+    const found = view.node(id);
+    if (found.locks === undefined) return found;
+    const viewer = { ...viewerOf(), pool: client.request.pool, database: client.request.database };
+    return { ...found, locks: redactLocks(found.locks, viewer, view.base) };
+  };
   const filtered = {
     ...view,
+    node,
     processes,
     pooledClients: sharingClients,
     loginDelays,
@@ -147,7 +155,7 @@ export function adminView(engine: Engine, client?: Client): AdminView {
 }
 
 function nodeViewOf(engine: Engine, id: NodeId): NodeView {
-  const { stats, isReachable } = engine.cluster.control.healthOf(id);
+  const { stats, isReachable, locks } = engine.cluster.control.healthOf(id);
   const pgStatus = isReachable === undefined ? "unknown" : isReachable ? "up" : "down";
   const { counters } = engine.cluster;
   return {
@@ -157,6 +165,7 @@ function nodeViewOf(engine: Engine, id: NodeId): NodeView {
     fence: counters.fenceWaitsOf(id),
     pgStatus,
     healthCheck: stats,
+    locks,
   };
 }
 

@@ -178,6 +178,7 @@ const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_isolation: "[Isolation work](isolation_work.md) per pool",
   pool_isolation_causes: "Isolation work per function, trigger or statement",
   pool_holders: "[Who held the connections](pool_holders.md) of full pools",
+  pool_locks: "[The head of each lock chain](pool_locks.md)",
   pool_workload: "A JSON summary for `pgpool doctor`; its format may change",
   pool_health_check_stats: "Health check results",
   pool_cache: "Query cache hits and size",

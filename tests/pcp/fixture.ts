@@ -134,6 +134,7 @@ export class Fixture {
       recoverNode: note("recover"),
       onDatabase: note("database"),
       killClient: async (pid) => void this.calls.push(["kill client", pid]),
+      checkLocks: async () => {},
       consoleInfo: async () => ({ now: 0, memory: [], hosts: [] }),
       stop: (mode, scope) => void this.calls.push(["stop", mode, scope]),
       reload: note("reload"),

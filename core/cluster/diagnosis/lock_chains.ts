@@ -1,11 +1,23 @@
-/** Names the sessions at the head of a server's lock chains, for `pgpool doctor`. */
+/** Finds and describes the sessions at the head of a server's lock chains. */
 import { printableLine } from "../../base/printable.ts";
 import type { Advice } from "./diagnosis.ts";
 
+/** A lock that has not been granted. `mode` and `type` are those of pg_locks. */
+export type Lock = {
+  readonly mode: string;
+  readonly type: string;
+  /** The relation's, or else the waiter's. */
+  readonly database: string;
+  readonly relationOid: string | undefined;
+  /** Undefined if the name could not be read. */
+  readonly relation?: string | undefined;
+};
+
 export type LockWaiter = {
   readonly pid: number;
-  /** What it waits for, such as `AccessShareLock on orders`. */
-  readonly lock: string;
+  /** The virtual transaction ID. */
+  readonly transaction: string;
+  readonly lock: Lock;
   readonly blockers: readonly number[];
 };
 
@@ -14,53 +26,76 @@ export type Activity = {
   readonly user: string;
   readonly database: string;
   readonly application: string;
+  /** The virtual transaction ID; empty outside a transaction. */
+  readonly transaction: string;
+  /** The startup process of a standby, which holds the primary's exclusive locks. */
+  readonly isRecovery: boolean;
   readonly state: string | undefined;
   readonly transactionSeconds: number | undefined;
 };
 
-export type LockWaits = {
-  readonly waiters: readonly LockWaiter[];
-  readonly activity: ReadonlyMap<number, Activity>;
+export type LockChain = {
+  /** The head: it blocks others and waits for no lock itself. */
+  readonly pid: number;
+  readonly session: Activity | undefined;
+  /** The processes behind it, directly or not. */
+  readonly waiting: number;
+  /** What the first of them waits for. */
+  readonly lock: Lock;
 };
 
-const HEADS_MAX = 3;
+/** The result of one check of a server. */
+export type LockReport = {
+  /** The longest first. */
+  readonly chains: readonly LockChain[];
+  /** Why the server could not be checked. */
+  readonly error?: string | undefined;
+};
+
+const CHAINS_MAX = 10;
 /** What pg_blocking_pids() returns for a prepared transaction. */
 const PREPARED_TRANSACTION = 0;
 
-export function lockAdvice(server: string, { waiters, activity }: LockWaits): readonly Advice[] {
+const edgesOf = (waiters: readonly LockWaiter[]) =>
+  waiters.flatMap((waiter) => waiter.blockers.map((blocker) => ({ blocker, waiter })));
+
+const edgeKey = ({ blocker, waiter }: { blocker: number; waiter: LockWaiter }): string =>
+  `${blocker} ${waiter.transaction}`;
+
+/** Omits heads that blocked none of their waiters in the earlier sample: short waits are normal. */
+export function lockChainsOf(
+  earlier: readonly LockWaiter[],
+  waiters: readonly LockWaiter[],
+  activity: ReadonlyMap<number, Activity>,
+): readonly LockChain[] {
+  const earlierEdges = new Set(edgesOf(earlier).map(edgeKey));
   const waiting = new Set(waiters.map(({ pid }) => pid));
-  const blocked = Map.groupBy(
-    waiters.flatMap((waiter) => waiter.blockers.map((blocker) => ({ blocker, waiter }))),
-    ({ blocker }) => blocker,
-  );
-  const chains = [...blocked]
-    .filter(([pid]) => !waiting.has(pid))
-    .map(([head, direct]) => {
-      const behind = new Set(direct.map(({ waiter }) => waiter.pid));
-      // The loop includes processes that are added meanwhile.
-      for (const pid of behind)
-        for (const { waiter } of blocked.get(pid) ?? []) behind.add(waiter.pid);
-      return { head, count: behind.size, lock: direct[0]?.waiter.lock };
-    });
-  return chains
-    .sort((a, b) => b.count - a.count)
-    .slice(0, HEADS_MAX)
-    .map(({ head, count, lock }) => {
-      const session = activity.get(head);
-      const waits = count === 1 ? "1 statement waits" : `${count} statements wait`;
-      return {
-        impact: "load",
-        message: printableLine(
-          `on ${server}, ${waits} behind ${describe(head, session)}, which blocks ${lock}`,
-        ),
-        fix: fixFor(head, session),
-      };
-    });
+  const blocked = Map.groupBy(edgesOf(waiters), ({ blocker }) => blocker);
+  const chains = [...blocked].flatMap(([head, direct]): LockChain[] => {
+    const first = direct.find((edge) => earlierEdges.has(edgeKey(edge)));
+    if (waiting.has(head) || first === undefined) return [];
+    const behind = new Set(direct.map(({ waiter }) => waiter.pid));
+    // The loop includes processes that are added meanwhile.
+    for (const pid of behind)
+      for (const { waiter } of blocked.get(pid) ?? []) behind.add(waiter.pid);
+    const { lock } = first.waiter;
+    return [{ pid: head, session: activity.get(head), waiting: behind.size, lock }];
+  });
+  return chains.sort((a, b) => b.waiting - a.waiting).slice(0, CHAINS_MAX);
 }
 
-function describe(pid: number, session: Activity | undefined): string {
+/** Such as `AccessShareLock on public.orders`. */
+export function describeLock({ mode, type, relation, relationOid }: Lock): string {
+  const isRowLock = type === "tuple" || type === "transactionid";
+  const lock = isRowLock ? "a row lock" : type === "relation" ? mode : `${mode} of type ${type}`;
+  if (relationOid === undefined) return lock;
+  return `${lock} on ${relation ?? `the relation with OID ${relationOid}`}`;
+}
+
+export function describeHead({ pid, session }: LockChain): string {
   if (pid === PREPARED_TRANSACTION) return "a prepared transaction";
   if (session === undefined) return `process ${pid}`;
+  if (session.isRecovery) return `WAL replay (process ${pid})`;
   const { user, database, application, state, transactionSeconds: seconds } = session;
   const details = [
     application && `application "${application}"`,
@@ -72,11 +107,50 @@ function describe(pid: number, session: Activity | undefined): string {
   return details.length === 0 ? `process ${pid}` : `process ${pid} (${details.join(", ")})`;
 }
 
-function fixFor(pid: number, session: Activity | undefined): string {
+export function describeChain(server: string, chain: LockChain): string {
+  const waits = chain.waiting === 1 ? "1 statement waits" : `${chain.waiting} statements wait`;
+  return printableLine(
+    `on ${server}, ${waits} behind ${describeHead(chain)}, which blocks ${describeLock(chain.lock)}`,
+  );
+}
+
+/** The statement that ends the chain. Terminating WAL replay would stop the standby. */
+export const terminateStatement = ({ pid, session }: LockChain): string | undefined =>
+  pid === PREPARED_TRANSACTION || session?.isRecovery
+    ? undefined
+    : `SELECT pg_terminate_backend(${pid});`;
+
+/** What to do if there is no `terminateStatement`, and what is not visible. */
+export function notesOf({ pid, session, lock }: LockChain): readonly string[] {
+  const notes: string[] = [];
   if (pid === PREPARED_TRANSACTION)
-    return "Find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED.";
-  const fix = `More connections do not help. Wait for it, or roll it back on that server: SELECT pg_terminate_backend(${pid});`;
-  return session?.state === undefined
-    ? `${fix}\nIts state and age are visible only to its own role and to pg_read_all_stats.`
-    : fix;
+    notes.push("Find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED.");
+  else if (session?.isRecovery)
+    notes.push("A transaction on the primary holds AccessExclusiveLock. End it there.");
+  else if (session?.state === undefined)
+    notes.push("Its state and age are visible only to its own role and to pg_read_all_stats.");
+  if (lock.relationOid !== undefined && lock.relation === undefined)
+    notes.push(`sr_check_user could not read the relation's name in database "${lock.database}".`);
+  return notes.map((note) => printableLine(note));
+}
+
+export function fixOf(chain: LockChain): readonly string[] {
+  const statement = terminateStatement(chain);
+  const fix = `More connections do not help. Wait for it, or roll it back on that server: ${statement}`;
+  return [...(statement === undefined ? [] : [fix]), ...notesOf(chain)];
+}
+
+const ADVICE_MAX = 3;
+
+export function lockAdvice(server: string, { chains, error }: LockReport): readonly Advice[] {
+  if (error !== undefined) {
+    const message = printableLine(`could not check for lock waits on ${server}: ${error}`);
+    const fix = "sr_check_user needs access to pg_locks, pg_stat_activity and pg_blocking_pids().";
+    return [{ impact: "note", message, fix }];
+  }
+  return chains.slice(0, ADVICE_MAX).map((chain) => ({
+    impact: "load",
+    message: describeChain(server, chain),
+    fix: fixOf(chain).join("\n"),
+  }));
 }

@@ -6,6 +6,7 @@
 import type { LogSeverity } from "../../base/ports.ts";
 import type { NodeId, NodeStatus } from "../../base/state.ts";
 import type { BackendConfig } from "../../config/schema.ts";
+import type { LockReport } from "../diagnosis/lock_chains.ts";
 
 /**
  * Times are milliseconds since the epoch, undefined before the first such event. Durations are
@@ -141,6 +142,8 @@ export type NodeHealth = {
   readonly stats: HealthCheckView | undefined;
   /** Result of the last probe; undefined while the node is not checked. */
   readonly isReachable: boolean | undefined;
+  /** Set while statements are stalled. */
+  readonly locks?: LockReport | undefined;
 };
 
 type Step = readonly [HealthState, readonly HealthEffect[]];

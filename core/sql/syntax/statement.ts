@@ -399,6 +399,7 @@ const poolShows: ReadonlySet<string> = new Set([
   "pool_isolation",
   "pool_isolation_causes",
   "pool_holders",
+  "pool_locks",
   "pool_workload",
 ]);
 

@@ -13,6 +13,7 @@ import { diagram } from "./diagram.ts";
 import { byId, type Child, h, replaceContent } from "./dom.ts";
 import { renderHolders } from "./holders.ts";
 import { renderIsolation } from "./isolation.ts";
+import { renderLocks } from "./locks.ts";
 import { showNode } from "./node_details.ts";
 import { renderPlots } from "./plots.ts";
 import { poll } from "./poll.ts";
@@ -39,6 +40,7 @@ function render([overview, { samples }, sessions]: readonly [Overview, History, 
     samples,
     overview.events.filter(({ failover }) => failover).map(({ at }) => at),
   );
+  renderLocks(overview);
   renderPools(overview);
   renderReads(overview);
   renderHolders(overview);

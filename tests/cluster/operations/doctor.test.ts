@@ -69,7 +69,7 @@ test("doctor names the head of a lock chain instead of the pool size", async () 
   await using scope = new Scope();
   const server = await Postgres.create(scope);
   await server.sql("CREATE TABLE orders (i int); CREATE ROLE monitor LOGIN");
-  const config = { pool_mode: "transaction", default_pool_size: 2, sr_check_database: "test" };
+  const config = { pool_mode: "transaction", default_pool_size: 2, sr_check_database: "postgres" };
   const pgpool = await Pgpool.create(scope, { backends: [server], config });
   await pgpool.untilServing();
   const login = (address: Pgpool["tcp"], application_name: string) =>
@@ -98,7 +98,7 @@ test("doctor names the head of a lock chain instead of the pool size", async () 
   const privileged = await check("postgres");
   expect(privileged).toMatch(
     new RegExp(
-      `${head}, idle in transaction, transaction started \\d+ s ago\\), which blocks AccessExclusiveLock on orders`,
+      `${head}, idle in transaction, transaction started \\d+ s ago\\), which blocks AccessExclusiveLock on public.orders`,
     ),
   );
   expect(privileged).toContain(`SELECT pg_terminate_backend(${pid});`);
@@ -109,8 +109,16 @@ test("doctor names the head of a lock chain instead of the pool size", async () 
 
   await report.rows("COMMIT");
   await Promise.all(pending);
-  expect(await check("postgres")).not.toContain("wait behind");
-  for (const client of [report, migration, ...readers]) await client.terminate();
+
+  // The same full pool without a lock is too small, so the assertion above can fail.
+  const sleeping = readers.map((each) => each.rows("SELECT pg_sleep(600)").catch(() => []));
+  const unlocked = await eventually(
+    () => check("postgres"),
+    (advice) => advice.includes("too small"),
+  );
+  expect(unlocked).not.toContain("wait behind");
+  for (const client of [report, migration, ...readers]) client.destroy();
+  await Promise.all(sleeping);
 });
 
 test("reload and doctor report what only the running pgpool knows", async () => {

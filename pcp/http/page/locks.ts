@@ -1,0 +1,56 @@
+/** The sessions at the head of lock chains. */
+
+import type { Overview } from "../schema.ts";
+import { showDetails } from "./actions.ts";
+import { byId, h, replaceContent } from "./dom.ts";
+import { duration, formatCount } from "./units.ts";
+import { badge, type Column, note, table } from "./widgets.ts";
+
+type Row = Overview["locks"][number];
+
+/** Version 0.5.0 omits the key, and may respond to an open page during an online upgrade. */
+export function renderLocks({ locks = [] }: Overview): void {
+  const chains = locks.filter(({ lock }) => lock !== null);
+  const notes = locks.filter((row) => row.note !== null);
+  byId("locks-section").hidden = locks.length === 0;
+  replaceContent(
+    byId("locks"),
+    chains.length === 0 ? undefined : table(columns, chains),
+    ...notes.map((row) =>
+      note(`Node ${row.node_id}${row.pid === null ? "" : `, process ${row.pid}`}: ${row.note}`),
+    ),
+  );
+}
+
+function headOf({ pid, user, application }: Row): string {
+  if (pid === null) return "prepared transaction";
+  return [pid, application, user].filter((part) => part !== null).join(" · ");
+}
+
+/** Each refresh replaces the table, so text can be selected and copied only in the dialog. */
+function detailsButton(row: Row): HTMLElement {
+  const click = () =>
+    showDetails("Lock wait", [
+      ["Requested lock", h("code", {}, row.lock ?? "")],
+      ["Blocked by", headOf(row)],
+      row.terminate === null
+        ? ["Note", row.note ?? ""]
+        : [`To end it, on node ${row.node_id}`, h("code", {}, row.terminate)],
+    ]);
+  const key = `${row.node_id} ${row.pid}`;
+  return h("button", { type: "button", "data-key": key, click }, row.lock ?? "");
+}
+
+const columns: readonly Column<Row>[] = [
+  { title: "Requested lock", kind: "sql", cell: detailsButton },
+  { title: "Waiting", kind: "number", cell: ({ waiting }) => formatCount(waiting ?? 0) },
+  { title: "Database", kind: "wide", cell: (row) => `${row.database ?? ""}, node ${row.node_id}` },
+  { title: "Blocked by", kind: "wide", cell: headOf },
+  { title: "State", kind: "wide", cell: ({ state }) => (state ? badge("warn", state) : "unknown") },
+  {
+    title: "Transaction age",
+    kind: "number",
+    cell: ({ transaction_seconds: age }) => (age === null ? "unknown" : duration(1000 * age)),
+  },
+  { title: "To end it", kind: "action", cell: ({ terminate }) => terminate ?? "" },
+];
