@@ -107,7 +107,7 @@ export function redactLocks(
       const { session } = chain;
       if (session === undefined) return chain;
       if (usesClusterRole(viewer.pool) && session.user === viewer.user) return chain;
-      const hidden = { application: "", state: undefined, transactionSeconds: undefined };
+      const hidden = { state: undefined, transactionSeconds: undefined };
       return { ...chain, session: { ...session, ...hidden } };
     });
   return { chains, error: report.error && "the reason is visible to stats_users" };

@@ -82,7 +82,7 @@ test("with workers and a full pool, the head is logged once and shown to authori
   const [row] = await untilChain(monitor);
   expect(row).toMatchObject({ ...all, note: null });
   expect(Number(row?.["transaction_seconds"])).toBeGreaterThanOrEqual(1);
-  expect(await locksOf(bob)).toMatchObject([{ ...visible, application_name: null, state: null }]);
+  expect(await locksOf(bob)).toMatchObject([{ ...all, state: null, transaction_seconds: null }]);
   expect(await locksOf(outsider)).toEqual([]);
   // This is a second check, which must not log again.
   expect(await locksOf(admin)).toMatchObject([all]);
