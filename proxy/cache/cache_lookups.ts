@@ -3,9 +3,15 @@
  * result parsers. Names and operators are schema-qualified, so that user objects cannot shadow them.
  */
 
-import { primaryTimelineSql, standbyTimelineSql } from "../../core/cluster/servers/timeline.ts";
+import { snapshotSql } from "../../core/cluster/servers/fence_positions.ts";
+import {
+  parseWalPosition,
+  primaryTimelineSql,
+  standbyTimelineSql,
+} from "../../core/cluster/servers/timeline.ts";
 import type { CacheLookup } from "../routing/catalog_lookups.ts";
 import { EQUALS } from "./catalog_sql.ts";
+import type { Progress } from "./standby_progress.ts";
 
 /** The `pids` missing from the result of a `processes` lookup. */
 export function exitedProcesses(
@@ -31,6 +37,18 @@ export function settingsKey(result: string | null | undefined): string | undefin
 export const cacheSql = (lookups: readonly CacheLookup[]): string =>
   `SELECT ${lookups.map(expressionOf).join(", ")}`;
 
+/** NULL if the transaction may have an old snapshot. */
+const latestXmaxSql =
+  `CASE WHEN pg_catalog.current_setting('transaction_isolation') ${EQUALS} 'read committed' ` +
+  `THEN pg_catalog.txid_snapshot_xmax(${snapshotSql}) END`;
+
+/** Parses the result of a `position` or `replayed` lookup. */
+export function parseProgress(result: string | null | undefined): Progress | undefined {
+  const position = parseWalPosition(result);
+  const xid = result?.split(" ")[2];
+  return position && { ...position, xid: xid ? BigInt(xid) : undefined };
+}
+
 function expressionOf(lookup: CacheLookup): string {
   switch (lookup.kind) {
     case "settings":
@@ -38,10 +56,11 @@ function expressionOf(lookup: CacheLookup): string {
     case "position":
       return (
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL " +
-        `ELSE pg_catalog.concat(pg_catalog.pg_current_wal_insert_lsn(), ' ', ${primaryTimelineSql}) END`
+        `ELSE pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(), ${primaryTimelineSql}, ` +
+        `${latestXmaxSql}) END`
       );
     case "replayed":
-      return `pg_catalog.concat(pg_catalog.pg_last_wal_replay_lsn(), ' ', ${standbyTimelineSql})`;
+      return `pg_catalog.concat(pg_catalog.pg_last_wal_replay_lsn(), ' ', ${standbyTimelineSql}, ' ', pg_catalog.txid_snapshot_xmin(${snapshotSql}))`;
     case "processes":
       // A transaction keeps its first view of pg_stat_activity, which lacks later processes.
       return (

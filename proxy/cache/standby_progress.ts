@@ -13,7 +13,13 @@ import { TimelineCheck, type WalPosition } from "../../core/cluster/servers/time
 /** `Backend.serverId`, or a serial number while a pool has no connection. */
 export type ServerKey = string | number;
 
-type Position = WalPosition & { readonly version: number; readonly at: number };
+/**
+ * `xid` is the snapshot's xmax on the primary, and its xmin on a standby. A standby with at least the
+ * primary's has all its commits, even if WAL without a commit, such as hint bits, is not flushed yet.
+ */
+export type Progress = WalPosition & { readonly xid?: bigint | undefined };
+
+type Position = Progress & { readonly version: number; readonly at: number };
 
 type Standby = {
   readonly timeline: TimelineCheck;
@@ -110,13 +116,13 @@ export class StandbyProgress {
    * Records the primary's WAL position covering `version`; undefined if there was no response. The
    * interval starts at the response, to avoid overloading a slow server.
    */
-  recordPosition(version: number, position: WalPosition | undefined): void {
+  recordPosition(version: number, position: Progress | undefined): void {
     this.#positionQueriedAt = this.#clock();
     this.recordCommitted(version, position);
   }
 
   /** For a position queried with a commit, which does not rate-limit reads. */
-  recordCommitted(version: number, position: WalPosition | undefined): void {
+  recordCommitted(version: number, position: Progress | undefined): void {
     const at = this.#clock();
     if (position === undefined) return;
     const { lsn, timeline } = position;
@@ -126,7 +132,7 @@ export class StandbyProgress {
       if (timeline > latest.timeline) this.clear();
       else if (timeline < latest.timeline || latest.version >= version || latest.lsn > lsn) return;
     }
-    this.#positions.push({ version, lsn, timeline, at });
+    this.#positions.push({ ...position, version, at });
     if (this.#positions.length > POSITIONS_MAX) this.#evictPosition(at);
   }
 
@@ -141,15 +147,17 @@ export class StandbyProgress {
   }
 
   /** Stores the replay position of a standby. After a restart it may be lower than before. */
-  recordReplayed(server: ServerKey, position: WalPosition | undefined): void {
+  recordReplayed(server: ServerKey, position: Progress | undefined): void {
     const standby = this.#standby(server);
     standby.queriedAt = this.#clock();
     if (position === undefined) return;
-    const { lsn } = position;
+    const { lsn, xid = 0n } = position;
     // The primary's position includes the header of a new segment, although there is no record after it
     // yet.
     const end = lsn % PAGE_SIZE_MAX === 0n ? lsn + PAGE_HEADER_MAX : lsn;
-    const reached = this.#positions.findLast((each) => each.lsn <= end);
+    const reached = this.#positions.findLast(
+      (each) => each.lsn <= end || (each.xid !== undefined && each.xid <= xid),
+    );
     if (reached === undefined || !standby.timeline.follows(position, reached)) return;
     standby.confirmed = { version: reached.version, serial: ++this.#serial };
   }

@@ -17,7 +17,7 @@ export type ReplayPosition = WalPosition & {
 
 type Row = readonly (string | null | undefined)[];
 
-const snapshotSql = "pg_catalog.txid_current_snapshot()";
+export const snapshotSql = "pg_catalog.txid_current_snapshot()";
 
 /** Returns no row on a standby. */
 export const primaryPositionSql =

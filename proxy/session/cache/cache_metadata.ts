@@ -3,11 +3,15 @@
  * statement's tables and functions. On a miss it queries a server, and the session retries the
  * statement afterwards.
  */
-import { parseWalPosition } from "../../../core/cluster/servers/timeline.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
 import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
-import { cacheSql, exitedProcesses, settingsKey } from "../../cache/cache_lookups.ts";
+import {
+  cacheSql,
+  exitedProcesses,
+  parseProgress,
+  settingsKey,
+} from "../../cache/cache_lookups.ts";
 import type { Cacheability, CachedCatalog, CachedDatabase } from "../../cache/cached_database.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { ResultSpace } from "../../cache/result_store.ts";
@@ -206,10 +210,10 @@ export class CacheMetadata {
         return;
       }
       case "position":
-        this.#cache.standbys.recordPosition(version, parseWalPosition(result));
+        this.#cache.standbys.recordPosition(version, parseProgress(result));
         return;
       case "replayed":
-        this.#cache.standbys.recordReplayed(this.#serverOf(link), parseWalPosition(result));
+        this.#cache.standbys.recordReplayed(this.#serverOf(link), parseProgress(result));
         return;
       case "processes":
         this.#cache.onOrphansExited(exitedProcesses(lookup.pids, result));

@@ -17,11 +17,11 @@ export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): 
     if (column.includes("has_function_privilege('public'")) return accessCodes.all;
     if (column.includes("currtid2")) return ""; // no table has changed since the snapshot
     if (column.includes("json_agg")) return "[]"; // the columns of a table: it has none
+    if (column.includes("wal")) return "0/10 1"; // no standby lags
     if (column.includes("current_setting")) return settings.get("transaction_isolation") ?? "";
     if (column.includes("pg_client_encoding")) return "UTF8 settings";
     const processes = /\(a\.pid.*'\{(.*)\}'/.exec(column)?.[1];
     if (processes !== undefined) return processes; // all are still there
-    if (column.includes("wal")) return "0/10 1"; // nothing is behind
     if (column === "'='") return "=";
     if (column.endsWith("ELSE 'n' END")) return "n";
     if (/relpersistence \S+ 't'|pg_my_temp_schema/.test(column)) return "-";

@@ -1,6 +1,7 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import { parseLsn } from "../../../core/cluster/servers/lsn.ts";
+import { parseProgress } from "../../../proxy/cache/cache_lookups.ts";
 import { StandbyProgress } from "../../../proxy/cache/standby_progress.ts";
 
 const standby = nodeId(1);
@@ -22,6 +23,18 @@ test("a standby has a change once it has replayed an LSN queried after it", () =
   progress.recordReplayed(standby, { lsn: 100n, timeline: 1 });
   expect(progress.hasReplayed(standby, 5, 0)).toBe(true);
   expect(progress.hasReplayed(standby, 6, 0)).toBe(false);
+});
+
+test.each([
+  ["has no commit", "0/64 1 700", "0/50 1 700", true],
+  ["may have a commit", "0/64 1 700", "0/50 1 699", false],
+  ["is seen from an old snapshot", "0/64 1", "0/50 1 700", false],
+  ["is on another timeline", "0/64 2 700", "0/50 1 700", false],
+])("WAL that the standby lacks and that %s", (_, primary, replayed, isCurrent) => {
+  const { progress } = fixture();
+  progress.recordPosition(5, parseProgress(primary));
+  progress.recordReplayed(standby, parseProgress(replayed));
+  expect(progress.hasReplayed(standby, 5, 0)).toBe(isCurrent);
 });
 
 test("queries are not repeated immediately", () => {
