@@ -117,6 +117,10 @@ const programs: readonly Program[] = [
     words: ["pcp", "statements"],
     ...lazyCommand(async () => (await import("./pcp/statements.ts")).statementsCommand),
   },
+  ...(["block_statement", "unblock_statement", "blocked_statements"] as const).map((name) => ({
+    words: ["pcp", name],
+    ...lazyCommand(async () => (await import("./pcp/blocks.ts")).blockCommands[name]),
+  })),
   {
     words: ["pcp", "status"],
     ...lazyCommand(async () => (await import("./pcp/status.ts")).statusCommand),

@@ -12,6 +12,7 @@ import { encodeTexts } from "../core/pcp/reply.ts";
 import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
 import { executeConsoleCommand } from "./console.ts";
 import {
+  blockedStatements,
   type Frames,
   healthCheckStats,
   nodeCount,
@@ -60,6 +61,8 @@ export async function executePcpCommand(
       return { frames: status(services) };
     case "statements":
       return { frames: await statementStats(services, command.argument) };
+    case "blocked_statements":
+      return { frames: blockedStatements(services) };
     case "watchdog_info": {
       const json = await services.watchdogInfo(requireInteger(command.argument));
       return { frames: [encodeTexts("w", [json])] };

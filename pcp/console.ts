@@ -7,6 +7,7 @@ import {
   parseConsoleCommand,
 } from "../core/admin/console_command.ts";
 import { consoleTable } from "../core/admin/console_show.ts";
+import { blockTable } from "../core/admin/statement_blocks.ts";
 import { encodeTypedTable } from "../core/admin/table.ts";
 import { resolvePool } from "../core/config/pools/resolve.ts";
 import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
@@ -58,6 +59,7 @@ async function show(
   what: Extract<ConsoleCommand, { kind: "show" }>["what"],
   services: PcpServices,
 ): Promise<Uint8Array> {
+  if (what === "blocked_statements") return encodeTypedTable(blockTable(services.blocks.all));
   if (what !== "help") {
     await services.refresh();
     const info = await services.consoleInfo({ withHosts: what === "dns_hosts" });
@@ -91,6 +93,10 @@ export async function executeConsoleCommand(
       return await services.killClient(command.client);
     case "reset":
       return await services.resetStatements();
+    case "block_statement":
+      return await services.blocks.block(command);
+    case "unblock_statement":
+      return await services.blocks.unblock(command.queryId);
     case "reload":
       return await services.reload("local");
     case "shutdown":

@@ -171,3 +171,9 @@ export async function statementStats(services: PcpServices, argument: string): P
   const records = [totals, ...statements].map((record) => [JSON.stringify(record)]);
   return encodeArray("statements", records);
 }
+
+export const blockedStatements = ({ blocks }: PcpServices): Frames =>
+  encodeArray(
+    "blocked_statements",
+    blocks.all.map((block) => [JSON.stringify(block)]),
+  );

@@ -4,6 +4,7 @@ import type { ActivitySample } from "../core/admin/activity.ts";
 import type { DatabaseAction } from "../core/admin/console_command.ts";
 import type { ConsoleInfo } from "../core/admin/console_show.ts";
 import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
+import type { BlockRequest, StatementBlock } from "../core/admin/statement_blocks.ts";
 import type { AdminView, StatementView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
@@ -24,6 +25,13 @@ export interface PgbouncerCommands {
   stopAfterRelease(): void;
 }
 
+/** Changes resolve when they are in effect, and reject with a PgpoolError. */
+export interface StatementBlockCommands {
+  readonly all: readonly StatementBlock[];
+  block(request: BlockRequest): Promise<void>;
+  unblock(queryId: string): Promise<void>;
+}
+
 /**
  * Actions reject with a PgpoolError, which is sent to the client. They resolve once accepted,
  * except recovery, switchover and graceful commands, which resolve on completion.
@@ -37,6 +45,7 @@ export interface PcpServices {
   /** Fetches the statement statistics of all processes. They are too large for `refresh`. */
   statements(): Promise<readonly StatementView[]>;
   resetStatements(): Promise<void>;
+  readonly blocks: StatementBlockCommands;
   /** Oldest first. */
   events(): readonly ClusterEvent[];
   changes(): ClusterChanges;

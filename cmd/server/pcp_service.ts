@@ -64,6 +64,7 @@ export type PcpServiceDeps = {
   readonly config: () => Config;
   readonly pcpFile: string;
   readonly clients: ClientService;
+  readonly blocks: PcpServices["blocks"];
   /** Also acts on the clients of older processes. */
   readonly act: ClientService["act"];
   /** Rejects if `pgpool upgrade` is replacing this process. */
@@ -152,6 +153,7 @@ export function createPcpServices(deps: PcpServiceDeps): PcpServices {
       await clients.resetStatements();
       log.write("LOG", "statement statistics were reset");
     },
+    blocks: deps.blocks,
     events: () => {
       const { event } = recovery;
       return event === undefined

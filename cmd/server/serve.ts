@@ -42,6 +42,7 @@ import { type ConfigInput, configSource, fileSource } from "../cli/load_config.t
 import { removePidFile, writePidFile } from "../cli/pid_file.ts";
 import { AuthContext, writeMessages } from "./auth/auth_context.ts";
 import type { PreloadedTls } from "./auth/preloaded_tls.ts";
+import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
@@ -310,11 +311,19 @@ class Server {
     this.#sendDeferredSignals();
     this.#runtimeState.recordCluster(cluster.state);
     cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
-    const upgrades: UpgradeRequests = this.#buildUpgrades(log, resources, proxy, control);
+    const blocks = new BlockList({
+      statements: () => clients.statements(),
+      apply: (list) => allClients.setBlocks(list),
+      requireNewest: () => upgrades.requireNewest(),
+      log,
+    });
+    if (predecessor?.blocks.length) void blocks.replace(predecessor.blocks);
+    const upgrades: UpgradeRequests = this.#buildUpgrades(log, resources, proxy, control, blocks);
     const pcpDeps: PcpServiceDeps = {
       config: () => this.#config,
       pcpFile: this.#options.pcpFile,
       clients,
+      blocks,
       act: async (action, database, signal) => {
         upgrades.requireNewest();
         await allClients.act(action, database, signal);
@@ -462,11 +471,13 @@ class Server {
     { sockets, pcpSockets, http }: Resources,
     { watchdog, decisions, cluster, allClients, recovery }: ProxyComponents,
     control: ServerControl,
+    blocks: BlockList,
   ): UpgradeRequests {
     return new UpgradeRequests({
       log,
       pidFile: this.#path(this.#config.pid_file_name),
       clients: allClients,
+      blocks,
       cluster,
       process: control,
       sockets: () => sharedSockets([sockets, pcpSockets]),

@@ -259,6 +259,7 @@ class Worker {
       redact: redactPasswords,
     });
     this.#engine = engine;
+    engine.setBlocks(setup.blocks);
     this.handlers = {
       cancel: async (key) =>
         engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
@@ -285,6 +286,7 @@ class Worker {
       report: (detail) => reportOf(engine, detail),
       statements: () => adminView(engine).statements(),
       resetStatements: () => engine.meters.statements.reset(),
+      setBlocks: (blocks) => engine.setBlocks(blocks),
       giveSlots: (count) => {
         const given = engine.clients.giveSlots(count);
         this.#loadChanged();

@@ -4,7 +4,7 @@ import type { Config } from "../config/schema.ts";
 import type { ConsoleShow } from "./console_command.ts";
 import { INT4, INT8, NUMERIC, type Table, TEXT } from "./table.ts";
 
-export type ConsoleReport = Exclude<ConsoleShow, "help" | `pool_${string}`>;
+export type ConsoleReport = Exclude<ConsoleShow, "help" | "blocked_statements" | `pool_${string}`>;
 
 /** Values by column name, for both layouts. A missing value is NULL. */
 export type Row = { readonly [column: string]: string | number | undefined };

@@ -1,6 +1,7 @@
 /** Parses the PgBouncer-compatible admin console commands. */
 
 import { PgpoolError } from "../base/errors.ts";
+import { type BlockCommand, parseBlockCommand } from "./statement_blocks.ts";
 
 export const consoleShows = [
   ...["clients", "servers", "pools", "stats", "stats_totals", "stats_averages", "totals"],
@@ -12,6 +13,7 @@ export const consoleShows = [
     "pool_isolation_causes",
     "pool_holders",
     "pool_locks",
+    "blocked_statements",
     "help",
   ],
 ] as const;
@@ -39,6 +41,7 @@ export type ConsoleCommand =
     }
   /** `client` is the `id` column of SHOW CLIENTS. */
   | { readonly kind: "kill_client"; readonly client: number }
+  | BlockCommand
   | { readonly kind: "reload" }
   /** Resets the statement statistics. */
   | { readonly kind: "reset" }
@@ -57,8 +60,10 @@ const SET_PATTERN =
 const unquote = (text: string, mark: string): string =>
   text.startsWith(mark) ? text.slice(1, -1).replaceAll(mark + mark, mark) : text;
 
-/** @throws ConsoleError */
+/** @throws PgpoolError */
 export function parseConsoleCommand(text: string): ConsoleCommand {
+  const block = parseBlockCommand(text);
+  if (block !== undefined) return block;
   const [, key, value = ""] = SET_PATTERN.exec(text) ?? [];
   if (key !== undefined)
     return {
@@ -112,7 +117,10 @@ export const CONSOLE_HELP = `
 \tSHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
 \tSHOW POOL_STATEMENTS|POOL_ISOLATION|POOL_ISOLATION_CAUSES
 \tSHOW POOL_HOLDERS|POOL_LOCKS
+\tSHOW BLOCKED_STATEMENTS
 \tRESET POOL_STATEMENTS
+\tBLOCK_STATEMENT <query_id> [FOR <duration>] [FORCE]
+\tUNBLOCK_STATEMENT <query_id>
 \tSET <key> = <value>
 \tRELOAD
 \tPAUSE [<db>]

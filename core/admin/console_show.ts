@@ -44,7 +44,7 @@ export type ConsoleInfo = {
 };
 
 export function consoleTable(
-  what: Exclude<ConsoleShow, "help">,
+  what: Exclude<ConsoleShow, "help" | "blocked_statements">,
   view: AdminView,
   info: ConsoleInfo,
 ): Table {

@@ -35,12 +35,13 @@ export const encodeTexts = (typeCode: string, texts: readonly string[] = []): Ui
     for (const text of texts) body.cstring(text);
   });
 
-type ArrayKind = "node_info" | "process_info" | "pool_status" | "statements";
+type ArrayKind = "node_info" | "process_info" | "pool_status" | "statements" | "blocked_statements";
 const arrays = {
   node_info: { typeCode: "i", tag: "NodeInfo" },
   process_info: { typeCode: "p", tag: "ProcessInfo" },
   pool_status: { typeCode: "b", tag: "ProcessConfig" },
   statements: { typeCode: "u", tag: "Statement" },
+  blocked_statements: { typeCode: "k", tag: "Block" },
 } as const;
 
 /** Yields the frames of an array: its size, its records, and the end. */

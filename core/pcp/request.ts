@@ -35,6 +35,8 @@ const noArgumentCodes = {
   /** Extension for `pgpool pcp status`. Pgpool-II closes the connection. */
   S: "status",
   X: "disconnect",
+  /** Extension: the statements that an operator has blocked. */
+  k: "blocked_statements",
 } as const;
 type NoArgumentKind = (typeof noArgumentCodes)[keyof typeof noArgumentCodes];
 

@@ -25,6 +25,7 @@ import { overviewOf, sessionsOf } from "./overview.ts";
 import {
   type Action,
   actions,
+  type Blocks,
   description,
   type GetEndpoint,
   getEndpoints,
@@ -70,6 +71,7 @@ async function handleGet(
   if (name === "") return json(description());
   if (name === "overview") return json(await overviewOf(services, Date.now()));
   if (name === "history") return json({ samples: services.activity() } satisfies History);
+  if (name === "blocked_statements") return json({ blocks: services.blocks.all } satisfies Blocks);
   if (name === "sessions") {
     await services.refresh();
     return json(sessionsOf(services.view(), sessionsQuery.parse(input)));

@@ -3,6 +3,13 @@
 import { z } from "zod";
 import { holderStates } from "../../core/admin/holder.ts";
 import { isolationWork } from "../../core/admin/isolation.ts";
+import {
+  blockCommandText,
+  DURATION_PATTERN,
+  QUERY_ID_PATTERN,
+  statementBlockSchema,
+  unblockCommandText,
+} from "../../core/admin/statement_blocks.ts";
 import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 
@@ -16,6 +23,9 @@ const optionalDatabaseInput = z.strictObject({
 });
 const databaseInput = z.strictObject({ database });
 const emptyInput = z.strictObject({});
+const statementInput = z.strictObject({
+  query_id: z.string().regex(QUERY_ID_PATTERN, "expected 16 hexadecimal digits"),
+});
 
 /** Returns the same document as `pgpool pcp NAME --json`. */
 export type GetEndpoint = {
@@ -143,6 +153,25 @@ export const actions = {
   reset_statements: action("reset the statement statistics", emptyInput, () => ({
     kind: "console",
     argument: "RESET pool_statements",
+  })),
+  block_statement: action(
+    "reject a statement for all clients",
+    statementInput.extend({
+      duration: z
+        .string()
+        .regex(DURATION_PATTERN, "expected a time such as 30s, 10min or 2h")
+        .optional()
+        .describe("such as `10min`; unlimited if omitted"),
+      force: z.boolean().default(false).describe("accept an ID that is not in the statistics"),
+    }),
+    ({ query_id, duration, force }) => ({
+      kind: "console",
+      argument: blockCommandText(query_id, duration, force),
+    }),
+  ),
+  unblock_statement: action("lift the block of a statement", statementInput, ({ query_id }) => ({
+    kind: "console",
+    argument: unblockCommandText(query_id),
   })),
   stop_pgpool: action(
     "stop pgpool",
@@ -409,6 +438,9 @@ export const historySchema = z.object({
 });
 export type History = z.infer<typeof historySchema>;
 
+const blocksSchema = z.object({ blocks: z.array(statementBlockSchema).readonly() });
+export type Blocks = z.infer<typeof blocksSchema>;
+
 export type Endpoints = {
   readonly [name: string]: {
     readonly brief: string;
@@ -432,6 +464,7 @@ const dashboardEndpoints: Endpoints = {
     response: sessionsSchema,
   },
   statements: { brief: "statement statistics", input: statementsQuery, response: statementsSchema },
+  blocked_statements: { brief: "blocked statements", response: blocksSchema },
 };
 
 export const endpointsByMethod = { GET: { ...getEndpoints, ...dashboardEndpoints }, POST: actions };

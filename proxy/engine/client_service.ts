@@ -5,6 +5,7 @@
 
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
+import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
@@ -68,6 +69,8 @@ export interface ClientService {
   /** Fetches the statement statistics of all processes. They are too large for `refresh`. */
   statements(): Promise<readonly StatementView[]>;
   resetStatements(): Promise<void>;
+  /** Replaces the blocked statements. Resolves when all processes that respond reject them. */
+  setBlocks(blocks: readonly StatementBlock[]): Promise<void>;
   /** One entry per process that serves clients. Much cheaper than `refresh`. */
   activity(): Promise<readonly ActivityCounters[]>;
   /** Resolves when the action is done. Rejects with an error for the operator. */
@@ -117,6 +120,7 @@ export const serviceOf = (engine: Engine, raw?: RawSockets): ClientService => ({
   activity: async () => [activityCounters(engine)],
   statements: async () => adminView(engine).statements(),
   resetStatements: async () => engine.meters.statements.reset(),
+  setBlocks: async (blocks) => engine.setBlocks(blocks),
   act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
   killClient: async (pid) => engine.clients.kill(pid),
   rejectWaiting: () => engine.clients.rejectWaiting(),

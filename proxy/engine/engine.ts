@@ -5,6 +5,7 @@
 
 import { setImmediate } from "node:timers/promises";
 import type { AdminResponse } from "../../core/admin/response.ts";
+import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import type { PoolId } from "../../core/admin/view.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState } from "../../core/base/state.ts";
@@ -32,6 +33,7 @@ import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { MessageBudget } from "../session/handler/message_budget.ts";
 import { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
+import { StatementBlocks } from "../session/statements/statement_blocks.ts";
 import { Gate } from "../slot_pool/gate.ts";
 import { type BackendSet, Pool } from "../slot_pool/pool.ts";
 import { type SlotRecord, Slots } from "../slot_pool/slots.ts";
@@ -133,6 +135,7 @@ export class Engine implements ProcessServices {
   readonly messageBudget = new MessageBudget();
   readonly unnamedBudget = new UnnamedBudget();
   readonly gate = new Gate();
+  readonly blocks = new StatementBlocks();
   readonly clients: Clients;
   readonly clusters: Clusters;
   /** Undefined if there is no console. */
@@ -281,6 +284,11 @@ export class Engine implements ProcessServices {
     const isResumed = this.gate.resume(database);
     this.clients.each((client) => client.pausedMessages?.resume());
     return isResumed;
+  }
+
+  setBlocks(blocks: readonly StatementBlock[]): void {
+    this.blocks.replace(blocks);
+    if (this.blocks.isActive) this.clients.each((client) => client.rejectWaitingIfBlocked());
   }
 
   // ---------------------------------------------------------------- cancel requests

@@ -36,6 +36,7 @@ import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
+import type { StatementBlocks } from "../session/statements/statement_blocks.ts";
 import type { StatementSharing } from "../session/statements/statement_sharing.ts";
 import {
   ClientLeases,
@@ -552,6 +553,18 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   // ---------------------------------------------------------------- statements
 
+  get blocks(): StatementBlocks {
+    return this.#engine.blocks;
+  }
+
+  /** A statement that waits for a server does not get one after it is blocked. */
+  rejectWaitingIfBlocked(): void {
+    const { session } = this;
+    if (!session.hasBlockedWaiting() || !this.awaitsServer) return;
+    session.run(() => session.stream.resume());
+    this.#endWait();
+  }
+
   executeCommand(_sql: string, analysis: StatementAnalysis): AdminResponse {
     return this.#engine.answer(this, analysis);
   }
@@ -586,9 +599,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     const { session, set } = this;
     const error = this.#waitCancelError();
     if (error !== undefined && session.cancelWaiting(error)) {
-      if (session.ended) return;
-      if (!session.busy) this.#reconnection?.cancel();
-      if (session.stream.waitingType === undefined) this.leases?.cancelWait();
+      this.#endWait();
       return;
     }
     const busy = set.backends.filter(
@@ -599,6 +610,14 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     // The client wants to stop waiting, and neither success nor an error would be true.
     if ((await sending).includes("withheld") && session.busy)
       this.terminate(new CommitOutcomeUnknown());
+  }
+
+  /** The waiting statement has failed. A later one in the pipeline may be waiting now. */
+  #endWait(): void {
+    const { session } = this;
+    if (session.ended) return;
+    if (!session.busy) this.#reconnection?.cancel();
+    if (session.stream.waitingType === undefined) this.leases?.cancelWait();
   }
 
   /** The error for cancelling a statement that is not yet sent; undefined if none is waiting. */

@@ -30,6 +30,7 @@ import { keepingWarnings } from "./protocol/warning_level.ts";
 import type { NodeWait } from "./replication/node_wait.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
+import { peekAnyStatement } from "./statements/peek_statement.ts";
 
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a primary node");
 const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
@@ -202,6 +203,12 @@ export class Session implements HandledSession {
       if (expects === "rollback" && statementTypes.includes(type))
         return requests.afterFailedBegin?.(bytes.subarray(at, end), isComplete) === true;
     }
+    if (this.ports.blocks?.isActive === true) {
+      const message = bytes.subarray(at, end);
+      const error = this.#blockError(message);
+      const isHandled = error && requests.rejectBlocked(message, error);
+      if (isHandled !== undefined) return isHandled;
+    }
     switch (type) {
       case FRONTEND.Query:
         return requests.query(bytes, at, end, isComplete);
@@ -233,6 +240,21 @@ export class Session implements HandledSession {
       default:
         return this.protocolViolation(`invalid frontend message type ${type}`);
     }
+  }
+
+  /** A Parse is rejected too, since it takes a connection and locks. An open portal may finish. */
+  #blockError(message: Uint8Array): Uint8Array | undefined {
+    const statement = peekAnyStatement(this.router, message);
+    return statement && this.ports.blocks?.errorFor(statement);
+  }
+
+  /**
+   * Whether the message that waits to be sent belongs to a blocked statement. A request that waits on
+   * the fast path returns to `message`, which checks it again.
+   */
+  hasBlockedWaiting(): boolean {
+    const error = this.run(() => this.stream.stalled && this.#blockError(this.stream.stalled));
+    return error !== undefined;
   }
 
   rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined {

@@ -3,7 +3,11 @@ import type { StatementView } from "../../core/admin/view.ts";
 import type { PrepareOutcome } from "../../core/base/prepare_outcomes.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { fingerprintOf, unparsableFingerprint } from "../../core/sql/syntax/fingerprint.ts";
+import {
+  type Fingerprint,
+  fingerprintOf,
+  unparsableFingerprint,
+} from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
 
 export const STATEMENTS_MAX = 5000;
@@ -30,6 +34,12 @@ export type CompletedCall = {
 };
 
 export const ownerKey = (database: string, user: string): string => [database, user].join("\0");
+
+/** The ID and text under which a statement is counted, and can be blocked. */
+export const statementFingerprint = (analysis: StatementAnalysis, sql: string): Fingerprint =>
+  analysis.reason === "unparsable"
+    ? unparsableFingerprint
+    : fingerprintOf(sql, analysis.isAnalysed);
 
 /** Whether `auto_prepare` considers this kind of statement. */
 export function isPreparable(analysis: StatementAnalysis): boolean {
@@ -121,7 +131,7 @@ export class StatementStats {
   #normalize(analysis: StatementAnalysis, sql: string): Normalized {
     const { reason, isAnalysed, readBits, laterWrites, calledFunctions } = analysis;
     const isUnparsable = reason === "unparsable";
-    const { id, query } = isUnparsable ? unparsableFingerprint : fingerprintOf(sql, isAnalysed);
+    const { id, query } = statementFingerprint(analysis, sql);
     const names = (isAnalysed && !isUnparsable ? calledFunctions : []).map(({ schema, name }) =>
       forDisplay(schema === undefined ? name : `${schema}.${name}`),
     );

@@ -3,6 +3,7 @@
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import type { WorkerReport } from "../../core/admin/merged_view.ts";
+import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import type { StatementView } from "../../core/admin/view.ts";
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
@@ -27,6 +28,7 @@ export type WorkerSetup = {
   readonly config: Config;
   readonly files: LoadedFiles;
   readonly state: ClusterState;
+  readonly blocks: readonly StatementBlock[];
   readonly slots: readonly SlotRecord[];
   /** max_client_conn slots borrowed from other workers; negative if lent to them. */
   readonly borrowedClientSlots: number;
@@ -74,6 +76,7 @@ export interface WorkerApi extends ClientDirectory {
   activity(): ActivityCounters;
   statements(): readonly StatementView[];
   resetStatements(): void;
+  setBlocks(blocks: readonly StatementBlock[]): void;
   giveSlots(count: number): readonly SlotRecord[];
   /** Resolves with a free slot once this worker's earlier waiters are served. */
   giveNextFreeSlot(): Promise<SlotRecord>;

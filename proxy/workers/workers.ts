@@ -6,6 +6,7 @@
 import type { ActivityCounters } from "../../core/admin/activity.ts";
 import type { DatabaseAction } from "../../core/admin/console_command.ts";
 import { mergedView } from "../../core/admin/merged_view.ts";
+import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
@@ -25,6 +26,7 @@ import { executeDatabaseAction } from "../engine/database_actions.ts";
 import type { Engine } from "../engine/engine.ts";
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 import { ActiveDrains } from "./active_drains.ts";
 import { exportLoadedFiles } from "./loaded_files.ts";
 import { Reports } from "./reports.ts";
@@ -139,6 +141,7 @@ export class Workers implements ClientService {
       config,
       files: exportLoadedFiles(engine),
       state,
+      blocks: engine.blocks.list,
       slots: this.#slots.of(index),
       borrowedClientSlots: this.#borrowedClientSlots[index] ?? 0,
       clockOffsetMs: engine.timeOfDay() - engine.clock(),
@@ -161,6 +164,8 @@ export class Workers implements ClientService {
     if (engine.config !== config || engine.login !== login)
       worker.calls.notify("reconfigure", engine.config, exportLoadedFiles(engine));
     if (this.#state !== state) worker.calls.notify("publish", this.#state);
+    const { list: blocks } = engine.blocks;
+    if (blocks !== setup.blocks) worker.calls.notify("setBlocks", blocks);
     this.#replayGate(worker);
     this.#drains.applyTo(worker);
     const late = this.#slots.of(index).filter((slot) => !setup.slots.includes(slot));
@@ -459,6 +464,15 @@ export class Workers implements ClientService {
   async resetStatements(): Promise<void> {
     this.#broadcast((calls) => calls.notify("resetStatements"));
     await this.#reports.confirmStatementsReset();
+  }
+
+  async setBlocks(blocks: readonly StatementBlock[]): Promise<void> {
+    this.#engine.setBlocks(blocks);
+    const all = Promise.allSettled(
+      this.#serving.map(({ calls }) => calls.call("setBlocks", [blocks])),
+    );
+    // A hung worker reads the list when it continues.
+    await withTimeoutOr(all, RESPONSE_GRACE_MS, []);
   }
 
   /** This process has no clients, but checks whether the action is possible. */

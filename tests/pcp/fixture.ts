@@ -119,6 +119,11 @@ export class Fixture {
       refresh: async () => {},
       statements: async () => [],
       resetStatements: async () => void this.calls.push(["reset statements"]),
+      blocks: {
+        all: [],
+        block: async (request) => void this.calls.push(["block", request]),
+        unblock: async (queryId) => void this.calls.push(["unblock", queryId]),
+      },
       view: () => ({ ...view, cluster, ...changes.view, config }),
       activity: () => [],
       changes: () => ({ lostNodes: 0, primaries: 0 }),

@@ -2,7 +2,9 @@
  * Applies admin commands to the clients of this process, and to those that older processes still
  * serve after `pgpool upgrade`.
  */
+
 import type { DatabaseAction } from "../../../core/admin/console_command.ts";
+import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Drained } from "../../../core/cluster/transitions/control.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
@@ -61,6 +63,10 @@ export class AllClients {
   /** The database need not be paused. */
   resume(database: string | undefined): void {
     this.act("resume", database).catch(() => {});
+  }
+
+  async setBlocks(blocks: readonly StatementBlock[]): Promise<void> {
+    await Promise.all([this.local.setBlocks(blocks), this.predecessor?.setBlocks(blocks)]);
   }
 
   async drain(nodes: readonly NodeId[], timeoutMs: number): Promise<Drained> {

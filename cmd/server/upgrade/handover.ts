@@ -8,6 +8,7 @@ import {
   databaseActions,
   internalActions,
 } from "../../../core/admin/console_command.ts";
+import { type StatementBlock, statementBlockSchema } from "../../../core/admin/statement_blocks.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { StopMode } from "../../../core/base/ports.ts";
 import { type NodeId, nodeId } from "../../../core/base/state.ts";
@@ -26,6 +27,8 @@ export type UpgradeCommand =
       readonly database?: string | undefined;
     }
   | { readonly kind: "drain"; readonly nodes: readonly NodeId[]; readonly timeoutMs: number }
+  /** Replaces the blocked statements. */
+  | { readonly kind: "blocks"; readonly blocks: readonly StatementBlock[] }
   /** A cancel request for a client of the old process. The secret key is in hexadecimal. */
   | { readonly kind: "cancel"; readonly processId: number; readonly secret: string };
 
@@ -48,8 +51,8 @@ export type UpgradeMessage =
     }
   /** The old process rejects the handover. */
   | { readonly kind: "node_stays"; readonly why: string }
-  /** The new process serves clients. */
-  | { readonly kind: "started" }
+  /** The new process serves clients. Releases that cannot block statements omit `keepsBlocks`. */
+  | { readonly kind: "started"; readonly keepsBlocks?: boolean }
   | { readonly kind: "failed"; readonly why: string }
   /** A backend status change, which the old process must apply too. */
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
@@ -78,6 +81,7 @@ export type InheritedState = {
   readonly sockets: readonly SharedSocket[];
   /** The databases that an operator has disabled. */
   readonly disabled?: readonly string[];
+  readonly blocks?: readonly StatementBlock[];
   /** The commands that the old process supports. */
   readonly orders?: readonly string[];
   /** The old process has no watchdog, and releases failover control on `node_wanted`. */
@@ -90,6 +94,7 @@ const inheritedState = z.object({
   channel: z.int(),
   sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
   disabled: z.array(z.string()).exactOptional(),
+  blocks: z.array(statementBlockSchema).exactOptional(),
   orders: z.array(z.string()).exactOptional(),
   givesUpCharge: z.boolean().exactOptional(),
 });
@@ -128,7 +133,7 @@ const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<O
     node_wanted: z.object({}),
     node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean().exactOptional() }),
     node_stays: z.object({ why: z.string() }),
-    started: z.object({}),
+    started: z.object({ keepsBlocks: z.boolean().exactOptional() }),
     failed: z.object({ why: z.string() }),
     servers: z.object({ status: backendStatusSchema }),
     primary_lost: z.object({ status: backendStatusSchema }),
@@ -136,6 +141,7 @@ const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<O
     reload: z.object({}),
     act: z.object({ id, action: z.enum([...databaseActions, ...internalActions]), database }),
     drain: z.object({ id, nodes, timeoutMs: z.number() }),
+    blocks: z.object({ id, blocks: z.array(statementBlockSchema) }),
     cancel: z.object({ id, processId: z.int(), secret: z.string() }),
     done: z.object({ id, isComplete: z.boolean() }),
     release: z.object({ id }),

@@ -2,8 +2,10 @@
  * `pgpool upgrade` in the new process: the connection to the old process. That one accepts clients
  * until this one has started, and then serves them until they disconnect.
  */
+
 import { closeSync, rmSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
+import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
@@ -33,6 +35,9 @@ export const isSuccessor = (env: NodeJS.ProcessEnv = process.env): boolean =>
 /** The old process must read the cause of a failure before it notices this one's exit. */
 const FAILURE_DELIVERY_MS = 200;
 
+/** A hung process reads the blocks when it continues. */
+const BLOCKS_TIMEOUT_MS = 2000;
+
 let connection: Promise<Predecessor | undefined> | undefined;
 
 /** Undefined when this process was not started by `pgpool upgrade`. */
@@ -46,6 +51,8 @@ export class Predecessor {
   readonly sockets: InheritedSockets;
   /** The databases that an operator has disabled there. */
   readonly disabled: readonly string[];
+  /** The statements that were blocked there. */
+  readonly blocks: readonly StatementBlock[];
   onChange: ((change: Change) => void) | undefined;
   /** Undefined after the old process exits. */
   #channel: Channel | undefined;
@@ -73,11 +80,13 @@ export class Predecessor {
   private constructor({
     sockets,
     disabled = [],
+    blocks = [],
     orders = [],
     givesUpCharge = false,
   }: InheritedState) {
     this.#releasesControl = givesUpCharge;
     this.disabled = disabled;
+    this.blocks = blocks;
     this.#supportedCommands = orders;
     const unclaimed = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
     const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
@@ -169,6 +178,16 @@ export class Predecessor {
     return await promise.finally(() => this.#pending.delete(id));
   }
 
+  /** Applies the blocks to the old process's clients. */
+  async setBlocks(blocks: readonly StatementBlock[]): Promise<void> {
+    if (this.isRunning && blocks.length > 0 && !this.#supportedCommands.includes("blocks")) {
+      this.#log?.write("WARNING", "blocks do not apply to the clients of the old process", {
+        detail: "Its release cannot block statements.",
+      });
+    }
+    await this.command({ kind: "blocks", blocks }, AbortSignal.timeout(BLOCKS_TIMEOUT_MS));
+  }
+
   /**
    * Takes over the old process's watchdog membership, if any.
    *
@@ -209,7 +228,7 @@ export class Predecessor {
   /** From now on this process accepts clients, and the old one does not. */
   takeOver(): void {
     this.#accept();
-    this.send({ kind: "started" });
+    this.send({ kind: "started", keepsBlocks: true });
     this.send({ kind: "reload" }); // the configuration may have new servers
   }
 

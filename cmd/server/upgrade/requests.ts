@@ -177,6 +177,7 @@ export class UpgradeRequests {
       channel: FIRST_DESCRIPTOR,
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.local.gate.named,
+      blocks: this.#server.blocks.all,
       orders: supportedCommands,
       givesUpCharge: !hasWatchdog,
     };
@@ -221,6 +222,7 @@ export class UpgradeRequests {
             if (this.#starting?.missedReload) child.kill("SIGHUP");
             this.#starting = undefined;
             child.unref();
+            if (!message.keepsBlocks) this.#warnOfLostBlocks();
             orders.reportLosses();
             const { pid = 0 } = child;
             const report = () => answer({ kind: "done", pid, clients: clients.local.clientCount });
@@ -241,6 +243,15 @@ export class UpgradeRequests {
       },
     });
     clients.successor = channel;
+  }
+
+  #warnOfLostBlocks(): void {
+    const { blocks, log } = this.#server;
+    if (blocks.all.length === 0) return;
+    const ids = blocks.all.map(({ query_id }) => query_id).join(", ");
+    log.write("WARNING", "the new process cannot block statements", {
+      detail: `Its clients can run these statements again: ${ids}.`,
+    });
   }
 }
 

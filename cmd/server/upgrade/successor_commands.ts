@@ -1,5 +1,7 @@
 /** `pgpool upgrade` in the old process: executes the commands that the new process forwards. */
+
 import { once } from "node:events";
+import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import type { ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, nodeId, replicates } from "../../../core/base/state.ts";
 import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
@@ -9,11 +11,20 @@ import { cancelKeyOf, type UpgradeCommand, type UpgradeMessage } from "./handove
 
 export type CommandTarget = {
   readonly clients: AllClients;
+  readonly blocks: {
+    readonly all: readonly StatementBlock[];
+    replace(blocks: readonly StatementBlock[]): Promise<void>;
+  };
   readonly cluster: Pick<ControlPlane, "state" | "execute" | "subscribe" | "isFailingOver">;
   readonly process: Pick<ProcessControl, "stop" | "reload">;
 };
 
-export const supportedCommands: readonly UpgradeCommand["kind"][] = ["act", "drain", "cancel"];
+export const supportedCommands: readonly UpgradeCommand["kind"][] = [
+  "act",
+  "drain",
+  "cancel",
+  "blocks",
+];
 
 export class SuccessorCommands {
   readonly #server: CommandTarget;
@@ -42,6 +53,7 @@ export class SuccessorCommands {
       case "act":
       case "drain":
       case "cancel":
+      case "blocks":
         void this.#execute(message);
         return;
       case "release":
@@ -86,7 +98,10 @@ export class SuccessorCommands {
       clients.successor?.send({ kind: "done", id, isComplete });
     this.#active.set(id, controller);
     if (command.kind === "cancel") respond(await clients.local.cancel(cancelKeyOf(command)));
-    else if (command.kind === "act") {
+    else if (command.kind === "blocks") {
+      await this.#server.blocks.replace(command.blocks);
+      respond(true);
+    } else if (command.kind === "act") {
       const acted = clients.act(command.action, command.database, controller.signal);
       respond(
         await acted.then(

@@ -7,6 +7,7 @@ import {
 import type {
   ActionInput,
   ActionName,
+  Blocks,
   History,
   Overview,
   Sessions,
@@ -19,6 +20,7 @@ import { duration } from "./units.ts";
 export const fetchOverview = (): Promise<Overview> => get("overview") as Promise<Overview>;
 export const fetchSessions = (search: string): Promise<Sessions> =>
   get(`sessions?${new URLSearchParams({ search })}`) as Promise<Sessions>;
+export const fetchBlocks = (): Promise<Blocks> => get("blocked_statements") as Promise<Blocks>;
 export const fetchHistory = (): Promise<History> => get("history") as Promise<History>;
 export const fetchStatements = (sort: StatementSort, limit: number): Promise<Statements> =>
   get(`statements?sort=${sort}&limit=${limit}`) as Promise<Statements>;
@@ -55,6 +57,8 @@ export type Confirmation<N extends ActionName = ActionName> = {
   readonly title: string;
   /** Describes the effect of the action. */
   readonly text: string;
+  /** Shown below the text. `input` is read on confirmation, so it may depend on them. */
+  readonly fields?: readonly HTMLElement[];
   readonly verb: string;
   readonly action: N;
   readonly input: ActionInput<N>;
@@ -79,6 +83,7 @@ export function confirmAction<N extends ActionName>(
   showDialog(
     confirmation.title,
     h("p", {}, confirmation.text),
+    ...(confirmation.fields ?? []),
     warningList,
     status,
     bar,

@@ -2,6 +2,7 @@
 
 import type { StatementRow, StatementSort, Statements } from "../schema.ts";
 import { type Confirmation, confirmAction, fetchStatements, showDetails } from "./actions.ts";
+import { watchBlocks } from "./blocks.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { poll } from "./poll.ts";
 import { formatCount, milliseconds, percent } from "./units.ts";
@@ -33,6 +34,7 @@ const reset: Confirmation = {
 
 export function watchStatements(): void {
   let sort: StatementSort = "total_ms";
+  const block = watchBlocks();
   const refresh = poll(PERIOD_MS, () => fetchStatements(sort, ROWS_MAX), render);
   byId("reset").addEventListener("click", () => confirmAction(reset, refresh));
 
@@ -47,7 +49,9 @@ export function watchStatements(): void {
     byId("statements-summary").textContent = total === 0 ? "" : summaryOf(report);
     replaceContent(
       byId("statements"),
-      total === 0 ? placeholder(enabled) : table(columnsOf(total_ms, sort, sortBy), statements),
+      total === 0
+        ? placeholder(enabled)
+        : table(columnsOf(total_ms, sort, sortBy, block), statements),
     );
   }
 }
@@ -72,8 +76,9 @@ const columnsOf = (
   totalMs: number,
   sort: StatementSort,
   sortBy: (key: StatementSort) => void,
+  block: (row: StatementRow) => void,
 ): readonly Column<StatementRow>[] => [
-  { title: "Statement", kind: "sql", cell: statementButton },
+  { title: "Statement", kind: "sql", cell: (row) => statementButton(row, block) },
   { title: "Pool", kind: "wide", cell: ({ user, database }) => `${user}@${database}` },
   ...measures.map(
     ([title, key, format]): Column<StatementRow> => ({
@@ -104,16 +109,21 @@ const columnsOf = (
   },
 ];
 
-function statementButton(row: StatementRow): HTMLElement {
+function statementButton(row: StatementRow, block: (row: StatementRow) => void): HTMLElement {
   const { query, query_id, user, database } = row;
   const click = () =>
-    showDetails("Statement", [
-      ["Text", h("code", {}, query)],
-      ["Pool", `${user}@${database}`],
-      ...measures.map(([title, key, format]) => [title, format(row[key])] as const),
-      ["Primary reason", row.primary_reason_text ?? "–"],
-      ["Prepare reason", row.prepare_reason_text ?? "–"],
-    ]);
+    showDetails(
+      "Statement",
+      [
+        ["Text", h("code", {}, query)],
+        ["ID", query_id],
+        ["Pool", `${user}@${database}`],
+        ...measures.map(([title, key, format]) => [title, format(row[key])] as const),
+        ["Primary reason", row.primary_reason_text ?? "–"],
+        ["Prepare reason", row.prepare_reason_text ?? "–"],
+      ],
+      [h("button", { type: "button", click: () => block(row) }, "Block…")],
+    );
   return h(
     "button",
     { type: "button", "data-key": `${query_id} ${user} ${database}`, click },

@@ -30,6 +30,7 @@ import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_re
 import type { SessionRouter } from "../routing/router.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";
+import { rejectBlocked } from "./blocked_statements.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
 import { handleDescribe } from "./client_describes.ts";
@@ -547,6 +548,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   afterFailedBegin(message: Uint8Array, isComplete: boolean): boolean {
     return this.#failedBegin?.handle(message, isComplete) === true;
+  }
+
+  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean | undefined {
+    if (this.#queries.hasUnsentParts) return undefined;
+    return rejectBlocked(this, this.#extended, this.#queries, message, error);
   }
 
   functionCall(_: Uint8Array, at: number, end: number): boolean {

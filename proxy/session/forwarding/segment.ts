@@ -348,10 +348,10 @@ export class Segment {
   }
 
   /**
-   * An internal message for a waiting Query failed on this node, which ends the Query and its
-   * segment.
+   * Ends a waiting Query and its segment after an error. `link` is the node on which an internal
+   * message failed, if the error is not pgpool's.
    */
-  failQuery(link: NodeLink): void {
+  failQuery(link?: NodeLink): void {
     const { responses, nodes, out } = this.#session;
     const open = this.links;
     this.fail(link);

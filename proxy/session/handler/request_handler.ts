@@ -117,6 +117,11 @@ interface ClientMessages extends MessageReader {
   unexpectedInCopy(type: number, at: number, end: number): boolean;
   /** Handles a statement's message while `expects` is `rollback`. */
   afterFailedBegin?(message: Uint8Array, isComplete: boolean): boolean;
+  /**
+   * Fails the Query, Parse or Bind of a blocked statement, as a server error would. Undefined if the
+   * statement is already running.
+   */
+  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean | undefined;
   terminate(): boolean;
 
   /** The statement that was routed last. Correct without `catchUp`. */

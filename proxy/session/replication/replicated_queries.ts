@@ -185,6 +185,13 @@ export class ReplicatedQueries {
     else yield* batch.isEmpty ? run : batch.afterInFlight(run, first);
   }
 
+  /** Fails a Query without running it, unless an earlier error skips it. */
+  *reject(error: Uint8Array): Script {
+    yield* this.#segments.runPending();
+    if (this.#session.discarding) return;
+    yield* this.#respond({ kind: "unknown", error }, this.#session.router.analysis(""));
+  }
+
   /** Catalog lookups wait for in-flight reads. */
   *#decide(analysis: StatementAnalysis, sql: string): Script<Destination> {
     const { batch } = this.#segments;

@@ -7,6 +7,7 @@
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { FRONTEND } from "../../../core/wire/codes.ts";
 import { copyOfChunk } from "../../transport/garbage.ts";
 import type { Expected } from "../handler/client_stream.ts";
 import { runIsolated } from "../handler/guarded.ts";
@@ -182,6 +183,13 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       return this.#start(this.#queries.queryBeforeSegment(raw), bytes, end);
     if (this.#fastPath.start(raw, hasRequestAt(bytes, end))) return true;
     return this.#start(this.#queries.query(raw), bytes, end);
+  }
+
+  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean {
+    const [type] = message;
+    if (type === FRONTEND.Query) return this.#start(this.#queries.reject(error));
+    const replacesUnnamed = type === FRONTEND.Parse && message[5] === 0;
+    return this.#start(this.#segments.rejectBlocked(error, replacesUnnamed));
   }
 
   functionCall(bytes: Uint8Array, at: number, end: number): boolean {

@@ -1,7 +1,9 @@
 /** Peeks at the statement of a message that was received but not yet handled. */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { TEXT_LENGTH_MAX } from "../../parser/parser.ts";
 import { BUFFERED_SIZE_MAX, cstringEnd, text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
 
@@ -40,4 +42,33 @@ export function peekStatement(
   if (ignored?.test(text(bytes, from, Math.min(from + 2, to)))) return undefined;
   const sql = router.decodeSql(bytes, from, to);
   return { sql, analysis: router.analysis(sql) };
+}
+
+interface PrefixAnalyzer extends Analyzer {
+  decodePrefix(bytes: Uint8Array, from: number, to: number): string;
+  analyzePrefix(prefix: string): StatementAnalysis;
+}
+
+/**
+ * Like `peekStatement`, for a message of any size that may be incomplete. As in the statement
+ * statistics, long SQL is represented by its prefix.
+ */
+export function peekAnyStatement(
+  router: PrefixAnalyzer,
+  message: Uint8Array,
+): StatementText | undefined {
+  const [type] = message;
+  const size = endOfMessage(message, 0);
+  if (size - HEADER_SIZE <= TEXT_LENGTH_MAX && size <= message.length)
+    return peekStatement(router, message, 0);
+  const end = Math.min(size, message.length);
+  const hasName = type === FRONTEND.Parse || type === FRONTEND.Bind;
+  const from = hasName ? cstringEnd(message, HEADER_SIZE, end) + 1 : HEADER_SIZE;
+  if (from === 0 || (!hasName && type !== FRONTEND.Query)) return undefined;
+  if (type === FRONTEND.Bind) {
+    const to = cstringEnd(message, from, end);
+    return to < 0 ? undefined : router.statements.parsed(text(message, from, to));
+  }
+  const sql = router.decodePrefix(message, from, end);
+  return { sql, analysis: router.analyzePrefix(sql) };
 }

@@ -48,6 +48,7 @@ export class RepeatedHits {
     const cached = cache?.requests.find(bytes);
     if (cache === undefined || cached === undefined) return false;
     const { name, analysis, sql } = cached;
+    if (ports.blocks?.errorFor(cached) !== undefined) return false;
     const { statements } = this.#extended.names;
     if (name !== undefined) {
       const statement = statements.parsed(name);

@@ -7,6 +7,7 @@
  * CPU cache misses dominate the cost of a query, since other processes evict the cache between
  * queries. This path touches about five per-client objects, the general path thirty.
  */
+
 import { isFenceStep, type SessionFence } from "../../../routing/freshness.ts";
 import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
 import type { CallTracker } from "../../handler/ports.ts";
@@ -18,6 +19,7 @@ import {
 } from "../../protocol/pending_response.ts";
 import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_response.ts";
 import { areCurrent } from "../../routing/route_cache.ts";
+import type { StatementBlocks } from "../../statements/statement_blocks.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { DeliveryMode } from "./delivery.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
@@ -66,6 +68,7 @@ export class FastPath {
   #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
   readonly #tracker: CallTracker | undefined;
+  readonly #blocks: StatementBlocks | undefined;
   /** Set only under transaction pooling. */
   readonly #implicitCode: ImplicitCode | undefined;
   /** The session tracks what its client has read, so it must see every read and response. */
@@ -79,6 +82,7 @@ export class FastPath {
     readonly routes: FastPathRoutes;
     readonly client: ByteSink;
     readonly tracker: CallTracker | undefined;
+    readonly blocks: StatementBlocks | undefined;
     readonly implicitCode: ImplicitCode | undefined;
     readonly reportsEachRead: boolean;
     readonly fence: SessionFence | undefined;
@@ -88,6 +92,7 @@ export class FastPath {
     this.routes = options.routes;
     this.#client = options.client;
     this.#tracker = options.tracker;
+    this.#blocks = options.blocks;
     this.#implicitCode = options.implicitCode;
     this.#reportsEachRead = options.reportsEachRead;
   }
@@ -140,6 +145,7 @@ export class FastPath {
     const cached = isExpected ? expected.cached : this.routes.find(bytes);
     if (cached === undefined)
       return this.#stage === NO_TRANSACTION && this.#forwardWithBegin(bytes);
+    if (this.#isBlocked(cached, bytes)) return false;
     let route =
       isExpected && this.routes.has(expected) ? expected : this.routes.of(cached, this.#stage);
     if (route === undefined || !this.#isValid(cached, route)) route = this.#newRoute(cached, bytes);
@@ -151,6 +157,12 @@ export class FastPath {
     if (!isForwarded) return false;
     if (last !== undefined) last.successor = route;
     return true;
+  }
+
+  /** The general path sends the error. */
+  #isBlocked(cached: FastPathRequest, bytes: Uint8Array): boolean {
+    if (this.#blocks?.isKnownAllowed(cached.analysis) !== false) return false;
+    return this.#host.isBlocked(cached, bytes);
   }
 
   /** Under a fence, only reads outside a transaction have routes to a standby. */
@@ -205,6 +217,7 @@ export class FastPath {
     const cached = routes.find(request);
     const route = cached?.messages && routes.of(cached, begin.next);
     if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
+    if (this.#isBlocked(cached, request)) return false;
     if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
     const isDeferred = begin.mode === "deferred";
     if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;

@@ -9,6 +9,8 @@ import type { FastPathTransaction } from "./fast_path_transaction.ts";
 import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 export interface FastPathHost {
+  /** Whether an operator has blocked the statement of the request in `bytes`. */
+  isBlocked(cached: FastPathRequest, bytes: Uint8Array): boolean;
   // ---------------------------------------------------------------- before a request is sent
 
   /** Routes a read outside a transaction. Returns undefined to fall back to the general path. */

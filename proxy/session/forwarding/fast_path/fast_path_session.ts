@@ -4,6 +4,7 @@ import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage
 import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.ts";
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
+import { sqlOfQuery } from "../../routing/sql_decoder.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
@@ -105,6 +106,12 @@ export class FastPathSession implements FastPathHost {
     if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;
     if (!router.stateless.mayReuseRoute(analysis, link.id, dependencies)) return false;
     return next === NO_TRANSACTION || router.stateless.mayReuseBegin(analysis, next, dependencies);
+  }
+
+  isBlocked({ analysis, sql, messages }: FastPathRequest, bytes: Uint8Array): boolean {
+    const { ports, router } = this.#session;
+    const statement = { analysis, sql: messages ? sql : sqlOfQuery(bytes, router) };
+    return ports.blocks?.errorFor(statement) !== undefined;
   }
 
   isNameCurrent({ named, messages }: FastPathRequest): boolean {

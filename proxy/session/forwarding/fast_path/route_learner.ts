@@ -210,6 +210,7 @@ export class RouteLearner {
       routes,
       client: ports.client,
       tracker: ports.tracker,
+      blocks: ports.blocks,
       implicitCode: ports.leases?.state.implicitCode,
       reportsEachRead: cache !== undefined,
       fence: router.fence,

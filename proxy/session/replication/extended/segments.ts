@@ -415,6 +415,13 @@ export class Segments {
     }
   }
 
+  /** A failed Parse of the unnamed statement destroys the previous one. */
+  *rejectBlocked(error: Uint8Array, replacesUnnamed: boolean): Script {
+    yield* this.runPending();
+    if (replacesUnnamed && !this.#session.discarding) this.#session.names.statements.delete("");
+    yield* this.#reject(error);
+  }
+
   /**
    * Sends a pgpool error. The segment's earlier work is in the same transaction, so it is rolled
    * back.

@@ -67,6 +67,7 @@ export class ReplicationFastPath {
     const cached = this.cached.find(chunk, deferredState.epoch);
     if (cached === undefined || !deferredState.allows(cached.analysis.fastPathKind)) return false;
     if (this.#needsChecks(cached.analysis)) return false;
+    if (this.#session.ports.blocks?.errorFor(cached) !== undefined) return false;
     cached.store(chunk, cached.form);
     deferredState.onSent(cached.analysis);
     if (cached.counters === undefined) this.#session.ports.recorder.statement(cached.sql);

@@ -1,4 +1,4 @@
-/** The fixtures are JSON text in the format of release 0.2.0, so that a rename cannot change them. */
+/** The fixtures are JSON text in the format of earlier releases, so that a rename cannot change them. */
 import { expect, test } from "bun:test";
 import { parseInheritedState, parseMessage } from "../../../../cmd/server/upgrade/handover.ts";
 
@@ -19,6 +19,9 @@ test.each([
   '{"kind":"act","id":1,"action":"withdraw_pause"}',
   '{"kind":"drain","id":1,"nodes":[1],"timeoutMs":500}',
   '{"kind":"cancel","id":1,"processId":7,"secret":"00ff"}',
+  `{"kind":"blocks","id":1,
+    "blocks":[{"query_id":"0123456789abcdef","query":null,"blocked_at":1,"expires_at":2}]}`,
+  '{"kind":"started","keepsBlocks":true}',
   '{"kind":"done","id":1,"isComplete":true}',
   '{"kind":"release","id":1}',
   '{"kind":"redefined","database":"app"}',

@@ -1,0 +1,78 @@
+/** The blocked statements, and the dialogs that block and unblock one. */
+
+import type { Blocks, StatementRow } from "../schema.ts";
+import { confirmAction, fetchBlocks } from "./actions.ts";
+import { byId, h, replaceContent } from "./dom.ts";
+import { poll } from "./poll.ts";
+import { type Column, table } from "./widgets.ts";
+
+type Block = Blocks["blocks"][number];
+
+const PERIOD_MS = 2000;
+const durations = [
+  ["10 minutes", "10min"],
+  ["1 hour", "1h"],
+  ["1 day", "1d"],
+  ["Until unblocked", ""],
+] as const;
+
+/** Returns the function that opens the dialog to block a statement. */
+export function watchBlocks(): (statement: StatementRow) => void {
+  const refresh = poll(PERIOD_MS, fetchBlocks, ({ blocks }) => {
+    byId("blocks-section").hidden = blocks.length === 0;
+    replaceContent(byId("blocks"), table(columnsOf(refresh), blocks));
+  });
+  return (statement) => confirmBlock(statement, refresh);
+}
+
+const formatTime = (ms: number): string => new Date(ms).toLocaleString();
+
+const columnsOf = (refresh: () => void): readonly Column<Block>[] => [
+  { title: "Statement", kind: "sql", cell: ({ query }) => h("code", {}, query ?? "(unknown)") },
+  { title: "ID", kind: "wide", cell: ({ query_id }) => query_id },
+  { title: "Since", kind: "wide", cell: ({ blocked_at }) => formatTime(blocked_at) },
+  {
+    title: "Expires",
+    kind: "wide",
+    cell: ({ expires_at }) => (expires_at === null ? "never" : formatTime(expires_at)),
+  },
+  {
+    title: "Action",
+    kind: "action",
+    cell: (block) => {
+      const click = () => confirmUnblock(block, refresh);
+      return h("button", { type: "button", "data-key": block.query_id, click }, "Unblock…");
+    },
+  },
+];
+
+function confirmBlock({ query_id, query }: StatementRow, onDone: () => void): void {
+  const options = durations.map(([label, value]) => h("option", { value }, label));
+  const select = h("select", {}, ...options);
+  confirmAction(
+    {
+      title: "Block this statement?",
+      text: "It fails with an error for all users and databases. Running calls continue.",
+      fields: [h("p", {}, h("code", {}, query)), h("p", {}, h("label", {}, "Duration ", select))],
+      verb: "Block",
+      action: "block_statement",
+      get input() {
+        return select.value === "" ? { query_id } : { query_id, duration: select.value };
+      },
+    },
+    onDone,
+  );
+}
+
+function confirmUnblock({ query_id }: Block, onDone: () => void): void {
+  confirmAction(
+    {
+      title: `Unblock statement ${query_id}?`,
+      text: "Clients can run it again.",
+      verb: "Unblock",
+      action: "unblock_statement",
+      input: { query_id },
+    },
+    onDone,
+  );
+}

@@ -1,0 +1,52 @@
+/** Matches the statements of a process's clients against the operator's blocks. */
+import {
+  type StatementBlock,
+  StatementBlocked,
+  whyNotBlockable,
+} from "../../../core/admin/statement_blocks.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { toErrorResponse } from "../../../core/wire/backend.ts";
+import { statementFingerprint } from "../../stats/statement_stats.ts";
+import type { StatementText } from "./peek_statement.ts";
+
+export class StatementBlocks {
+  /** Check this first: while it is false, nothing has to be decoded. */
+  isActive = false;
+  #list: readonly StatementBlock[] = [];
+  /** The ErrorResponse for each statement ID. */
+  #errors = new Map<string, Uint8Array>();
+  /** Queries that share an analysis share their ID. Null: not blocked. */
+  #results = new WeakMap<StatementAnalysis, Uint8Array | null>();
+
+  get list(): readonly StatementBlock[] {
+    return this.#list;
+  }
+
+  replace(list: readonly StatementBlock[]): void {
+    this.isActive = list.length > 0;
+    this.#list = list;
+    this.#errors = new Map(
+      list.map((block) => [block.query_id, toErrorResponse(new StatementBlocked(block))]),
+    );
+    this.#results = new WeakMap();
+  }
+
+  /** The ErrorResponse for a blocked statement. */
+  errorFor(statement: StatementText): Uint8Array | undefined {
+    if (!this.isActive) return undefined;
+    const { analysis } = statement;
+    const cached = this.#results.get(analysis);
+    if (cached !== undefined) return cached ?? undefined;
+    const { id, query } = statementFingerprint(analysis, statement.sql);
+    const found = this.#errors.get(id);
+    // The text of a forced block was not known when it was added.
+    const error = found && whyNotBlockable(query) === undefined ? found : undefined;
+    if (analysis.isAnalysed) this.#results.set(analysis, error ?? null);
+    return error;
+  }
+
+  /** Lets the fast path skip decoding a Query. If false, `errorFor` decides. */
+  isKnownAllowed(analysis: StatementAnalysis): boolean {
+    return !this.isActive || this.#results.get(analysis) === null;
+  }
+}
