@@ -8,6 +8,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { Changes, FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName, tableKey } from "../../core/sql/syntax/parse_tree.ts";
 import type { Analyzer } from "../catalog/cache_facts.ts";
+import type { WalFence } from "../fence/wal_fence.ts";
 import type { CatalogLookup } from "../routing/catalog_lookups.ts";
 import type { FreshnessLookups, TrackedFreshness } from "../routing/freshness.ts";
 import { acquiresSnapshot } from "../routing/snapshot_routing.ts";
@@ -35,6 +36,8 @@ export type ReadingSession = {
   readonly uncommitted: () => Changes;
   /** Whether the transaction uses one snapshot for all statements. */
   readonly keepsSnapshot: () => boolean;
+  /** Routes the waiting read again. */
+  readonly resume: () => void;
 };
 
 /** "anything" for a read of unknown tables. */
@@ -46,6 +49,7 @@ export class FreshReads implements TrackedFreshness {
   /** `session`: changes of other sessions count only after this session may have seen them. */
   readonly #scope: "session" | "global";
   readonly #session: ReadingSession;
+  readonly #fence: WalFence | undefined;
   readonly #earlyCommits: EarlyCommits;
   /** An internal query has taken the transaction's snapshot on a standby. */
   #hasSnapshot = false;
@@ -64,7 +68,9 @@ export class FreshReads implements TrackedFreshness {
     readonly database: CachedDatabase;
     readonly scope: "session" | "global";
     readonly session: ReadingSession;
+    readonly fence?: WalFence | undefined;
   }) {
+    this.#fence = options.fence;
     this.#cache = options.cache;
     this.#database = options.database;
     this.#scope = options.scope;
@@ -144,6 +150,20 @@ export class FreshReads implements TrackedFreshness {
     return "fresh";
   }
 
+  /** Uses the fence's connections, since the primary's position cannot be queried through its full pool. */
+  retry(node: NodeId): void {
+    const [fence, missing] = [this.#fence, this.#missing];
+    if (fence === undefined || missing === undefined) return;
+    const [version, point] = [this.#cache.versions.now, fence.nextPoint];
+    const onDone = (hasPassed: boolean) => {
+      if (!hasPassed || point.position === undefined) return;
+      const { lsn, timeline, xmax: xid } = point.position;
+      this.#cache.standbys.recordCommitted(version, { lsn, timeline, xid });
+      if (this.#missing === missing && this.#session.canQuery()) this.#session.resume();
+    };
+    fence.wait(node, { point, openedAt: 0, startedAt: fence.clock(), onDone });
+  }
+
   #hasReplayed(node: NodeId, needed: number): boolean {
     if (needed === 0 && this.#scope === "session") return true;
     const { serverOf, openSince } = this.#session;
@@ -186,6 +206,7 @@ export class FreshReads implements TrackedFreshness {
 
   onPrimaryResponse(): void {
     this.#seen = this.#latest;
+    this.#missing = undefined;
   }
 
   get #latest(): number {

@@ -147,8 +147,9 @@ export class ClusterEngine implements LoginEngine {
   /** Records changes and reads for the query cache and read_consistency; undefined without both. */
   readonly changes: QueryCache | undefined;
   readonly untrackedWrites: UntrackedWrites | undefined;
-  /** Enforces read_consistency where writes cannot be tracked. */
-  readonly fence: WalFence | undefined;
+  readonly fence: WalFence;
+  /** Whether the fence enforces read_consistency. Otherwise it only helps reads that wait for a full primary. */
+  readonly fencesReads: boolean;
   control: EngineControl;
   readonly accessValidator: AccessValidator;
   readonly sharedPools: SharedPools;
@@ -243,12 +244,12 @@ export class ClusterEngine implements LoginEngine {
     });
     this.readConsistency = consistencyOf(config);
     // A worker does not see the writes of the others.
-    const isFenced =
+    this.fencesReads =
       this.readConsistency === "strict" ||
       (this.readConsistency === "session" && this.others !== undefined);
-    this.fence = isFenced ? this.#newFence() : undefined;
+    this.fence = this.#newFence();
     this.changes =
-      config.memory_cache_enabled || (this.readConsistency !== "eventual" && !isFenced)
+      config.memory_cache_enabled || (this.readConsistency !== "eventual" && !this.fencesReads)
         ? new QueryCache({
             params: { ...config, read_consistency: this.readConsistency },
             clock: steadyClock,
@@ -495,7 +496,7 @@ export class ClusterEngine implements LoginEngine {
     this.sharedPools.publish(state);
     if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
     for (const { id } of gone) this.slowStandbys.clear(id);
-    if (gone.length > 0) this.fence?.disconnect();
+    if (gone.length > 0) this.fence.disconnect();
     const joined = replicates(state)
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
       : [];
@@ -557,7 +558,7 @@ export class ClusterEngine implements LoginEngine {
     this.login = this.#currentLogin();
     this.rules = routingRules(config);
     this.writes.configure(config);
-    this.fence?.disconnect(); // the addresses or the login may have changed
+    this.fence.disconnect(); // the addresses or the login may have changed
     this.changes?.configure({ ...config, read_consistency: this.readConsistency });
   }
 
@@ -596,7 +597,7 @@ export class ClusterEngine implements LoginEngine {
   /** Called once a second. */
   tick(): void {
     this.changes?.tick();
-    this.fence?.tick();
+    this.fence.tick();
     this.snapshots.tick();
     this.sharedPools.tick();
     this.endpoints.tick();
@@ -605,7 +606,7 @@ export class ClusterEngine implements LoginEngine {
   stop(): void {
     this.changes?.shared?.close();
     this.slowStandbys.stop();
-    this.fence?.disconnect();
+    this.fence.disconnect();
   }
 }
 

@@ -244,7 +244,7 @@ export class Engine implements ProcessServices {
     for (const database of vacates)
       for (const cluster of this.clusters)
         for (const name of cluster.poolNamesOf(database)) this.expireConnections(name);
-    if (vacates.includes(this.config.sr_check_database)) this.cluster.fence?.disconnect();
+    if (vacates.includes(this.config.sr_check_database)) this.cluster.fence.disconnect();
     if (altersRoles) for (const cluster of this.clusters) cluster.invalidateAccess();
   }
 
@@ -271,7 +271,7 @@ export class Engine implements ProcessServices {
 
   closeIdle(database: string | undefined): void {
     if (database === undefined || database === this.config.sr_check_database)
-      this.cluster.fence?.disconnect();
+      this.cluster.fence.disconnect();
     for (const { sharedPools } of this.clusters) sharedPools.recycle(database);
     this.#closeSets(database);
   }

@@ -36,7 +36,8 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
    * undefined without both.
    */
   readonly changes: QueryCache | undefined;
-  readonly fence: WalFence | undefined;
+  readonly fence: WalFence;
+  readonly fencesReads: boolean;
   readonly untrackedWrites: UntrackedWrites | undefined;
   readonly readConsistency: Config["read_consistency"];
   /** Undefined unless there are several workers. */

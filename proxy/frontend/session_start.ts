@@ -117,6 +117,7 @@ function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | u
     cache,
     database: owner.request.database,
     readConsistency,
+    fence: engine.fence,
     connectionOf: (link) => backends[link.id]?.newest ?? link,
     serverIdOf: ({ id }) => backends[id]?.serverId,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
@@ -135,7 +136,7 @@ function fenceDepsOf(
   engine: EngineServices,
 ): FencedReadsDeps | undefined {
   const { fence, readConsistency } = engine;
-  if (fence === undefined || request.standby !== undefined) return undefined;
+  if (!engine.fencesReads || request.standby !== undefined) return undefined;
   return {
     fence,
     scope: readConsistency === "strict" ? "strict" : "session",

@@ -28,6 +28,8 @@ export interface Freshness {
   of(analysis: StatementAnalysis | undefined, node: NodeId): Visibility;
   /** Like `of`, after that has returned "stale" for another node. */
   ofFallback(node: NodeId, analysis: StatementAnalysis): Visibility;
+  /** If a read waits for the primary for lack of a current standby, routes it again once this one is current. */
+  retry(node: NodeId): void;
   /** Whether the current read has waited for its standby. */
   readonly hasWaited?: boolean;
 }
@@ -51,8 +53,6 @@ export interface SessionFence extends Freshness {
   readonly awaitedNode: NodeId | undefined;
   /** The waiting message is retried afterwards. */
   run(step: FenceStep, protocol: "simple" | "extended"): void;
-  /** If the waiting read has found no current standby, routes it again once this one is current. */
-  retry(node: NodeId): void;
   onClientData(): void;
   onNodeData(node: NodeId, chunk: Uint8Array): void;
   onCancel(): void;

@@ -29,6 +29,7 @@ import type { CachedResult, ResultSpace } from "../../cache/result_store.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
+import type { WalFence } from "../../fence/wal_fence.ts";
 import type { FreshnessLookups } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
@@ -54,6 +55,7 @@ export interface CacheDeps {
   /** The major version of this node's server; 0 when it is not known. */
   majorOf(link: NodeLink): number;
   readonly readConsistency: Config["read_consistency"];
+  readonly fence?: WalFence | undefined;
   recordHit(sql: string): void;
 }
 
@@ -137,8 +139,10 @@ export class SessionCache {
       analyzer: this.#session.router,
       uncommitted: () => this.#changes.uncommitted,
       keepsSnapshot: () => this.#session.router.lookups.snapshotIsOld,
+      resume: () => this.#session.resume(),
     };
-    return new FreshReads({ cache: this.#cache, database: this.#database, scope, session });
+    const { fence } = this.#deps;
+    return new FreshReads({ cache: this.#cache, database: this.#database, scope, session, fence });
   }
 
   /** Whether results are stored. Otherwise the cache only records changes. */

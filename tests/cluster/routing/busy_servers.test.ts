@@ -134,7 +134,7 @@ describe("while the standby's pool is full", () => {
   });
 });
 
-describe("while the primary's pool is full", () => {
+describe.each(["strict", "global"])("while the primary's pool is full, with %s", (level) => {
   let impatient: Pgpool;
   beforeAll(async () => {
     impatient = await Pgpool.create(scope, {
@@ -142,7 +142,7 @@ describe("while the primary's pool is full", () => {
       config: {
         pool_mode: "transaction",
         default_pool_size: 1,
-        read_consistency: "strict",
+        read_consistency: level,
         wal_fence_timeout: 50,
         app_name_redirect_preference_list: "standby:1,primary:primary",
       },
@@ -166,7 +166,6 @@ describe("while the primary's pool is full", () => {
     const observer = await login(own, "standby", impatient);
     // Repeats take the fast path.
     for (let count = 0; count < 5; count++) await next(client, ...messages);
-    await fillPrimary(own);
     own.defer(async () => {
       await standby.sql("SELECT pg_wal_replay_resume()");
     });
@@ -174,7 +173,8 @@ describe("while the primary's pool is full", () => {
     await eventually(
       async () => (await standby.value("SELECT pg_get_wal_replay_pause_state()")) === "paused",
     );
-    await primary.sql(`SET synchronous_commit = local; UPDATE t SET id = ${id}`);
+    await observer.rows(`SET LOCAL synchronous_commit = local; UPDATE t SET id = ${id}`);
+    await fillPrimary(own);
     client.send(...messages);
     await untilWaiting(observer, 1);
     await standby.sql("SELECT pg_wal_replay_resume()");
@@ -195,9 +195,9 @@ describe("while the primary's pool is full", () => {
     const client = await login(own, "standby", impatient);
     await client.rows(read);
     const holder = await fillPrimary(own);
-    await primary.sql(`CREATE FUNCTION locked_port() RETURNS text LANGUAGE sql
+    await primary.sql(`CREATE FUNCTION locked_port_${level}() RETURNS text LANGUAGE sql
       AS $$ SELECT current_setting('port') FROM pg_advisory_xact_lock(1) $$`);
-    client.send(query("SELECT locked_port()"));
+    client.send(query(`SELECT locked_port_${level}()`));
     await eventually(async () =>
       (await holder.rows("SHOW pool_server_pools")).some(
         ({ longest_wait }) => Number(longest_wait) > 2,

@@ -43,6 +43,7 @@ function scene(scope: "session" | "global") {
       serverOf: (id) => id,
       openSince: () => cache.standbys.since(connection),
       reportsWalPosition: () => true,
+      resume: () => {},
       canQuery: () => true,
       catalogFor: (analysis) =>
         analysis?.readTables[0]?.name === "unknown" ? [{ kind: "model" }] : database.catalog,

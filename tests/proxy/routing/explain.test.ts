@@ -241,6 +241,7 @@ test("a read that another standby serves names the lagging node", () => {
   const router = routerOf({ settings: { read_consistency: "global" }, standbys: 2 });
   const first = router.loadBalanceNode;
   router.freshness = {
+    retry() {},
     of: () => "stale",
     isFresh: () => false,
     ofFallback: (node) => (node === first ? "stale" : "fresh"),
