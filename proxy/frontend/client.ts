@@ -75,6 +75,7 @@ export interface ClientServices extends EngineServices {
   readonly clients: {
     readonly watched: ChangingSet<TimeoutWatch<Client>>;
     readonly signals: ClientDirectory;
+    readonly unreservedSlots: number;
     remove(client: Client): void;
     replace(previous: Client, next: Client): void;
   };

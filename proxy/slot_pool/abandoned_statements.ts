@@ -4,18 +4,25 @@
  */
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive } from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
 import type { Backend } from "../backend/backend.ts";
 import { type CancelDeps, cancelOn } from "../backend/cancel_keys.ts";
 
 export interface AbandonDeps extends CancelDeps {
   readonly state: ClusterState;
   readonly isClosing: boolean;
+  readonly config: Config;
   readonly slots: { readonly waitingCount: number };
+  readonly clients: { readonly unreservedSlots: number };
 }
+
+/** With reserved_connections a login is rejected instead of waiting, so a slot must be free before. */
+const isSlotNeeded = ({ config, slots, clients }: AbandonDeps): boolean =>
+  slots.waitingCount > 0 || (config.reserved_connections > 0 && clients.unreservedSlots <= 0);
 
 type Cancellation = {
   readonly cancelAt: number;
-  /** Whether to cancel sooner if a client waits for a slot. */
+  /** Whether to cancel sooner if a login needs the slot. */
   readonly yieldsSlot: boolean;
 };
 
@@ -39,7 +46,7 @@ export class AbandonedStatements {
 
   /** Called once a second. */
   tick(now: number, deps: AbandonDeps, log: Log): void {
-    const mustCancel = now >= this.#cancelAt || (this.#yieldsSlot && deps.slots.waitingCount > 0);
+    const mustCancel = now >= this.#cancelAt || (this.#yieldsSlot && isSlotNeeded(deps));
     const { state, isClosing } = deps;
     for (const backend of this.#running) {
       const node = state.nodes[backend.node];

@@ -29,7 +29,6 @@ interface EndedClient {
 
 interface ReleaseDeps extends AbandonDeps {
   clock(): number;
-  readonly config: Config;
   readonly coarseNow: number;
   readonly accessValidator: AccessValidator;
   release(set: BackendSet): void;

@@ -176,3 +176,18 @@ describe.each([
     await eventually(async () => !(await isSleeping()));
   });
 });
+
+test("with reserved_connections, a killed client's statement does not keep logins out", async () => {
+  await using own = new Scope();
+  const config = { pool_mode: "session", num_init_children: 2, reserved_connections: 1 };
+  const pgpool = await Pgpool.create(own, { backends: [primary], config });
+  await pgpool.untilServing();
+  const tryLogin = () => login(pgpool).catch(() => undefined);
+  const killed = await eventually(tryLogin);
+  killed?.send(query("DO $$BEGIN RAISE NOTICE 'started'; END$$; SELECT pg_sleep(600)"));
+  await killed?.until("N");
+  killed?.destroy();
+  const next = await eventually(tryLogin);
+  expect(await next?.rows("SELECT 1 AS n")).toEqual([{ n: "1" }]);
+  await next?.terminate();
+});
