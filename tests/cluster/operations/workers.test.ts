@@ -322,9 +322,13 @@ describe("workers = 2", () => {
       };
       expect(await names()).toEqual(new Set(["first"]));
       expect(await pgpool.pcp(["detach_node", "-n", "0"])).toMatchObject({ code: 0 });
+      // Workers learn of it asynchronously, and a statement that is running then fails.
+      for (const client of clients)
+        await eventually(
+          () => client.rows("SHOW pool_nodes"),
+          (rows) => rows.map(({ status }) => status).join() === "down,up",
+        );
       expect(await names()).toEqual(new Set(["second"]));
-      const shown = await Promise.all(clients.map((client) => client.rows("SHOW pool_nodes")));
-      for (const rows of shown) expect(rows.map(({ status }) => status)).toEqual(["down", "up"]);
       await leave(clients);
     }),
   );
