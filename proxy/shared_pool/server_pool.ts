@@ -3,7 +3,7 @@
  * timeouts. The caller opens the connections.
  */
 
-import { AuthenticationFailed, PgpoolError } from "../../core/base/errors.ts";
+import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { SessionSettings } from "../backend/session_settings.ts";
 import type { WaitFailure } from "../stats/meter.ts";
@@ -876,6 +876,11 @@ export class ServerPool {
   /** Closes idle connections now, and the others on release. */
   recycle(): void {
     this.#generation++;
+    // A poll would open a connection that no client needs, perhaps to a server that they have left.
+    for (const poll of this.#waiting.all().filter(({ isPoll }) => isPoll)) {
+      this.#endWait(poll, this.now);
+      poll.refused(new BackendUnavailable("the pool's connections are being closed"));
+    }
     this.#expire(() => true);
   }
 

@@ -426,6 +426,18 @@ test.each([true, false])(
   },
 );
 
+test("a waiting poll does not reopen a recycled pool", async () => {
+  const { pool } = new Fixture({ size: 1 });
+  const holder = new Client().ask(pool);
+  await settle();
+  const poll = Object.assign(new Client(), { isInternal: true, isPoll: true }).ask(pool);
+  pool.recycle();
+  pool.release(holder.server as ServerConnection);
+  await settle();
+  expect(poll.error).toBeDefined();
+  expect(pool.isEmpty).toBe(true);
+});
+
 test("max_waiting_clients does not count internal waiters", async () => {
   const { pool } = new Fixture({ size: 1, maxWaiting: 1 });
   new Client().ask(pool);
