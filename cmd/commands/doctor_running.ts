@@ -1,7 +1,10 @@
 /** The part of `pgpool doctor` that inspects the running pgpool and logs in through it. */
 
+import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
+import { printableLine } from "../../core/base/printable.ts";
+import { formatTimeWithZone } from "../../core/base/time.ts";
 import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { examineConfig } from "../../core/config/load.ts";
@@ -103,7 +106,7 @@ function reattachHint(
 }
 
 function stateAdvice(
-  { detached, acceptsWrites, reloadError }: RuntimeState,
+  { detached, acceptsWrites, reloadError, blocks }: RuntimeState,
   config: Config,
 ): readonly Advice[] {
   const rejoinHint =
@@ -138,7 +141,17 @@ function stateAdvice(
       fix: 'The previous configuration is still in effect. Fix the error, and run "pgpool reload".',
     });
   }
-  return advice;
+  return [...advice, ...blocks.map(blockAdvice)];
+}
+
+function blockAdvice({ query_id, query, blocked_at, expires_at }: StatementBlock): Advice {
+  const until = expires_at === null ? "with no expiry" : `until ${formatTimeWithZone(expires_at)}`;
+  const unblock = `To lift the block, run "pgpool pcp unblock_statement ${query_id}".`;
+  return {
+    impact: "note",
+    message: `statement ${query_id} is blocked since ${formatTimeWithZone(blocked_at)}, ${until}`,
+    fix: query === null ? unblock : `${printableLine(query)}\n${unblock}`,
+  };
 }
 
 const LOGIN_TIMEOUT_MS = 10_000;

@@ -52,7 +52,9 @@ function commandOf(program: Program): Command<Flags> {
     brief,
     usage: [takesId ? "[OPTION]... QUERY_ID" : "[OPTION]..."],
     flags: { ...connectionFlags, ...program.flags, json: reportFlags.json, help: reportFlags.help },
-    ...(takesId && { notes: "QUERY_ID is shown by pgpool pcp statements.\n" }),
+    ...(takesId && {
+      notes: "QUERY_ID is shown by pgpool pcp statements and SHOW pool_holders.\n",
+    }),
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(parsed, operands, call) {
       const values = parsed as Values;
@@ -98,7 +100,7 @@ export const blockCommands = {
     brief: "reject a statement for all clients",
     flags: {
       duration: { arg: "TIME", brief: "lift the block after this time, such as 30s, 10min or 2h" },
-      force: { brief: "accept an ID that is not in the statistics" },
+      force: { brief: "accept an unknown ID, or one shared by unrelated statements" },
     },
     takesId: true,
     request: (queryId, { duration, force }) => ({

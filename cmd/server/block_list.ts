@@ -6,13 +6,15 @@ import {
   newBlock,
   type StatementBlock,
 } from "../../core/admin/statement_blocks.ts";
-import type { StatementView } from "../../core/admin/view.ts";
+import type { PoolHolder, StatementView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { formatTimeWithZone } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 
 type BlockListDeps = {
   readonly statements: () => Promise<readonly StatementView[]>;
+  /** These include statements that have not completed yet. */
+  readonly holders: () => Promise<readonly PoolHolder[]>;
   /** Resolves when the list is in effect. */
   readonly apply: (blocks: readonly StatementBlock[]) => Promise<void>;
   /** Throws if a change would be lost, as during an upgrade. */
@@ -35,9 +37,11 @@ export class BlockList {
 
   /** Blocking a statement again replaces its duration. */
   async block(request: BlockRequest): Promise<void> {
-    const { statements, requireNewest, log } = this.#deps;
+    const { statements, holders, requireNewest, log } = this.#deps;
     const { queryId } = request;
-    const query = (await statements()).find(({ id }) => id === queryId)?.query;
+    const query =
+      (await statements()).find(({ id }) => id === queryId)?.query ??
+      (await holders()).find((holder) => holder.queryId === queryId)?.query;
     requireNewest();
     const block = newBlock(this.#blocks, request, query, Date.now());
     const until = block.expires_at === null ? "" : ` until ${formatTimeWithZone(block.expires_at)}`;

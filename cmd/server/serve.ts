@@ -313,7 +313,14 @@ class Server {
     cluster.subscribe((state) => this.#runtimeState.recordCluster(state));
     const blocks = new BlockList({
       statements: () => clients.statements(),
-      apply: (list) => allClients.setBlocks(list),
+      holders: async () => {
+        await clients.refresh();
+        return clients.view().holders();
+      },
+      apply: (list) => {
+        this.#runtimeState.recordBlocks(list);
+        return allClients.setBlocks(list);
+      },
       requireNewest: () => upgrades.requireNewest(),
       log,
     });

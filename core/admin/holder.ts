@@ -24,6 +24,8 @@ export type Holder = {
   readonly application: string;
   /** The last statement sent, without constants. */
   readonly query: string;
+  /** As in the statement statistics. Version 0.5.0 does not report it. */
+  readonly queryId?: string | undefined;
   /** Differs from the pool's user if that is forced. */
   readonly clientUser: string;
   /** One of the clients, from a recent sample. */
@@ -37,4 +39,10 @@ export type HolderTime = Holder & {
   readonly seconds: number;
 };
 
-export const NO_SOURCE = { application: "", query: "", clientUser: "", pid: 0 } as const;
+export const NO_SOURCE = {
+  application: "",
+  query: "",
+  queryId: "",
+  clientUser: "",
+  pid: 0,
+} as const;

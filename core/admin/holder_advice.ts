@@ -2,6 +2,7 @@
 import { printableLine } from "../base/printable.ts";
 import type { HolderState, HolderTime } from "./holder.ts";
 import { sumHoldersBy, totalSeconds } from "./pool_holders.ts";
+import { statementsSharingId, whyNotBlockable } from "./statement_blocks.ts";
 
 const ITEMS_MAX = 5;
 const SHARE_MIN = 0.05;
@@ -31,6 +32,18 @@ export function dominantCause(holders: readonly HolderTime[]): Cause | undefined
   if (top === undefined || top.seconds < totalSeconds(holders) * DOMINANT_SHARE_MIN)
     return undefined;
   return CAUSES[top.state];
+}
+
+/** Lines that show how to block the active statement that dominates a pool, if one does. */
+export function blockCommandAdvice(holders: readonly HolderTime[]): string[] {
+  const active = holders.filter(({ state, queryId }) => state === "active" && queryId);
+  const [top] = sumHoldersBy(active, ({ queryId = "" }) => queryId);
+  if (top === undefined || top.seconds <= totalSeconds(holders) * DOMINANT_SHARE_MIN) return [];
+  if (whyNotBlockable(top.query) ?? statementsSharingId(top.query)) return [];
+  return [
+    "One statement uses most of the pool. To reject it for all clients until it is fixed, run:",
+    `  pgpool pcp block_statement --duration 10min ${top.queryId}`,
+  ];
 }
 
 /** Lines that list the main holders of one pool. `user` is the one who read the statistics. */

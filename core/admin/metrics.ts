@@ -22,6 +22,7 @@ export type ProcessInfo = {
   /** The certificates in use, in file order. */
   readonly certificates: readonly Pick<Validity, "parameter" | "file" | "to">[];
   readonly changes: ClusterChanges;
+  readonly blockedStatements: number;
   /** Undefined without a watchdog. */
   readonly watchdog?: WatchdogMetricsInfo | undefined;
 };
@@ -33,6 +34,11 @@ export function metricsOf(view: AdminView, info: ProcessInfo): readonly Metric[]
   return [
     ...exporterMetrics(snapshot),
     ...clientMetrics(snapshot, info.now),
+    gauge(
+      "pgpool_blocked_statements",
+      "Statements blocked by an administrator",
+      one(info.blockedStatements),
+    ),
     ...timeMetrics(snapshot),
     connectionMetric(snapshot),
     ...poolMetrics(snapshot, info.now),

@@ -16,6 +16,7 @@ export const showPoolHolders = (view: AdminView): Table =>
       ["application_name", (row) => row.application, TEXT],
       ["pool_pid", (row) => row.pid, INT8],
       ["query", (row) => row.query, TEXT],
+      ["query_id", (row) => row.queryId ?? "", TEXT],
     ],
     withShares(view.holders()),
   );

@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { PgpoolError } from "../base/errors.ts";
 import { formatTime, formatTimeWithZone } from "../base/time.ts";
-import { unparsableFingerprint } from "../sql/syntax/fingerprint.ts";
+import { QUERY_LENGTH_MAX, unparsableFingerprint } from "../sql/syntax/fingerprint.ts";
 import type { Table } from "./table.ts";
 
 /** These two keep the list within an environment variable, in which `pgpool upgrade` passes it. */
@@ -13,7 +13,7 @@ export const BLOCK_QUERY_LENGTH_MAX = 200;
 /** Also the format of the upgrade handover. */
 export const statementBlockSchema = z.object({
   query_id: z.string(),
-  query: z.string().nullable().describe("truncated; null if it was not in the statistics"),
+  query: z.string().nullable().describe("truncated; null if the ID was unknown"),
   blocked_at: z.number().describe("milliseconds since the epoch"),
   expires_at: z.number().nullable().describe("null if the block has no duration"),
 });
@@ -32,7 +32,7 @@ export const blockTable = (blocks: readonly StatementBlock[]): Table => ({
 export type BlockRequest = {
   readonly queryId: string;
   readonly durationMs: number | undefined;
-  /** Accepts an ID that is not in the statistics. */
+  /** Accepts an unknown ID, or one shared by unrelated statements. */
   readonly force: boolean;
 };
 
@@ -101,7 +101,8 @@ export const unblockCommandText = (id: string): string => `UNBLOCK_STATEMENT ${q
 function parseQueryId(text: string): string {
   if (QUERY_ID_PATTERN.test(text)) return text.toLowerCase();
   throw new InvalidBlock(`invalid statement ID "${text}"`, {
-    detail: "Use the query_id of SHOW pool_statements, which has 16 hexadecimal digits.",
+    detail:
+      "Use the query_id of SHOW pool_statements or SHOW pool_holders, which has 16 hexadecimal digits.",
   });
 }
 
@@ -118,11 +119,14 @@ const transactionControl =
   /^(?:begin|start|commit|end|rollback|abort|savepoint|release|prepare transaction)\b/i;
 const sessionReset = /^(?:discard|reset|deallocate|close|unlisten)\b/i;
 
+const statementsOf = (query: string): string[] =>
+  query.split(";").flatMap((part) => part.trim() || []);
+
 /** Why a statement with this normalized text cannot be blocked; undefined if it can. */
 export function whyNotBlockable(query: string): string | undefined {
   if (query === unparsableFingerprint.query)
     return "Its ID stands for all statements with a syntax error.";
-  const parts = query.split(";").flatMap((part) => part.trim() || []);
+  const parts = statementsOf(query);
   if (parts.length === 0) return "Drivers check their connections with an empty query.";
   // Rejecting a whole transaction leaves the session as it was.
   const isWholeTransaction =
@@ -136,6 +140,29 @@ export function whyNotBlockable(query: string): string | undefined {
   return undefined;
 }
 
+/** Statements whose normalized text does not show what they do. */
+const SHARED_IDS: readonly (readonly [pattern: RegExp, statements: string])[] = [
+  [/^do\b/i, "all DO blocks"],
+  [/^select ?\$\d+$/i, "every SELECT of a constant, including connection checks such as SELECT 1"],
+  [/^execute\b/i, "all prepared statements of that name"],
+  [/^(?:fetch|move)\b/i, "all cursors of that name"],
+  [
+    /^select (?:\* from )?(?:pg_catalog\.)?(?:set_config|current_setting|nextval|currval|setval|pg_notify|dblink_exec) ?\([$\d, ]*\)$/i,
+    "all calls of the function, whichever object or command its arguments name",
+  ],
+];
+
+/** The unrelated statements that share the ID of this normalized text; undefined if none do. */
+export function statementsSharingId(query: string): string | undefined {
+  // A text of the maximum length was truncated only for display.
+  if (query.endsWith("...") && query.length < QUERY_LENGTH_MAX)
+    return "all statements that start with this text and that pgpool cannot analyze completely";
+  const matches = statementsOf(query)
+    .filter((sql) => !transactionControl.test(sql))
+    .map((sql) => SHARED_IDS.find(([pattern]) => pattern.test(sql))?.[1]);
+  return matches.includes(undefined) ? undefined : matches[0];
+}
+
 /**
  * The entry for a request. `query` is the statement's normalized text, if known.
  * @throws InvalidBlock
@@ -147,10 +174,11 @@ export function newBlock(
   now: number,
 ): StatementBlock {
   const existing = blocks.find(({ query_id }) => query_id === queryId);
-  if (query === undefined && existing === undefined && !force) {
-    throw new InvalidBlock(`statement ${queryId} is not in the statistics`, {
+  const isConfirmed = force || existing !== undefined;
+  if (query === undefined && !isConfirmed) {
+    throw new InvalidBlock(`statement ${queryId} is not in the statistics or the pool holders`, {
       detail:
-        "Check the ID. To block a statement that this pgpool has not counted, use the force option.",
+        "Check the ID. To block a statement that this pgpool has not seen, use the force option.",
     });
   }
   const detail = query === undefined ? undefined : whyNotBlockable(query);
@@ -158,6 +186,12 @@ export function newBlock(
     throw new InvalidBlock(`statement ${queryId} cannot be blocked`, { detail });
   if (existing === undefined && blocks.length >= BLOCKS_MAX)
     throw new InvalidBlock(`cannot block more than ${BLOCKS_MAX} statements`);
+  const shared = query === undefined || isConfirmed ? undefined : statementsSharingId(query);
+  if (shared !== undefined) {
+    throw new InvalidBlock(`statement ID ${queryId} is shared by unrelated statements`, {
+      detail: `It stands for ${shared}. To block them all, use the force option.`,
+    });
+  }
   return {
     query_id: queryId,
     query: query === undefined ? (existing?.query ?? null) : truncated(query),

@@ -28,7 +28,7 @@ const isolationCount = z.object({
 const holder = z.object({
   state: z.enum(holderStates).catch("internal"),
   ...{ pinReason: text, application: text, query: text, clientUser: text, pid: count },
-  ...{ seconds: count, isRedacted: z.boolean().optional() },
+  ...{ queryId: text.optional(), seconds: count, isRedacted: z.boolean().optional() },
 });
 
 export const workloadSchema = z.object({

@@ -3,7 +3,7 @@
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
-import { describeHolders, dominantCause } from "./holder_advice.ts";
+import { blockCommandAdvice, describeHolders, dominantCause } from "./holder_advice.ts";
 import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";
 import { codePinAdvice } from "./pin_advice.ts";
 import { totalCalls, type Workload } from "./workload.ts";
@@ -218,7 +218,10 @@ function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly
   }
   return advise(
     `${name} is too small (size ${size}): ${congestion}`,
-    "Shorten the longest statements and transactions. If the server has spare CPU and connections, raise default_pool_size, or pool_size in pools_file.",
+    [
+      ...blockCommandAdvice(holders),
+      "Shorten the longest statements and transactions. If the server has spare CPU and connections, raise default_pool_size, or pool_size in pools_file.",
+    ].join("\n"),
   );
 }
 

@@ -23,7 +23,7 @@ export type HttpDeps = {
   readonly phase: () => ServingState["phase"];
   /** Undefined before the server has started. */
   readonly services: () => PcpServices | undefined;
-  readonly processInfo: () => Omit<ProcessInfo, "changes" | "watchdog">;
+  readonly processInfo: () => Omit<ProcessInfo, "changes" | "blockedStatements" | "watchdog">;
   /** Whether other machines can reach the port. */
   readonly isExposed: boolean;
   /**
@@ -126,7 +126,12 @@ async function metrics(services: PcpServices, deps: HttpDeps): Promise<Response>
   const watchdog = view.config.use_watchdog
     ? decodeWatchdogInfo(await services.watchdogInfo(-1))
     : undefined;
-  const all = metricsOf(view, { ...deps.processInfo(), changes: services.changes(), watchdog });
+  const all = metricsOf(view, {
+    ...deps.processInfo(),
+    changes: services.changes(),
+    blockedStatements: services.blocks.all.length,
+    watchdog,
+  });
   return new Response(metricsText(all), {
     headers: { "content-type": metricsType, ...securityHeaders },
   });

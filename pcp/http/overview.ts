@@ -128,6 +128,7 @@ const holdersJson = (holders: readonly PoolHolder[]): Overview["holders"] =>
       application: holder.application || null,
       pid: holder.pid || null,
       query: holder.query || null,
+      query_id: holder.queryId || null,
     }));
 
 const CAUSES_MAX = 50;

@@ -158,11 +158,14 @@ export const actions = {
     "reject a statement for all clients",
     statementInput.extend({
       duration: z
-        .string()
+        .string('expected a string such as "30s", "10min" or "2h"')
         .regex(DURATION_PATTERN, "expected a time such as 30s, 10min or 2h")
         .optional()
         .describe("such as `10min`; unlimited if omitted"),
-      force: z.boolean().default(false).describe("accept an ID that is not in the statistics"),
+      force: z
+        .boolean()
+        .default(false)
+        .describe("accept an unknown ID, or one shared by unrelated statements"),
     }),
     ({ query_id, duration, force }) => ({
       kind: "console",
@@ -262,6 +265,7 @@ const holderSchema = poolSchema
     application: z.string().nullable(),
     pid: count.nullable().describe("one of the sampled clients"),
     query: z.string().nullable(),
+    query_id: z.string().nullable().describe("as in the statement statistics"),
   });
 
 const lockSchema = z.object({

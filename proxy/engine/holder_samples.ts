@@ -2,17 +2,22 @@
 import { type Holder, type HolderState, NO_SOURCE } from "../../core/admin/holder.ts";
 import type { PoolHolder } from "../../core/admin/view.ts";
 import { printableLine } from "../../core/base/printable.ts";
-import { fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import { type Fingerprint, fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
 import { Client } from "../frontend/client.ts";
 import { Lease } from "../shared_pool/lease/lease.ts";
 import type { Borrower } from "../shared_pool/server_pool.ts";
+import { statementFingerprint } from "../stats/statement_stats.ts";
 import type { ClusterEngine } from "./cluster_engine.ts";
 
-/** Bounds the work of one tick. */
+/** These two bound the work of one tick. */
 const SAMPLES_MAX = 100;
+const ANALYZED_LENGTH_MAX = 1024 * 1024;
 /** As in PostgreSQL. */
 const APPLICATION_LENGTH_MAX = 63;
+
+type Budget = { characters: number };
 
 const INTERNAL: Holder = { state: "internal", pinReason: "", ...NO_SOURCE };
 
@@ -21,9 +26,10 @@ export function sampleHolders(clusters: Iterable<ClusterEngine>): PoolHolder[] {
   const held = [...heldConnections(clusters)];
   const step = Math.ceil(held.length / SAMPLES_MAX);
   const offset = Math.floor(Math.random() * step);
+  const budget: Budget = { characters: ANALYZED_LENGTH_MAX };
   return held
     .filter((_, at) => at % step === offset)
-    .map(({ id, borrower }) => ({ ...id, ...holderOf(borrower), seconds: step }));
+    .map(({ id, borrower }) => ({ ...id, ...holderOf(borrower, budget), seconds: step }));
 }
 
 function* heldConnections(clusters: Iterable<ClusterEngine>) {
@@ -37,13 +43,16 @@ function* heldConnections(clusters: Iterable<ClusterEngine>) {
   }
 }
 
-function holderOf(borrower: Borrower): Holder {
+function holderOf(borrower: Borrower, budget: Budget): Holder {
   if (!(borrower instanceof Lease && borrower.host instanceof Client) || borrower.isBusy)
     return INTERNAL;
-  const { request, recorder, leases, source } = borrower.host;
+  const { request, leases, source } = borrower.host;
   const state = stateOf(borrower, borrower.host);
   // Outside a transaction, the last statement does not explain why the connection is held.
-  const sql = state === "pinned" || state === "idle" ? undefined : recorder.lastOn(borrower.node);
+  const last =
+    state === "pinned" || state === "idle"
+      ? undefined
+      : lastFingerprint(borrower.host, borrower.node, budget);
   return {
     state,
     pinReason: state === "pinned" ? (leases?.state.pinReason ?? "") : "",
@@ -51,11 +60,21 @@ function holderOf(borrower: Borrower): Holder {
       forDisplay(request.applicationName),
       APPLICATION_LENGTH_MAX,
     ).toWellFormed(),
-    // The quoting is unverified here, so the text ends at the first string.
-    query: sql === undefined ? "" : fingerprintOf(sql, false).query,
+    query: last?.query ?? "",
+    queryId: last?.id ?? "",
     clientUser: request.pool.clientUser,
     pid: source.pid,
   };
+}
+
+function lastFingerprint({ recorder, session }: Client, node: NodeId, budget: Budget): Fingerprint {
+  const sql = recorder.lastQueryOn(node);
+  if (sql !== undefined && sql.length <= budget.characters) {
+    budget.characters -= sql.length;
+    return statementFingerprint(session.router.analysis(sql), sql);
+  }
+  // The quoting of a prefix is unverified, so the text ends at the first string.
+  return { id: "", query: fingerprintOf(recorder.lastOn(node) ?? "", false).query };
 }
 
 function stateOf(lease: Lease, { session }: Client): HolderState {

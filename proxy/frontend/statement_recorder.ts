@@ -29,6 +29,7 @@ import type { Meter } from "../stats/meter.ts";
 import type { Conn } from "../transport/conn.ts";
 import { nameOf } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
+import { LastQueries } from "./last_queries.ts";
 import { logsMessages, MessageLog, nodeLine } from "./message_log.ts";
 
 interface RecordedClient {
@@ -50,6 +51,7 @@ export class StatementRecorder implements StatementEvents {
   readonly #engine: EngineServices;
   /** The last statement on each node. */
   readonly #last: (string | undefined)[] = [];
+  readonly #queries = new LastQueries();
   /** Created lazily. */
   #messages: MessageLog | undefined;
 
@@ -64,6 +66,12 @@ export class StatementRecorder implements StatementEvents {
     this.#client.session.recordLastStatements();
     const last = this.#last[node];
     return last && forDisplay(last);
+  }
+
+  /** Unlike `lastOn`, the complete query. Only for shared pools. */
+  lastQueryOn(node: NodeId): string | undefined {
+    this.#client.session.recordLastStatements();
+    return this.#queries.get(node, this.#client.leases?.serverOf(node));
   }
 
   /** Undefined unless message logging is on. */
@@ -117,7 +125,7 @@ export class StatementRecorder implements StatementEvents {
       const context = `for backend pid:${analysis.signalledPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${context}`);
     }
-    this.setLastStatement(link, sql);
+    this.setLastStatement(link, sql, analysis.isAnalysed);
     this.#logSent(id, label, sql);
     // The reset queries would not clear this function's session state.
     if (
@@ -132,7 +140,11 @@ export class StatementRecorder implements StatementEvents {
     if (analysis.poolEffects.altersRoles && leases === undefined) set.markOutdated();
   }
 
-  setLastStatement({ id }: NodeLink, sql: string): void {
+  /** Unless `isAnalyzed`, `sql` may be only a prefix. */
+  setLastStatement({ id }: NodeLink, sql: string, isAnalyzed = true): void {
+    const { leases } = this.#client;
+    if (leases !== undefined)
+      this.#queries.set(id, leases.serverOf(id), isAnalyzed ? sql : undefined);
     this.#last[id] = sql.length > STATEMENT_SHOWN_MAX ? truncate(sql) : sql;
   }
 

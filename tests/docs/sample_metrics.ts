@@ -75,6 +75,7 @@ export const sampleMetrics = metricsOf(fullView, {
   cpuSeconds: 0,
   residentBytes: 0,
   certificates: [{ parameter: "ssl_cert", file: "server.crt", to: AT }],
+  blockedStatements: 0,
   changes: { lostNodes: 0, primaries: 0 },
   watchdog: {
     nodes: [{ id: 0, nodeName: "a", hostName: "a", stateName: "LEADER" }],

@@ -5,6 +5,7 @@
 import { readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { z } from "zod";
+import { type StatementBlock, statementBlockSchema } from "../../../core/admin/statement_blocks.ts";
 import { type ClusterState, isLive, settledPrimaryOrMain } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { StatusStore } from "../../../proxy/cluster/controller.ts";
@@ -36,6 +37,7 @@ const runtimeState = z.object({
   reloadCount: z.int(),
   /** The changes that the last reload could not apply. */
   unapplied: z.array(z.string()).readonly().default([]),
+  blocks: z.array(statementBlockSchema).readonly().default([]),
   reloadError: z.object({ detail: z.string(), hint: z.string().optional() }).optional(),
 });
 export type RuntimeState = z.infer<typeof runtimeState>;
@@ -79,6 +81,10 @@ export class RuntimeStateFile {
 
   recordUnapplied(unapplied: readonly string[]): void {
     this.#update({ unapplied });
+  }
+
+  recordBlocks(blocks: readonly StatementBlock[]): void {
+    this.#update({ blocks });
   }
 
   recordReload(error: Error | undefined): void {

@@ -7,6 +7,7 @@ import { poll } from "./poll.ts";
 import { type Column, table } from "./widgets.ts";
 
 type Block = Blocks["blocks"][number];
+export type BlockDialog = (statement: Pick<StatementRow, "query_id" | "query">) => void;
 
 const PERIOD_MS = 2000;
 const durations = [
@@ -17,7 +18,7 @@ const durations = [
 ] as const;
 
 /** Returns the function that opens the dialog to block a statement. */
-export function watchBlocks(): (statement: StatementRow) => void {
+export function watchBlocks(): BlockDialog {
   const refresh = poll(PERIOD_MS, fetchBlocks, ({ blocks }) => {
     byId("blocks-section").hidden = blocks.length === 0;
     replaceContent(byId("blocks"), table(columnsOf(refresh), blocks));
@@ -46,7 +47,7 @@ const columnsOf = (refresh: () => void): readonly Column<Block>[] => [
   },
 ];
 
-function confirmBlock({ query_id, query }: StatementRow, onDone: () => void): void {
+function confirmBlock({ query_id, query }: Parameters<BlockDialog>[0], onDone: () => void): void {
   const options = durations.map(([label, value]) => h("option", { value }, label));
   const select = h("select", {}, ...options);
   confirmAction(

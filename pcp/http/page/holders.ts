@@ -2,6 +2,7 @@
 
 import type { Overview } from "../schema.ts";
 import { showDetails } from "./actions.ts";
+import type { BlockDialog } from "./blocks.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { formatCount } from "./units.ts";
 import { badge, type Column, type Tone, table } from "./widgets.ts";
@@ -19,16 +20,16 @@ const tones: Readonly<Record<Holder["state"], Tone>> = {
 };
 
 /** Version 0.4.0 omits the key, and may respond to an open page during an online upgrade. */
-export function renderHolders({ holders = [] }: Overview): void {
+export function renderHolders({ holders = [] }: Overview, block: BlockDialog): void {
   byId("holders-section").hidden = holders.length === 0;
-  replaceContent(byId("holders"), table(columns, holders));
+  replaceContent(byId("holders"), table(columnsOf(block), holders));
 }
 
 const poolOf = ({ user, database, server, node_id }: Holder): string =>
   `${user}@${database}, ${server ?? `node ${node_id}`}`;
 
-const columns: readonly Column<Holder>[] = [
-  { title: "Statement or pin reason", kind: "sql", cell: detailsButton },
+const columnsOf = (block: BlockDialog): readonly Column<Holder>[] => [
+  { title: "Statement or pin reason", kind: "sql", cell: (holder) => detailsButton(holder, block) },
   {
     title: "State",
     kind: "wide",
@@ -40,14 +41,22 @@ const columns: readonly Column<Holder>[] = [
   { title: "Share of pool", kind: "number", cell: ({ share }) => `${Math.round(100 * share)}%` },
 ];
 
-function detailsButton(holder: Holder): HTMLElement {
+function detailsButton(holder: Holder, block: BlockDialog): HTMLElement {
+  const { query_id } = holder;
   const text = holder.pin_reason ?? holder.query ?? "(other)";
   const click = () =>
-    showDetails("Connection holder", [
-      [holder.pin_reason === null ? "Last statement" : "Pin reason", h("code", {}, text)],
-      ["Pool", poolOf(holder)],
-      ["Sampled client", `${holder.pid ?? "none"}`],
-    ]);
+    showDetails(
+      "Connection holder",
+      [
+        [holder.pin_reason === null ? "Last statement" : "Pin reason", h("code", {}, text)],
+        ...(query_id ? [["ID", query_id] as const] : []),
+        ["Pool", poolOf(holder)],
+        ["Sampled client", `${holder.pid ?? "none"}`],
+      ],
+      query_id
+        ? [h("button", { type: "button", click: () => block({ query_id, query: text }) }, "Block…")]
+        : [],
+    );
   const key = [poolOf(holder), holder.state, holder.application, text].join(" ");
   return h("button", { type: "button", "data-key": key, click }, text);
 }

@@ -9,6 +9,7 @@ import {
   fetchOverview,
   fetchSessions,
 } from "./actions.ts";
+import { watchBlocks } from "./blocks.ts";
 import { diagram } from "./diagram.ts";
 import { byId, type Child, h, replaceContent } from "./dom.ts";
 import { renderHolders } from "./holders.ts";
@@ -24,6 +25,7 @@ import { watchStatements } from "./statements.ts";
 import { counted, duration, formatTime } from "./units.ts";
 import { badge, emptyState, note } from "./widgets.ts";
 
+const block = watchBlocks();
 const load = () => Promise.all([fetchOverview(), fetchHistory(), fetchSessions(search.value)]);
 const refresh = poll(SAMPLE_INTERVAL_MS, load, render);
 
@@ -43,7 +45,7 @@ function render([overview, { samples }, sessions]: readonly [Overview, History, 
   renderLocks(overview);
   renderPools(overview);
   renderReads(overview);
-  renderHolders(overview);
+  renderHolders(overview, block);
   renderIsolation(overview);
   renderSessions(sessions, overview, refresh);
   replaceContent(byId("events"), eventList(overview));
@@ -132,7 +134,7 @@ function toolbarButtons({ paused }: Overview): readonly HTMLElement[] {
   ];
 }
 
-watchStatements();
+watchStatements(block);
 search.addEventListener("input", refresh);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", refresh);
 document.addEventListener("keydown", (event) => {

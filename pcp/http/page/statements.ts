@@ -2,7 +2,7 @@
 
 import type { StatementRow, StatementSort, Statements } from "../schema.ts";
 import { type Confirmation, confirmAction, fetchStatements, showDetails } from "./actions.ts";
-import { watchBlocks } from "./blocks.ts";
+import type { BlockDialog } from "./blocks.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { poll } from "./poll.ts";
 import { formatCount, milliseconds, percent } from "./units.ts";
@@ -32,9 +32,8 @@ const reset: Confirmation = {
   input: {},
 };
 
-export function watchStatements(): void {
+export function watchStatements(block: BlockDialog): void {
   let sort: StatementSort = "total_ms";
-  const block = watchBlocks();
   const refresh = poll(PERIOD_MS, () => fetchStatements(sort, ROWS_MAX), render);
   byId("reset").addEventListener("click", () => confirmAction(reset, refresh));
 
@@ -76,7 +75,7 @@ const columnsOf = (
   totalMs: number,
   sort: StatementSort,
   sortBy: (key: StatementSort) => void,
-  block: (row: StatementRow) => void,
+  block: BlockDialog,
 ): readonly Column<StatementRow>[] => [
   { title: "Statement", kind: "sql", cell: (row) => statementButton(row, block) },
   { title: "Pool", kind: "wide", cell: ({ user, database }) => `${user}@${database}` },
@@ -109,7 +108,7 @@ const columnsOf = (
   },
 ];
 
-function statementButton(row: StatementRow, block: (row: StatementRow) => void): HTMLElement {
+function statementButton(row: StatementRow, block: BlockDialog): HTMLElement {
   const { query, query_id, user, database } = row;
   const click = () =>
     showDetails(

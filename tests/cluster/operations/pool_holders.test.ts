@@ -76,7 +76,7 @@ test("each holder is reported with its state, to authorized users only", async (
   );
   for (const row of [
     { state: "pinned", application_name: "import", pin_reason: "temporary table" },
-    { state: "idle_in_transaction", application_name: "web", query: "SELECT $1, ..." },
+    { state: "idle_in_transaction", application_name: "web", query: "SELECT $1, $2" },
     { state: "active", application_name: "reports", query: "SELECT pg_sleep($1)" },
     { state: "abandoned", application_name: "cron", query: "SELECT slow()" },
   ])
@@ -84,7 +84,7 @@ test("each holder is reported with its state, to authorized users only", async (
 
   const seenByOthers = JSON.stringify(await (await login("bob")).rows("SHOW pool_holders"));
   expect(seenByOthers).toContain("abandoned");
-  expect(seenByOthers).not.toMatch(/SELECT|reports/);
+  expect(seenByOthers).not.toMatch(/SELECT|reports|[0-9a-f]{16}/);
 
   const headers = { authorization: `Basic ${btoa("admin:secret")}` };
   const response = await fetch(`http://127.0.0.1:${port}/api/overview`, { headers });

@@ -1,5 +1,6 @@
 /** Blocking a statement from each interface, in all workers and across an upgrade. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { join } from "node:path";
 import { fingerprintOf } from "../../../core/sql/syntax/fingerprint.ts";
 import { Browser } from "../harness/browser.ts";
 import {
@@ -10,10 +11,12 @@ import {
   Postgres,
   pcpAdmin,
   RawClient,
+  runCommand,
   Scope,
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
+import { cString, frame } from "../harness/raw_peer.ts";
 import { start as startDaemon } from "../harness/upgrade_fixture.ts";
 
 const browserTest = await testNeeding("chromium");
@@ -43,7 +46,7 @@ async function expectAll(clients: readonly RawClient[], outcome: string) {
   expect(await outcomes(clients)).toEqual(clients.map(() => outcome));
 }
 
-async function start(scope: Scope, workers: number) {
+async function start(scope: Scope, workers: number, config = {}) {
   const port = await freePort();
   const pgpool = await Pgpool.create(scope, {
     program: ourBinary(),
@@ -52,7 +55,7 @@ async function start(scope: Scope, workers: number) {
     hba: ["local all all trust", "host all all 127.0.0.1/32 trust"],
     config: {
       ...{ workers, num_init_children: 24, http_port: port, track_statements: "on" },
-      ...{ admin_users: superuser, stats_users: "monitor" },
+      ...{ admin_users: superuser, stats_users: "monitor", ...config },
     },
   });
   await pgpool.untilServing();
@@ -60,6 +63,13 @@ async function start(scope: Scope, workers: number) {
   for (let n = 0; n < 4; n++) clients.push(await connect(scope, pgpool));
   await expectAll(clients, "ok");
   return { pgpool, port, clients };
+}
+
+const SMALL_POOL = { pool_mode: "transaction", default_pool_size: 2, stall_reserve_size: 0 };
+
+async function doctor({ dir }: Pgpool): Promise<string> {
+  const args = ["doctor", "-f", join(dir, "pgpool.conf"), "-U", superuser, "-d", "test"];
+  return (await runCommand([ourBinary()?.path ?? "", ...args])).stdout;
 }
 
 test("the console, PCP and HTTP block, list and unblock in all workers", async () => {
@@ -132,6 +142,33 @@ test("the console, PCP and HTTP block, list and unblock in all workers", async (
   );
 }, 60_000);
 
+test.each([
+  ["short", 1, "SELECT 'private', pg_sleep(600)"],
+  ["long", 2, `SELECT '${"x".repeat(5000)}', pg_sleep(600) AS long`],
+])(
+  "a %s statement can be blocked before any call completes",
+  async (_, workers, sql) => {
+    await using scope = new Scope();
+    const { pgpool, port, clients } = await start(scope, workers, SMALL_POOL);
+    const { id, query } = fingerprintOf(sql, true);
+    const admin = await connect(scope, pgpool, "pgpool");
+    const late = await connect(scope, pgpool);
+    for (const client of clients) client.send(frame("Q", cString(sql)));
+    const holders = await eventually(
+      () => admin.rows("SHOW pool_holders"),
+      (rows) => rows.some(({ seconds }) => Number(seconds) >= 3),
+    );
+    expect(holders[0]).toMatchObject({ state: "active", query, query_id: id });
+    expect(await doctor(pgpool)).toContain(`pgpool pcp block_statement --duration 10min ${id}`);
+
+    await admin.rows(`BLOCK_STATEMENT ${id}`);
+    expect((await late.query(sql)).errors[0]?.C).toBe("42501");
+    const metrics = await fetch(`http://127.0.0.1:${port}/metrics`);
+    expect(await metrics.text()).toContain("\npgpool_blocked_statements 1\n");
+  },
+  60_000,
+);
+
 test("blocks apply to the clients of both processes of an upgrade", async () => {
   await using scope = new Scope();
   const { pgpool, upgrade } = await startDaemon(scope, [primary], {});
@@ -142,6 +179,7 @@ test("blocks apply to the clients of both processes of an upgrade", async () => 
   const clients = [old, await connect(scope, pgpool)];
   await expectAll(clients, "42501");
   expect((await pgpool.pcp(["blocked_statements", "--json"])).stdout).toBe(before.stdout);
+  expect(await doctor(pgpool)).toContain(`statement ${ID} is blocked since`);
   await pgpool.pcp(["unblock_statement", ID]);
   await expectAll(clients, "ok");
   await pgpool.pcp(["block_statement", ID, "--force"]);
@@ -149,10 +187,10 @@ test("blocks apply to the clients of both processes of an upgrade", async () => 
 }, 60_000);
 
 browserTest(
-  "the dashboard blocks and unblocks a statement",
+  "the dashboard blocks and unblocks a statement, and blocks a pool holder",
   async () => {
     await using scope = new Scope();
-    const { port, clients } = await start(scope, 1);
+    const { port, clients } = await start(scope, 1, SMALL_POOL);
     const browser = await Browser.open(scope, `http://admin:secret@127.0.0.1:${port}/`);
     const click = async (within: string, label: string) => {
       const button = `[...document.querySelectorAll("${within} button")].find((each) => each.textContent === "${label}")`;
@@ -173,6 +211,12 @@ browserTest(
     await confirm("Unblock");
     await expectAll(clients, "ok");
     await browser.until(`document.querySelector("#blocks-section").hidden`);
+
+    for (const client of clients) client.send(frame("Q", cString("SELECT pg_sleep(600)")));
+    await click("#holders", "SELECT pg_sleep($1)");
+    await click("#dialog", "Block…");
+    await confirm("Block");
+    await browser.until(`document.querySelector("#blocks").textContent.includes("pg_sleep")`);
   },
   60_000,
 );

@@ -258,7 +258,7 @@ test("each ID in the statistics blocks its statement", async () => {
     await admin.rows("RESET pool_statements");
     await client.rows(sql);
     const id = (await admin.rows("SHOW pool_statements"))[0]?.["query_id"];
-    await admin.rows(`BLOCK_STATEMENT ${id}`);
+    await admin.rows(`BLOCK_STATEMENT ${id} FORCE`);
     const { errors, status } = await client.query(sql);
     expect([errors[0]?.M, status]).toEqual([`statement ${id} is blocked by an administrator`, "I"]);
     expect(await admin.rows("SHOW pool_statements")).toMatchObject([{ calls: "2", errors: "1" }]);

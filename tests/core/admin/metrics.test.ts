@@ -10,6 +10,7 @@ const info = {
   cpuSeconds: 1,
   residentBytes: 2,
   certificates: [],
+  blockedStatements: 0,
   changes: { lostNodes: 1, primaries: 2 },
 };
 

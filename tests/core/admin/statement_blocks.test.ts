@@ -58,3 +58,18 @@ test("the list is bounded", () => {
   const full = Array.from({ length: BLOCKS_MAX }, (_, n) => ({ ...block, query_id: String(n) }));
   expect(() => newBlock(full, request, "SELECT $1", 0)).toThrow("more than 100");
 });
+
+test("an ID that unrelated statements share needs force", () => {
+  const shared = [
+    ...["do $1", "DO LANGUAGE plpgsql $1", "BEGIN; DO $1; COMMIT", "SELECT $1", "EXECUTE p($1)"],
+    ...["FETCH $1 FROM c", "SELECT pg_catalog.set_config($1, $2, $3)", "SELECT f(..."],
+  ];
+  for (const query of shared) {
+    expect(() => newBlock([], request, query, 0)).toThrow("shared by unrelated statements");
+    const forced = newBlock([], { ...request, force: true }, query, 0);
+    expect(newBlock([forced], request, query, 0)).toEqual(forced);
+  }
+  const specific = ["SELECT pg_sleep($1)", "SELECT $1 FROM t", "DO $1; DELETE FROM t"];
+  for (const query of [...specific, `SELECT ${"x".repeat(2038)}...`])
+    expect(newBlock([], request, query, 0).query_id).toBe(queryId);
+});

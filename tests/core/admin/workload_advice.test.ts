@@ -150,3 +150,24 @@ test("lists the holders of a full pool, and reports idle transactions as the cau
     expect.stringContaining("idle_in_transaction_session_timeout"),
   ]);
 });
+
+test("shows the block command only for a dominant active statement that needs no force", () => {
+  const advice = (...changes: Partial<HolderTime>[]) => {
+    const holders = changes.map(
+      (each): HolderTime => ({
+        ...{ state: "active", pinReason: "", application: "web", clientUser: "app", pid: 7 },
+        ...{ query: "TABLE carts", queryId: "a1", seconds: 10, ...each },
+      }),
+    );
+    return adviceFor(pool({ ...waitingNow, holders })).join();
+  };
+  expect(advice({}, { application: "jobs" }, { queryId: "b2" })).toMatch(/block_statement .* a1/);
+  for (const other of [
+    advice({}, { queryId: "b2" }),
+    advice({ queryId: undefined }),
+    advice({ state: "waiting" }),
+    advice({ query: "DO $1" }),
+    advice({ query: "COMMIT" }),
+  ])
+    expect(other).not.toContain("block_statement");
+});

@@ -13,7 +13,7 @@ test.each([
   ["ALTER ROLE marks a client's dedicated connections outdated", undefined, true],
   [
     "ALTER ROLE in a shared pool does not delay WAIT_CLOSE",
-    { state: { recordStatement() {} } },
+    { state: { recordStatement() {} }, serverOf() {} },
     false,
   ],
 ])("%s", (_, leases, isOutdated) => {
