@@ -242,8 +242,12 @@ export class Session implements HandledSession {
     }
   }
 
-  /** A Parse is rejected too, since it takes a connection and locks. An open portal may finish. */
+  /**
+   * An unnamed Parse is rejected too, since it takes a connection and locks. A named one is accepted,
+   * as after REVOKE: psycopg would keep using the name of a failed one. An open portal may finish.
+   */
   #blockError(message: Uint8Array): Uint8Array | undefined {
+    if (message[0] === FRONTEND.Parse && message[5] !== 0) return undefined;
     const statement = peekAnyStatement(this.router, message);
     return statement && this.ports.blocks?.errorFor(statement);
   }

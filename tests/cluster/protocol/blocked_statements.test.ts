@@ -98,12 +98,19 @@ const literal = (sql: string, value = 1) => sql.replace("$1", String(value));
 const insert = "INSERT INTO log VALUES (1)";
 
 /** Each scenario has steps, and each step is one write. `sql` fails at Parse, and `value` at Bind. */
-function scenarios(sql: string, value: string): Record<string, Buffer[][]> {
+function scenarios(valid: string, sql: string, value: string): Record<string, Buffer[][]> {
   const requests = {
     simple: [query(literal(sql))],
     unnamed: [parse("", sql), bind("", [1]), describePortal(), execute(), sync],
     named: [bind("before", [value]), execute(), sync],
-    prepare: [parse("after", sql), describeStatement("after"), sync],
+    prepare: [
+      frame("C", cString("Safter")),
+      parse("after", valid),
+      describeStatement("after"),
+      bind("after", [value]),
+      execute(),
+      sync,
+    ],
   };
   const [begin, commit, write] = [query("BEGIN"), query("COMMIT"), query(insert)];
   const all = Object.entries(requests).flatMap(([name, request]) =>
@@ -170,8 +177,8 @@ test.each(Object.entries(modes))(
         await connect("test", { host: "127.0.0.1", port: primary.port }),
       ];
       for (const each of [client, direct]) await exchange(each, [parse("before", sql), sync]);
-      const failing = scenarios(sql.replace("hot", "missing"), "not a number");
-      const blocked = scenarios(sql, "1");
+      const failing = scenarios(sql, sql.replace("hot", "missing"), "not a number");
+      const blocked = scenarios(sql, sql, "1");
       const repeated = [
         (n: number) => [query(literal(sql, 1 + (n % 2)))],
         () => [parse("", sql), bind("", [1]), describePortal(), execute(), sync],
@@ -293,7 +300,7 @@ test("pg and postgres.js report the error and keep their sessions", async () => 
   await primary.sql("DELETE FROM log");
 });
 
-psycopgTest("psycopg rolls back a pipeline with a blocked statement", async () => {
+psycopgTest("psycopg rolls back a pipeline with a blocked statement, and recovers", async () => {
   await using scope = new Scope();
   const { pgpool } = await start(scope, [primary, standby], transaction);
   const script = `
@@ -316,8 +323,17 @@ for autocommit in (False, True):
     admin.execute("UNBLOCK_STATEMENT ${idOf(READ)}")
     print(read().fetchone()[0])
     conn.close()
+conn = psycopg.connect(address + "test", autocommit=True)
+many = lambda: conn.cursor().executemany("${WRITE.replace("$1", "%s")}", [[1]] * 5)
+admin.execute("BLOCK_STATEMENT ${idOf(WRITE)} FORCE")
+try:
+    many()
+except psycopg.errors.InsufficientPrivilege:
+    print("blocked")
+admin.execute("UNBLOCK_STATEMENT ${idOf(WRITE)}")
+many()
 `;
   const stdout = await mustRun([(await findPython("psycopg")) ?? "", "-c", script]);
-  expect(stdout.split("\n")).toEqual(["INERROR", "1", "IDLE", "1", ""]);
+  expect(stdout.split("\n")).toEqual(["INERROR", "1", "IDLE", "1", "blocked", ""]);
   expect(await primary.value("SELECT count(*) FROM log")).toBe("0");
 });
