@@ -1,6 +1,7 @@
 /** `pgpool check --connect` logs in to every server as the running pgpool's own checks do. */
 
 import { randomBytes } from "node:crypto";
+import { BackendRefused } from "../../core/auth/client.ts";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
@@ -341,6 +342,12 @@ export function loginFailure(
     severity: "ERROR",
     message: `login of ${login.parameter} "${login.user}" failed on ${server}`,
     detail: reasonOf(error),
-    hint: `Check the password, the server's pg_hba.conf, and access to database "${login.database}".`,
+    hint: isServerFull(error)
+      ? "The server has no free connection. As a superuser, look for lock waits and idle sessions in pg_stat_activity."
+      : `Check the password, the server's pg_hba.conf, and access to database "${login.database}".`,
   };
 }
+
+/** SQLSTATE too_many_connections. */
+export const isServerFull = (error: unknown): boolean =>
+  error instanceof BackendRefused && error.code === "53300";

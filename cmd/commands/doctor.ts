@@ -25,6 +25,7 @@ import {
   backendName,
   checkLogins,
   createProbeDeps,
+  isServerFull,
   loginFailure,
   srCheckLogin,
   tryDiscoverServers,
@@ -165,6 +166,15 @@ async function serverAdvice(
       return info;
     }).catch((error: unknown) => {
       failures.push(...failureAdvice(config, backend, error));
+      if (isServerFull(error)) {
+        // Lock waits often fill a server, and a larger pool could not connect anyway.
+        lockWaiters.set(backend.id, Number.POSITIVE_INFINITY);
+        locks.push({
+          impact: "note",
+          message: `could not check locks on ${backendName(backend)}: it has no free connection`,
+          fix: "Its pools were not analyzed either. SHOW pool_holders lists their statements.",
+        });
+      }
       return [];
     }),
   );

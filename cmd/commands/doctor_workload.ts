@@ -25,7 +25,7 @@ const LOOKUP_TIMEOUT_MS = 10_000;
 
 export type WorkloadResult = Workload | "other_version";
 
-/** By node, the number of processes that wait for a lock. */
+/** By node, the number of processes that wait for a lock. Infinite if the server is full. */
 export type LockWaiterCounts = ReadonlyMap<number | undefined, number>;
 
 export async function readWorkload(pgpool: Backend): Promise<WorkloadResult> {

@@ -115,3 +115,23 @@ test("the holders of all workers are listed", async () => {
     (await admin.rows("SHOW pool_holders")).filter(({ state }) => state === "idle_in_transaction");
   expect(await eventually(idle, (rows) => rows.length >= 2)).toHaveLength(2);
 });
+
+test("doctor does not advise a larger pool when the server has no free connection", async () => {
+  await using scope = new Scope();
+  await primary.createRole("checker", "secret");
+  await primary.sql("ALTER ROLE checker CONNECTION LIMIT 0");
+  const { pgpool, login } = await start(scope, { default_pool_size: 1 });
+  const [monitor, ...clients] = [await login("monitor"), await login("app"), await login("app")];
+  for (const client of clients) client.send(query("SELECT pg_sleep(600)"));
+  await eventually(
+    () => monitor?.rows("SHOW pool_holders"),
+    (rows) => Number(rows?.[0]?.["seconds"]) >= 3,
+  );
+  const args = ["doctor", "-f", join(pgpool.dir, "pgpool.conf"), "-U", "app", "-d", "test"];
+  const checker = ["-c", "sr_check_user=checker", "-c", "sr_check_password=secret"];
+  const { stdout } = await runCommand([ourBinary()?.path ?? "", ...args, ...checker], {
+    env: { PGPASSWORD: "secret" },
+  });
+  expect(stdout).toMatch(/server has no free connection.*could not check locks/s);
+  expect(stdout).not.toMatch(/too small|Check the password/);
+});
