@@ -34,6 +34,7 @@ export const elsewhere: readonly (readonly [RegExp, string])[] = [
   [/^pgpool init --failover /, "tests/cluster/operations/init_failover.test.ts"],
   [/^pgpool pcp promote_node --force /, "tests/cluster/failover/promotion_safety.test.ts"],
   [/^pgpool pcp promote_node -s /, "tests/cluster/failover/switchover.test.ts"],
+  [/^pgpool pcp block_statement /, "tests/cluster/operations/statement_blocks.test.ts"],
   [/^pgpool rejoin /, "tests/cluster/failover/rejoin.test.ts"],
   [/^npm run faults/, "tests/cluster/failover/netns_faults.serial.test.ts"],
   [/^pgpool upgrade$/, "tests/cluster/operations/upgrade.test.ts"],
