@@ -49,7 +49,7 @@ import { BEFORE_QUERY } from "./subjects.ts";
 import { UninspectedSettings } from "./uninspected_settings.ts";
 
 /** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */
-const abortMessage = parseOf(INTERNAL_NAME, "pgpool: this transaction has failed on another node");
+const abortMessage = parseOf(INTERNAL_NAME, "pgpool: aborting transaction after an earlier error");
 const endMessages = { commit: queryMessage("COMMIT"), rollback: queryMessage("ROLLBACK") } as const;
 const anyQuery = queryMessage("SELECT 1");
 const queryKinds = ["Query"] as const;
