@@ -3,6 +3,8 @@ image:
   repository: pgpool
   # The default is the chart's appVersion.
   tag: ""
+  # sha256:..., used instead of the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -69,6 +71,17 @@ service:
   type: ClusterIP
   port: 5432
   annotations: {}
+  # The CIDR blocks that may connect to a LoadBalancer. The default allows all.
+  loadBalancerSourceRanges: []
+
+serviceAccount:
+  create: false
+  # The default is the StatefulSet's name with create, and otherwise the namespace's default account.
+  name: ""
+  # For example, the cloud identity of a sidecar. Requires create.
+  annotations: {}
+  # Mounts a Kubernetes API token in all containers. pgpool does not use it.
+  automountToken: false
 
 podDisruptionBudget:
   enabled: true
@@ -97,6 +110,14 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
+
+# Additional containers. Those without a securityContext get the one above.
+# Native sidecars start before pgpool and stop after it. They require Kubernetes 1.29.
+sidecars: []
+# These run to completion after the sidecars have started.
+initContainers: []
+# These start and stop together with pgpool.
+extraContainers: []
 
 extraEnv: []
 extraVolumes: []

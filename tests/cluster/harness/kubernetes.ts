@@ -47,7 +47,7 @@ function writeKubeconfig(scope: Scope, port: number, token: string): string {
   return path;
 }
 
-/** Starts etcd, kube-apiserver and the StatefulSet controller on loopback. There are no nodes. */
+/** Starts etcd, kube-apiserver and two controllers on loopback. There are no nodes. */
 export async function startControlPlane(scope: Scope) {
   const start = (name: string, flags: Record<string, string | number | boolean>) => {
     const args = Object.entries(flags).map(([flag, value]) => `--${flag}=${value}`);
@@ -86,7 +86,6 @@ export async function startControlPlane(scope: Scope) {
     "service-account-issuer": `https://127.0.0.1:${port}`,
     "service-account-key-file": key,
     "service-account-signing-key-file": key,
-    "disable-admission-plugins": "ServiceAccount",
   });
   /** GET, or POST with a body. */
   const request = async (path: string, body?: object): Promise<string> => {
@@ -104,7 +103,7 @@ export async function startControlPlane(scope: Scope) {
   const kubeconfig = writeKubeconfig(scope, port, token);
   start("kube-controller-manager", {
     kubeconfig,
-    controllers: "statefulset",
+    controllers: "statefulset,serviceaccount",
     "leader-elect": false,
     "secure-port": 0,
   });

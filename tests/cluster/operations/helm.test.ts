@@ -1,6 +1,6 @@
 /** The Helm chart: its values, a real API server, and its pods as local processes behind HAProxy. */
 import { afterAll, describe, expect } from "bun:test";
-import { readFileSync, writeFileSync } from "node:fs";
+import { cpSync, readFileSync, writeFileSync } from "node:fs";
 import { connect } from "node:net";
 import { join } from "node:path";
 import { text as readText } from "node:stream/consumers";
@@ -63,6 +63,20 @@ const monitored = {
   ...allOptions,
   metrics: { ...allOptions.metrics, podMonitor: { enabled: true }, alerts: { enabled: true } },
 };
+const digest = `sha256:${"0123456789abcdef".repeat(4)}`;
+/** The README's example of a sidecar. */
+const cloudSql = Bun.YAML.parse(
+  /```yaml\n(serviceAccount:.*?)```/s.exec(readFileSync(join(chart, "README.md"), "utf8"))?.[1] ??
+    "",
+) as { serviceAccount: { annotations: object }; sidecars: [object] };
+const writableRoot = { allowPrivilegeEscalation: false, capabilities: { drop: ["ALL"] } };
+const cloudOptions = {
+  ...cloudSql,
+  image: { tag: "ignored", digest },
+  service: { type: "LoadBalancer", loadBalancerSourceRanges: ["10.0.0.0/8", "2001:db8::/32"] },
+  initContainers: [{ name: "migrate", image: "migrate", securityContext: writableRoot }],
+  extraContainers: [{ name: "logs", image: "logs" }],
+};
 
 const template = (values: object) =>
   helm(scope, ["template", "shop", chart, "--kube-version=1.28.0"], { values });
@@ -75,8 +89,10 @@ async function render(values: object): Promise<Manifest[]> {
 
 describe("values", () => {
   test("helm lint passes with the defaults and with all options", async () => {
-    for (const values of [{}, monitored])
-      expect(await helm(scope, ["lint", "--strict", chart], { values })).toMatchObject({ code: 0 });
+    for (const values of [{}, monitored, cloudOptions]) {
+      const args = ["lint", "--strict", chart, "--kube-version=1.29.0"];
+      expect(await helm(scope, args, { values })).toMatchObject({ code: 0 });
+    }
   });
 
   test("the default image is not older than this version", async () => {
@@ -101,6 +117,12 @@ describe("values", () => {
       [{ parameters: { port: 6432 } }, "parameters.port is set by the chart"],
       [{ metrics: { enabled: true } }, "requires tls.secretName and metrics.tokenSecretName"],
       [{ tls: { required: true } }, "requires tls.secretName"],
+      [{ image: { digest: "0123abcd" } }, "digest"],
+      [{ serviceAccount: { annotations: { a: "b" } } }, "requires serviceAccount.create"],
+      [{ service: { loadBalancerSourceRanges: ["10.0.0.0/8"] } }, "requires service.type"],
+      [{ service: { type: "LoadBalancer", loadBalancerSourceRanges: ["10.0.0.1"] } }, "pattern"],
+      [{ initContainers: [{ name: "migrate" }] }, "image"],
+      [{ sidecars: cloudSql.sidecars }, "requires Kubernetes 1.29"],
     ] as const)
       expect(await template(values)).toMatchObject({
         code: 1,
@@ -109,17 +131,21 @@ describe("values", () => {
   });
 });
 
-test("an API server admits the pods as restricted, with the IDs and names in [peers]", async () => {
-  await using own = new Scope();
-  const { kubeconfig, request } = await startControlPlane(own);
+let controlPlane: ReturnType<typeof startControlPlane> | undefined;
+
+/** A namespace that enforces the restricted Pod Security Standard, for a release named shop. */
+async function createNamespace(own: Scope, name: string) {
+  controlPlane ??= startControlPlane(own);
+  const { kubeconfig, request } = await controlPlane;
   const labels = {
     "pod-security.kubernetes.io/enforce": "restricted",
     "pod-security.kubernetes.io/warn": "restricted",
   };
-  await request("/api/v1/namespaces", { metadata: { name: "shop", labels } });
-  const get = async (path: string) => JSON.parse(await request(`/api/v1/namespaces/shop/${path}`));
-  const install = async (values: object) => {
-    const args = ["upgrade", "--install", "shop", chart, "--namespace=shop"];
+  await request("/api/v1/namespaces", { metadata: { name, labels } });
+  const get = async (path: string, api = "api/v1") =>
+    JSON.parse(await request(`/${api}/namespaces/${name}/${path}`));
+  const install = async (values: object, from = chart, ...flags: string[]) => {
+    const args = ["upgrade", "--install", "shop", from, `--namespace=${name}`, ...flags];
     const result = await helm(own, args, { values, kubeconfig });
     expect(result).toMatchObject({ code: 0 });
     expect(result.stderr).not.toMatch(/unknown field|PodSecurity/);
@@ -132,31 +158,92 @@ test("an API server admits the pods as restricted, with the IDs and names in [pe
     );
     return list.items;
   };
+  return { get, install, pods };
+}
 
-  await install({});
-  const { data } = await get("configmaps/shop-pgpool");
-  const budget = JSON.parse(
-    await request("/apis/policy/v1/namespaces/shop/poddisruptionbudgets/shop-pgpool"),
-  );
-  for (const { metadata, spec } of await pods(2)) {
-    const id = metadata.labels["apps.kubernetes.io/pod-index"];
-    expect(data["pools.ini"]).toContain(
-      `\n${id} = host=${spec.hostname}.${spec.subdomain} port=9999`,
-    );
-    const headless = (await get(`services/${spec.subdomain}`)).spec;
-    expect(headless).toMatchObject({ clusterIP: "None", publishNotReadyAddresses: true });
-    const service = (await get("services/shop-pgpool")).spec;
-    for (const selector of [headless.selector, service.selector, budget.spec.selector.matchLabels])
-      expect(metadata.labels).toMatchObject(selector);
-    expect(spec.containers[0].securityContext.readOnlyRootFilesystem).toBe(true);
-  }
+describe("an API server", () => {
+  const own = new Scope();
+  afterAll(() => own.close());
 
-  // A changed ConfigMap would restart the pods.
-  await install({ replicaCount: 3 });
-  await pods(3);
-  expect((await get("configmaps/shop-pgpool")).data).toEqual(data);
-  await install(allOptions);
-}, 300_000);
+  test("admits the pods as restricted, with the IDs and names in [peers]", async () => {
+    const { get, install, pods } = await createNamespace(own, "shop");
+    await install({});
+    const { data } = await get("configmaps/shop-pgpool");
+    const budget = await get("poddisruptionbudgets/shop-pgpool", "apis/policy/v1");
+    for (const { metadata, spec } of await pods(2)) {
+      const id = metadata.labels["apps.kubernetes.io/pod-index"];
+      expect(data["pools.ini"]).toContain(
+        `\n${id} = host=${spec.hostname}.${spec.subdomain} port=9999`,
+      );
+      const headless = (await get(`services/${spec.subdomain}`)).spec;
+      expect(headless).toMatchObject({ clusterIP: "None", publishNotReadyAddresses: true });
+      const service = (await get("services/shop-pgpool")).spec;
+      for (const selector of [
+        headless.selector,
+        service.selector,
+        budget.spec.selector.matchLabels,
+      ])
+        expect(metadata.labels).toMatchObject(selector);
+      expect(spec.containers[0].securityContext.readOnlyRootFilesystem).toBe(true);
+    }
+
+    // A changed ConfigMap would restart the pods.
+    await install({ replicaCount: 3 });
+    await pods(3);
+    expect((await get("configmaps/shop-pgpool")).data).toEqual(data);
+    await install(allOptions);
+  }, 300_000);
+
+  test("admits a service account, more containers, a digest and source ranges", async () => {
+    const { get, install, pods } = await createNamespace(own, "cloud");
+    await install(cloudOptions);
+    const [{ spec }] = await pods(2);
+    const securityContext = { ...writableRoot, readOnlyRootFilesystem: true };
+    expect(spec).toMatchObject({
+      serviceAccountName: "shop-pgpool",
+      automountServiceAccountToken: false,
+      initContainers: [
+        { ...cloudSql.sidecars[0], restartPolicy: "Always", securityContext },
+        { name: "migrate" },
+      ],
+      containers: [
+        { name: "pgpool", image: `pgpool@${digest}` },
+        { name: "logs", securityContext },
+      ],
+    });
+    expect(spec.initContainers[1].restartPolicy).toBeUndefined();
+    expect(spec.initContainers[1].securityContext).toEqual(writableRoot);
+    const account = await get("serviceaccounts/shop-pgpool");
+    expect(account.metadata.annotations).toMatchObject(cloudSql.serviceAccount.annotations);
+    expect((await get("services/shop-pgpool")).spec).toMatchObject(cloudOptions.service);
+
+    await install({ serviceAccount: { name: "existing", automountToken: true } });
+    expect(
+      (await get("statefulsets/shop-pgpool", "apis/apps/v1")).spec.template.spec,
+    ).toMatchObject({
+      serviceAccountName: "existing",
+      automountServiceAccountToken: true,
+    });
+    expect((await get("serviceaccounts")).items).toMatchObject([{ metadata: { name: "default" } }]);
+  }, 300_000);
+
+  test("upgrades a release with the values of 0.5.0, which keeps its service account", async () => {
+    const { get, install, pods } = await createNamespace(own, "upgrade");
+    const old = join(own.dir, "chart");
+    cpSync(chart, old, { recursive: true, dereference: true });
+    cpSync(join(import.meta.dir, "helm_values_0.5.0.yaml"), join(old, "values.yaml"));
+    await install({}, old);
+    expect((await pods(2))[0].spec.serviceAccountName).toBe("default");
+    const statefulSet = async () => (await get("statefulsets/shop-pgpool", "apis/apps/v1")).spec;
+    const before = await statefulSet();
+    await install({}, chart, "--reuse-values");
+    expect(await statefulSet()).toEqual(before);
+    await install({ serviceAccount: { create: true } }, chart, "--reuse-values");
+    expect((await statefulSet()).template.spec.serviceAccountName).toBe("shop-pgpool");
+    await install({ serviceAccount: { create: false } }, chart, "--reuse-values");
+    expect(await statefulSet()).toEqual(before);
+  }, 300_000);
+});
 
 let sharedPrimary: ReturnType<typeof createPrimary> | undefined;
 

@@ -16,6 +16,33 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ print .Chart.Name "-" .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{/* The parentheses accept a missing map: `helm upgrade --reuse-values` omits newer defaults. */}}
+{{- define "pgpool.serviceAccountName" -}}
+{{- if (.Values.serviceAccount).create -}}
+  {{- .Values.serviceAccount.name | default (include "pgpool.fullname" .) -}}
+{{- else -}}
+  {{- /* If omitted, the deprecated serviceAccount field would restore the previous name. */ -}}
+  {{- (.Values.serviceAccount).name | default "default" -}}
+{{- end -}}
+{{- end }}
+
+{{- define "pgpool.image" -}}
+{{- with .Values.image.digest -}}
+  {{- print $.Values.image.repository "@" . -}}
+{{- else -}}
+  {{- print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) -}}
+{{- end -}}
+{{- end }}
+
+{{/* A list of `containers`, with `defaults` for the fields that they omit. */}}
+{{- define "pgpool.containers" -}}
+{{- range .containers }}
+{{- $container := deepCopy $.defaults }}
+{{- range $field, $value := . }}{{ $_ := set $container $field $value }}{{ end }}
+{{ list $container | toYaml }}
+{{- end }}
+{{- end }}
+
 {{/* Rejects combinations of values that the schema cannot explain well. */}}
 {{- define "pgpool.validate" -}}
 {{- with .Values -}}
@@ -33,6 +60,16 @@ helm.sh/chart: {{ print .Chart.Name "-" .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- if and .database.endpoints (not .database.standbys) -}}
   {{- fail "database.endpoints requires database.standbys" -}}
+{{- end -}}
+{{- if and (.serviceAccount).annotations (not (.serviceAccount).create) -}}
+  {{- fail "serviceAccount.annotations requires serviceAccount.create" -}}
+{{- end -}}
+{{- if and .service.loadBalancerSourceRanges (ne .service.type "LoadBalancer") -}}
+  {{- fail "service.loadBalancerSourceRanges requires service.type LoadBalancer" -}}
+{{- end -}}
+{{- /* By default, 1.28 drops restartPolicy and then waits forever for the sidecar to exit. */ -}}
+{{- if and .sidecars (semverCompare "<1.29.0-0" $.Capabilities.KubeVersion.Version) -}}
+  {{- fail "sidecars requires Kubernetes 1.29 or later: use extraContainers" -}}
 {{- end -}}
 {{- end -}}
 {{- end }}

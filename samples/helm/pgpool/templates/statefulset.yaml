@@ -1,5 +1,6 @@
 {{- include "pgpool.validate" . -}}
 {{- $secrets := include "pgpool.secrets" . | fromYaml -}}
+{{- $defaults := dict "securityContext" .Values.securityContext -}}
 # A StatefulSet gives each pod the stable number and host name that cancel requests need.
 apiVersion: apps/v1
 kind: StatefulSet
@@ -33,7 +34,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: {{ include "pgpool.serviceAccountName" . | quote }}
+      automountServiceAccountToken: {{ (.Values.serviceAccount).automountToken | default false }}
       enableServiceLinks: false
       # The last 10 seconds are for the fast stop that follows the preStop hook.
       terminationGracePeriodSeconds: {{ add .Values.shutdown.delaySeconds .Values.shutdown.timeoutSeconds 10 }}
@@ -56,9 +58,19 @@ spec:
             matchLabels:
               {{- include "pgpool.selectorLabels" . | nindent 14 }}
         {{- end }}
+      {{- if or .Values.sidecars .Values.initContainers }}
+      initContainers:
+        {{- /* Sidecars come first, so that an init container can connect through a proxy. */}}
+        {{- with .Values.sidecars }}
+        {{- include "pgpool.containers" (dict "containers" . "defaults" (merge (dict "restartPolicy" "Always") $defaults)) | trim | nindent 8 }}
+        {{- end }}
+        {{- with .Values.initContainers }}
+        {{- include "pgpool.containers" (dict "containers" . "defaults" $defaults) | trim | nindent 8 }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: pgpool
-          image: {{ print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "pgpool.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - pgpool
@@ -127,6 +139,9 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with .Values.extraContainers }}
+        {{- include "pgpool.containers" (dict "containers" . "defaults" $defaults) | trim | nindent 8 }}
+        {{- end }}
       volumes:
         - { name: etc, emptyDir: {} }
         - { name: run, emptyDir: {} }
