@@ -16,6 +16,8 @@ type Flag = {
   readonly brief: string;
   /** A single-dash alias such as `-pg`, which getopt would read as `-p g`. */
   readonly word?: string;
+  /** Loses an ambiguous abbreviation, so that adding this option breaks no command line. */
+  readonly lowPriority?: true;
   /** Section heading in the help. Options without one come first. */
   readonly group?: string;
 };
@@ -207,7 +209,9 @@ function expansion(flags: Flags, token: OptionToken): string | undefined {
 }
 
 function candidates(flags: Flags, token: OptionToken): readonly string[] {
-  return Object.keys(flags).filter((name) => name.startsWith(token.name));
+  const names = Object.keys(flags).filter((name) => name.startsWith(token.name));
+  const preferred = names.filter((name) => !flags[name]?.lowPriority);
+  return preferred.length === 1 ? preferred : names;
 }
 
 /** The error message of glibc's getopt_long, or undefined for a valid option. */

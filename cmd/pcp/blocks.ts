@@ -26,9 +26,11 @@ import {
   portOf,
   reportFlags,
 } from "./connect.ts";
+import { LOCAL_LOGIN_NOTE, withLocalLogin } from "./local_login.ts";
 import { reportFailure } from "./pcp.ts";
 
 const CELL_LENGTH_MAX = 80;
+const QUERY_ID_NOTE = "QUERY_ID is shown by pgpool pcp statements and SHOW pool_holders.\n";
 
 type Values = ConnectionValues & {
   readonly json?: true;
@@ -52,9 +54,7 @@ function commandOf(program: Program): Command<Flags> {
     brief,
     usage: [takesId ? "[OPTION]... QUERY_ID" : "[OPTION]..."],
     flags: { ...connectionFlags, ...program.flags, json: reportFlags.json, help: reportFlags.help },
-    ...(takesId && {
-      notes: "QUERY_ID is shown by pgpool pcp statements and SHOW pool_holders.\n",
-    }),
+    notes: `${takesId ? QUERY_ID_NOTE : ""}${LOCAL_LOGIN_NOTE}`,
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(parsed, operands, call) {
       const values = parsed as Values;
@@ -72,7 +72,8 @@ function commandOf(program: Program): Command<Flags> {
 async function execute(program: Program, queryId: string, values: Values, call: Invocation) {
   const warn = (line: string) => call.err(`${line}\n`);
   try {
-    const client = await connectPcp(values, defaultClientDeps, { warn });
+    const login = await withLocalLogin(values, defaultClientDeps);
+    const client = await connectPcp(login.values, login.deps, { warn });
     const pending = client.request(program.request(queryId, values));
     const reply = await pending.finally(() => client.close());
     const success = values.json

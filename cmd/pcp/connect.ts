@@ -26,6 +26,12 @@ export const connectionFlags = {
     arg: "SECONDS",
     brief: "connection and login timeout (default: PGCONNECT_TIMEOUT, or none)",
   },
+  "config-file": {
+    short: "f",
+    arg: "FILE",
+    brief: "take the address from this pgpool.conf, and the login from the pcppass beside it",
+    lowPriority: true,
+  },
 } as const;
 
 export const reportFlags = {
@@ -43,6 +49,7 @@ export type PcpClientDeps = {
   readonly env: NodeJS.ProcessEnv;
   readonly account: () => { readonly name: string; readonly home: string } | undefined;
   readonly prompt: Pick<PasswordPrompt, "ask">;
+  readonly socketDirs?: readonly string[];
 };
 
 export const defaultClientDeps: PcpClientDeps = {
@@ -82,7 +89,7 @@ export async function connectPcp(
   },
 ): Promise<PcpClient> {
   const port = portOf(values) ?? DEFAULT_PORT;
-  const { target, passfileHost } = resolveTarget(values.host ?? "", port);
+  const { target, passfileHost } = resolveTarget(values.host ?? "", port, deps);
   const user = values.username ?? deps.account()?.name;
   if (user === undefined) throw new PcpFailure("the current user has no name: use -U");
   const key = { host: passfileHost, port, user };
@@ -103,6 +110,23 @@ export async function connectPcp(
   }
 }
 
+/** The socket that is used without options, if it exists, and whether ~/.pcppass has a login for it. */
+export function defaultServer(
+  deps: PcpClientDeps,
+): { readonly socket: string; readonly hasLogin: boolean } | undefined {
+  const socket = findSocket(deps.socketDirs ?? SOCKET_DIRS, DEFAULT_PORT);
+  if (socket === undefined) return undefined;
+  const { name: user = "", home } = deps.account() ?? {};
+  const file = home && readPasswordFile(join(home, ".pcppass"), { isNamed: false, warn() {} });
+  const entry = file && pcpPassEntry(file, { host: "localhost", port: DEFAULT_PORT, user });
+  return { socket, hasLogin: Boolean(entry) };
+}
+
+export const socketPath = (dir: string, port: number | string): string => `${dir}/.s.PGSQL.${port}`;
+
+const findSocket = (dirs: readonly string[], port: number): string | undefined =>
+  dirs.map((dir) => socketPath(dir, port)).find((path) => existsSync(path));
+
 /** As in libpq, 0 or less disables the timeout. @throws PcpFailure */
 function connectTimeoutMs(values: ConnectionValues, { env }: PcpClientDeps): number {
   const { PGCONNECT_TIMEOUT: envTimeout = "" } = env;
@@ -118,15 +142,17 @@ function connectTimeoutMs(values: ConnectionValues, { env }: PcpClientDeps): num
 function resolveTarget(
   host: string,
   port: number,
+  { socketDirs = SOCKET_DIRS }: PcpClientDeps,
 ): { readonly target: PcpTarget; readonly passfileHost: string } {
   if (host !== "" && !host.startsWith("/")) {
     return { target: { kind: "tcp", host, port }, passfileHost: host };
   }
-  const pathIn = (dir: string) => `${dir}/.s.PGSQL.${port}`;
-  const dir =
-    host === "" ? (SOCKET_DIRS.find((one) => existsSync(pathIn(one))) ?? SOCKET_DIRS[0]) : host;
+  const path =
+    host === ""
+      ? (findSocket(socketDirs, port) ?? socketPath(SOCKET_DIRS[0], port))
+      : socketPath(host, port);
   const passfileHost = host === "" || host === SOCKET_DIRS[0] ? "localhost" : host;
-  return { target: { kind: "unix", path: pathIn(dir) }, passfileHost };
+  return { target: { kind: "unix", path }, passfileHost };
 }
 
 /** From the prompt with -W, else from the password file, else from the prompt unless -w forbids it. */

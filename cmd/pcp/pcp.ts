@@ -46,6 +46,7 @@ import {
   processInfoText,
   watchdogText,
 } from "./format.ts";
+import { LOCAL_LOGIN_NOTE, withLocalLogin } from "./local_login.ts";
 import { watchRecovery } from "./recovery_watch.ts";
 
 /** Parsed options of any pcp program. */
@@ -323,13 +324,14 @@ export function pcpCommand(name: string, deps: PcpClientDeps = defaultClientDeps
         call.err(`${call.program}: ${error.message}\n`);
         return args["dry-run"] ? 1 : error.exitCode;
       }
-      return await execute(program, args, call, deps);
+      const login = await withLocalLogin(args, deps);
+      return await execute(program, login.values, call, login.deps);
     },
   });
   return command;
 }
 
-const NOTES = `The password is read from $PCPPASSFILE or ~/.pcppass (format: host:port:user:password).
+const NOTES = `${LOCAL_LOGIN_NOTE}Otherwise the password is read from $PCPPASSFILE or ~/.pcppass (format: host:port:user:password).
 The exit code is 1 if the connection or login fails. As in Pgpool-II, it is 0 if the server rejects
 the command; the error is printed to stderr.
 `;

@@ -14,6 +14,7 @@ import { PcpFailure } from "../../pcp/client.ts";
 import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { formatTable } from "../cli/table.ts";
 import { connectionFlags, connectPcp, defaultClientDeps, portOf, reportFlags } from "./connect.ts";
+import { LOCAL_LOGIN_NOTE, withLocalLogin } from "./local_login.ts";
 import { reportFailure } from "./pcp.ts";
 
 const DEFAULT_LIMIT = 20;
@@ -35,7 +36,7 @@ export const statementsCommand: Command<typeof flags> = defineCommand({
   flags,
   notes: `COLUMN is one of ${SORT_KEYS}.
 Requires track_statements. Without --json, statements are truncated to ${CELL_LENGTH_MAX} characters.
-`,
+${LOCAL_LOGIN_NOTE}`,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
   async run(values, [extra], call) {
     const reject = (message: string) => usageError(statementsCommand, call, message);
@@ -48,7 +49,8 @@ Requires track_statements. Without --json, statements are truncated to ${CELL_LE
       return reject(`invalid limit "${values.limit}", must be between 1 and ${STATEMENT_ROWS_MAX}`);
     const warn = (line: string) => call.err(`${line}\n`);
     try {
-      const client = await connectPcp(values, defaultClientDeps, { warn });
+      const login = await withLocalLogin(values, defaultClientDeps);
+      const client = await connectPcp(login.values, login.deps, { warn });
       const pending = client.request({ kind: "statements", argument: `${sort} ${limit}` });
       const report = reportOf(await pending.finally(() => client.close()));
       if (!report.enabled && !values.json) warn(`NOTICE: ${TRACKING_OFF}`);

@@ -1,6 +1,5 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
-import { resolve } from "node:path";
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
@@ -31,17 +30,13 @@ import {
   reportFlags,
   withCachedPassword,
 } from "./connect.ts";
+import { withLocalLogin } from "./local_login.ts";
 import { reportFailure } from "./pcp.ts";
 import { pinLines, poolTable, printable, readLines } from "./status_usage.ts";
 
 const { json, help } = reportFlags;
 const statusFlags = {
   ...connectionFlags,
-  "config-file": {
-    short: "f",
-    arg: "FILE",
-    brief: "take the address from this pgpool.conf, and the login from the pcppass beside it",
-  },
   watch: { brief: "refresh until interrupted" },
   interval: { arg: "SECONDS", brief: "refresh interval for --watch (default: 2)" },
   json,
@@ -81,7 +76,7 @@ directory. Also works with Pgpool-II, which does not report events.
 `,
     misuse: { show: "hint", to: "stderr", exitCode: 1 },
     async run(given, operands, call) {
-      const { values, deps } = await withLocalLogin(given, screen.deps);
+      const { values, deps } = await withLocalLogin(given, screen.deps, { prefersInit: true });
       const [extra] = operands;
       if (extra !== undefined) return usageError(command, call, `unexpected argument "${extra}"`);
       if (portOf(values) === undefined) {
@@ -100,19 +95,6 @@ directory. Also works with Pgpool-II, which does not report events.
     },
   });
   return command;
-}
-
-/** Options and PCPPASSFILE take precedence over the files of `pgpool init`. */
-async function withLocalLogin(values: StatusValues, deps: PcpClientDeps) {
-  const { PCPPASSFILE } = deps.env;
-  const isExplicit = values.host || values.port || values.username || PCPPASSFILE;
-  if (isExplicit && values["config-file"] === undefined) return { values, deps };
-  const { findInitConfig, localLogin } = await import("./local_login.ts");
-  const file = values["config-file"] ?? findInitConfig();
-  if (file === undefined) return { values, deps };
-  const local = localLogin(resolve(file));
-  const env = { ...deps.env, PCPPASSFILE: PCPPASSFILE || local.passfile };
-  return { values: { ...local.values, ...values }, deps: { ...deps, env } };
 }
 
 async function showOnce(values: StatusValues, call: Invocation, screen: Screen): Promise<number> {

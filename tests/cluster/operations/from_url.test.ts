@@ -221,7 +221,9 @@ test("bad input changes nothing; init writes private files that a daemon runs", 
     code: 0,
   });
   const url = `postgres://app@localhost:${port}/shop`;
-  expect(await run(["pcp", "status", file])).toMatchObject({ code: 0, stderr: "" });
+  for (const name of ["status", "node_info", "reconnect", "statements", "blocked_statements"]) {
+    expect(await run(["pcp", name, file])).toMatchObject({ code: 0, stderr: "" });
+  }
   // A second instance with the same files finds the PCP socket in use.
   const second = [file, `-cport=${await freePort()}`, "-cpid_file_name=second.pid"];
   scope.defer(async () => void (await run([...second, "-mi", "stop"])));
