@@ -5,6 +5,7 @@
 
 import { withItem } from "../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../core/base/state.ts";
+import { countGarbage } from "../../transport/garbage.ts";
 import {
   type ByteSink,
   endsRequest,
@@ -17,6 +18,11 @@ import {
 import { Ring } from "../protocol/ring.ts";
 import type { Pipeline } from "./pipeline.ts";
 import type { Subject } from "./subjects.ts";
+
+/** A longer pipeline would allocate over 100 MB before the engine starts a GC by itself. */
+const LONG_PIPELINE_SIZE = 1000;
+/** Approximate bytes allocated for a message and its response. */
+const GARBAGE_PER_RESPONSE = 1536;
 
 /** Applies server messages to the session state. */
 export interface EffectEvents {
@@ -234,6 +240,7 @@ export class PendingQueue {
     if (pending.nodeCount > 1) this.multiNodeCount++;
     this.hadPending = true;
     this.order.push(pending);
+    if (this.order.size > LONG_PIPELINE_SIZE) countGarbage(GARBAGE_PER_RESPONSE);
     return pending;
   }
 

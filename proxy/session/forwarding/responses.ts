@@ -13,7 +13,7 @@ import { withItem } from "../../../core/base/shared_empty.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import { copyOfChunk, countGarbage } from "../../transport/garbage.ts";
+import { copyOfChunk } from "../../transport/garbage.ts";
 import { readyWith } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import {
@@ -48,8 +48,6 @@ const BUFFERED_BYTES_MAX = 256 * 1024;
  * hold hundreds of thousands of messages.
  */
 export const PENDING_MAX = 16_384;
-/** Approximate bytes of garbage per completed response. */
-const GARBAGE_PER_RESPONSE = 1024;
 
 const empty = new Uint8Array(0);
 
@@ -234,7 +232,6 @@ export class Responses extends PendingQueue {
     const { onCaughtUp } = this;
     if (onCaughtUp !== undefined && this.order.size <= PENDING_MAX / 2) {
       this.onCaughtUp = undefined;
-      countGarbage((PENDING_MAX / 2) * GARBAGE_PER_RESPONSE);
       onCaughtUp();
     }
     if (this.order.size === 0) this.#notifyDrained();

@@ -210,7 +210,7 @@ export type ProcessOptions = {
   readonly name: string;
   readonly argv: readonly [string, ...string[]];
   readonly cwd: string;
-  readonly env?: Readonly<Record<string, string>> | undefined;
+  readonly env?: Readonly<Record<string, string | undefined>> | undefined;
   readonly owner?: Owner | undefined;
   /** The file to which stdout and stderr are appended. */
   readonly logPath: string;
@@ -409,7 +409,7 @@ export type CommandResult = {
 
 export type CommandOptions = {
   readonly cwd?: string;
-  readonly env?: Readonly<Record<string, string>>;
+  readonly env?: Readonly<Record<string, string | undefined>>;
   readonly stdin?: string;
   readonly owner?: Owner;
   /** The default is 60 000, adapted by `scaledTimeout`. The command is then killed, and `signal` is set. */

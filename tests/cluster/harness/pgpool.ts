@@ -71,7 +71,7 @@ export type PgpoolOptions = {
   /** The first line of the key file for AES entries. */
   readonly key?: string;
   readonly args?: readonly string[];
-  readonly env?: Readonly<Record<string, string>>;
+  readonly env?: Readonly<Record<string, string | undefined>>;
   /** The address for clients; the default is 127.0.0.1. */
   readonly host?: string;
   /** The default is two free ports of this machine. A host in a namespace has all its ports. */

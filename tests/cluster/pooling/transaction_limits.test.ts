@@ -17,6 +17,13 @@ import {
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const login = { user: "postgres", database: "test" };
+/** Removes the options that the test runner gives to Bun, since they change the memory use. */
+const shippedRuntime = Object.fromEntries(
+  Object.keys(process.env).flatMap((name) =>
+    name.startsWith("BUN_JSC_") ? [[name, undefined]] : [],
+  ),
+);
+
 let scope: Scope;
 let own: Scope;
 let primary: Postgres;
@@ -34,8 +41,7 @@ beforeEach(async () => {
   pgpool = await Pgpool.create(own, {
     backends: [primary],
     config: { pool_mode: "transaction", default_pool_size: 2 },
-    // Collect garbage promptly, so that the peak shows retained memory and not the collector's timing.
-    env: { BUN_JSC_forceRAMSize: String(64 * 2 ** 20), BUN_JSC_useConcurrentGC: "0" },
+    env: shippedRuntime,
   });
   await pgpool.untilServing();
 }, 300_000);
@@ -68,7 +74,7 @@ test("fifty thousand statements before one Sync are answered, and others are ser
   const rows = (await client.until("Z")).filter(({ type }) => type === "D");
   expect(rows).toHaveLength(count);
   expect(rows.at(-1)?.body.subarray(6).toString()).toBe(String(count - 1));
-  expect(peakMb() - before).toBeLessThan(150);
+  expect(peakMb() - before).toBeLessThan(100);
   await Promise.all([client.terminate(), other.terminate()]);
   await allGivenBack();
 }, 180_000);
