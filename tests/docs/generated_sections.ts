@@ -7,8 +7,6 @@
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
-import { helpText } from "../../cmd/cli/options.ts";
-import { describeCommands } from "../../cmd/main.ts";
 import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
 import { executeAdmin, type PoolShowName } from "../../core/admin/response.ts";
 import { prepareOutcomes } from "../../core/base/prepare_outcomes.ts";
@@ -25,10 +23,11 @@ import { TRANSITIONS, type TransitionRow } from "../../watchdog/election/transit
 import { MEMBER_TRANSITIONS } from "../../watchdog/etcd/step.ts";
 import type { StateName } from "../../watchdog/protocol/states.ts";
 import { view } from "../core/admin/views.ts";
+import { commandReference } from "./command_reference.ts";
+import { code, table } from "./markdown.ts";
 import { sampleMetrics } from "./sample_metrics.ts";
 
 const root = join(import.meta.dirname, "../..");
-const commandEntries = await describeCommands();
 
 type Section = { readonly page: string; readonly name: string; readonly text: () => string };
 
@@ -37,12 +36,12 @@ export const sections: readonly Section[] = [
   { page: "docs/reference/parameters.md", name: "old names", text: oldNames },
   { page: "docs/reference/http_api.md", name: "api", text: api },
   { page: "docs/reference/route_reasons.md", name: "reasons", text: reasons },
-  { page: "docs/reference/commands.md", name: "commands", text: commands },
+  { page: "docs/reference/commands.md", name: "commands", text: commandReference },
   { page: "docs/reference/show.md", name: "show", text: showCommands },
   { page: "docs/reference/isolation_work.md", name: "isolation reasons", text: isolationCauses },
   { page: "docs/reference/statement_statistics.md", name: "prepare reasons", text: prepareReasons },
-  { page: "docs/reference/metrics.md", name: "metrics", text: () => metrics(/^(?!pgpool2_)/) },
-  { page: "docs/reference/metrics.md", name: "exporter metrics", text: () => metrics(/^pgpool2_/) },
+  { page: "docs/reference/metrics.md", name: "metrics", text: metrics },
+  { page: "docs/reference/metrics.md", name: "exporter metrics", text: exporterMetrics },
   { page: "docs/developing/watchdog.md", name: "states", text: () => states(TRANSITIONS) },
   {
     page: "docs/developing/watchdog.md",
@@ -80,16 +79,13 @@ function parameters(): string {
 function parameter(name: ParamName, row: ParamDef): readonly string[] {
   const numbered = row.perNode === undefined ? "" : `\`${name}N\``;
   const names = row.perNode === undefined || row.indexFree === true ? [`\`${name}\``] : [];
-  const warnings = [
-    ...(row.since?.startsWith("0.") ? ["Not in Pgpool-II."] : []),
-    ...(isUnimplemented(name) ? ["Has no effect yet."] : []),
-  ];
+  const isOurs = row.since?.startsWith("0.") === true;
   return [
-    [...names, ...(numbered === "" ? [] : [numbered])].join(", "),
+    [...names, ...(numbered === "" ? [] : [numbered])].join(", ") + (isOurs ? "†" : ""),
     ["", "''"].includes(defaultText(row)) ? "" : `\`${defaultText(row)}\``,
     valuesOf(row),
     row.context,
-    [`${row.brief}.`, ...warnings].join(" "),
+    `${row.brief}.${isUnimplemented(name) ? " Has no effect yet." : ""}`,
   ];
 }
 
@@ -119,8 +115,9 @@ function rangeOf({ min, max, written }: NumberParam): string {
 }
 
 function listOf(row: Extract<ParamDef, { readonly type: "list" }>): string {
-  const items = row.values?.join(", ") ?? (row.regex === true ? "patterns" : "list");
-  return `${items}, separated by \`${row.separator}\``;
+  const plain = row.regex === true ? "patterns" : "list";
+  const items = row.values === undefined ? plain : `list of ${row.values.join(", ")}`;
+  return row.separator === "," ? items : `${items}, separated by ${code(row.separator)}`;
 }
 
 function oldNames(): string {
@@ -142,27 +139,6 @@ function prepareReasons(): string {
   const { prepared: _, ...texts } = prepareOutcomes;
   const rows = Object.entries(texts).map(([reason, text]) => [code(reason), text]);
   return table(["reason", "explanation"], rows);
-}
-
-function commands(): string {
-  const entries = commandEntries.map((entry) => ({
-    ...entry,
-    name: ["pgpool", ...entry.words].join(" "),
-  }));
-  const index = entries.map(({ name, classic, command }) => [
-    `[${name}](#${name.replaceAll(" ", "-")})`,
-    classic === undefined ? "" : code(classic),
-    command.brief,
-  ]);
-  const details = entries.map(
-    ({ name, command }) =>
-      `### ${name}\n\n\`\`\`text\n${helpText(command, name).trimEnd()}\n\`\`\``,
-  );
-  return [
-    "## Command list",
-    table(["command", "Pgpool-II name", "description"], index),
-    ...details,
-  ].join("\n\n");
 }
 
 const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
@@ -204,17 +180,34 @@ function isolationCauses(): string {
   return table(["reason", "the function or statement", "fix"], rows);
 }
 
-function metrics(pattern: RegExp): string {
+type Metric = (typeof sampleMetrics)[number];
+
+const isExporterMetric = ({ name }: Metric): boolean => name.startsWith("pgpool2_");
+
+const labelsOf = ({ samples }: Metric): string =>
+  Object.keys(samples[0]?.labels ?? {})
+    .map(code)
+    .join(", ");
+
+function metrics(): string {
   const rows = sampleMetrics
-    .filter(({ name }) => pattern.test(name))
-    .map(({ name, type, help, samples }) => {
-      const labels = Object.keys(samples[0]?.labels ?? {});
-      return [code(name), type, labels.map(code).join(", "), help];
-    });
+    .filter((metric) => !isExporterMetric(metric))
+    .map((metric) => [code(metric.name), metric.type, labelsOf(metric), metric.help]);
   return table(["metric", "type", "labels", "description"], rows);
 }
 
-const code = (text: string): string => `\`${text}\``;
+/** One row for each source, such as a SHOW command, and set of labels. */
+function exporterMetrics(): string {
+  const groups = Map.groupBy(
+    sampleMetrics.filter(isExporterMetric),
+    (metric) => `${/^pgpool2_(pool_)?[a-z]+/.exec(metric.name)?.[0]} ${labelsOf(metric)}`,
+  );
+  const rows = [...groups.values()].map((group) => [
+    group.map(({ name }) => code(name)).join(", "),
+    group[0] === undefined ? "" : labelsOf(group[0]),
+  ]);
+  return table(["metrics", "labels"], rows);
+}
 
 /** The entry actions of a state are effects of each transition to it. */
 function states(rows: readonly TransitionRow<StateName>[]): string {
@@ -250,12 +243,6 @@ function fieldsOf(input: z.ZodType): string {
   const { properties = {}, required = [] } = z.toJSONSchema(input, { io: "input" });
   const names = Object.keys(properties);
   return names.map((name) => (required.includes(name) ? name : `[${name}]`)).join(", ");
-}
-
-function table(head: readonly string[], rows: readonly (readonly string[])[]): string {
-  const line = (cells: readonly string[]) =>
-    `| ${cells.map((cell) => cell.replaceAll("|", "\\|")).join(" | ")} |`;
-  return [line(head), `|${"---|".repeat(head.length)}`, ...rows.map(line)].join("\n");
 }
 
 if (import.meta.main) {
