@@ -23,7 +23,7 @@ const ABANDONED_MS = 1000;
 const PROBE_MS = 5000;
 /** A wait this long suggests a deadlock with the connection holders. */
 const STALLED_MS = 2000;
-/** A waiter is overtaken by at most this many clients, and only during its first `OVERTAKE_MS`. */
+/** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
 
