@@ -150,7 +150,7 @@ const SHOW_DESCRIPTIONS: Readonly<Record<PoolShowName, string>> = {
   pool_pools: "Server connections of each client slot (session pooling)",
   pool_backend_stats: "Statements and errors per node",
   pool_route_stats: "Statements per node and [route reason](route_reasons.md)",
-  pool_statements: "[Statement statistics](../statements.md), by total time",
+  pool_statements: "[Statement statistics](../monitoring.md#statement-statistics), by total time",
   pool_isolation: "[Isolation work](isolation_work.md) per pool",
   pool_isolation_causes: "Isolation work per function, trigger or statement",
   pool_holders: "[Who held the connections](pool_holders.md) of full pools",
