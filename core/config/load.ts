@@ -22,14 +22,8 @@ import { resolveOverrides } from "./overrides.ts";
 import { directoryOf, resolvePath } from "./path.ts";
 import { type Pools, readPoolsFile } from "./pools/pools_file.ts";
 import type { Config, PgbouncerMode } from "./schema.ts";
-import {
-  keyOf,
-  nearestName,
-  readSetting,
-  type SettingEntry,
-  type Settings,
-  targetOf,
-} from "./settings.ts";
+import { keyOf, readSetting, type SettingEntry, type Settings, targetOf } from "./settings.ts";
+import { suggestParameter } from "./suggestions.ts";
 import { isUnimplemented } from "./unimplemented.ts";
 import { initialValue } from "./value.ts";
 
@@ -244,7 +238,7 @@ export const socketDirectoryOf = (source: ConfigSource): string => source.socket
 
 /** Pgpool-II reports this at level INFO, which is usually not logged. */
 export function unknownName(setting: Setting): ConfigMessage {
-  const suggestion = nearestName(setting.name);
+  const suggestion = suggestParameter(setting.name);
   return {
     severity: "WARNING",
     message: `unrecognized configuration parameter "${setting.name}"`,

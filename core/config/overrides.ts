@@ -4,7 +4,7 @@ import { ConfigError } from "../base/errors.ts";
 import { ConfigFileError, type Setting } from "./conf_file.ts";
 import { RENAMED } from "./legacy.ts";
 import { findParam } from "./parameters/params.ts";
-import { nearestName } from "./settings.ts";
+import { suggestParameter } from "./suggestions.ts";
 
 export type Environment = Readonly<Record<string, string | undefined>>;
 
@@ -55,7 +55,7 @@ const isKnown = ({ name }: Setting): boolean =>
   findParam(name) !== undefined || findParam(name.replace(/\d+$/, ""))?.perNode !== undefined;
 
 function unknownParameter(setting: Setting): ConfigFileError {
-  const suggestion = nearestName(setting.name);
+  const suggestion = suggestParameter(setting.name);
   return new ConfigFileError(`unrecognized configuration parameter "${setting.name}"`, setting, {
     hint: suggestion
       ? `Perhaps you meant "${suggestion}".`

@@ -1,6 +1,5 @@
 /** Parsed settings by parameter name: the input to Config and the baseline for a reload. */
 
-import { closestMatch } from "../base/closest_match.ts";
 import { ConfigError } from "../base/errors.ts";
 import { isCustomName } from "../base/setting_names.ts";
 import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
@@ -13,7 +12,7 @@ import {
 } from "./conf_file.ts";
 import { parseBackendFlag } from "./flag.ts";
 import { type Context, INDEX_MAX, type ParamDef, type Value } from "./parameters/param.ts";
-import { findParam, type ParamName, paramNames, params } from "./parameters/params.ts";
+import { findParam, type ParamName, params } from "./parameters/params.ts";
 import { isPoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { isRedirectList, parseRedirects } from "./redirect.ts";
 import { initialValue, parseValue, type ValueWarning } from "./value.ts";
@@ -70,15 +69,6 @@ function perNodeTarget(base: ParamName, name: string): Target {
     throw new ConfigError(text);
   }
   return { name: base, row, index };
-}
-
-/** Suggests the closest parameter name, including its index. */
-export function nearestName(unknown: string): string | undefined {
-  const [, base = "", digits = ""] = /^(.*?)([0-9]*)$/s.exec(unknown) ?? [];
-  const name = closestMatch(base, paramNames);
-  const row = name === undefined ? undefined : findParam(name);
-  if (row?.perNode === undefined) return name;
-  return digits === "" && row.indexFree === true ? name : `${name}${digits || "0"}`;
 }
 
 /** The canonical name, so that `backend_port00` equals `backend_port0`. */

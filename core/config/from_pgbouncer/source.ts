@@ -1,6 +1,5 @@
 /** The validated [pgbouncer] section, and the messages that its conversion produces. */
 
-import { closestMatch } from "../../base/closest_match.ts";
 import { ConfigError } from "../../base/errors.ts";
 import {
   ConfigFileError,
@@ -12,6 +11,7 @@ import {
 } from "../conf_file.ts";
 import { directoryOf, resolvePath } from "../path.ts";
 import { readRelative } from "../pools/ini.ts";
+import { suggestSetting } from "../suggestions.ts";
 import { normalize, type Rule } from "./rule.ts";
 import { PGBOUNCER_SETTINGS } from "./settings.ts";
 
@@ -112,7 +112,7 @@ export class Source {
 function ruleOf(name: string): Rule {
   const rule = PGBOUNCER_SETTINGS.get(name);
   if (rule !== undefined) return rule;
-  const suggestion = closestMatch(name, [...PGBOUNCER_SETTINGS.keys()]);
+  const suggestion = suggestSetting(name, [...PGBOUNCER_SETTINGS.keys()]);
   throw new ConfigError(`unrecognized PgBouncer setting "${name}"`, {
     hint: suggestion ? `Perhaps you meant "${suggestion}".` : undefined,
   });
