@@ -139,9 +139,7 @@ Connect to:    ${clientUrl(setup, config)}
 `);
     if ("pcppass" in contents) call.out(`Show status:   pgpool pcp status -f ${configFile}\n`);
     if (failover === undefined) return 0;
-    const { pcp_socket_dir, pcp_port } = configWith(sections);
-    const pcpOptions = `-h ${pcp_socket_dir[0] ?? "localhost"} -p ${pcp_port} -U ${PCP_USER}`;
-    call.out(`Switch over:   PCPPASSFILE=${join(directory, "pcppass")} pgpool pcp promote_node ${pcpOptions} -s -n NODE
+    call.out(`Switch over:   pgpool pcp promote_node -f ${configFile} -s -n NODE
 
 ${formatAdvice(failover.advice)}`);
     return 0;

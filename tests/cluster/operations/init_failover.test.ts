@@ -81,8 +81,8 @@ test("init --failover writes a configuration that switches over, or nothing", as
     logPath: join(scope.dir, "pgpool.log"),
   });
   await pgpool.untilReady(async () => pgpool.log().includes("successfully started"));
-  const [PCPPASSFILE, , ...switchover] = printed("PCPPASSFILE=");
-  expect(await run(switchover.with(-1, "1"), { PCPPASSFILE })).toMatchObject({ code: 0 });
+  const switchover = printed("Switch over: +pgpool");
+  expect(await run(switchover.with(-1, "1"))).toMatchObject({ code: 0 });
   const write = "CREATE TABLE t AS SELECT inet_server_port(); TABLE t";
   const port = await mustRun([primary.program("psql"), "-XAtqc", write, ...printed("Connect to:")]);
   expect(port.trim()).toBe(String(servers[1]?.port));
