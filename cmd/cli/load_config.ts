@@ -49,12 +49,14 @@ export type ConfigOptions = { readonly "config-file"?: string; readonly set?: re
 /** Without a file, `configFile` only serves to resolve relative paths. */
 export type ConfigLocation = { readonly configFile: string; readonly input: ConfigInput };
 
+const defaultConfigFile = (): string => resolve(defaultConfigDir(), "pgpool.conf");
+
 /** The default pgpool.conf may be missing if parameters are set in another way. */
 export function locateConfig(options: ConfigOptions, urlSetup?: UrlSetup): ConfigLocation {
   const { "config-file": explicitFile, set = [] } = options;
   rejectUrl(explicitFile);
   const overrides = parseOverrides(process.env, set);
-  const configFile = resolve(explicitFile ?? `${defaultConfigDir()}/pgpool.conf`);
+  const configFile = resolve(explicitFile ?? defaultConfigFile());
   const usesFile = explicitFile !== undefined || overrides.length === 0 || !isMissing(configFile);
   if (urlSetup === undefined && usesFile) {
     const isPgbouncer = isPgbouncerIni(configFile, tryRead(configFile) ?? "");
@@ -153,10 +155,29 @@ export function loadStartupConfig(file: string, input: ConfigInput): Config {
   const { config } = loadConfig(configSource(file, input));
   const noServerError = serverRule(config, file);
   if (noServerError === undefined) return config;
-  if (input.builtIn === undefined) throw noServerError;
+  if (input.builtIn === undefined) {
+    // Debian's pgpool2 package installs a default file without servers.
+    const hint = file === defaultConfigFile() ? databaseUrlHint() : undefined;
+    throw hint === undefined ? noServerError : new ConfigError(noServerError.message, { hint });
+  }
   throw new ConfigError("no PostgreSQL server is configured", {
-    hint: 'Run "pgpool serve URL", set backend_hostname0, or name a configuration file with -f.',
+    hint:
+      databaseUrlHint() ??
+      'Run "pgpool serve URL", set backend_hostname0, or name a configuration file with -f.',
   });
+}
+
+/** Names the variable, because its value may contain a password. */
+function databaseUrlHint(): string | undefined {
+  const { DATABASE_URL: url = "" } = process.env;
+  if (!/^(?:jdbc:)?postgres/.test(url)) return undefined;
+  return 'To pool the database in DATABASE_URL, run: pgpool serve "$DATABASE_URL"';
+}
+
+export function missingFileHint(file: string): string | undefined {
+  if (serverName !== "pgpool") return undefined;
+  if (file !== defaultConfigFile()) return "Use -f to specify another file.";
+  return databaseUrlHint() ?? 'Run "pgpool serve URL", or use -f to specify another file.';
 }
 
 /** Undefined when the file can be read. */
@@ -166,8 +187,7 @@ export function unreadableFile(file: string, input?: ConfigInput): ConfigError |
     readFileSync(file);
     return undefined;
   } catch (error) {
-    const fallback = serverName === "pgpool" ? "Use -f to specify another file." : undefined;
-    const { reason, hint = fallback } = fileProblem(file, error);
+    const { reason, hint = missingFileHint(file) } = fileProblem(file, error);
     return new ConfigError(`could not open configuration file "${file}": ${reason}`, { hint });
   }
 }

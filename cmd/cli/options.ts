@@ -45,6 +45,8 @@ export type Invocation = {
 export type Command<F extends Flags> = {
   readonly name: string;
   readonly brief: string;
+  /** Printed first in the help, without the program name. */
+  readonly example?: string;
   /** Usage lines, without the program name. */
   readonly usage: readonly string[];
   readonly flags: F;
@@ -264,7 +266,7 @@ const lineWidth = 79;
 
 /** Generates `--help` from the option table. */
 export function helpText<F extends Flags>(
-  command: Pick<Command<F>, "brief" | "usage" | "flags" | "notes">,
+  command: Pick<Command<F>, "brief" | "example" | "usage" | "flags" | "notes">,
   program: string,
 ): string {
   const groups = new Map<string, string[]>();
@@ -275,7 +277,8 @@ export function helpText<F extends Flags>(
   const sections = [...groups].map(([group, rows]) => `${group}:\n${rows.join("")}`);
   const usage = command.usage.map((form) => `  ${program} ${form}`.trimEnd()).join("\n");
   const notes = command.notes === undefined ? [] : [`${command.notes.trimEnd()}\n`];
-  const head = `${program} - ${command.brief}\n\nUsage:\n${usage}\n`;
+  const example = command.example ? `Example:\n  ${program} ${command.example}\n\n` : "";
+  const head = `${program} - ${command.brief}\n\n${example}Usage:\n${usage}\n`;
   return [head, ...sections, ...notes].join("\n");
 }
 

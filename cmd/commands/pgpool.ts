@@ -114,6 +114,12 @@ const pgpoolFlags = {
 
 const serveFlags = {
   ...serverFlags,
+  port: {
+    short: "p",
+    arg: "PORT",
+    brief: "listen for clients on this port; same as -c port=PORT",
+    lowPriority: true,
+  },
   "url-file": { arg: "FILE", brief: "read URLs from FILE, one per line, before those given" },
   endpoints: { brief: "the URLs are a writer endpoint, then reader endpoints" },
   ...commonFlags,
@@ -121,6 +127,10 @@ const serveFlags = {
 
 type ServerValues = Values<typeof serverFlags>;
 type PgpoolValues = Values<typeof pgpoolFlags>;
+
+/** The arguments of -c, followed by the setting for --port. */
+const settingsOf = ({ set = [], port }: Pick<Values<typeof serveFlags>, "set" | "port">) =>
+  port === undefined ? set : [...set, `port=${port}`];
 
 const pathsNote = `The default configuration directory is the first that exists of PREFIX/etc (for PREFIX/bin/pgpool),
 /etc/pgpool2 and /usr/local/etc. Paths in pgpool.conf are relative to its directory. A pool_hba.conf
@@ -130,6 +140,7 @@ or pcp.conf that is missing from the default directory is read from there too.
 export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   name: "pgpool",
   brief: "connection pooling, load balancing and failover for PostgreSQL",
+  example: "serve postgres://app:secret@localhost:5432/appdb",
   usage: [
     "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [-n] [-D] [-C] [-d] [-x] [-c NAME=VALUE]...",
     "[-f FILE] [-F FILE] [-a FILE] [-m MODE] stop",
@@ -244,8 +255,9 @@ user. Further URLs add standbys. PGPASSWORD, ~/.pgpass and PGSSLMODE work as in 
 
 ${pathsNote}`,
   misuse: { show: "hint", to: "stderr", exitCode: 1 },
-  async run(values, operands, call) {
+  async run(given, operands, call) {
     maskProcessTitle();
+    const values = { ...given, set: settingsOf(given) };
     if (operands.length > 0 || values["url-file"] !== undefined)
       return await serveUrls(values, operands, call);
     if (values.endpoints) return usageError(serveCommand, call, "--endpoints requires URLs");
@@ -470,7 +482,7 @@ function reloadedFiles(
     return { ...local, hbaFile: hbaFile && resolve(hbaFile) };
   }
   if (parsed.operands.some(looksLikeUrl) || parsed.values["url-file"]) return undefined;
-  const overrides = parseOverrides(running.env, parsed.values.set ?? []);
+  const overrides = parseOverrides(running.env, settingsOf(parsed.values));
   const serverFile = values["config-file"] === undefined && parsed.values["config-file"];
   const location = serverFile
     ? locateConfig({ "config-file": resolve(running.directory, serverFile) })

@@ -1,6 +1,7 @@
 /** `pgpool serve URL`, `pgpool init URL` and overrides, with an unprivileged role on TLS-only servers. */
 import { expect } from "bun:test";
 import {
+  copyFileSync,
   cpSync,
   existsSync,
   readdirSync,
@@ -48,7 +49,7 @@ async function prepare(scope: Scope) {
   /** Runs in an unwritable directory, without HOME. */
   const serve = async (args: readonly string[], env = {}) => {
     const port = await freePort();
-    const argv = ["env", "-C/", "-uHOME", binary, "serve", ...args, "-c", `port=${port}`] as const;
+    const argv = ["env", "-C/", "-uHOME", binary, "serve", ...args, `--port=${port}`] as const;
     const logPath = join(scope.dir, `pgpool-${port}.log`);
     const server = scope.start({ name: "pgpool", argv, env, owner, logPath });
     const url = `postgres://app@localhost:${port}/shop`;
@@ -298,6 +299,22 @@ test("without WAL functions, the settings in the log hint load balance reads", a
   const { url, server } = await serve([urlOf(primary), urlOf(standby), ...settings]);
   expect(server.log()).toContain("read_consistency = eventual and delay_threshold = 0");
   await eventually(async () => (await sql(url, "SELECT inet_server_port()")) === `${standby.port}`);
+});
+
+test("with a missing or empty default file, the error shows how to serve DATABASE_URL", async () => {
+  await using scope = new Scope();
+  const installed = join(scope.makeDir("bin"), "pgpool");
+  const defaultFile = join(scope.makeDir("etc"), "pgpool.conf");
+  copyFileSync(binary, installed);
+  const env = { DATABASE_URL: "postgres://app:s3cret@localhost/shop" };
+  for (const cause of ["No such file", "no PostgreSQL server is defined"]) {
+    const { code, stderr } = await runCommand([installed, "serve"], { owner: scope.owner, env });
+    expect(code).toBe(3);
+    expect(stderr).toContain(cause);
+    expect(stderr).toContain('run: pgpool serve "$DATABASE_URL"');
+    expect(stderr).not.toContain("s3cret");
+    writeFileSync(defaultFile, "");
+  }
 });
 
 test("misplaced URLs and bad TLS options are explained", async () => {

@@ -3,8 +3,20 @@ import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "b
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { pidFileOf } from "../../../cmd/cli/load_config.ts";
-import { daemonArgs, stopSignal } from "../../../cmd/commands/pgpool.ts";
+import { defaultConfigDir } from "../../../cmd/cli/default_paths.ts";
+import {
+  filelessInput,
+  loadStartupConfig,
+  missingFileHint,
+  pidFileOf,
+} from "../../../cmd/cli/load_config.ts";
+import { helpText, parseOptions } from "../../../cmd/cli/options.ts";
+import {
+  daemonArgs,
+  pgpoolCommand,
+  serveCommand,
+  stopSignal,
+} from "../../../cmd/commands/pgpool.ts";
 import { main } from "../../../cmd/main.ts";
 import { eventually } from "../../cluster/harness/machine.ts";
 
@@ -188,6 +200,38 @@ describe("startup with an unusable configuration fails with exit code 3", () => 
         "HINT:  Set backend_hostname0 and backend_port0.\n",
     });
   });
+});
+
+test("the help starts with a URL example", () => {
+  const [, , heading, example] = helpText(pgpoolCommand, "pgpool").split("\n");
+  expect(heading).toBe("Example:");
+  expect(example).toStartWith("  pgpool serve postgres://");
+});
+
+test("serve validates --port, and --p still means --pcp-file", async () => {
+  const { exitCode, err } = await pgpool("serve", "-f", conf, "-cport=6432", "--port", "http");
+  expect(exitCode).toBe(3);
+  expect(err).toContain('"port"');
+  expect(parseOptions(serveCommand, ["--p=x"])).toMatchObject({ values: { "pcp-file": "x" } });
+});
+
+test("without a configuration, the hint names DATABASE_URL but not its value", () => {
+  const name = "DATABASE_URL";
+  const before = process.env[name];
+  onTestFinished(() => {
+    if (before === undefined) delete process.env[name];
+    else process.env[name] = before;
+  });
+  const defaultFile = join(defaultConfigDir(), "pgpool.conf");
+  const hint = 'To pool the database in DATABASE_URL, run: pgpool serve "$DATABASE_URL"';
+  process.env[name] = "postgres://app:s3cret@db/shop";
+  expect(missingFileHint(defaultFile)).toBe(hint);
+  expect(() => loadStartupConfig(conf, filelessInput([]))).toThrow(
+    expect.objectContaining({ hint }),
+  );
+  expect(missingFileHint(conf)).toBe("Use -f to specify another file.");
+  process.env[name] = "mysql://db/shop";
+  expect(missingFileHint(defaultFile)).toStartWith('Run "pgpool serve URL"');
 });
 
 test("without a configuration file there is nothing to reload, and a stop looks for the default pid file", async () => {
