@@ -90,7 +90,9 @@ position in the URLs, from 0.
     const given = derive(values.endpoints === true);
     const tested = values["no-connect"]
       ? undefined
-      : await testLogins(given.config, given.files, call, values["new-standbys"]);
+      : await testLogins(given.config, given.files, call, {
+          expectsOutages: values["new-standbys"] === true,
+        });
     const { setup, input, files, config, configWith } = tested?.foundEndpoints
       ? derive(true)
       : given;

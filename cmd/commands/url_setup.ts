@@ -97,7 +97,8 @@ function readPgpass(path: string, call: Invocation): string {
 
 /**
  * Logs in to every server, so that a wrong URL fails now rather than at the first client. A server that is
- * merely down is tolerated if another one works.
+ * down is tolerated if another one works. With `allowsUnreachable`, so is any standby that cannot be
+ * reached while the primary works: Kubernetes and Compose remove the name of a stopped server.
  *
  * @returns whether the URLs turned out to be a writer and a reader endpoint, and the servers that are down
  * @throws ConfigError
@@ -106,7 +107,7 @@ export async function testLogins(
   config: Config,
   files: ServerFiles,
   call: Invocation,
-  expectsOutages = false,
+  { expectsOutages = false, allowsUnreachable = false } = {},
 ): Promise<{ readonly foundEndpoints: boolean; readonly down: readonly NodeId[] }> {
   const deps = createProbeDeps(config, files);
   const backends = config.backends.filter(isUsed);
@@ -130,8 +131,11 @@ export async function testLogins(
     }
   });
   const failures = (await Promise.all(attempts)).flat();
+  const hasPrimary = servers.some(({ isPrimary }) => isPrimary);
+  const isTolerated = (error: unknown) =>
+    isOutage(error) || (allowsUnreachable && hasPrimary && classifyFailure(error) !== "alive");
   const fatal =
-    failures.find(({ cause }) => !isOutage(cause)) ??
+    failures.find(({ cause }) => !isTolerated(cause)) ??
     (failures.length === backends.length ? failures[0] : undefined);
   if (fatal !== undefined) throw fatal;
   const hasWriter = backends.some(({ flag }) => flag.alwaysPrimary);
@@ -154,7 +158,12 @@ export async function testLogins(
     call.err(
       `WARNING:  writer endpoint ${standby.name} leads to a standby; check the order of the URLs\n`,
     );
-  if (!expectsOutages) for (const { message } of failures) call.err(`WARNING:  ${message}\n`);
+  for (const { message, hint } of expectsOutages ? [] : failures) {
+    call.err(`WARNING:  ${message}\n`);
+    if (allowsUnreachable)
+      call.err(`DETAIL:  pgpool starts without this server, and uses it once it is reachable.\n`);
+    call.err(`HINT:  ${hint}\n`);
+  }
   return { foundEndpoints, down };
 }
 
