@@ -97,6 +97,10 @@ const programs: readonly Program[] = [
     ...lazyCommand(async () => (await import("./commands/doctor.ts")).doctorCommand),
   },
   {
+    words: ["console"],
+    ...lazyCommand(async () => (await import("./commands/console.ts")).consoleCommand),
+  },
+  {
     words: ["import"],
     ...lazyCommand(async () => (await import("./commands/import.ts")).importCommand),
   },

@@ -9,14 +9,15 @@ import {
   sortBySeverity,
 } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { lockAdvice } from "../../core/cluster/diagnosis/lock_chains.ts";
+import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
 import { readLockReport } from "../../proxy/cluster/health/lock_queries.ts";
-import { locateAuthFile } from "../cli/auth_files.ts";
-import { defaultKeyFile, workDirectory } from "../cli/default_paths.ts";
+import { workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
-import { locateConfig, rejectUrl, setFlag } from "../cli/load_config.ts";
-import { defineCommand, type Values } from "../cli/options.ts";
+import { rejectUrl, setFlag } from "../cli/load_config.ts";
+import { type Command, defineCommand, usageError, type Values } from "../cli/options.ts";
+import { maskProcessTitle } from "../cli/process_title.ts";
 import { openFileWarnings } from "../server/process/open_files.ts";
 import { staleMarkers, uncleanStopWarning } from "../server/process/unclean_stop.ts";
 import { checkFiles, type Finding, type ServerFiles } from "./check.ts";
@@ -36,15 +37,17 @@ import { formatAdvice, formatAdviceJson } from "./doctor_format.ts";
 import { readServerInfo } from "./doctor_queries.ts";
 import {
   checkAsClient,
-  findInstance,
   type Instance,
   instanceAdvice,
   withoutDetachedNodes,
 } from "./doctor_running.ts";
+import { findTarget } from "./doctor_target.ts";
 import type { LockWaiterCounts } from "./doctor_workload.ts";
 
 const flags = {
   "config-file": { short: "f", arg: "FILE", brief: "pgpool.conf" },
+  "url-file": { arg: "FILE", brief: "read URLs from FILE, one per line, before those given" },
+  endpoints: { brief: "the URLs are a writer endpoint, then reader endpoints" },
   set: setFlag,
   username: {
     short: "U",
@@ -58,12 +61,18 @@ const flags = {
 } as const;
 type Options = Values<typeof flags>;
 
-export const doctorCommand = defineCommand({
+export const doctorCommand: Command<typeof flags> = defineCommand({
   name: "pgpool doctor",
   brief: "diagnose the configuration, the servers and the running pgpool",
-  usage: ["[-f FILE] [-c NAME=VALUE]... [-U USER] [-d NAME] [--compare] [--json]"],
+  usage: [
+    "[-f FILE] [-c NAME=VALUE]... [-U USER] [-d NAME] [--compare] [--json]",
+    "[OPTION]... URL...",
+  ],
   flags,
-  notes: `Uses the pool_hba.conf and pcp.conf of the running pgpool, or else those that a start would. The
+  notes: `Without -f or URLs, it examines the default pgpool.conf or, if that has no servers, this user's
+pgpool that was started from URLs. URLs are interpreted as by "pgpool serve".
+
+Uses the pool_hba.conf and pcp.conf of the running pgpool, or else those that a start would. The
 password for -U comes from PGPASSWORD or pool_passwd. --compare reads every table in full, and
 resolves an unclean stop if the nodes match. The exit code is 1 after a finding under Outage,
 Data integrity or Failover. Advice on statements needs track_statements, and covers those that the
@@ -71,19 +80,14 @@ user sees in SHOW pool_statements. Advice on isolation work covers about the las
 `,
   misuse: { show: "hint", to: "stderr", exitCode: 2 },
   async run(values, operands, call) {
-    for (const argument of [...operands, values.dbname]) rejectUrl(argument);
-    const location = locateConfig(values);
-    const instance = findInstance(location);
-    const running = instance.kind === "running" ? instance.state?.files : undefined;
-    const files = {
-      ...location,
-      hbaFile: running?.hbaFile ?? locateAuthFile("hba_file", location),
-      pcpFile: running?.pcpFile ?? locateAuthFile("pcp_file", location),
-      keyFile: running?.keyFile ?? defaultKeyFile(),
-    };
+    maskProcessTitle();
+    rejectUrl(values.dbname);
+    const error = urlUsageError(values, operands);
+    if (error !== undefined) return usageError(doctorCommand, call, error);
+    const { files, instance } = await findTarget(values, operands.filter(looksLikeUrl), call);
     const found = [
       ...(await runChecks(files, instance, values)),
-      ...instanceAdvice(instance, location),
+      ...instanceAdvice(instance, files),
     ];
     // Several checks report an unreachable server.
     const advice = sortBySeverity([...new Map(found.map((each) => [each.message, each])).values()]);
@@ -91,6 +95,15 @@ user sees in SHOW pool_statements. Advice on isolation work covers about the las
     return advice.some(({ impact }) => isSerious(impact)) ? 1 : 0;
   },
 });
+
+/** Never quotes an operand, which may contain a password. */
+function urlUsageError(options: Options, operands: readonly string[]): string | undefined {
+  const hasUrls = operands.some(looksLikeUrl) || options["url-file"] !== undefined;
+  if (!hasUrls) return options.endpoints && "--endpoints requires URLs";
+  if (!operands.every(looksLikeUrl)) return "expected a URL such as postgres://user@host/database";
+  if (options["config-file"] !== undefined) return "a URL cannot be combined with -f";
+  return undefined;
+}
 
 const isSerious = (impact: Impact): boolean => ["outage", "data", "failover"].includes(impact);
 
@@ -109,8 +122,9 @@ async function runChecks(
       exitCode: 2,
     });
   }
-  // Otherwise the ports and files of a running pgpool would look like obstacles.
-  if (instance.kind !== "unknown")
+  // Without a pid file, the ports of a running pgpool would be reported as conflicts.
+  const hasPidFile = instance.kind !== "unknown" && loaded.config.pid_file_name !== "";
+  if (hasPidFile && files.input?.urlSetup === undefined)
     advice.push(...(await checkStart(loaded.config, files.configFile)).flatMap(adviceOf));
   const { config, error } = await tryDiscoverServers(loaded, files);
   if (error !== undefined) return [...advice, ...adviceOf(error)];

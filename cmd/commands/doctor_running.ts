@@ -31,7 +31,13 @@ import {
 } from "./doctor_workload.ts";
 
 export type Instance =
-  | { readonly kind: "running"; readonly state: RuntimeState | undefined }
+  | {
+      readonly kind: "running";
+      readonly state: RuntimeState | undefined;
+      readonly hasControlSocket?: true;
+    }
+  /** No running pgpool has the servers of the given URLs. */
+  | { readonly kind: "none" }
   | { readonly kind: "missing" | "stale"; readonly pidFile: string }
   | { readonly kind: "unknown"; readonly reason: string };
 
@@ -55,7 +61,19 @@ export function instanceAdvice(
     case "running":
       return instance.state === undefined
         ? []
-        : stateAdvice(instance.state, examineConfig(configSource(configFile, input)).config);
+        : stateAdvice(
+            instance.state,
+            examineConfig(configSource(configFile, input)).config,
+            instance.hasControlSocket,
+          );
+    case "none":
+      return [
+        {
+          impact: "note",
+          message: "found no running pgpool that was started from these URLs",
+          fix: 'Start it with "pgpool serve", and run doctor again to test a login through it.',
+        },
+      ];
     case "missing":
       return [
         {
@@ -96,8 +114,10 @@ export function withoutDetachedNodes(config: Config, instance: Instance): Config
 function reattachHint(
   { id, byOperator }: RuntimeState["detached"][number],
   config: Config,
+  hasControlSocket: boolean,
 ): string {
-  const hasPcp = config.pcp_listen_addresses.length > 0 || config.pcp_socket_dir.length > 0;
+  const hasPcp =
+    hasControlSocket || config.pcp_listen_addresses.length > 0 || config.pcp_socket_dir.length > 0;
   if (isFailoverExternal(config) && !(byOperator && hasPcp))
     return "It is reattached automatically once it streams from the primary.";
   return hasPcp
@@ -108,6 +128,7 @@ function reattachHint(
 function stateAdvice(
   { detached, acceptsWrites, reloadError, blocks }: RuntimeState,
   config: Config,
+  hasControlSocket = false,
 ): readonly Advice[] {
   const rejoinHint =
     config.backend_clustering_mode === "streaming_replication" && config.cluster_source === "static"
@@ -119,12 +140,12 @@ function stateAdvice(
         ? {
             impact: "note",
             message: `${backendName(node)} was detached by an operator`,
-            fix: reattachHint(node, config),
+            fix: reattachHint(node, config, hasControlSocket),
           }
         : {
             impact: "failover",
             message: `${backendName(node)} is detached in the running pgpool`,
-            fix: `See the pgpool log for the cause. ${reattachHint(node, config)}${rejoinHint}`,
+            fix: `See the pgpool log for the cause. ${reattachHint(node, config, hasControlSocket)}${rejoinHint}`,
           },
   );
   if (!acceptsWrites) {

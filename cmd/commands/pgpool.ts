@@ -146,7 +146,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
     "[-f FILE] [-F FILE] [-a FILE] [-m MODE] stop",
     "[-f FILE] [-F FILE] [-a FILE] reload",
     "[-f FILE] [-F FILE] [-a FILE] [-k FILE] [--connect] [--files-only] check",
-    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|watchdog|doctor|import|init|rejoin|version [OPTION]...",
+    "serve|md5|enc|setup|install|install-functions|upgrade|pcp|console|watchdog|doctor|import|init|rejoin|version [OPTION]...",
     "help [COMMAND]",
   ],
   flags: pgpoolFlags,
@@ -167,6 +167,7 @@ export const pgpoolCommand: Command<typeof pgpoolFlags> = defineCommand({
   install-functions
              create the SQL functions for online recovery
   pcp        administer a running pgpool
+  console    run admin console commands
   watchdog   inspect or set up a watchdog cluster
   completion print shell completions or the manual page
   version    print the version and the compatible Pgpool-II version
@@ -218,6 +219,7 @@ const commands = [
   ...verbs,
   ...subcommands,
   "pcp",
+  "console",
   "watchdog",
   "doctor",
   "import",
@@ -231,7 +233,7 @@ const commands = [
 function operandError(program: string, [verb, extra]: readonly string[]): string | undefined {
   if (verb === undefined) return undefined;
   if ([verb, extra ?? ""].some(looksLikeUrl)) {
-    return `${program}: only "${program} serve" and "${program} init" accept a connection URL\n`;
+    return `${program}: only "${program} serve", "${program} init" and "${program} doctor" accept a connection URL\n`;
   }
   if (verbs.includes(verb)) {
     return extra === undefined
@@ -290,7 +292,9 @@ async function serveUrls(
   });
   const location = locateConfig(values, setup);
   const config = loadStartupConfig(location.configFile, location.input);
-  const { foundEndpoints } = await testLogins(config, filesOf(values, location), call);
+  const { foundEndpoints } = await testLogins(config, filesOf(values, location), call, {
+    allowsUnreachable: true,
+  });
   if (foundEndpoints && !values.endpoints) {
     // An upgrade reuses these arguments, and by then the reader may lead to a standby.
     process.argv.splice(process.argv.indexOf("serve") + 1, 0, "--endpoints");

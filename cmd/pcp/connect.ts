@@ -7,6 +7,7 @@ import { integerOf } from "../../core/pcp/request.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { PcpClient, PcpFailure, type PcpTarget, timeoutFailure } from "../../pcp/client.ts";
 import { findAccountSync } from "../cli/account.ts";
+import type { Identity } from "../cli/control_socket.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Values } from "../cli/options.ts";
 import { PasswordPrompt } from "../cli/terminal.ts";
@@ -50,12 +51,18 @@ export type PcpClientDeps = {
   readonly account: () => { readonly name: string; readonly home: string } | undefined;
   readonly prompt: Pick<PasswordPrompt, "ask">;
   readonly socketDirs?: readonly string[];
+  /** The private PCP socket of this user's pgpool; see cli/control_socket.ts. */
+  readonly findPrivateLogin?: () => Promise<Identity["pcp"] | undefined>;
 };
 
 export const defaultClientDeps: PcpClientDeps = {
   env: process.env,
   account: () => findAccountSync(),
   prompt: new PasswordPrompt(),
+  async findPrivateLogin() {
+    const { listLocalServers, onlyServer } = await import("../cli/control_socket.ts");
+    return onlyServer(await listLocalServers(process.env))?.pcp;
+  },
 };
 
 /** Prompts only once, even if a command opens several connections. */
@@ -88,13 +95,9 @@ export async function connectPcp(
     readonly trace?: ((line: string) => void) | undefined;
   },
 ): Promise<PcpClient> {
-  const port = portOf(values) ?? DEFAULT_PORT;
-  const { target, passfileHost } = resolveTarget(values.host ?? "", port, deps);
-  const user = values.username ?? deps.account()?.name;
-  if (user === undefined) throw new PcpFailure("the current user has no name: use -U");
-  const key = { host: passfileHost, port, user };
   const timeoutMs = connectTimeoutMs(values, deps);
-  const password = await passwordFor(key, values, deps, options.warn);
+  const { target, user, password } =
+    (await privateLogin(values, deps)) ?? (await configuredLogin(values, deps, options.warn));
   const timeout = new AbortController();
   const timer = timeoutMs > 0 ? setTimeout(() => timeout.abort(), timeoutMs) : undefined;
   let client: PcpClient | undefined;
@@ -108,6 +111,36 @@ export async function connectPcp(
   } finally {
     clearTimeout(timer);
   }
+}
+
+type Login = { readonly target: PcpTarget; readonly user: string; readonly password: Uint8Array };
+
+/** Applies only where the command would otherwise fail, so that it redirects no script. */
+async function privateLogin(
+  values: ConnectionValues,
+  deps: PcpClientDeps,
+): Promise<Login | undefined> {
+  const { PCPPASSFILE } = deps.env;
+  if (values.host || values.port || values.username || values.password || PCPPASSFILE)
+    return undefined;
+  if (findSocket(deps.socketDirs ?? SOCKET_DIRS, DEFAULT_PORT) !== undefined) return undefined;
+  const login = await deps.findPrivateLogin?.();
+  if (login === undefined) return undefined;
+  const { path, user, password } = login;
+  return { target: { kind: "unix", path }, user, password: encodeText(password) };
+}
+
+async function configuredLogin(
+  values: ConnectionValues,
+  deps: PcpClientDeps,
+  warn: (line: string) => void,
+): Promise<Login> {
+  const port = portOf(values) ?? DEFAULT_PORT;
+  const { target, passfileHost } = resolveTarget(values.host ?? "", port, deps);
+  const user = values.username ?? deps.account()?.name;
+  if (user === undefined) throw new PcpFailure("the current user has no name: use -U");
+  const password = await passwordFor({ host: passfileHost, port, user }, values, deps, warn);
+  return { target, user, password };
 }
 
 /** The socket that is used without options, if it exists, and whether ~/.pcppass has a login for it. */

@@ -6,6 +6,7 @@ import { type ConnectionValues, defaultServer, type PcpClientDeps, socketPath } 
 
 export const LOCAL_LOGIN_NOTE = `Without -h, -p, -U, -W or $PCPPASSFILE, uses the login that "pgpool init" wrote to the current or the
 default directory, unless the default socket belongs to another server or ~/.pcppass has its login.
+Failing that, it reaches this user's pgpool that was started from URLs or in a container.
 `;
 
 type LocalLogin = {

@@ -85,15 +85,26 @@ export function servePcp(
   services: PcpServices,
   deps: PcpServiceDeps,
 ): PcpServer {
+  const server = createPcpServer(services, deps, () => readPasswords(deps.pcpFile));
+  sockets.clients.serve((conn) => server.accept(conn));
+  return server;
+}
+
+/** `passwords` resolves to text in the format of pcp.conf. */
+export function createPcpServer(
+  services: PcpServices,
+  deps: PcpServiceDeps,
+  passwords: () => Promise<Uint8Array>,
+): PcpServer {
   const log = deps.log.as({
     processName: "PCP CHILD",
     applicationName: "pcp_main",
     pid: process.pid,
   });
-  const server = new PcpServer(
+  return new PcpServer(
     {
       services,
-      passwords: () => readPasswords(deps.pcpFile),
+      passwords,
       authFailureDelay: authFailureDelay,
       salt: () => randomBytes(SALT_SIZE),
       setTimer: (delayMs, callback) => {
@@ -104,8 +115,6 @@ export function servePcp(
     },
     { log, logsSessions: () => deps.config().log_pcp_processes },
   );
-  sockets.clients.serve((conn) => server.accept(conn));
-  return server;
 }
 
 const AUTH_FAILURE_DELAY_MS = 1000;

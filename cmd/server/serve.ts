@@ -44,6 +44,7 @@ import { AuthContext, writeMessages } from "./auth/auth_context.ts";
 import type { PreloadedTls } from "./auth/preloaded_tls.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
+import { ControlService } from "./control_service.ts";
 import { HttpService } from "./http_service.ts";
 import { loadParser } from "./load_parser.ts";
 import { membersOf, waitForServers } from "./member_source.ts";
@@ -107,6 +108,7 @@ class Server {
   readonly #sendDeferredSignals = deferSignals();
   #loaded: Loaded;
   #watchdogStopped: Promise<void> | undefined;
+  #controlService: ControlService | undefined;
   #hasFailed = false;
 
   constructor(options: ServeOptions) {
@@ -222,6 +224,7 @@ class Server {
         return await this.#serveWith(log, resources);
       } finally {
         await http.close();
+        await this.#controlService?.close();
         await pcpSockets.close(); // last, since PCP can escalate the shutdown
       }
     } catch (error) {
@@ -347,6 +350,15 @@ class Server {
     const services = { ...createPcpServices(pcpDeps), pgbouncer };
     const pcp = servePcp(pcpSockets, services, pcpDeps);
     http.services = services;
+    const { configFile, input } = this.#options;
+    const { PGPOOL_RUN_DIR } = process.env;
+    if (input.urlSetup !== undefined || PGPOOL_RUN_DIR) {
+      this.#controlService = new ControlService(services, pcpDeps, () => ({
+        location: { configFile, input },
+        state: this.#runtimeState.current,
+      }));
+    }
+    if (predecessor === undefined) await this.#controlService?.open(log);
     return { ...proxy, control, pcp };
   }
 
@@ -512,6 +524,7 @@ class Server {
         decisions.hasControl = false;
         this.#watchdogStopped ??= watchdog?.stop();
         recovery.stop();
+        void this.#controlService?.close();
         const stoppedAccepting = Promise.all([sockets.stopAccepting(), pcpSockets.stopAccepting()]);
         control.retire(pid, Promise.all([stoppedAccepting, http.close()]));
         return stoppedAccepting;
@@ -565,6 +578,7 @@ class Server {
         if (predecessor === undefined) void sdNotify("READY=1", log);
         else {
           await http.open(engine.login.tls, "beside another process");
+          await this.#controlService?.open(log);
           this.#writePidFile();
           this.#runtimeState.recordCluster(cluster.state);
           watchdog?.commitHandover();

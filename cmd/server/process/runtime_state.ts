@@ -16,7 +16,13 @@ import { OperatorDetaches } from "./operator_detaches.ts";
 
 const runtimeState = z.object({
   pid: z.int(),
-  files: z.object({ hbaFile: z.string(), pcpFile: z.string(), keyFile: z.string().optional() }),
+  files: z.object({
+    hbaFile: z.string(),
+    pcpFile: z.string(),
+    keyFile: z.string().optional(),
+    /** The rules that replace `hbaFile`. */
+    builtInHba: z.string().optional(),
+  }),
   /** In effect since the start; pgpool.conf may have changed. */
   listen: z.object({
     listen_addresses: z.array(z.string()).readonly(),
@@ -67,6 +73,10 @@ export class RuntimeStateFile {
       acceptsWrites: false,
       reloadCount: 0,
     });
+  }
+
+  get current(): RuntimeState {
+    return this.#state;
   }
 
   recordCluster(cluster: ClusterState): void {

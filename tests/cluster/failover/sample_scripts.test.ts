@@ -390,6 +390,9 @@ binaryTest("the container's entry point writes the files, and the server serves"
     (text) => text === "pgpool:5ebe2294ecd0e0f08eab7690d2a6ee69\n",
   );
 
+  for (const command of [["pcp_node_count"], ["pgpool", "console", "SHOW POOLS"]] as const)
+    expect(await runCommand(command, { env, owner: scope.owner })).toMatchObject({ code: 0 });
+
   const health = () => runCommand([join(sampleDir, "container_health")], { env });
   expect(await health()).toMatchObject({ code: 0, stdout: "serving\n" });
   await postgres.stop("fast");

@@ -152,6 +152,9 @@ export async function startPod(scope: Scope, options: PodOptions) {
   return {
     server,
     probe,
+    /** Runs a command as `kubectl exec` does. */
+    exec: (...argv: [string, ...string[]]) =>
+      runCommand(argv, { env, owner: scope.owner, cwd: "/" }),
     target: { host: "127.0.0.1", port: ports.postgres },
     /** Runs the preStop hook, then sends the image's STOPSIGNAL. Resolves to the exit status. */
     async terminate(): Promise<string> {

@@ -161,8 +161,13 @@ test("with several URLs, the primary is detected and restarted servers return", 
   expect(await standby.isInRecovery()).toBe(true);
 
   await standby.stop();
-  const degraded = await serve(urls);
+  const degraded = await serve([...urls, ...fastChecks, "-cbackend_weight1=0"]);
   expect(await sql(degraded.url, "INSERT INTO t VALUES (3)")).toBe("INSERT 0 1");
+  await standby.start();
+  await eventually(
+    async () =>
+      (await sql(degraded.url, "SELECT inet_server_port() FROM t LIMIT 1")) === `${standby.port}`,
+  );
 });
 
 test("bad input changes nothing; init writes private files that a daemon runs", async () => {
@@ -321,7 +326,11 @@ test("misplaced URLs and bad TLS options are explained", async () => {
   await using scope = new Scope();
   const stderrOf = async (...args: string[]) => (await runCommand([binary, ...args])).stderr;
   const url = `postgres://app:s3cret@localhost:${await freePort()}/shop`;
-  for (const args of [["serve", "-f"], ["doctor", "-f"], ["doctor"]]) {
+  for (const args of [
+    ["serve", "-f"],
+    ["doctor", "-f"],
+    ["doctor", "-d"],
+  ]) {
     const stderr = await stderrOf(...args, url);
     expect(stderr).toContain("pgpool init URL");
     expect(stderr).not.toContain("s3cret");

@@ -472,6 +472,16 @@ test("a pod serves a standby, more users, TLS, metrics and any parameter", async
       ]);
     });
   }
+  // The commands of NOTES.txt.
+  const notes = readFileSync(join(chart, "templates/NOTES.txt"), "utf8");
+  const commands = [...notes.matchAll(/ -- pgpool (.*)/g)].map(([, args = ""]) => args.split(" "));
+  expect(commands.map(([name]) => name)).toEqual(["doctor", "pcp", "console"]);
+  for (const args of commands)
+    expect(await pod.exec("pgpool", ...args)).toMatchObject({
+      code: 0,
+      stdout: expect.not.stringMatching(/could not|not running/),
+      stderr: "",
+    });
   const metrics = (headers = {}) =>
     fetch(`https://127.0.0.1:${ports.metrics}/metrics`, { headers, tls: { ca: read(ca.cert) } });
   expect((await metrics()).status).toBe(401);
