@@ -28,4 +28,12 @@ jobs:
           persist-credentials: false
       # The runner's user owns the checkout, and the tests run git as root.
       - run: git config --system --add safe.directory '*'
-      - run: .ci/run
+      # Without it, .ci/run omits the newest and oldest PostgreSQL and the Helm chart.
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Check that the unprivileged test user can run micromamba
+        run: runuser -u nobody -- micromamba --version
+      # Some tests run as nobody, who cannot write to the root prefix that the action exports.
+      - run: env -u MAMBA_ROOT_PREFIX .ci/run
