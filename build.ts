@@ -6,9 +6,11 @@
  * `--runtime` names the bun executable of the target when it cannot be downloaded.
  */
 import { mkdirSync, renameSync, rmSync, statSync } from "node:fs";
-import { dirname, join } from "node:path";
+import { dirname, join, relative } from "node:path";
 import { parseArgs } from "node:util";
 import { dashboard } from "./cmd/server/dashboard.ts";
+import { licenseFiles } from "./cmd/setup/license_files.ts";
+import { bundledPackages, unlistedPackages } from "./cmd/setup/notices.ts";
 import { sampleScripts } from "./cmd/setup/sample_scripts.ts";
 
 const { values } = parseArgs({
@@ -28,6 +30,7 @@ if (values.target !== undefined && !isTarget(values.target)) {
 const embeddedModules = {
   "cmd/server/load_parser.ts": `export { loadEmbeddedParser as loadParser } from "../../proxy/parser/parser_embedded.ts";`,
   "cmd/setup/sample_scripts.ts": `export const sampleScripts = ${JSON.stringify(sampleScripts)};`,
+  "cmd/setup/license_files.ts": `export const licenseFiles = ${JSON.stringify(licenseFiles)};`,
   // Built first, because a nested `Bun.build` hangs.
   "cmd/server/dashboard.ts": `const page = ${JSON.stringify(await dashboard())}; export const dashboard = async () => page;`,
 };
@@ -57,6 +60,7 @@ const result = await Bun.build({
   splitting: true,
   target: "bun",
   plugins: [embed],
+  metafile: true,
   compile: {
     outfile: tempFile,
     // the current directory may hold an application's .env and bunfig.toml
@@ -70,16 +74,26 @@ const result = await Bun.build({
 for (const log of result.logs) console.error(String(log));
 if (!result.success) process.exit(1);
 if (unmatched.size > 0) {
-  rmSync(tempFile, { force: true });
-  console.error(
-    `no module matches ${[...unmatched].join(", ")}: update embeddedModules in build.ts`,
-  );
-  process.exit(1);
+  fail(`no module matches ${[...unmatched].join(", ")}: update embeddedModules in build.ts`);
+}
+// Relative paths, because npm installs pgpool itself in a node_modules directory.
+const inputs = Object.keys(result.metafile?.inputs ?? {}).map((path) =>
+  relative(import.meta.dir, path),
+);
+const unlisted = unlistedPackages(inputs, bundledPackages(import.meta.dir));
+if (unlisted.length > 0) {
+  fail(`the third-party notices omit ${unlisted.join(", ")}: update dependencies in package.json`);
 }
 renameSync(tempFile, values.outfile);
 const sizeMb = statSync(values.outfile).size / 1_000_000;
 const elapsedSeconds = (performance.now() - startedMs) / 1000;
 console.log(`${values.outfile}: ${sizeMb.toFixed(1)} MB in ${elapsedSeconds.toFixed(1)} s`);
+
+function fail(message: string): never {
+  rmSync(tempFile, { force: true });
+  console.error(message);
+  process.exit(1);
+}
 
 function isTarget(name: string): name is Bun.Build.CompileTarget {
   return name.startsWith("bun-");

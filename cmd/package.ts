@@ -95,6 +95,8 @@ function stageCommonFiles(): void {
     symlinkSync("pgpool.fish", join(stage, `usr/share/fish/vendor_completions.d/${classic}.fish`));
   }
   write(`usr/share/doc/${debianName}/copyright`, license);
+  const notices = readFileSync(join(stage, "opt/pgpool/share/doc/pgpool/THIRD_PARTY_NOTICES"));
+  write(`usr/share/doc/${debianName}/THIRD_PARTY_NOTICES`, notices);
   write("usr/bin/pgpool", '#!/bin/sh\nexec /opt/pgpool/bin/pgpool "$@"\n', 0o755);
   write("DEBIAN/conffiles", "/etc/logrotate.d/pgpool\n");
   write("DEBIAN/postinst", postinst, 0o755);

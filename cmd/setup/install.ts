@@ -1,6 +1,6 @@
 /**
  * `pgpool install` creates or updates the layout that scripts for Pgpool-II expect: bin/, etc/ and
- * share/pgpool-II/. In etc/ it writes only `.sample` files, leaving the operator's files alone.
+ * share/pgpool-II/, and the licenses in share/doc/pgpool/. In etc/ it writes only `.sample` files.
  */
 import {
   chmodSync,
@@ -45,10 +45,14 @@ export const installCommand: Command<typeof flags> = defineCommand({
       });
     }
     const { sampleFiles, scriptSamples } = await import("./samples.ts");
+    const { licenseFiles } = await import("./license_files.ts");
     const prefix = resolve(values.prefix);
     try {
       const links = values.pgbouncer ? [...classicNames, "pgbouncer"] : classicNames;
       installFiles(prefix, executablePath(), sampleFiles(), scriptSamples(), links);
+      const doc = join(prefix, "share", "doc", "pgpool");
+      mkdirSync(doc, { recursive: true });
+      for (const [name, text] of Object.entries(licenseFiles)) replaceText(join(doc, name), text);
     } catch (error) {
       if (error instanceof CommandFailure) throw error;
       throw new CommandFailure(`could not install into ${prefix}`, {
@@ -82,7 +86,7 @@ export function installFiles(
   for (const dir of [bin, etc, share]) mkdirSync(dir, { recursive: true });
   copyBinary(binary, join(bin, "pgpool"));
   for (const name of links) link(join(bin, name));
-  link(join(prefix, "sbin"), "bin"); // where Debian's scripts look for some of them
+  link(join(prefix, "sbin"), "bin"); // Debian's scripts expect some programs in sbin
   for (const [name, text] of Object.entries(samples)) replaceText(join(etc, name), text);
   for (const [name, text] of Object.entries(scripts)) replaceText(join(etc, name), text, 0o755);
   replaceText(join(share, "README"), shareReadme);

@@ -2,6 +2,7 @@
 import { expect } from "bun:test";
 import { mkdirSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { licenseFiles } from "../../cmd/setup/license_files.ts";
 import { productVersion } from "../../core/base/version.ts";
 import {
   type CommandResult,
@@ -48,6 +49,11 @@ async function withoutBun(scope: Scope): Promise<{ readonly PATH: string }> {
   return { PATH: dir };
 }
 
+function expectNotices(dir: string): void {
+  const text = readFileSync(join(dir, "THIRD_PARTY_NOTICES"), "utf8");
+  expect(text === licenseFiles.THIRD_PARTY_NOTICES, dir).toBe(true);
+}
+
 /** Runs a query through the installed server, and runs the Pgpool-II tool names. */
 async function expectWorkingInstallation(bin: string): Promise<void> {
   await using scope = new Scope();
@@ -92,6 +98,9 @@ npmTest(
     const cwd = scope.makeDir("setup");
     await mustRun([join(bin, "pgpool_setup"), "--no-clusters"], { cwd, deadlineMs: 120_000 });
     expect(await mustRun([join(cwd, "bin/pgpool"), "version"])).toContain("pgpool 0.");
+    const prefix = scope.makeDir("prefix");
+    await mustRun([join(cwd, "bin/pgpool"), "install", "--prefix", prefix]);
+    expectNotices(join(prefix, "share/doc/pgpool"));
   },
   300_000,
 );
@@ -188,6 +197,9 @@ debianTest(
     const folder = await unpackTarball(scope, arch);
     await expectWorkingInstallation(join(folder, "bin"));
     expect(readFileSync(join(folder, "LICENSE"), "utf8")).toContain("Permission to use");
+    expectNotices(join(folder, "share/doc/pgpool"));
+    expectNotices(join(machine, "opt/pgpool/share/doc/pgpool"));
+    expectNotices(join(machine, "usr/share/doc/pgpool-ts"));
     expect(readFileSync(join(folder, "share/pgpool.service"), "utf8")).toContain("ExecStart=");
   },
   300_000,
