@@ -8,6 +8,7 @@ import { callControl, listLocalServers, onlyServer } from "../cli/control_socket
 import { CommandFailure } from "../cli/failure.ts";
 import { defineCommand, type Invocation } from "../cli/options.ts";
 import { formatTable } from "../cli/table.ts";
+import { requireSameInstance } from "../pcp/local_login.ts";
 
 export const consoleCommand = defineCommand({
   name: "pgpool console",
@@ -35,7 +36,8 @@ ends a script.
     for await (const line of lines) {
       const command = line.trim();
       if (/^(\\q|quit|exit);?$/i.test(command)) break;
-      if (command !== "" && !(await execute(path, command, call)) && !isInteractive) return 1;
+      const isEmpty = command === "" || command.startsWith("--");
+      if (!isEmpty && !(await execute(path, command, call)) && !isInteractive) return 1;
       if (isInteractive) lines.prompt();
     }
     return 0;
@@ -44,7 +46,10 @@ ends a script.
 
 async function findServer() {
   const server = onlyServer(await listLocalServers(process.env));
-  if (server !== undefined) return server;
+  if (server !== undefined) {
+    await requireSameInstance(server.port, process.env);
+    return server;
+  }
   throw new CommandFailure("found no running pgpool with a control socket", {
     hint: "Run this command as pgpool's user, with the same PGPOOL_RUN_DIR. For a pgpool that was started from a configuration file, set admin_users and connect to the database pgpool with psql.",
     exitCode: 1,

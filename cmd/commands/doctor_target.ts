@@ -15,6 +15,7 @@ import {
   locateConfig,
 } from "../cli/load_config.ts";
 import type { Invocation } from "../cli/options.ts";
+import { requireSameInstance } from "../pcp/local_login.ts";
 import type { Description } from "../server/control_service.ts";
 import type { ServerFiles } from "./check.ts";
 import { findInstance, type Instance } from "./doctor_running.ts";
@@ -45,6 +46,8 @@ export async function findTarget(
     servers.find((each) => each.pid === pid) ??
     (isUnconfigured(location) ? onlyServer(servers) : undefined);
   if (server === undefined) return fromFile;
+  if (server.pid !== pid && !options.set?.some((each) => each.startsWith("port=")))
+    await requireSameInstance(server.port, process.env);
   const running = await describe(server.path);
   const { configFile, input } = running.location;
   const overrides = [...input.overrides, ...parseOverrides({}, options.set ?? [])];

@@ -115,7 +115,7 @@ export async function connectPcp(
 
 type Login = { readonly target: PcpTarget; readonly user: string; readonly password: Uint8Array };
 
-/** Applies only where the command would otherwise fail, so that it redirects no script. */
+/** Applies only if nothing points to the default server, so that it redirects no script. */
 async function privateLogin(
   values: ConnectionValues,
   deps: PcpClientDeps,
@@ -123,7 +123,8 @@ async function privateLogin(
   const { PCPPASSFILE } = deps.env;
   if (values.host || values.port || values.username || values.password || PCPPASSFILE)
     return undefined;
-  if (findSocket(deps.socketDirs ?? SOCKET_DIRS, DEFAULT_PORT) !== undefined) return undefined;
+  const { socket, hasLogin } = defaultServer(deps);
+  if (socket !== undefined || hasLogin) return undefined;
   const login = await deps.findPrivateLogin?.();
   if (login === undefined) return undefined;
   const { path, user, password } = login;
@@ -143,12 +144,15 @@ async function configuredLogin(
   return { target, user, password };
 }
 
-/** The socket that is used without options, if it exists, and whether ~/.pcppass has a login for it. */
-export function defaultServer(
-  deps: PcpClientDeps,
-): { readonly socket: string; readonly hasLogin: boolean } | undefined {
+/**
+ * The socket that is used without options, if it exists, and whether ~/.pcppass has a login for it.
+ * With a login, that server is meant even while it is stopped.
+ */
+export function defaultServer(deps: PcpClientDeps): {
+  readonly socket: string | undefined;
+  readonly hasLogin: boolean;
+} {
   const socket = findSocket(deps.socketDirs ?? SOCKET_DIRS, DEFAULT_PORT);
-  if (socket === undefined) return undefined;
   const { name: user = "", home } = deps.account() ?? {};
   const file = home && readPasswordFile(join(home, ".pcppass"), { isNamed: false, warn() {} });
   const entry = file && pcpPassEntry(file, { host: "localhost", port: DEFAULT_PORT, user });
@@ -182,7 +186,7 @@ function resolveTarget(
   }
   const path =
     host === ""
-      ? (findSocket(socketDirs, port) ?? socketPath(SOCKET_DIRS[0], port))
+      ? (findSocket(socketDirs, port) ?? socketPath(socketDirs[0] ?? SOCKET_DIRS[0], port))
       : socketPath(host, port);
   const passfileHost = host === "" || host === SOCKET_DIRS[0] ? "localhost" : host;
   return { target: { kind: "unix", path }, passfileHost };

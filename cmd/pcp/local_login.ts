@@ -1,12 +1,15 @@
 /** The PCP login that `pgpool init` saves beside pgpool.conf. */
 import { accessSync, constants, existsSync, readFileSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
+import { ConfigError } from "../../core/base/errors.ts";
+import type { Environment } from "../../core/config/overrides.ts";
+import type { Config } from "../../core/config/schema.ts";
 import { defaultConfigDir } from "../cli/default_paths.ts";
 import { type ConnectionValues, defaultServer, type PcpClientDeps, socketPath } from "./connect.ts";
 
 export const LOCAL_LOGIN_NOTE = `Without -h, -p, -U, -W or $PCPPASSFILE, uses the login that "pgpool init" wrote to the current or the
-default directory, unless the default socket belongs to another server or ~/.pcppass has its login.
-Failing that, it reaches this user's pgpool that was started from URLs or in a container.
+default directory, or else reaches this user's pgpool that was started from URLs or in a container.
+Neither applies if the default socket belongs to another server, or ~/.pcppass has a login for it.
 `;
 
 type LocalLogin = {
@@ -40,10 +43,27 @@ export async function withLocalLogin<V extends ConnectionValues>(
 /** Files in the current directory must not redirect a script's `pcp_stop_pgpool` to another server. */
 function keepsDefaults(values: ConnectionValues, deps: PcpClientDeps, local: LocalLogin): boolean {
   if (values.password) return true;
-  const server = defaultServer(deps);
-  if (server === undefined) return false;
+  const { socket, hasLogin } = defaultServer(deps);
   const { host, port } = local.values;
-  return server.hasLogin || resolve(socketPath(host, port)) !== server.socket;
+  return hasLogin || (socket !== undefined && resolve(socketPath(host, port)) !== socket);
+}
+
+/**
+ * In a directory that `pgpool init` wrote, `pcp` reaches that instance. Other commands must not
+ * silently reach another, unless PGPOOL_PARAMS_PORT selects it.
+ *
+ * @throws ConfigError if the files are not those of the instance on `port`
+ */
+export async function requireSameInstance(port: number, env: Environment): Promise<void> {
+  const { PGPOOL_PARAMS_PORT } = env;
+  const file = PGPOOL_PARAMS_PORT ? undefined : findInitConfig();
+  if (file === undefined) return;
+  const configured = (await readConfig(file)).port;
+  if (configured === port) return;
+  throw new ConfigError(
+    `"${file}" has port ${configured}, but the control socket is that of the pgpool on port ${port}`,
+    { hint: `To reach the latter, set PGPOOL_PARAMS_PORT=${port} in the environment.` },
+  );
 }
 
 const passfileOf = (configFile: string): string => join(dirname(configFile), "pcppass");
@@ -67,13 +87,17 @@ const findInitConfig = (): string | undefined =>
     .find((file) => isReadable(file) && isReadable(passfileOf(file)));
 
 /** @throws ConfigError if `configFile` is unreadable */
-async function localLogin(configFile: string): Promise<LocalLogin> {
+async function readConfig(configFile: string): Promise<Config> {
   // Loaded on demand, because most calls have explicit options and must start quickly.
   const { examineConfig } = await import("../../core/config/load.ts");
   const { configSource, unreadableFile } = await import("../cli/load_config.ts");
   const unreadable = unreadableFile(configFile);
   if (unreadable !== undefined) throw unreadable;
-  const { pcp_socket_dir, pcp_port } = examineConfig(configSource(configFile)).config;
+  return examineConfig(configSource(configFile)).config;
+}
+
+async function localLogin(configFile: string): Promise<LocalLogin> {
+  const { pcp_socket_dir, pcp_port } = await readConfig(configFile);
   const address = { host: pcp_socket_dir[0] ?? "localhost", port: String(pcp_port) };
   const passfile = passfileOf(configFile);
   if (!existsSync(passfile)) return { values: address, passfile: undefined };

@@ -5,8 +5,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { parseOptions } from "../../../cmd/cli/options.ts";
 import { describeCommands, main } from "../../../cmd/main.ts";
-import { type ConnectionValues, connectionFlags } from "../../../cmd/pcp/connect.ts";
-import { withLocalLogin } from "../../../cmd/pcp/local_login.ts";
+import { type ConnectionValues, connectionFlags, connectPcp } from "../../../cmd/pcp/connect.ts";
+import { requireSameInstance, withLocalLogin } from "../../../cmd/pcp/local_login.ts";
 
 const originalDir = process.cwd();
 let dir = "";
@@ -76,6 +76,29 @@ test("on the default socket, a login in ~/.pcppass takes precedence", async () =
   expect(await select({})).toEqual(initLogin("9898"));
   writeFileSync(".pcppass", "localhost:9898:ann:mine\n");
   expect(await select({})).toEqual({ passfile: undefined });
+});
+
+test("a command for the stopped default server reaches no other", async () => {
+  writeFileSync(".pcppass", "localhost:9898:ann:mine\n", { mode: 0o600 });
+  expect(await select({})).toEqual({ passfile: undefined });
+  const connecting = connectPcp(
+    {},
+    {
+      env: {},
+      account: () => ({ name: "ann", home: dir }),
+      prompt: { ask: async () => "" },
+      socketDirs: [dir],
+      findPrivateLogin: () => Promise.reject(new Error("another server")),
+    },
+    { warn() {} },
+  );
+  await expect(connecting).rejects.toThrow(".s.PGSQL.9898");
+});
+
+test("in init's directory, a control socket must be that of the same instance", async () => {
+  await requireSameInstance(9999, {});
+  await expect(requireSameInstance(7000, {})).rejects.toThrow(/has port 9999.*on port 7000/);
+  await requireSameInstance(7000, { PGPOOL_PARAMS_PORT: "7000" });
 });
 
 test("every pcp command takes -f, and reports an unreadable file", async () => {
