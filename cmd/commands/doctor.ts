@@ -151,11 +151,17 @@ async function runChecks(
 }
 
 function loginOf(config: Config, { username, dbname }: Options): InternalLogin {
-  const login = { ...srCheckLogin(config), database: dbname ?? config.sr_check_database };
+  const login = { ...srCheckLogin(config), database: dbname ?? clientDatabase(config) };
   if (username === undefined) return login;
   const { PGPASSWORD } = process.env;
   const password = PGPASSWORD ? `TEXT${PGPASSWORD}` : "";
   return { ...login, user: username, password, parameter: "--username" };
+}
+
+/** A pools file may list sr_check_database only under an alias. */
+function clientDatabase({ pools, sr_check_database: name }: Config): string {
+  if (pools === undefined || pools.databases.has(name) || pools.databases.has("*")) return name;
+  return pools.databases.entries().find(([, { dbname }]) => dbname === name)?.[0] ?? name;
 }
 
 const QUERY_TIMEOUT_MS = 10_000;

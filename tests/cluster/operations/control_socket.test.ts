@@ -68,7 +68,9 @@ test("the commands need no options, also after an upgrade, and only sockets are 
   await eventually(() => server.end);
   await expectReachable();
 
-  expect(await run(["console"], {}, "PAUSE;\n\nRESUME\nbogus\nSHUTDOWN\n")).toMatchObject({
+  expect(
+    await run(["console"], {}, "PAUSE;\n\n-- a comment\nRESUME\nbogus\nSHUTDOWN\n"),
+  ).toMatchObject({
     code: 1,
     stdout: "PAUSE\nRESUME\n",
     stderr: expect.stringContaining("ERROR:  invalid command 'bogus'"),
@@ -100,6 +102,15 @@ test("several instances are selected by port, and a killed one is ignored", asyn
   expect((await run(["console", "SHOW POOLS"])).stderr).toContain("found no running pgpool");
   await serve();
   expect(readdirSync(directory)).toHaveLength(2);
+});
+
+test("doctor logs in through an alias if the pools file lists only that", async () => {
+  await using scope = new Scope();
+  const { run, serve } = await prepare(scope);
+  const pools = join(scope.dir, "pools.ini");
+  writeFileSync(pools, "[databases]\nshop = dbname=test\n");
+  await serve([`-cpools_file=${pools}`]);
+  expect(await run(["doctor"])).toMatchObject({ code: 0 });
 });
 
 test("an unusable directory does not prevent the start", async () => {
