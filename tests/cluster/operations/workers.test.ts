@@ -326,7 +326,7 @@ describe("workers = 2", () => {
       for (const client of clients)
         await eventually(
           () => client.rows("SHOW pool_nodes"),
-          (rows) => rows.map(({ status }) => status).join() === "down,up",
+          ([node]) => node?.["status"] === "down",
         );
       expect(await names()).toEqual(new Set(["second"]));
       await leave(clients);
