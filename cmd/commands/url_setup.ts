@@ -131,14 +131,15 @@ export async function testLogins(
     }
   });
   const failures = (await Promise.all(attempts)).flat();
-  const hasPrimary = servers.some(({ isPrimary }) => isPrimary);
+  const hasWriter = backends.some(({ flag }) => flag.alwaysPrimary);
+  // A reader endpoint can lead to the primary, but writes do not use it.
+  const hasPrimary = servers.some(({ isPrimary, isWriter }) => (hasWriter ? isWriter : isPrimary));
   const isTolerated = (error: unknown) =>
     isOutage(error) || (allowsUnreachable && hasPrimary && classifyFailure(error) !== "alive");
   const fatal =
     failures.find(({ cause }) => !isTolerated(cause)) ??
     (failures.length === backends.length ? failures[0] : undefined);
   if (fatal !== undefined) throw fatal;
-  const hasWriter = backends.some(({ flag }) => flag.alwaysPrimary);
   // A reader endpoint leads to the primary while there is no standby.
   const foundEndpoints =
     !hasWriter &&

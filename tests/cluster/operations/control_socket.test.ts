@@ -169,6 +169,13 @@ namespaceTest("a standby whose name does not resolve joins when it does", async 
   const standbyUrl = url.replace(`:${primary.port}/`, `:${standby.port}/`);
   for (const args of [
     ["serve", ...options, unresolved, standbyUrl],
+    [
+      "serve",
+      "--endpoints",
+      ...options,
+      url.replace("127.0.0.1", "db-1"),
+      `postgres://127.0.0.1:${primary.port}`,
+    ],
     ["init", "-d", join(scope.dir, "conf"), url, unresolved],
   ]) {
     const { code, stderr } = await runCommand([...pgpool, ...args], { env });
