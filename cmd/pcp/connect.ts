@@ -115,16 +115,16 @@ export async function connectPcp(
 
 type Login = { readonly target: PcpTarget; readonly user: string; readonly password: Uint8Array };
 
-/** Applies only if nothing points to the default server, so that it redirects no script. */
+/** Redirects no script: it applies only if it was selected by port, or nothing points to the default server. */
 async function privateLogin(
   values: ConnectionValues,
   deps: PcpClientDeps,
 ): Promise<Login | undefined> {
-  const { PCPPASSFILE } = deps.env;
+  const { PCPPASSFILE, PGPOOL_PARAMS_PORT } = deps.env;
   if (values.host || values.port || values.username || values.password || PCPPASSFILE)
     return undefined;
   const { socket, hasLogin } = defaultServer(deps);
-  if (socket !== undefined || hasLogin) return undefined;
+  if (!PGPOOL_PARAMS_PORT && (socket !== undefined || hasLogin)) return undefined;
   const login = await deps.findPrivateLogin?.();
   if (login === undefined) return undefined;
   const { path, user, password } = login;

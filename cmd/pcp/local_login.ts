@@ -28,11 +28,13 @@ export async function withLocalLogin<V extends ConnectionValues>(
   deps: PcpClientDeps,
   { prefersInit = false } = {},
 ): Promise<{ readonly values: V; readonly deps: PcpClientDeps }> {
-  const { PCPPASSFILE } = deps.env;
+  const { PCPPASSFILE, PGPOOL_PARAMS_PORT } = deps.env;
   const named = values["config-file"];
   const isExplicit = values.host || values.port || values.username || PCPPASSFILE;
   const file = named ?? (isExplicit ? undefined : findInitConfig());
   if (file === undefined) return { values, deps };
+  if (named === undefined && PGPOOL_PARAMS_PORT && (await deps.findPrivateLogin?.()))
+    return { values, deps };
   const local = await localLogin(resolve(file));
   if (named === undefined && !prefersInit && keepsDefaults(values, deps, local))
     return { values, deps };

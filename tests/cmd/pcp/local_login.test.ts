@@ -95,6 +95,19 @@ test("a command for the stopped default server reaches no other", async () => {
   await expect(connecting).rejects.toThrow(".s.PGSQL.9898");
 });
 
+test("PGPOOL_PARAMS_PORT selects a control socket over init's files and the default server", async () => {
+  writeFileSync(".s.PGSQL.9898", "");
+  const base = {
+    env: { PGPOOL_PARAMS_PORT: "7000" },
+    account: () => ({ name: "ann", home: dir }),
+    prompt: { ask: async () => "" },
+    socketDirs: [dir],
+    findPrivateLogin: async () => ({ path: join(dir, "selected.pcp"), user: "u", password: "p" }),
+  };
+  const { values, deps } = await withLocalLogin({}, base, { prefersInit: true });
+  await expect(connectPcp(values, deps, { warn() {} })).rejects.toThrow("selected.pcp");
+});
+
 test("in init's directory, a control socket must be that of the same instance", async () => {
   await requireSameInstance(9999, {});
   await expect(requireSameInstance(7000, {})).rejects.toThrow(/has port 9999.*on port 7000/);
