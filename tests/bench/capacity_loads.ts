@@ -51,6 +51,7 @@ export const capacityLoads: Readonly<Record<string, CapacityLoad>> = {
   unnamed: load("extended", mixed),
   "unnamed-blocks": load("extended", blocks),
   named: load("prepared", mixed),
+  "literals-3": load("simple", mixed, 3),
   "unnamed-3": load("extended", mixed, 3),
   "named-3": load("prepared", mixed, 3),
   "never-repeated": load("simple", unique),
