@@ -14,6 +14,7 @@ import {
   type LoginResult,
   Pgpool,
   Postgres,
+  pause,
   RawClient,
   Scope,
 } from "../harness/harness.ts";
@@ -295,6 +296,7 @@ describe("pooled connections", () => {
   });
 
   async function shop(user: string, ...texts: readonly string[]) {
+    await pause(20); // logins less than 5 ms apart share one access check
     const client = await RawClient.connect(pgpool.tcp, 20_000);
     const { error, key } = await client.login({ user, database: "shop", password: "old" });
     const rows: unknown[] = [];
