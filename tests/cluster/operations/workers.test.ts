@@ -236,6 +236,7 @@ describe("workers = 2", () => {
         const clients = await enter(pgpool, 4);
         // Usually two, but a worker that is slow to start is skipped.
         const survivors = clientsAt(other, pgpool);
+        expect(survivors).toBeWithin(1, clients.length);
         // Changed files take effect only after a reload.
         writeFileSync(`${pgpool.dir}/pool_hba.conf`, "host all all 127.0.0.1/32 reject\n");
         rmSync(`${pgpool.dir}/.pgpoolkey`);
@@ -329,6 +330,11 @@ describe("workers = 2", () => {
           ([node]) => node?.["status"] === "down",
         );
       expect(await names()).toEqual(new Set(["second"]));
+      for (const client of clients)
+        await eventually(
+          () => client.rows("SHOW pool_nodes"),
+          (rows) => rows.map(({ status }) => status).join() === "down,up",
+        );
       await leave(clients);
     }),
   );
