@@ -178,6 +178,7 @@ describe("workers = 2", () => {
       // The operators of one worker make the clients go to the other.
       const consoles = await enter(pgpool, 8, operator);
       await leave(consoles.filter((_, at) => at % 2 === 0));
+      await pause(300); // the main process assigns clients by load reports, which are not observable
       const clients = await enter(pgpool, 1);
       const [asking = 0, victim = 0] = workers.toSorted(
         (a, b) => clientsAt(a, pgpool) - clientsAt(b, pgpool),
