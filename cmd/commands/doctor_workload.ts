@@ -1,4 +1,4 @@
-/** The part of `pgpool doctor` that reads the running pgpool's statistics and checks pg_proc. */
+/** The part of `pgpool doctor` that reads the running pgpool's statistics and checks the catalogs. */
 
 import { type Workload, workloadSchema } from "../../core/admin/workload.ts";
 import {
@@ -19,6 +19,7 @@ import {
   reasonOf,
   withBackend,
 } from "../../proxy/backend/connection.ts";
+import { privilegeAdvice } from "./doctor_privileges.ts";
 
 const UNDEFINED_OBJECT = "42704";
 const LOOKUP_TIMEOUT_MS = 10_000;
@@ -51,22 +52,28 @@ export async function analyzeWorkload(
   }
   const candidates = functionsToCheck(workload);
   const checked: CheckedFunction[] = [];
-  const failures: Advice[] = [];
-  for (const database of new Set(candidates.map((each) => each.database))) {
+  const ofCatalogs: Advice[] = [];
+  for (const database of new Set(
+    [...candidates, ...workload.logins].map((each) => each.database),
+  )) {
     const functions = candidates.filter((each) => each.database === database);
+    const users = workload.logins.flatMap((each) => (each.database === database ? each.user : []));
     try {
-      checked.push(...(await checkFunctions(functions, deps, { ...login, database })));
+      await inDatabase(deps, { ...login, database }, async (server) => {
+        ofCatalogs.push(...(await privilegeAdvice(server, database, users)));
+        checked.push(...(await checkFunctions(server, functions)));
+      });
     } catch (error) {
-      const message = `could not read pg_proc in database "${database}": ${reasonOf(error)}`;
+      const message = `could not read the catalogs of database "${database}": ${reasonOf(error)}`;
       const fix = "Specify a user who can connect to it with -U.";
-      failures.push({ impact: "note", message: printableLine(message), fix });
+      ofCatalogs.push({ impact: "note", message: printableLine(message), fix });
     }
   }
   // A lock has its own advice, and a larger pool would not help.
   const pools = workload.pools.filter(
     ({ server, node, size }) => server !== undefined || (lockWaiters.get(node) ?? 0) < size / 2,
   );
-  return [...workloadAdvice({ ...workload, pools }, login.user, checked), ...failures];
+  return [...workloadAdvice({ ...workload, pools }, login.user, checked), ...ofCatalogs];
 }
 
 /** Omits built-in and extension functions, which users should not alter. */
@@ -79,21 +86,28 @@ const VOLATILE_QUERY = `
                     WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
   ORDER BY 1`;
 
-/** Uses the first server that responds, since standbys have the same catalog. */
 async function checkFunctions(
+  server: Backend,
   functions: readonly FunctionUsage[],
+): Promise<readonly CheckedFunction[]> {
+  const checked: CheckedFunction[] = [];
+  for (const usage of functions) {
+    const rows = await queryRows(server, VOLATILE_QUERY, undefined, [usage.name]);
+    checked.push({ ...usage, signatures: rows.flatMap(([signature]) => signature ?? []) });
+  }
+  return checked;
+}
+
+/** Uses the first server that responds, since standbys have the same catalogs. */
+async function inDatabase(
   deps: ProbeDeps,
   login: InternalLogin,
-): Promise<readonly CheckedFunction[]> {
+  work: (server: Backend) => Promise<void>,
+): Promise<void> {
   const check = async (server: Backend) => {
     // Qualifies the signatures, and excludes operators that the database owner defined.
     await queryRows(server, "SET search_path = pg_catalog");
-    const checked: CheckedFunction[] = [];
-    for (const usage of functions) {
-      const rows = await queryRows(server, VOLATILE_QUERY, undefined, [usage.name]);
-      checked.push({ ...usage, signatures: rows.flatMap(([signature]) => signature ?? []) });
-    }
-    return checked;
+    await work(server);
   };
   const limit = { timeoutMs: LOOKUP_TIMEOUT_MS, signal: new AbortController().signal };
   let failure: unknown;

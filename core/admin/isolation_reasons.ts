@@ -41,7 +41,7 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
   },
   code_not_scanned: {
     description: "may run stored code that pgpool has not scanned yet, or cannot read",
-    fix: "Avoid frequent DDL, and check that the user may read pg_proc.",
+    fix: "Avoid frequent DDL, and grant any privileges that the log reports as missing.",
     isBursty: true,
   },
   immutable_reads_setting: {

@@ -62,6 +62,8 @@ export const workloadSchema = z.object({
       holders: z.array(holder).optional(),
     }),
   ),
+  /** The shared pools of the cluster, by their names on the server. Version 0.5.0 omits it. */
+  logins: z.array(z.object({ database: text, user: text })).default([]),
   /** See `PoolIsolation`. Version 0.4.0 omits it. */
   isolation: z
     .array(
@@ -110,6 +112,7 @@ export function workloadOf(view: AdminView, now: number): Workload {
     unprepared: unpreparedOf(view, statements),
     cacheFullCalls: statements.reduce((sum, { cacheFullCalls }) => sum + cacheFullCalls, 0),
     pools: poolsOf(view, now),
+    logins: loginsOf(view),
     isolation: costliestPools(view.isolation()).slice(0, LIST_LENGTH_MAX),
   };
 }
@@ -150,6 +153,15 @@ function unpreparedOf({ base }: AdminView, statements: readonly StatementView[])
         return { query, calls: calls - preparedCalls, meanMs: (totalMs - waitMs) / calls };
       }),
   );
+}
+
+function loginsOf(view: AdminView): Workload["logins"] {
+  const logins = view.serverPools().flatMap((pool) => {
+    const settings = pool.server === undefined ? resolvePool(view.base, pool) : undefined;
+    return settings ? [{ database: settings.dbname, user: settings.user }] : [];
+  });
+  const distinct = new Map(logins.map((each) => [poolKey(each), each]));
+  return [...distinct.values()].slice(0, LIST_LENGTH_MAX);
 }
 
 function poolsOf(view: AdminView, now: number): Workload["pools"] {

@@ -3,9 +3,10 @@
  * query that names a catalog fails and aborts the client's transaction. So privileges are checked
  * first, once per database if PUBLIC has them.
  */
+
+import { codeCatalogs, relationCatalogs } from "../../core/admin/catalog_privileges.ts";
 import { mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
 import type { SettingChange } from "../../core/sql/analysis/tree_scan.ts";
-import { codeCatalogs, relationCatalogs } from "../catalog/catalog_filters.ts";
 import type { DatabaseMetadata } from "./database_metadata.ts";
 
 /**

@@ -1,4 +1,5 @@
 /** SQL fragments for the queries that read the catalogs. They rely on the search_path of catalog_read.ts. */
+import { codeCatalogs } from "../../core/admin/catalog_privileges.ts";
 
 /** The OIDs of the objects that initdb creates end below this. */
 export const FIRST_USER_OID = 16384;
@@ -11,13 +12,22 @@ export const isPermanentSchema = (oid: string): string =>
 export const isPermanentRelation = (oid: string): string =>
   `(SELECT relpersistence FROM pg_class WHERE pg_class.oid = ${oid}) IS DISTINCT FROM 't'`;
 
+/** Needs no privilege on the catalog. In a qualified name, `part` 1 is the schema. */
+export const nameOfObject = (catalog: string, oid: string, part = 1): string =>
+  `(pg_identify_object_as_address('${catalog}'::regclass, ${oid}, 0)).object_names[${part}]`;
+
+const membership = (catalog: string, oid: string): string =>
+  `FROM pg_depend WHERE classid = '${catalog}'::regclass AND objid = ${oid} AND deptype = 'e' LIMIT 1`;
+
 /** The name of the extension that owns the object, or NULL. */
 export const extensionOf = (catalog: string, oid: string): string =>
-  `(SELECT (SELECT extname FROM pg_extension WHERE oid = refobjid) FROM pg_depend
-    WHERE classid = '${catalog}'::regclass AND objid = ${oid} AND deptype = 'e' LIMIT 1)`;
+  `(SELECT ${nameOfObject("pg_extension", "refobjid")} ${membership(catalog, oid)})`;
+
+export const isInNoExtension = (catalog: string, oid: string): string =>
+  `(SELECT refobjid ${membership(catalog, oid)}) IS NULL`;
 
 /** Most user-defined types are enums, which run no code unless they have a cast or an operator. */
-const plainEnums = `SELECT enumtypid FROM pg_enum
+const plainEnums = `SELECT oid FROM pg_type WHERE typtype = 'e'
   EXCEPT SELECT unnest(ARRAY[castsource, casttarget]) FROM pg_cast WHERE castfunc <> 0 AND ${isUserObject}
   EXCEPT SELECT unnest(ARRAY[oprleft, oprright]) FROM pg_operator WHERE ${isUserObject}`;
 
@@ -38,19 +48,6 @@ export const rowsOf = (columns: string, from: string): string =>
  */
 export const nameKey = (name: string): string =>
   /^[ -~]+$/.test(name.slice(0, 63)) ? name.slice(0, 63) : "";
-
-/** The catalogs that describe relations, and the others that the model needs. */
-export const relationCatalogs = [
-  "pg_class",
-  "pg_namespace",
-  "pg_depend",
-  "pg_rewrite",
-  "pg_inherits",
-];
-export const codeCatalogs =
-  "attrdef cast constraint enum extension language operator policy proc trigger type"
-    .split(" ")
-    .map((name) => `pg_${name}`);
 
 /** Precedes each query of a user who may read only `relationCatalogs`, and hides the others. */
 export const withoutCode = `WITH ${codeCatalogs

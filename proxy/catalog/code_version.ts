@@ -1,4 +1,9 @@
-/** Two queries that show whether the catalogs have changed since a model was read. Both cost much less than a new one. */
+/** The queries that show whether the catalogs have changed since a model was read. They cost much less than a new one. */
+import {
+  lacksEnumLabels,
+  type MissingPrivileges,
+  missingPrivilegesSql,
+} from "../../core/admin/catalog_privileges.ts";
 import { pinningFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
@@ -113,6 +118,8 @@ export type CodeVersion = {
   readonly xmin: number;
   /** The number of rows of pg_class, which determines the cost of catalog queries. */
   readonly size: number;
+  /** Of the user who read it. */
+  readonly missing: MissingPrivileges;
 };
 
 /** Whether the first version is known to be from an older snapshot. Transaction IDs wrap around. */
@@ -128,22 +135,37 @@ const checksums = [
   `(SELECT sum(hashtext(concat(oid, relname, relnamespace, relpersistence, relrowsecurity)))
     FROM pg_class WHERE ${relations.filter})`,
   `(SELECT sum(hashtext(concat(oid, nspname))) FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp_')`,
-  // PostgreSQL does not parse a prepared statement again when a table hides another, or for a new enum label.
+  // PostgreSQL does not parse a prepared statement again when a table hides another.
   `(SELECT sum(oids) FROM (SELECT sum(oid::int8) FROM pg_class WHERE ${isUserObject} AND relpersistence <> 't'
     AND relkind <> ALL ('{i,I,t}') GROUP BY relname HAVING count(*) > 1) AS homonyms (oids))`,
-  "(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM pg_enum)",
 ];
+const privilegesSql = missingPrivilegesSql("current_user");
 const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join(", ")}),
-  'xmin', txid_snapshot_xmin(txid_current_snapshot()) % 4294967296, 'size', (SELECT count(*) FROM pg_class))`;
+  'xmin', txid_snapshot_xmin(txid_current_snapshot()) % 4294967296, 'size', (SELECT count(*) FROM pg_class),
+  'hasEnums', EXISTS (SELECT FROM pg_type WHERE typtype = 'e'), 'missing', ${privilegesSql})`;
 
-export const readVersion = (): CatalogRead<CodeVersion> => queryJson(versionSql);
+/** Only prepared statements depend on enum labels. The query is separate, since it needs another privilege. */
+const enumsSql = "SELECT json_build_array(count(*), sum(xmin::text::int8)) FROM pg_enum";
 
-export type CodeChanges = {
-  /** The nodes with new code; undefined if they are unknown or too many. */
-  readonly nodes: readonly CodeNode[] | undefined;
-  /** The settings that the changed code may set for the session. */
+export function* readVersion(): CatalogRead<CodeVersion> {
+  const version = yield* queryJson<CodeVersion & { readonly hasEnums: boolean }>(versionSql);
+  if (!version.hasEnums || lacksEnumLabels(version.missing)) return version;
+  return { ...version, checksum: version.checksum + (yield* queryJson<number[]>(enumsSql)).join() };
+}
+
+export const readPrivileges = (): CatalogRead<MissingPrivileges> =>
+  queryJson(`SELECT ${privilegesSql}`);
+
+/** What code may do to a session. */
+type CodeState = {
+  /** The settings that it may set for the session. */
   readonly settings: readonly (string | undefined)[];
   readonly hasUntrackedState: boolean;
+};
+
+export type CodeChanges = CodeState & {
+  /** The nodes with new code; undefined if they are unknown or too many. */
+  readonly nodes: readonly CodeNode[] | undefined;
 };
 
 const CHANGES_MAX = 2000;
@@ -151,6 +173,49 @@ const CHANGES_MAX = 2000;
 const isRelevantSource = literal(
   String.raw`set_config|\mset\s+(session\s+)?([^\s=;]+\.|[%']|seed\M)|\m(setseed|load|prepare)\M|${pinningFunctions.join("|")}`,
 );
+
+/** Arguments for json_build_object() that yield `CodeJson`. `from` selects the rows of a catalog. */
+function codeFields(
+  readable: readonly Catalog[],
+  isNew: string,
+  from: (catalog: Catalog) => string,
+): string {
+  const trees = readable.flatMap((catalog) =>
+    catalog.trees === undefined ? [] : [`SELECT concat(${catalog.trees}) ${from(catalog)}`],
+  );
+  const sources = readable.some(({ name }) => name === "pg_proc")
+    ? `SELECT DISTINCT ${inHex("prosrc")} FROM pg_proc
+      WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${isRelevantSource} END`
+    : NO_ROWS;
+  return `'sources', ARRAY(${sources}),
+    'trees', ARRAY(SELECT tree FROM (${trees.join(" UNION ALL ") || NO_ROWS} OFFSET 0) AS trees (tree)
+      WHERE ${mayChangeSession("tree")})`;
+}
+
+const NO_ROWS = "SELECT ''::text WHERE false";
+
+type CodeJson = { readonly sources: readonly string[]; readonly trees: readonly string[] };
+
+function stateOf({ sources, trees }: CodeJson): CodeState {
+  const analyses = [
+    ...sources.map((hex) => analyzeCode(Buffer.from(hex, "hex").toString())),
+    ...trees.map(analyzeTree),
+  ];
+  return {
+    settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
+    hasUntrackedState: analyses.some(({ untrackedState }) => [...untrackedState].length > 0),
+  };
+}
+
+/** Analyzes all code in the catalogs that the user may read. */
+export function* readPermittedCode({
+  objects,
+}: MissingPrivileges): CatalogRead<{ readonly ofSources: CodeState; readonly ofTrees: CodeState }> {
+  const readable = catalogs.filter(({ name }) => !objects.includes(name));
+  const fields = codeFields(readable, "true", ({ name }) => `FROM ${name} WHERE ${isUserObject}`);
+  const { sources, trees } = yield* queryJson<CodeJson>(`SELECT json_build_object(${fields})`);
+  return { ofSources: stateOf({ sources, trees: [] }), ofTrees: stateOf({ sources: [], trees }) };
+}
 
 function changesSql(since: CodeVersion | undefined): string {
   const isNew = since === undefined ? "true" : `age(xmin) <= age('${since.xmin}'::xid)`;
@@ -161,33 +226,20 @@ function changesSql(since: CodeVersion | undefined): string {
     (catalog) => `SELECT ${catalog.owner} ${changed(catalog)}`,
   );
   const limit = since === undefined ? 0 : CHANGES_MAX;
-  const trees = catalogs.flatMap((catalog) =>
-    catalog.trees === undefined ? [] : [`SELECT concat(${catalog.trees}) ${changed(catalog)}`],
-  );
   return `SELECT json_build_object(
     'changedOwners', ARRAY(SELECT to_json(owner) FROM (${owners.join(" UNION ALL ")} LIMIT ${limit}) AS owners (owner)),
-    'sources', ARRAY(SELECT DISTINCT ${inHex("prosrc")} FROM pg_proc
-      WHERE ${isUserObject} AND CASE WHEN ${isNew} THEN prosrc ~* ${isRelevantSource} END),
-    'trees', ARRAY(SELECT tree FROM (${trees.join(" UNION ALL ")} OFFSET 0) AS trees (tree)
-      WHERE ${mayChangeSession("tree")}))`;
+    ${codeFields(catalogs, isNew, changed)})`;
 }
 
-type ChangesJson = {
-  readonly changedOwners: readonly Owner[];
-  readonly sources: readonly string[];
-  readonly trees: readonly string[];
-};
+type ChangesJson = CodeJson & { readonly changedOwners: readonly Owner[] };
 
 /** Finds new and altered objects. Dropped ones do not matter, since they only remove code. */
 export function* readChanges(
   since: CodeVersion | undefined,
   model: DatabaseModel | undefined,
 ): CatalogRead<CodeChanges> {
-  const { changedOwners, sources, trees } = yield* queryJson<ChangesJson>(changesSql(since));
-  const analyses = [
-    ...sources.map((hex) => analyzeCode(Buffer.from(hex, "hex").toString())),
-    ...trees.map(analyzeTree),
-  ];
+  const json = yield* queryJson<ChangesJson>(changesSql(since));
+  const { changedOwners } = json;
   const nodes = changedOwners.flatMap((owner): CodeNode[] => {
     if (owner.length === 1) return [];
     const [kind, oid, name] = owner;
@@ -197,9 +249,5 @@ export function* readChanges(
   });
   const isComplete =
     changedOwners.length < CHANGES_MAX && changedOwners.every(([kind]) => kind !== "unknown");
-  return {
-    nodes: since !== undefined && isComplete ? nodes : undefined,
-    settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
-    hasUntrackedState: analyses.some(({ untrackedState }) => [...untrackedState].length > 0),
-  };
+  return { ...stateOf(json), nodes: since !== undefined && isComplete ? nodes : undefined };
 }

@@ -8,8 +8,8 @@
 import { compiledNamesOf, type DeclaredType } from "../../core/sql/analysis/code/declared_types.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import {
-  extensionOf,
   FIRST_USER_OID,
+  isInNoExtension,
   isPermanentSchema,
   isUserObject,
   rowsOf,
@@ -88,7 +88,7 @@ const declarationsSql = `SELECT json_build_object(
     `${inHex("prosrc")}, array_agg(${schemaOf("pronamespace")}), array_agg(oid::int8),
       min(concat(pronamespace::regnamespace, '.', quote_ident(proname))),
       bool_and(concat(proconfig) ~ '[{,"]search_path='), min(${positionOf("pg_proc")})`,
-    `pg_proc WHERE ${isPlpgsql} AND ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL GROUP BY prosrc, proname`,
+    `pg_proc WHERE ${isPlpgsql} AND ${isInNoExtension("pg_proc", "pg_proc.oid")} GROUP BY prosrc, proname`,
   )},
   'triggerTables', ${rowsOf(
     `tgfoid::int8, relname, ${schemaOf("relnamespace")}`,

@@ -1,4 +1,5 @@
 /** The models of one database, and the generation of everything that is derived from its catalogs. */
+import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
 import type { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -23,6 +24,7 @@ export interface CatalogPools {
   query(node: NodeId, sql: string): Promise<string>;
   onScanned(node: NodeId, facts: IsolationFacts): void;
   onRefused(error: BackendRefused): void;
+  onMissingPrivileges(missing: MissingPrivileges): void;
 }
 
 export class DatabaseCatalog {
@@ -87,6 +89,7 @@ export class DatabaseCatalog {
       },
       onScanned: (facts) => poolsOf()?.onScanned(node, facts),
       onRefused: (error) => poolsOf()?.onRefused(error),
+      onMissingPrivileges: (missing) => poolsOf()?.onMissingPrivileges(missing),
     });
   }
 

@@ -27,7 +27,7 @@ export const isStored = (each: AnyFunction): each is StoredFunction => "language
 /** `previous` spares loading the functions that have not changed. */
 export function* readModel(previous?: DatabaseModel): CatalogRead<DatabaseModel> {
   const objects = yield* readObjects();
-  const functions = yield* readFunctions(objects.functionKeys, previous?.functions ?? new Map());
+  const functions = yield* readFunctions(objects, previous?.functions ?? new Map());
   // Each step may take tens of milliseconds with a large schema.
   yield PAUSE;
   return new DatabaseModel(objects, functions);

@@ -4,18 +4,28 @@
  *
  * After DDL the changes are unknown. The quick `readChanges` then finds the affected objects, and a
  * scan replaces the model. Until it ends, statements that may reach those objects are probed for
- * session state, and use the primary unless they wait for it.
+ * session state, and use the primary unless they wait for it. If the changes cannot be read either,
+ * `unreadable` says which statements pin their client.
  */
 import { setTimeout } from "node:timers/promises";
+import { type MissingPrivileges, preventsScan } from "../../core/admin/catalog_privileges.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { isCustomName } from "../../core/base/setting_names.ts";
+import { isPermissionDenied } from "../backend/internal_query.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { type CatalogQuery, type CatalogRead, PAUSE, runRead } from "./catalog_read.ts";
 import { type CodeEffects, effectsOfChanges } from "./code_effects.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";
-import { type CodeVersion, precedes, readChanges, readVersion } from "./code_version.ts";
+import {
+  type CodeVersion,
+  precedes,
+  readChanges,
+  readPrivileges,
+  readVersion,
+} from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
+import { allUnreadable, readWithout, type UnreadableCode } from "./unreadable_code.ts";
 
 const POLL_INTERVAL_MS = 1000;
 const POLL_INTERVAL_MAX_MS = 10_000;
@@ -48,7 +58,9 @@ export interface ModelSourceDeps {
   onExternalDdl(): void;
   onSettingsChanged(): void;
   onScanned(facts: IsolationFacts): void;
+  /** A read has failed, and no missing privilege explains it. */
   onRefused(error: BackendRefused): void;
+  onMissingPrivileges(missing: MissingPrivileges): void;
 }
 
 export class ModelSource {
@@ -60,12 +72,14 @@ export class ModelSource {
   settings: readonly string[] = [];
   /** Whether any stored code may create untracked state. Reliable unless `changes` is `unknown`. */
   hasUntrackedState = false;
+  /** The code that `settings` and `hasUntrackedState` omit. Defined while the check for changes fails. */
+  unreadable: UnreadableCode | undefined;
   /** Names that were not in the model at a check. The poll notices if one becomes more than an ordinary table. */
   readonly absentNames = new GenerationalCache<true>({ countMax: ABSENT_NAMES_MAX });
   /** How often the version has changed. Unlike an invalidation, this follows a standby's replay. */
   versionChanges = 0;
-  /** Whether the server refused the last refresh, so that no scan is expected soon. */
-  wasRefused = false;
+  /** The error of the last refresh, if the server refused it. */
+  #refusal: BackendRefused | undefined;
   /** The version of `model`, and the generation at which it was last read. */
   #version: CodeVersion | undefined;
   #versionGeneration = 0;
@@ -99,6 +113,11 @@ export class ModelSource {
 
   get isInUse(): boolean {
     return this.#deps.clock() - this.#usedAt < IDLE_MS;
+  }
+
+  /** Whether no scan is expected soon. */
+  get wasRefused(): boolean {
+    return this.#refusal !== undefined;
   }
 
   get isLarge(): boolean {
@@ -141,10 +160,11 @@ export class ModelSource {
     while (this.#check?.generation === generation) await this.#check.done.catch(() => {});
     if (this.#areChangesKnown && !this.#isCheckRequested) return;
     this.#isCheckRequested = false;
-    const done = runRead(this.#readChanges(), query)
+    const done = this.#checkThrough(query)
       .catch((error: unknown) => {
         if (!(error instanceof BackendRefused)) throw error;
-        if (generation === this.#deps.generation()) this.#setChanges("all");
+        this.#deps.onRefused(error);
+        this.#setUnreadable(allUnreadable, generation);
       })
       .finally(() => {
         if (this.#check?.done === done) this.#check = undefined;
@@ -152,6 +172,36 @@ export class ModelSource {
     this.#check = { generation, done };
     await done;
     if (this.changes !== "none") this.refresh();
+  }
+
+  async #checkThrough(query: CatalogQuery): Promise<void> {
+    const generation = this.#deps.generation();
+    // Repeating a query that is not permitted would fill the server's log.
+    if (this.unreadable === undefined && !this.wasRefused) {
+      try {
+        return await runRead(this.#readChanges(), query);
+      } catch (error) {
+        if (!isPermissionDenied(error)) throw error;
+      }
+    }
+    const missing = await runRead(readPrivileges(), query);
+    this.#report(missing);
+    if (!preventsScan(missing)) {
+      if (this.#refusal && !this.unreadable) this.#deps.onRefused(this.#refusal);
+      return await runRead(this.#readChanges(), query);
+    }
+    const { settings, unreadable } = await runRead(readWithout(missing), query);
+    this.#setSettings([...settings, ...this.settings]);
+    this.#setUnreadable(unreadable, generation);
+  }
+
+  #setUnreadable(unreadable: UnreadableCode, generation: number): void {
+    this.unreadable = unreadable;
+    if (generation === this.#deps.generation()) this.#setChanges("all");
+  }
+
+  #report(missing: MissingPrivileges): void {
+    if (missing.objects.length > 0) this.#deps.onMissingPrivileges(missing);
   }
 
   // ---------------------------------------------------------------- routing and the query cache
@@ -288,9 +338,11 @@ export class ModelSource {
     const isRefused = error instanceof BackendRefused;
     this.#retryAt = this.#deps.clock() + (isRefused ? RETRY_AFTER_REFUSAL_MS : RETRY_INTERVAL_MS);
     if (!isRefused) return;
-    if (!this.wasRefused) this.#deps.onRefused(error);
-    this.wasRefused = true;
-    this.#extendChanges();
+    this.#refusal = error;
+    // The next check finds which privilege is missing.
+    if (!isPermissionDenied(error)) this.#deps.onRefused(error);
+    // No poll confirms the changes any more.
+    if (this.unreadable === undefined) this.#areChangesKnown = false;
   }
 
   // ---------------------------------------------------------------- reads
@@ -305,6 +357,7 @@ export class ModelSource {
       this.#confirm(deps.clock());
     };
     const version = yield* readVersion();
+    this.#report(version.missing);
     if (read < this.#installedRead) return this.model;
     const isNew = this.#latest !== undefined && version.checksum !== this.#latest.checksum;
     this.#latest = version;
@@ -331,11 +384,15 @@ export class ModelSource {
     this.#installedRead = read;
     this.#version = version;
     this.#versionGeneration = generation;
-    this.wasRefused = false;
+    this.#refusal = undefined;
     confirm();
-    if (generation === deps.generation()) this.#setChanges("none");
-    // Check again against this model, so that only affected statements are probed.
-    else if (this.#changes === "all") this.#areChangesKnown = false;
+    if (generation === deps.generation()) {
+      this.unreadable = undefined;
+      this.#setChanges("none");
+    } else if (this.#changes === "all") {
+      // Check again against this model, so that only affected statements are probed.
+      this.#areChangesKnown = false;
+    }
     return model;
   }
 
@@ -359,6 +416,9 @@ export class ModelSource {
     const { nodes, settings, hasUntrackedState } = yield* readChanges(this.#version, installed);
     this.hasUntrackedState ||= hasUntrackedState;
     this.#setSettings([...settings, ...this.settings]);
+    // A scan may succeed again too.
+    if (this.unreadable !== undefined) [this.#retryAt, this.#refusal] = [NEVER, undefined];
+    this.unreadable = undefined;
     if (generation !== this.#deps.generation()) return;
     // A scan has ended meanwhile, and confirmed a newer model.
     if (installed !== this.model && this.changes === "none") return;
@@ -373,8 +433,7 @@ export class ModelSource {
   }
 
   #extendChanges(): void {
-    const expiresAt = this.#deps.clock() + this.#pollIntervalMs + 2 * POLL_INTERVAL_MS;
-    this.#changesExpireAt = Math.max(expiresAt, this.wasRefused ? this.#retryAt : NEVER);
+    this.#changesExpireAt = this.#deps.clock() + this.#pollIntervalMs + 2 * POLL_INTERVAL_MS;
   }
 
   #setSettings(names: readonly SettingName[]): void {

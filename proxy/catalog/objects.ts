@@ -1,7 +1,7 @@
 /** Reads the relations of a database, the code that is attached to them, and the built-in functions. */
 import {
-  extensionOf,
   FIRST_USER_OID,
+  isInNoExtension,
   isPermanentSchema,
   isUserObject,
   rowsOf,
@@ -93,6 +93,8 @@ export type CatalogObjects = {
   readonly builtins: Builtins;
   /** The keys of `StoredFunctions`. */
   readonly functionKeys: readonly string[];
+  /** Whether the user may call pg_get_functiondef(). */
+  readonly canDeparse: boolean;
 };
 
 /** An array counts as its element type. */
@@ -128,7 +130,7 @@ const objects = `
   UNION ALL SELECT tableoid, oid, CASE prosrc WHEN 'aggregate_dummy' THEN 'aggregate' ELSE 'body' END, oid, proname,
       ${functionTrees("pg_proc")}, 0 FROM pg_proc
     WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")} AND (prosrc = 'aggregate_dummy' OR
-      (prosrc = '' OR proargdefaults IS NOT NULL) AND (provolatile <> 'i' OR ${extensionOf("pg_proc", "pg_proc.oid")} IS NULL))
+      (prosrc = '' OR proargdefaults IS NOT NULL) AND (provolatile <> 'i' OR ${isInNoExtension("pg_proc", "pg_proc.oid")}))
   UNION ALL SELECT tableoid, 0, 'operator', ${operandType}, oprname, '', oprcode::oid
     FROM pg_operator WHERE ${isUserObject}
   UNION ALL SELECT tableoid, 0, 'cast',
@@ -176,11 +178,12 @@ const objectsSql = `SELECT json_build_object(
   )},
   'typeUses', ${rowsOf("kind, used_by, type", typeUsesSql)},
   'functionKeys', ${functionKeysSql},
+  'canDeparse', has_function_privilege('pg_get_functiondef(oid)', 'EXECUTE'),
   'builtins', (SELECT string_agg(concat(oid, ':', provolatile, ':', proname), ' ') FROM pg_proc WHERE NOT ${isUserObject}))`;
 
 export type ObjectsJson = Pick<
   CatalogObjects,
-  "inheritance" | "cascades" | "typeUses" | "functionKeys"
+  "inheritance" | "cascades" | "typeUses" | "functionKeys" | "canDeparse"
 > & {
   readonly schemas: readonly (readonly [Oid, string])[];
   readonly relations: readonly (readonly [Oid, Oid, string, RelationKind, boolean, boolean])[];
@@ -219,9 +222,19 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
       properties: tree === null ? undefined : analyzeTree(tree),
     }),
   );
-  const { inheritance, cascades, typeUses, functionKeys } = json;
+  const { inheritance, cascades, typeUses, functionKeys, canDeparse } = json;
   const builtins = builtinsOf(json.builtins ?? "");
-  return { schemas, relations, attached, inheritance, cascades, typeUses, builtins, functionKeys };
+  return {
+    schemas,
+    relations,
+    attached,
+    inheritance,
+    cascades,
+    typeUses,
+    builtins,
+    functionKeys,
+    canDeparse,
+  };
 }
 
 /** The list has thousands of functions and depends only on the server version, so models share it. */

@@ -72,7 +72,8 @@ function relationInfoOf(model: DatabaseModel, name: RelationName): RelationInfo 
     unlogged: read.some(({ isUnlogged }) => isUnlogged),
     sequence: read.some(({ kind }) => kind === "S"),
     callsVolatile:
-      (model.lacksCode && read.some(({ kind }) => kind === "v")) ||
+      (model.lacksCode &&
+        read.some(({ kind, hasRowSecurity }) => kind === "v" || hasRowSecurity)) ||
       views.some((view) => model.functionsOf(view).some(({ volatility }) => volatility === "v")) ||
       [...reachedBy(model, calledByRead(model, read), true)].some(needsPrimary),
   };

@@ -1,7 +1,13 @@
 /** Loads and analyzes the user-defined functions of a database, including those of extensions. */
 import { analyzeCode, type CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
-import { extensionOf, isPermanentSchema, isUserObject, nameKey } from "./catalog_filters.ts";
+import {
+  extensionOf,
+  isPermanentSchema,
+  isUserObject,
+  nameKey,
+  nameOfObject,
+} from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
 import { type Trust, trustOf, type Volatility } from "./trusted_functions.ts";
@@ -33,7 +39,7 @@ type Declaration = {
 export type StoredFunction = CodeProperties &
   Declaration & {
     readonly isCompiled: boolean;
-    /** Empty for compiled code, and for an SQL-standard body that uses a table. */
+    /** Empty for compiled code, and for an SQL-standard body that uses a table or cannot be deparsed. */
     readonly source: string;
     /** The analysis of the source. Empty for a trusted function. */
     readonly code: CodeAnalysis;
@@ -85,8 +91,11 @@ const ROW_TYPES = "2249, 2276, 2283, 2776, 5077, 5079";
 const hasTableFreeBody = `prosrc = '' AND provolatile <> 'v' AND NOT EXISTS (SELECT FROM pg_depend
   WHERE classid = p.tableoid AND objid = p.oid AND refclassid = 'pg_class'::regclass)`;
 
+const definitionSql = `CASE WHEN ${hasTableFreeBody} THEN ${inHex("pg_get_functiondef(p.oid)")} END`;
+
 const functionsSql = (
   oids: readonly string[],
+  canDeparse: boolean,
 ): string => `SELECT to_json(ARRAY(SELECT json_build_object(
     'key', concat(p.oid, ':', p.xmin), 'oid', p.oid::int8, 'namespace', pronamespace::int8, 'name', proname,
     'label', concat(pronamespace::regnamespace, '.', quote_ident(proname)),
@@ -100,18 +109,22 @@ const functionsSql = (
     'hasComputedDefault', concat(proargdefaults) ~ '[{](?!CONST )',
     'parameters', CASE WHEN lanname = 'plpgsql' THEN ${inHex("pg_get_function_identity_arguments(p.oid)")} END,
     'source', CASE WHEN lanname NOT IN ('internal', 'c') THEN ${inHex("prosrc")} END,
-    'definition', CASE WHEN ${hasTableFreeBody} THEN ${inHex("pg_get_functiondef(p.oid)")} END)
-  FROM pg_proc AS p JOIN pg_language AS l ON l.oid = prolang WHERE p.oid = ANY ('{${oids.join(",")}}'::oid[])))`;
+    'definition', ${canDeparse ? definitionSql : "NULL"})
+  FROM pg_proc AS p, LATERAL (SELECT ${nameOfObject("pg_language", "prolang")} OFFSET 0) AS l (lanname)
+  WHERE p.oid = ANY ('{${oids.join(",")}}'::oid[])))`;
 
 const oidOf = (key: string): string => key.slice(0, key.indexOf(":"));
 
 export function* readFunctions(
-  keys: readonly string[],
+  {
+    functionKeys,
+    canDeparse,
+  }: { readonly functionKeys: readonly string[]; readonly canDeparse: boolean },
   previous: StoredFunctions,
 ): CatalogRead<StoredFunctions> {
   const functions = new Map<string, StoredFunction>();
   const missing: string[] = [];
-  for (const key of keys) {
+  for (const key of functionKeys) {
     const known = previous.get(key);
     if (known === undefined) missing.push(oidOf(key));
     else functions.set(key, known);
@@ -120,7 +133,7 @@ export function* readFunctions(
   const sources = new Map<string, Source>();
   for (let from = 0; from < missing.length; from += BATCH_SIZE) {
     const batch = missing.slice(from, from + BATCH_SIZE);
-    const rows = yield* queryJson<readonly FunctionJson[]>(functionsSql(batch));
+    const rows = yield* queryJson<readonly FunctionJson[]>(functionsSql(batch, canDeparse));
     let yieldAt = performance.now() + TIME_SLICE_MS;
     for (const json of rows) {
       const text = `${json.parameters} ${json.source} ${json.definition}`;

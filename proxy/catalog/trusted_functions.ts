@@ -37,6 +37,9 @@ const tableFreeExtensions = [
   ...["unaccent", "uuid-ossp"],
 ];
 
+export const isTableFree = (name: string, extension: string | null): boolean =>
+  tableFreeExtensions.includes(extension ?? "") && name !== "set_limit";
+
 /** The ordinary functions of PostGIS that are not IMMUTABLE. Many are VOLATILE only by default. */
 const postgisFunctions = new Map(
   Object.entries<readonly (readonly [RegExp, Trust])[]>({
@@ -83,6 +86,8 @@ export function trustOf(declared: Declared): {
     return { trust: "pure", volatility };
   const [, trust] = postgisFunctions.get(extension)?.find(([names]) => names.test(name)) ?? [];
   if (trust !== undefined) return { trust, volatility: trust === "pure" ? "i" : "s" };
-  const isTableFree = isCompiled && tableFreeExtensions.includes(extension) && name !== "set_limit";
-  return { trust: isTableFree ? "table_free" : undefined, volatility };
+  return {
+    trust: isCompiled && isTableFree(name, extension) ? "table_free" : undefined,
+    volatility,
+  };
 }

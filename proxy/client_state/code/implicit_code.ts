@@ -2,6 +2,7 @@
  * The stored code of one database. Functions, triggers, rules, defaults, views and policies may change
  * session state, such as a row security tenant, which must not leak to the next client.
  */
+import { describeMissing, type MissingPrivileges } from "../../../core/admin/catalog_privileges.ts";
 import type { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
@@ -46,6 +47,7 @@ export class ImplicitCode {
   readonly catalog: DatabaseCatalog;
   readonly pendingDdl = new PendingDdl();
   #loggedRisk: string | undefined;
+  readonly #loggedWarnings = new Set<string>();
 
   constructor(deps: ImplicitCodeDeps) {
     this.#deps = deps;
@@ -53,7 +55,8 @@ export class ImplicitCode {
     deps.catalog.pools = {
       query: deps.query,
       onScanned: (node, facts) => this.#onScanned(node, facts),
-      onRefused: (error) => this.#warnUnreadable(error),
+      onRefused: (error) => this.#warnRefused(error),
+      onMissingPrivileges: (missing) => this.#warnMissing(missing),
     };
   }
 
@@ -182,12 +185,24 @@ export class ImplicitCode {
     });
   }
 
-  #warnUnreadable({ message }: BackendRefused): void {
-    const { log, database } = this.#deps;
-    log.write("WARNING", `could not read the functions and views of database "${database}"`, {
-      detail: `${message}. In transaction pooling, each statement that uses a table or function is followed by a query for session state.`,
-      hint: "Let at least one user of the database read the system catalogs.",
+  #warnRefused({ code, detail }: BackendRefused): void {
+    const message = `could not read the functions and views of database "${this.#deps.database}"`;
+    this.#warnOnce(`${code}`, message, {
+      detail: `${detail}. In transaction pooling, a client that may have run unreadable code is pinned.`,
+      hint: 'Check timeouts and locks on the system catalogs. "pgpool doctor" lists missing privileges.',
     });
+  }
+
+  #warnMissing(missing: MissingPrivileges): void {
+    const { message, ...fields } = describeMissing(missing, this.#deps.database);
+    // With a user per tenant, all lack the same privileges.
+    this.#warnOnce(missing.objects.join(), message, fields);
+  }
+
+  #warnOnce(key: string, message: string, fields: { detail: string; hint: string }): void {
+    if (this.#loggedWarnings.has(key)) return;
+    this.#loggedWarnings.add(key);
+    this.#deps.log.write("WARNING", message, fields);
   }
 }
 

@@ -10,6 +10,7 @@ import { IMPLICIT } from "../../catalog/indirect_calls.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
 import type { Changes } from "../../catalog/model_source.ts";
 import { usesCatalog } from "../../catalog/statement_reach.ts";
+import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 
 type Access = "call" | "read" | "write" | "mention";
 
@@ -49,6 +50,17 @@ export class ReachedCode {
   mayInclude(changes: Changes | "unknown"): boolean {
     if (typeof changes === "string") return changes !== "none" && this.#nodes.size > 0;
     return this.#nodes.values().some(([access, name]) => changes[effectTables[access]].of(name));
+  }
+
+  mayRun({ runBy, functions }: UnreadableCode): boolean {
+    return this.#nodes.values().some(([access, name]) => {
+      if (runBy.has("any_statement")) return true;
+      if (access === "call") return functions.has(nameKey(name));
+      // `row.f` calls a function.
+      if (access === "mention")
+        return name.startsWith(".") && functions.has(nameKey(name.slice(1)));
+      return runBy.has("read") || runBy.has(access);
+    });
   }
 
   sourcesIn(facts: IsolationFacts | undefined): readonly StateSource[] {

@@ -7,7 +7,7 @@ import {
 } from "../../backend/internal_query.ts";
 import { customNamesOf } from "../../backend/session_settings.ts";
 import { type CatalogQuery, inOwnTransaction } from "../../catalog/catalog_read.ts";
-
+import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { Assignments } from "../settings/assignments.ts";
@@ -31,14 +31,16 @@ export const catalogQueryOn =
   async (sql) =>
     (await internalQuery(backend, inOwnTransaction(sql, QUERY_TIMEOUT_MS / 2))).row?.[0] ?? "";
 
-/** Also reads the custom settings that stored code may have set. */
+/** Also reads the custom settings that stored code may have set, except the `unreadable` code. */
 export async function inspectClient(
   connection: ConnectionState,
   { implicitCode, user, engine }: Pick<PoolContext, "implicitCode" | "user" | "engine">,
   { own, assignments }: InspectedClient,
-): Promise<SessionState> {
+): Promise<SessionState & { readonly unreadable: UnreadableCode | undefined }> {
   const { backend, settings } = connection;
-  await implicitCode.catalog.sourceOn(backend.node).checkChanges(catalogQueryOn(backend));
+  const source = implicitCode.catalog.sourceOn(backend.node);
+  await source.checkChanges(catalogQueryOn(backend));
+  const { unreadable } = source;
   const suspected = [
     ...new Set([
       ...customNamesOf(settings.values).filter((name) => !own.has(name)),
@@ -46,7 +48,8 @@ export async function inspectClient(
       ...listedSettings(engine.config),
     ]),
   ];
-  return inspect(connection, { own: [...own], suspected }, user, assignments);
+  const state = await inspect(connection, { own: [...own], suspected }, user, assignments);
+  return { ...state, unreadable };
 }
 
 export async function inspect(

@@ -221,6 +221,8 @@ export class SessionStateTracker {
       (label === "Execute" && this.#hasStatefulPrepare);
     const unpins = this.isPinned(node) && mayUnpin(analysis, sql);
     const unlocks = this.#stateIfDirty(node)?.usesLocks === true && mayUnlock(analysis, sql);
+    if (this.#stateIfDirty(node)?.untracked.canResolve(this.#deps.pool, node))
+      this.requireInspection(node);
     if (effect === "nothing" && !executes && !unpins && !unlocks) return;
     const state = this.#stateOf(node);
     // The first of the most expensive changes is the cause.
@@ -383,9 +385,10 @@ export class SessionStateTracker {
     const inspect = async () => {
       const { settings: before } = connection;
       try {
-        const { settings: after, pinReason, isComplete } = await queryState(query);
+        const found = await queryState(query);
+        const { settings: after, pinReason, isComplete } = found;
         if (isAuthoritative) client.mergeSettings({ before, after, isPrimary });
-        await state.untracked.resolve(pool, connection.backend);
+        await state.untracked.resolve(pool, connection.backend, found);
         this.#setPinReason(node, pinReason);
         if (isPrimary && state.untracked.hasSettings)
           host.session.run(() => host.session.router.onSettingsPinned());

@@ -1,6 +1,7 @@
 /** Reads a connection's session state with the cheapest queries that suffice. */
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import { customNamesOf } from "../../backend/session_settings.ts";
+import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { NamedChanges } from "../settings/named_changes.ts";
@@ -27,6 +28,8 @@ export type StateQuery = InspectedClient & {
 export type FoundState = Pick<SessionState, "settings" | "pinReason"> & {
   /** Whether a full inspection found it. */
   readonly isComplete?: true;
+  /** The code whose custom settings the query could not name. */
+  readonly unreadable?: UnreadableCode | undefined;
 };
 
 export async function queryState(query: StateQuery): Promise<FoundState> {
@@ -70,6 +73,7 @@ async function probe(query: StateQuery): Promise<FoundState> {
     ...implicitCode.catalog.settings,
     ...listedSettings(pool.engine.config),
   ]);
+  const { unreadable } = implicitCode.catalog.sourceOn(connection.backend.node);
   const allBuiltin = needsFullProbe && implicitCode.mayChangeBuiltin(connection.backend.node);
   const readsLocks = needsFullProbe || usesLocks || pinReason !== undefined;
   const result = await connection.probe.run(connection, { custom, allBuiltin, readsLocks });
@@ -77,7 +81,7 @@ async function probe(query: StateQuery): Promise<FoundState> {
     return await inspectFully(query, result);
   connection.onProbed(result);
   locks.onInspected(result.locks);
-  return { settings, pinReason: pinReasonOf(result) };
+  return { settings, pinReason: pinReasonOf(result), unreadable };
 }
 
 async function inspectFully(query: StateQuery, probed?: ProbeResult): Promise<FoundState> {
@@ -85,8 +89,12 @@ async function inspectFully(query: StateQuery, probed?: ProbeResult): Promise<Fo
   pool.isolation.record("inspection", cause);
   connection.suspectUnlisted();
   locks.invalidate();
-  const { settings, pinReason, nonTransferable } = await inspectClient(connection, pool, query);
+  const { settings, pinReason, nonTransferable, unreadable } = await inspectClient(
+    connection,
+    pool,
+    query,
+  );
   if (pinReason === undefined) locks.onInspected(false);
   if (probed !== undefined && nonTransferable.size === 0) connection.probe.learn(probed, settings);
-  return { settings, pinReason, isComplete: true };
+  return { settings, pinReason, isComplete: true, unreadable };
 }

@@ -22,22 +22,31 @@ import type { PoolContext } from "../pool_context.ts";
 import { catalogQueryOn } from "./full_inspection.ts";
 import { describePin, type PinReason } from "./pin_reason.ts";
 import { listedSettings, untrackedStateOf } from "./session_state.ts";
+import type { FoundState } from "./state_query.ts";
 
 export class UntrackedPins {
   /** By `keyOfState`, oldest first. */
   readonly #sources = new Map<string, StateSource>();
-  /** The code that statements have reached since the last `resolve`. */
+  /** The code that statements have reached since the last `resolve` that could read it. */
   #reached = new ReachedCode();
-  #isUnscanned = false;
+  /** Whether `#reached` includes code that could not be read. */
+  #isUnreadable = false;
 
   /** Whether the connection has such state, or the client's own SQL may have created some. */
   get hasState(): boolean {
-    return this.#sources.size > 0 || this.#isUnscanned;
+    return this.#sources.size > 0 || this.#isUnreadable;
   }
 
   /** Whether other connections may lack a setting that this one has. */
   get hasSettings(): boolean {
-    return this.#isUnscanned || this.#sources.values().some(({ state }) => isSetting(state));
+    return this.#isUnreadable || this.#sources.values().some(({ state }) => isSetting(state));
+  }
+
+  /** Whether a full inspection may now find what unreadable code has done. */
+  canResolve({ implicitCode }: PoolContext, node: NodeId): boolean {
+    if (!this.#isUnreadable) return false;
+    const { unreadable, wasRefused } = implicitCode.catalog.sourceOn(node);
+    return unreadable === undefined && !wasRefused;
   }
 
   record(pool: PoolContext, sql: string, analysis: StatementAnalysis): void {
@@ -62,18 +71,29 @@ export class UntrackedPins {
     const pending = this.#reached.sourcesIn(implicitCode.catalog.sourceOn(node).isolation);
     const outlasts = ({ state }: StateSource) =>
       state.check !== "prepared_statement" && (!isSetting(state) || state.setting === "seed");
-    return this.#isUnscanned || [...this.#sources.values(), ...pending].some(outlasts);
+    return this.#isUnreadable || [...this.#sources.values(), ...pending].some(outlasts);
   }
 
-  /** Must follow the probe or inspection of the idle connection, which finds the changed code. */
-  async resolve(pool: PoolContext, backend: Backend): Promise<void> {
+  /**
+   * Must follow the probe or inspection of the idle connection, which finds the changed code. Unreadable
+   * code pins the client until a full inspection has had the names of its settings.
+   */
+  async resolve(
+    pool: PoolContext,
+    backend: Backend,
+    { unreadable, isComplete }: FoundState,
+  ): Promise<void> {
     const reached = this.#reached;
     this.#reached = new ReachedCode();
     const source = pool.implicitCode.catalog.sourceOn(backend.node);
-    if (source.hasUntrackedState && reached.mayInclude(source.changes)) {
-      const model = await unlessRefused(source.load(catalogQueryOn(backend)));
-      this.#isUnscanned ||= model === undefined;
+    if (unreadable !== undefined) this.#isUnreadable ||= reached.mayRun(unreadable);
+    else if (isComplete || !this.#isUnreadable) {
+      const needsModel = source.hasUntrackedState && reached.mayInclude(source.changes);
+      const load = () => unlessRefused(source.load(catalogQueryOn(backend)));
+      const isFutile = this.#isUnreadable && source.wasRefused;
+      this.#isUnreadable = needsModel && (isFutile || (await load()) === undefined);
     }
+    if (this.#isUnreadable) this.#reached.addAll(reached);
     for (const found of reached.sourcesIn(source.isolation))
       if (!isListed(found.state, pool)) this.#add(found);
     for (const [key, { state }] of this.#sources) {
@@ -84,7 +104,7 @@ export class UntrackedPins {
 
   get reason(): PinReason | undefined {
     const [first] = this.#sources.values();
-    if (first === undefined) return this.#isUnscanned ? "unreadable_code" : undefined;
+    if (first === undefined) return this.#isUnreadable ? "unreadable_code" : undefined;
     const { state, cause } = first;
     const code = cause?.function === undefined ? cause?.via : `function ${cause.function}`;
     if (code === undefined) return state.reason;

@@ -133,7 +133,7 @@ test("a user without access to all catalogs keeps the settings made by a view's 
     async (a, b) => {
       for (const sql of ["TABLE v", "RESET ALL", "TABLE v"]) await a.rows(sql);
       expect(await b.rows("SHOW work_mem")).toEqual([{ work_mem: "4MB" }]);
-      await pgpool.logged(/could not read the functions and views of database "d\d+"/);
+      await pgpool.logged(/user "limited" lacks privileges on pg_trigger in database "d\d+"/);
     },
     "limited",
   ));

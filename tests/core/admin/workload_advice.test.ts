@@ -5,6 +5,7 @@ import type { Workload } from "../../../core/admin/workload.ts";
 import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_advice.ts";
 
 const healthy: Workload = {
+  logins: [],
   ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
   ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
   isolation: [],

@@ -43,8 +43,10 @@ const split = (name: string) => (name.includes(".") ? name.split(".") : ["public
 
 function jsonOf(sql: string, schema: Schema): unknown {
   const { relations = {}, functions = {}, inheritance = [], cascades = [], size = 400 } = schema;
+  const missing = { role: "app", objects: [] };
   const checksum = JSON.stringify(schema);
-  if (sql.includes("'checksum'")) return { checksum, xmin: schema.xmin ?? 1, size };
+  if (sql.includes("'checksum'")) return { checksum, xmin: schema.xmin ?? 1, size, missing };
+  if (sql.includes("'objects', array_remove")) return missing;
   if (sql.includes("'changedOwners'")) return { changedOwners: [], sources: [], trees: [] };
   if (sql.includes("'functionRows'")) return noCompiledCode;
   const isObjects = sql.includes("'extensionRelations'");

@@ -1,8 +1,10 @@
 import { expect, test } from "bun:test";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import { nodeId } from "../../../core/base/state.ts";
+import { allUnreadable } from "../../../proxy/catalog/unreadable_code.ts";
 import { catalogValue, newCatalog, runOn, type Schema } from "./fake_catalogs.ts";
 
+const canceled = Object.create(BackendRefused.prototype, { code: { value: "57014" } });
 const emptyQuery = async (sql: string) => catalogValue(sql) ?? "";
 
 /** Waits for a scan, which yields a few times. */
@@ -23,6 +25,7 @@ function pooled(schema: Schema = {}) {
     },
     onScanned: () => void server.events.push("scan"),
     onRefused: () => void server.events.push("refused"),
+    onMissingPrivileges() {},
   };
   return { server, catalog, source: catalog.sourceOn(nodeId(0)) };
 }
@@ -126,9 +129,21 @@ test("concurrent inspections share a check, unless it fails", async () => {
 });
 
 test("a refused refresh is reported, and not retried at once", async () => {
-  const { server, pass } = await scanned();
+  const { server, source, pass } = await scanned();
   server.onVersion = () => {
-    throw Object.create(BackendRefused.prototype);
+    throw canceled;
   };
-  expect(await pass(20)).toEqual(["version", "refused"]);
+  expect([await pass(1), source.changes]).toEqual([["version", "refused"], "unknown"]);
+  expect(await pass(20)).toEqual([]);
+});
+
+test("after a failed check all code is unreadable, until a check succeeds", async () => {
+  const { server, catalog, source } = await scanned();
+  server.onVersion = () => new Promise(() => {});
+  catalog.invalidate();
+  await source.checkChanges(() => Promise.reject(canceled));
+  expect([source.changes, source.unreadable]).toEqual(["all", allUnreadable]);
+  source.requestCheck();
+  await source.checkChanges(emptyQuery);
+  expect([source.changes, source.unreadable]).toEqual(["none", undefined]);
 });

@@ -14,7 +14,9 @@ export function answer(
   ofSession = (_: CatalogLookup) => "-",
 ): void {
   const { sql } = router.lookups.queryOf(lookups, router.modelNode);
-  const value = sql.includes("has_table_privilege") ? accessCodes.all : catalogValue(sql, schema);
+  const value = sql.includes("pg_catalog.has_table_privilege")
+    ? accessCodes.all
+    : catalogValue(sql, schema);
   router.lookups.onResult(
     lookups,
     lookups.map((each) => value ?? ofSession(each)),
