@@ -114,9 +114,15 @@ export class Links {
   async listen(): Promise<void> {
     const { host, port } = this.#options;
     const tls = this.#tls;
-    const server =
+    const accept = (socket: Socket) => {
+      // A TLS handshake can complete after the listener has closed. The peer must connect to the
+      // process that listens now.
+      if (server.listening) this.#accept(socket);
+      else socket.destroy();
+    };
+    const server: Server =
       tls === undefined
-        ? createServer((socket) => this.#accept(socket))
+        ? createServer(accept)
         : createTlsServer(
             {
               ...tls,
@@ -125,7 +131,7 @@ export class Links {
               minVersion: "TLSv1.2",
               handshakeTimeout: HANDSHAKE_TIMEOUT_MS,
             },
-            (socket) => this.#accept(socket),
+            accept,
           );
     this.#server = server;
     if (tls !== undefined) {

@@ -3,8 +3,9 @@
  * connected.
  */
 import { afterAll, beforeAll, expect, test } from "bun:test";
+import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
-import { createServer } from "node:net";
+import { createConnection, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { connect } from "node:tls";
@@ -70,6 +71,38 @@ test("a node's messages cannot be replayed with another host's certificate", asy
   await send(certificates.server);
   expect(observed).toEqual(["unidentified_peer"]);
 });
+
+test.each(["stopListening", "close"] as const)(
+  "a TLS handshake that completes after %s() is disconnected",
+  async (stop) => {
+    const port = await freePort();
+    const events: string[] = [];
+    const links = linksOf(certificates.server, port, (event) => {
+      events.push(event.kind);
+      if (event.kind === "unidentified_peer") links.applyEffect({ ...event, kind: "hang_up" });
+    });
+    await links.listen();
+    const late = createConnection({ host: "localhost", port });
+    await once(late, "connect");
+    // Connections are accepted in order, so the first one has been accepted after this handshake.
+    const next = connect({ host: "localhost", port, ...tlsOf(certificates.server) });
+    await once(next, "secureConnect");
+    next.destroy();
+    await links[stop]();
+    const socket = connect({
+      socket: late,
+      servername: "localhost",
+      ...tlsOf(certificates.server),
+    });
+    socket.on("error", () => {}); // "close" follows
+    socket.resume();
+    socket.write(
+      encodePacket({ id: 1, message: { kind: "add_node", info: infoOf(0, "LOADING") } }),
+    );
+    await new Promise((resolve) => socket.once("close", resolve));
+    expect(events).toEqual([]);
+  },
+);
 
 test("a peer at a node's address with another host's certificate is rejected", async () => {
   const dial = async (pair: Pair) => {
