@@ -2,6 +2,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   bind,
+  eventually,
   execute,
   gatherResult,
   Pgpool,
@@ -37,6 +38,7 @@ beforeAll(async () => {
 afterAll(() => scope.close());
 
 const read = "SELECT current_setting('port'), current_setting('work_mem') FROM t";
+const warning = /internal query failed|could not query the WAL position/;
 const set = "SET LOCAL work_mem = '7MB'";
 
 /** Strings are simple queries, and arrays are pipelines with one Sync. */
@@ -82,16 +84,25 @@ describe.each([
         { user: superuser, database },
         async (locker) => {
           if (database === "locked") await locker.rows("BEGIN; LOCK pg_inherits");
-          for (const script of scripts) {
-            await pgpool.sessionAllNodes({ user: "app", database }, async (client) => {
-              const rows = [];
-              for (const request of script) rows.push(...(await rowsOf(client, request)));
-              expect(rows).toEqual([[String(primary.port), script.length > 1 ? "7MB" : "4MB"]]);
-            });
-          }
+          // A read can also use the primary without an internal query, so one round may log nothing.
+          const readAll = async () => {
+            for (const script of scripts) {
+              await pgpool.sessionAllNodes({ user: "app", database }, async (client) => {
+                const rows = [];
+                for (const request of script) rows.push(...(await rowsOf(client, request)));
+                expect(rows).toEqual([[String(primary.port), script.length > 1 ? "7MB" : "4MB"]]);
+              });
+            }
+            return pgpool.log();
+          };
+          const outcome = await eventually(
+            () => readAll().catch((error: Error) => error),
+            (log) => log instanceof Error || warning.test(log),
+            { what: "a warning" },
+          );
+          if (outcome instanceof Error) throw outcome;
         },
       );
-      await pgpool.logged(/internal query failed|could not query the WAL position/);
       const warnings = pgpool.log().match(/internal query failed on node \d/g) ?? [];
       expect(warnings).toHaveLength(new Set(warnings).size);
     },
