@@ -639,7 +639,9 @@ class Server {
 
   #watchdog(deps: ProbeDeps, log: Log): Watchdog {
     return new Watchdog({
-      replicaFile: this.#statusStore("pgpool_synchronous_replica"),
+      replicaFile: this.#statusStore(
+        this.#config.wd_store === "etcd" ? "pgpool_synchronous_etcd" : "pgpool_synchronous_replica",
+      ),
       discardsStatus: this.#options.discardStatus,
       config: () => this.#config,
       pathOf: (name) => this.#path(name),

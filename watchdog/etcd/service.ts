@@ -4,7 +4,6 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { clampDelay } from "../../core/base/timer.ts";
-import type { RecordStore } from "../../core/cluster/synchronous/record_store.ts";
 import { checkIdentity, clockShiftMs } from "../election/handover.ts";
 import type { BackendView, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";
@@ -16,6 +15,7 @@ import {
   type HostSideOptions,
   type WatchdogHandover,
 } from "../host/host_side.ts";
+import type { ReplicaFile } from "../network/majority_store.ts";
 import type { IpcCommand } from "../protocol/ipc.ts";
 import { EtcdClient, type EtcdSettings } from "./client.ts";
 import { unconfirmedMembers } from "./detachment.ts";
@@ -29,15 +29,15 @@ import {
   type MemberRules,
 } from "./member.ts";
 import { EtcdObserver } from "./observer.ts";
-import { etcdRecordStore } from "./record_store.ts";
+import { EtcdRecordStore } from "./record_store.ts";
 import { stepMember } from "./steps.ts";
-import { KEYS } from "./store.ts";
 
 export type EtcdOptions = Omit<HostSideOptions, "authKey"> & {
   readonly rules: () => MemberRules & { readonly authKey: string };
   readonly etcd: EtcdSettings;
   readonly listen: { readonly host: string | undefined; readonly port: number };
   readonly provesAbsence: LeaderMonitorOptions["provesAbsence"];
+  readonly replicaFile?: ReplicaFile | undefined;
   /** Milliseconds of a monotonic clock. */
   readonly now: () => number;
 };
@@ -51,7 +51,7 @@ const LISTEN_WAIT_MS = 3000;
 const POLL_MS = 10;
 
 export class EtcdService implements ClusterService {
-  readonly synchronousStore: RecordStore;
+  readonly synchronousStore: EtcdRecordStore;
   readonly #options: EtcdOptions;
   readonly #client: EtcdClient;
   readonly #leaderMonitor: LeaderMonitor;
@@ -72,9 +72,13 @@ export class EtcdService implements ClusterService {
   constructor(options: EtcdOptions) {
     this.#options = options;
     this.#client = new EtcdClient(options.etcd);
-    this.synchronousStore = etcdRecordStore(this.#client, KEYS.synchronous, () =>
-      this.isConfirmedLeader ? this.#member.store?.leader?.modified : undefined,
-    );
+    this.synchronousStore = new EtcdRecordStore({
+      client: this.#client,
+      leaderRevision: () =>
+        this.isConfirmedLeader ? this.#member.store?.leader?.modified : undefined,
+      file: options.replicaFile,
+      log: options.log,
+    });
     this.#leaderMonitor = new LeaderMonitor({
       provesAbsence: options.provesAbsence,
       onDead: (leader) => void this.#client.revoke(leader.lease).catch(() => {}), // the lease expires anyway
@@ -279,9 +283,11 @@ export class EtcdService implements ClusterService {
   #applyEffect(effect: MemberEffect): void {
     if (effect.kind === "request") {
       const { id, request } = effect;
-      void this.#client
-        .send(request)
-        .then((answer) => this.#dispatch({ kind: "answer", id, answer }));
+      void this.#client.send(request).then((answer) => {
+        if (answer.kind === "written" && this.#stream !== undefined)
+          void this.synchronousStore.observe(answer.contents);
+        this.#dispatch({ kind: "answer", id, answer });
+      });
       return;
     }
     this.#host.applyEffect(effect);

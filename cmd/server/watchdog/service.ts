@@ -194,6 +194,7 @@ export class Watchdog implements WatchdogPeers {
         etcd: watchedEtcdOf(config, this.#tlsWatcher, this.#log),
         provesAbsence,
         listen,
+        replicaFile: options.replicaFile,
       });
       return;
     }

@@ -105,11 +105,27 @@ export class EtcdMembers {
     await this.#servers[id]?.stop("SIGKILL");
   }
 
-  /** Stops all members, and starts them without data. */
-  async recreate(): Promise<void> {
-    for (const [id, { dir }] of this.#places.entries()) {
+  /** Returns the path of the snapshot. */
+  async saveSnapshot(): Promise<string> {
+    const path = join(this.#scope.makeDir("snapshot"), "etcd.db");
+    const endpoint = this.#places[0]?.clientUrl ?? "";
+    const { code, stderr } = await this.#ctlAt(endpoint, ["snapshot", "save", path]);
+    if (code !== 0) throw new Error(stderr);
+    return path;
+  }
+
+  /** Stops all members, and starts them from the snapshot, or else without data. */
+  async recreate(snapshot?: string): Promise<void> {
+    for (const [id, { name, dir, env }] of this.#places.entries()) {
       await this.kill(id);
       rmSync(`${dir}/data`, { recursive: true });
+      if (snapshot === undefined) continue;
+      const { code, stderr } = await this.ctl(
+        ...["snapshot", "restore", snapshot, `--name=${name}`, `--data-dir=${dir}/data`],
+        `--initial-cluster=${env["ETCD_INITIAL_CLUSTER"]}`,
+        `--initial-advertise-peer-urls=${env["ETCD_INITIAL_ADVERTISE_PEER_URLS"]}`,
+      );
+      if (code !== 0) throw new Error(stderr);
     }
     for (const id of this.#places.keys()) this.launch(id);
     await this.untilHealthy();
