@@ -14,6 +14,7 @@ import {
   nodeId,
 } from "../../../core/base/state.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
+import { promotesInternally } from "../../../core/cluster/promotion/promotion_limits.ts";
 import type { RecordStore } from "../../../core/cluster/synchronous/record_store.ts";
 import type {
   ClusterDecision,
@@ -93,11 +94,6 @@ const RETRY_MS = 1000;
 const REMOTE_FAILOVER_TIMEOUT_MS = 10_000;
 /** A shutdown without clients finishes within this time. */
 const OBSERVE_DELAY_MS = 100;
-
-const promotesInternally = (config: Config): boolean =>
-  config.backend_clustering_mode === "streaming_replication" &&
-  config.failover_method === "promote" &&
-  config.failover_command === "";
 
 export class Watchdog implements WatchdogPeers {
   readonly #options: WatchdogOptions;

@@ -3,6 +3,7 @@
 import { type NodeId, replicates } from "../../base/state.ts";
 import { limitsAllModes } from "../../config/pool_limits.ts";
 import { type Config, isUsed } from "../../config/schema.ts";
+import { promotesInternally } from "../promotion/promotion_limits.ts";
 import { FEEDBACK_HINT, feedbackWarning, receivesReads } from "../replication/standby_feedback.ts";
 
 /** In descending order of severity. */
@@ -302,11 +303,12 @@ function watchdogAdvice(config: Config): readonly Advice[] {
     });
   }
   const members = config.watchdogNodes.filter(({ wd_port }) => wd_port !== 0).length;
-  if (members % 2 === 0) {
+  const breaksTies = isInEtcd && promotesInternally(config);
+  if (members % 2 === 0 && !breaksTies) {
     advice.push({
       impact: "failover",
       message: `a cluster of ${members} pgpools has no quorum in an even network partition`,
-      fix: "Run an odd number of pgpools.",
+      fix: "Run an odd number of pgpools, or use etcd with built-in promotion.",
     });
   }
   return advice;

@@ -1,6 +1,11 @@
-/** How soon built-in promotion may start. */
+/** Whether and how soon built-in promotion may start. */
 
-import type { BackendConfig } from "../../config/schema.ts";
+import type { BackendConfig, Config } from "../../config/schema.ts";
+
+export const promotesInternally = (config: Config): boolean =>
+  config.backend_clustering_mode === "streaming_replication" &&
+  config.failover_method === "promote" &&
+  config.failover_command === "";
 
 /**
  * How long a primary may be down before it is replaced. A client's failed connection detaches it at

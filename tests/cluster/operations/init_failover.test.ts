@@ -127,6 +127,16 @@ test("init --pgpools configures a cluster before its standbys exist, or writes n
     expect.stringContaining("etcd"),
   ]);
   expect(await runCommand([binary, "check", "-f", file])).toMatchObject({ code: 0 });
+  const doctor = async (...args: string[]) =>
+    (await runCommand([binary, "doctor", "-f", file, ...args])).stdout;
+  expect(await doctor()).not.toContain("has no quorum");
+  expect(
+    await doctor(
+      "-cfailover_method=external",
+      "-csynchronous_mode=off",
+      "-csynchronous_fencing=off",
+    ),
+  ).toContain("has no quorum");
   expect((await init("--new-standbys", three)).stderr).toContain("already exists");
   expect(readFileSync(file, "utf8")).toBe(text);
 });
