@@ -263,7 +263,7 @@ export class Session implements HandledSession {
 
   rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined {
     if (this.ports.needsWarnings !== true) return undefined;
-    return keepingWarnings(bytes.subarray(at, end), this.router.standardStrings);
+    return keepingWarnings(bytes.subarray(at, end), this.router);
   }
 
   /**

@@ -5,15 +5,12 @@
  * the process could serve another client by the time of the signal.
  */
 
-import { PgpoolError } from "../../../core/base/errors.ts";
 import type { SignalCall } from "../../../core/sql/analysis/signal_calls.ts";
 import { commandComplete, encodeBackend } from "../../../core/wire/backend.ts";
-import { frameOf } from "../../../core/wire/frame.ts";
-import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import { isVirtualPid } from "../../backend/virtual_pids.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { InternalResponses } from "../handler/internal_responses.ts";
-import { bindComplete } from "../protocol/messages.ts";
+import { bindComplete, decodeBind } from "../protocol/messages.ts";
 import { endOfFrame } from "../protocol/server_frames.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import { alreadyOpen } from "../statements/internal_statements.ts";
@@ -190,16 +187,5 @@ export class SignalCalls {
         }),
     );
     return "wait";
-  }
-}
-
-/** Undefined if it is malformed, which the server reports. */
-function decodeBind(bytes: Uint8Array) {
-  try {
-    const message = decodeFrontend(frameOf(bytes));
-    return message.kind === "Bind" ? message : undefined;
-  } catch (error) {
-    if (error instanceof PgpoolError) return undefined;
-    throw error;
   }
 }

@@ -1,6 +1,7 @@
 /** Helpers for both query protocols: decoding strings and building internal messages. */
 
 import { Buffer } from "node:buffer";
+import { PgpoolError } from "../../../core/base/errors.ts";
 import {
   commandComplete,
   decodeBackend,
@@ -10,7 +11,7 @@ import {
 import { BACKEND } from "../../../core/wire/codes.ts";
 import { characterCount } from "../../../core/wire/encodings.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
-import { encodeFrontend } from "../../../core/wire/frontend.ts";
+import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeEscaping, decodeText } from "../../../core/wire/text.ts";
 
 /** Methods of Buffer that work on any bytes. They cost a third of TextDecoder and need no view. */
@@ -139,3 +140,14 @@ export const positionAfter =
   (before: string, inPart: PositionMap = (position) => position): PositionMap =>
   (position) =>
     characterCount(before) + inPart(position);
+
+/** Undefined if it is malformed, which the server reports. */
+export function decodeBind(bytes: Uint8Array) {
+  try {
+    const message = decodeFrontend(frameOf(bytes));
+    return message.kind === "Bind" ? message : undefined;
+  } catch (error) {
+    if (error instanceof PgpoolError) return undefined;
+    throw error;
+  }
+}

@@ -42,6 +42,27 @@ const cases: Record<string, Case> = {
   set_config: {
     setUp: (client) => client.rows("SELECT set_config('client_min_messages', 'error', false)"),
   },
+  "set_config with a bound name and value": {
+    setUp: (client) =>
+      client.extended("SELECT set_config($1, $2, false)", ["client_min_messages", "error"]),
+  },
+  "repeated local set_config with a bound value": {
+    async setUp(client) {
+      await client.rows("BEGIN");
+      for (const level of [...Array(20).fill("notice"), "ERROR"])
+        await client.extended("SELECT set_config('client_min_messages', $1, true)", [level]);
+    },
+    commit: "INSERT INTO t VALUES (1); COMMIT",
+  },
+  "UPDATE pg_settings": {
+    setUp: (client) =>
+      client.rows("UPDATE pg_settings SET setting = 'error' WHERE name = 'client_min_messages'"),
+  },
+  "SET in a DO": {
+    parameters: { statement_timeout: "500ms" },
+    commit: `DO $$BEGIN ${SET}; INSERT INTO t VALUES (1); COMMIT; END$$`,
+    timesOut: true,
+  },
   "repeated SET LOCAL": {
     async setUp(client) {
       for (let i = 0; i < 6; i++) {
