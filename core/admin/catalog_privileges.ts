@@ -31,8 +31,10 @@ const features: readonly (readonly [objects: readonly string[], consequence: str
     "In transaction pooling, each statement that uses a table or function is followed by a query for session state, and a client that may have run unreadable code is pinned.",
   ],
   [
-    ["pg_attribute", "pg_extension", "pg_language"],
-    "Pooled connections are not replaced after a migration.",
+    "attribute collation enum extension language ts_config ts_config_map ts_dict"
+      .split(" ")
+      .map((name) => `pg_${name}`),
+    "Pooled connections can keep old types and plans after a migration.",
   ],
   [["pg_get_functiondef(oid)"], "Views and function calls are not load balanced."],
   [
@@ -59,9 +61,9 @@ export type MissingPrivileges = {
 
 /** An SQL expression: `MissingPrivileges` as JSON. `role` is an SQL expression too. */
 export function missingPrivilegesSql(role: string): string {
-  const missing = features
-    .flatMap(([objects]) => objects)
-    .map((object) => `CASE WHEN NOT ${isGranted(object, role)} THEN '${object}' END`);
+  const missing = [...new Set(features.flatMap(([objects]) => objects))].map(
+    (object) => `CASE WHEN NOT ${isGranted(object, role)} THEN '${object}' END`,
+  );
   return `json_build_object('role', ${role}, 'objects', array_remove(ARRAY[${missing.join(", ")}], NULL))`;
 }
 

@@ -1,11 +1,11 @@
 /**
- * Reads what a server process caches about a database and PostgreSQL does not invalidate: the variable
- * types and plans of PL/pgSQL functions, and the libraries of extensions.
+ * Reads what a server process caches about a database and DISCARD PLANS does not reset: the variable
+ * types of PL/pgSQL functions, and the libraries of extensions.
  *
- * Logins need this, also where no model is loaded, so it is read apart from the model. Its cost
- * depends on what the functions use, not on the size of the schema.
+ * Logins need this, also where no model is loaded, so it is read apart from the model. Without the
+ * checksum for plans, its cost does not depend on the number of tables.
  */
-import { compiledNamesOf, type DeclaredType } from "../../core/sql/analysis/code/declared_types.ts";
+import { type DeclaredType, declaredTypesOf } from "../../core/sql/analysis/code/declared_types.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import {
   FIRST_USER_OID,
@@ -15,6 +15,15 @@ import {
   rowsOf,
 } from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
+import {
+  type Checksum,
+  checksumOf,
+  isPlpgsql,
+  type PlanChecksum,
+  type PlanJson,
+  planChecksumOf,
+  planChecksumSql,
+} from "./plan_checksum.ts";
 
 /** Functions with the same name and source, as with a schema per tenant. */
 export type FunctionGroup = {
@@ -48,7 +57,6 @@ type Declarations = {
   readonly checksum: string;
   /** By a key that is the same in every read. */
   readonly types: ReadonlyMap<string, Declaration>;
-  readonly relations: readonly string[];
   readonly hasFunctions: boolean;
 };
 
@@ -58,20 +66,18 @@ export type CompiledDependencies = {
   readonly candidates: ReadonlyMap<string, readonly Candidate[]>;
   /** The OID and version of each. */
   readonly extensions: readonly string[];
-  /** Changes with what the plans in functions depend on. Undefined if it was not read. */
-  readonly planChecksum: string | undefined;
-  /** The number of catalog rows that a read visits. */
+  /** The OIDs of the user-defined collations, which variables may have. */
+  readonly collations: readonly string[];
+  /** Undefined if it was not read. */
+  readonly plans: PlanChecksum | undefined;
+  /** The number of catalog rows that a read visits, except for `plans`. */
   readonly size: number;
 };
 
 const SOURCES_PER_PAUSE = 50;
 
-const isPlpgsql = `${isUserObject} AND ${isPermanentSchema("pronamespace")}
-  AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql')`;
 const isUserTrigger = `tgfoid >= ${FIRST_USER_OID}
   AND (SELECT relpersistence FROM pg_class WHERE oid = tgrelid) <> 't'`;
-const checksumOf = (from: string): string =>
-  `(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM ${from})`;
 const positionOf = (row: string): string =>
   `ARRAY[${row}.xmin::text::int8, ${row}.cmin::text::int8]`;
 const schemaOf = (oid: string): string => `(SELECT nspname FROM pg_namespace WHERE oid = ${oid})`;
@@ -94,9 +100,7 @@ const declarationsSql = `SELECT json_build_object(
     `tgfoid::int8, relname, ${schemaOf("relnamespace")}`,
     `pg_trigger, LATERAL (SELECT relname, relnamespace FROM pg_class WHERE oid = tgrelid OFFSET 0) AS c
       WHERE ${isUserTrigger}`,
-  )},
-  'rowTypes', ARRAY(SELECT DISTINCT typname FROM pg_type WHERE typtype = 'c' AND oid = ANY (ARRAY(
-    SELECT unnest(prorettype || proargtypes::oid[]) FROM pg_proc WHERE ${isUserObject}))))`;
+  )})`;
 
 type DeclarationsJson = {
   readonly functionGroups: readonly (readonly [
@@ -108,23 +112,19 @@ type DeclarationsJson = {
     position: Position,
   ])[];
   readonly triggerTables: readonly (readonly [function: number, table: string, schema: string])[];
-  /** Those that functions take or return. */
-  readonly rowTypes: readonly string[];
 };
 
 /** A name in another encoding than UTF-8 cannot be sent back. */
 const isDecoded = (name = ""): boolean => !name.includes("\uFFFD");
 
 function* readDeclarations(checksum: string): CatalogRead<Declarations> {
-  const { functionGroups, triggerTables, rowTypes } =
-    yield* queryJson<DeclarationsJson>(declarationsSql);
+  const { functionGroups, triggerTables } = yield* queryJson<DeclarationsJson>(declarationsSql);
   const types = new Map<string, Declaration>();
-  const relations = new Set(rowTypes);
   const tablesByFunction = Map.groupBy(triggerTables, ([oid]) => oid);
   const bySource = Map.groupBy(functionGroups, ([source]) => source);
   let count = 0;
   for (const [source, groups] of bySource) {
-    const names = compiledNamesOf(Buffer.from(source, "hex").toString());
+    const declared = declaredTypesOf(Buffer.from(source, "hex").toString());
     const users = groups.flatMap(([, schemas, oids, label, setsSearchPath, position]) => {
       const tables = oids.flatMap((oid) => tablesByFunction.get(oid) ?? []);
       const byTable = [...Map.groupBy(tables, ([, name]) => name).values()];
@@ -132,20 +132,17 @@ function* readDeclarations(checksum: string): CatalogRead<Declarations> {
         tables.length === 0 ? [schemas] : byTable.map((each) => each.map(([, , schema]) => schema));
       return copies.map((schemas) => ({ schemas, oids, label, setsSearchPath, position }));
     });
-    for (const name of names.relations) relations.add(name);
-    for (const type of names.types) {
+    for (const type of declared) {
       const parts = [type.schema, type.name, type.column];
       if (!parts.every(isDecoded)) continue;
       const key = JSON.stringify(parts);
       const declaration = types.get(key) ?? { type, users: [] };
       for (const user of users) declaration.users.push(user);
       types.set(key, declaration);
-      relations.add(type.name);
     }
     if (++count % SOURCES_PER_PAUSE === 0) yield PAUSE;
   }
-  const hasFunctions = bySource.size > 0;
-  return { checksum, types, relations: [...relations].filter(isDecoded), hasFunctions };
+  return { checksum, types, hasFunctions: bySource.size > 0 };
 }
 
 // ---------------------------------------------------------------- what they refer to
@@ -173,37 +170,21 @@ const candidatesSql = ({ types }: Declarations): string =>
     WHERE ${isPermanentSchema("namespace")} AND (schema IS NULL OR schema = ${schemaOf("namespace")})`,
   );
 
-/**
- * A plan keeps the types of record fields such as `NEW.id`, and does not notice an object that hides
- * another. The xmin of pg_attribute would also change with GRANT or SET NOT NULL.
- */
-const columnsSql = ({ relations }: Declarations): string =>
-  `(SELECT ARRAY[count(*), sum(hashtext(concat(id, ' ', attname, ' ', ${columnType})))] FROM (
-      SELECT tgrelid FROM pg_trigger WHERE ${isUserTrigger}
-      UNION SELECT c.oid FROM json_array_elements_text(${jsonValue(relations)}) AS name, LATERAL (
-        SELECT oid FROM pg_class WHERE relname = name::name AND relpersistence <> 't' OFFSET 0) AS c
-    ) AS used (id), LATERAL (SELECT attname, atttypid, atttypmod, attcollation FROM pg_attribute
-      WHERE attrelid = id AND ${isLiveColumn} OFFSET 0) AS a)`;
-
 function dependenciesSql(declarations: Declarations | undefined, readsPlans: boolean): string {
   const hasTypes = declarations !== undefined && declarations.types.size > 0;
-  const hasPlans = readsPlans && declarations?.hasFunctions === true;
   return `SELECT json_build_object(
     'functionRows', ${checksumOf(`pg_proc WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")}`)},
     'triggerRows', ${checksumOf(`pg_trigger WHERE ${isUserTrigger}`)},
     'extensions', ARRAY(SELECT concat(oid, ' ', extversion) FROM pg_extension),
+    'collations', ARRAY(SELECT oid FROM pg_collation WHERE ${isUserObject} AND ${isPermanentSchema("collnamespace")}),
     'candidates', ${hasTypes ? candidatesSql(declarations) : "'[]'::json"},
-    'castRows', ${hasPlans ? checksumOf(`pg_cast WHERE ${isUserObject}`) : "NULL"},
-    'columnRows', ${hasPlans ? columnsSql(declarations) : "NULL"})`;
+    'plans', ${readsPlans ? planChecksumSql : "NULL"})`;
 }
 
-type Checksum = readonly [count: number, sum: number | null];
-
-type DependenciesJson = Pick<CompiledDependencies, "extensions"> & {
+type DependenciesJson = Pick<CompiledDependencies, "extensions" | "collations"> & {
   readonly functionRows: Checksum;
   readonly triggerRows: Checksum;
-  readonly castRows: Checksum | null;
-  readonly columnRows: Checksum | null;
+  readonly plans: PlanJson | null;
   readonly candidates: readonly (readonly [number, string, string, string, Position])[];
 };
 
@@ -219,7 +200,7 @@ export function* readCompiledDependencies(
     const hadFunctions = declarations?.hasFunctions === true;
     declarations =
       json.functionRows[0] === 0
-        ? { checksum, types: new Map(), relations: [], hasFunctions: false }
+        ? { checksum, types: new Map(), hasFunctions: false }
         : yield* readDeclarations(checksum);
     if (declarations.hasFunctions || hadFunctions)
       json = yield* queryJson<DependenciesJson>(dependenciesSql(declarations, readsPlans));
@@ -232,11 +213,10 @@ export function* readCompiledDependencies(
     list.push({ schema, identity, structure, position });
     candidates.set(key, list);
   }
-  const { functionRows, triggerRows, castRows, columnRows, extensions } = json;
-  const columnCount = columnRows === null ? 0 : columnRows[0] + declarations.relations.length;
+  const { functionRows, triggerRows, extensions, collations, plans } = json;
   return {
-    ...{ declarations, candidates, extensions },
-    planChecksum: columnRows === null ? undefined : [functionRows, castRows, columnRows].join(),
-    size: functionRows[0] + triggerRows[0] + keys.length + json.candidates.length + columnCount,
+    ...{ declarations, candidates, extensions, collations },
+    plans: plans === null ? undefined : planChecksumOf(plans, functionRows),
+    size: functionRows[0] + triggerRows[0] + keys.length + json.candidates.length,
   };
 }

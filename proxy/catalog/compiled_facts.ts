@@ -18,6 +18,11 @@ export function causeOfReplacement(
 ): string | undefined {
   if (before.extensions.some((each) => !after.extensions.includes(each)))
     return "An extension was updated or dropped.";
+  if (
+    !new Set(before.collations).isSubsetOf(new Set(after.collations)) &&
+    before.declarations.hasFunctions
+  )
+    return "A collation was dropped.";
   for (const [key, { type, users }] of after.declarations.types) {
     const now = after.candidates.get(key) ?? [];
     const old = before.declarations.types.get(key);

@@ -122,8 +122,7 @@ export class DatabaseCatalog {
     for (const [index, source] of this.#byNode.entries()) {
       const node = index as NodeId;
       source?.tick();
-      // Without functions, a server process caches nothing that a migration could outdate.
-      if (pools && source?.isInUse && source.model?.functions.size)
+      if (pools && source?.isInUse && source.model)
         this.migrations.poll(node, (sql) => pools.query(node, sql));
     }
   }

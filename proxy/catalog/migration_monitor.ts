@@ -9,6 +9,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import { type CatalogQuery, runRead } from "./catalog_read.ts";
 import { type CompiledDependencies, readCompiledDependencies } from "./compiled_dependencies.ts";
 import { AmbiguousTypes, causeOfReplacement } from "./compiled_facts.ts";
+import type { PlanChecksum } from "./plan_checksum.ts";
 
 /** Stale connections are closed at times that are spread over this period. */
 const REPLACEMENT_PERIOD_MS = 10_000;
@@ -16,7 +17,9 @@ const REPLACEMENT_PERIOD_MS = 10_000;
 const INTERVAL_MIN_MS = 100;
 const INTERVAL_MAX_MS = 5000;
 const ROWS_PER_INTERVAL_MS = 10;
-/** Without PL/pgSQL or another extension, a database must get two migrations to have stale state. */
+/** The checksum for plans reads all columns, so in a large schema only some checks include it. */
+const PLAN_ROWS_PER_INTERVAL_MS = 50;
+/** Without functions, types or extensions, a database must get two migrations to have stale state. */
 const EMPTY_INTERVAL_MS = 1000;
 /** How far checks may be ahead of that average, so that each login checks while they are rare. */
 const BURST_MS = 2000;
@@ -40,6 +43,9 @@ type Connection = { readonly node: NodeId; readonly openedAt: number };
 /** Times are from `performance.now()`, like `Backend.openedAt`. */
 class NodeState {
   dependencies: CompiledDependencies | undefined;
+  /** From the last read that included it, and when that read started. */
+  plans: PlanChecksum | undefined;
+  plansReadAt = NEVER;
   /** When the read of `dependencies` started. */
   readAt = NEVER;
   generation = -1;
@@ -60,7 +66,7 @@ export class MigrationMonitor {
   readonly #deps: MigrationMonitorDeps;
   /** By node id. */
   readonly #nodes: (NodeState | undefined)[] = [];
-  /** Incremented when the plans in functions may be outdated. */
+  /** Incremented when cached plans may be outdated. */
   planVersion = 0;
   ambiguousTypes: AmbiguousTypes | undefined;
 
@@ -114,7 +120,7 @@ export class MigrationMonitor {
     const state = this.#stateOf(node);
     const [loginAt, generation] = [performance.now(), this.#deps.generation()];
     while (state.loginCheck !== undefined) await state.loginCheck.catch(() => {});
-    const interval = intervalMs(state.dependencies);
+    const interval = intervalMs(state);
     const sharedMs = state.nextLoginCheckAt - loginAt > BURST_MS ? interval : 0;
     const isRecent = loginAt - state.readAt <= sharedMs;
     if ((isRecent && state.generation >= generation) || loginAt < state.retryAt) return;
@@ -130,7 +136,7 @@ export class MigrationMonitor {
   poll(node: NodeId, query: CatalogQuery): void {
     const state = this.#stateOf(node);
     const now = performance.now();
-    const isRecent = now - state.readAt < intervalMs(state.dependencies);
+    const isRecent = now - state.readAt < intervalMs(state);
     if (state.isPolling || now < state.retryAt || (isRecent && !this.hasUncheckedDdl(node))) return;
     state.isPolling = true;
     void this.#check(node, query)
@@ -144,8 +150,14 @@ export class MigrationMonitor {
     const state = this.#stateOf(node);
     const [startedAt, generation] = [performance.now(), this.#deps.generation()];
     try {
-      const read = readCompiledDependencies(state.dependencies, this.#deps.hasSharedPools());
-      const dependencies = await runRead(read, query);
+      const readsPlans =
+        this.#deps.hasSharedPools() &&
+        (generation !== state.generation || arePlansDue(state, startedAt));
+      const dependencies = await runRead(
+        readCompiledDependencies(state.dependencies, readsPlans),
+        query,
+      );
+      this.#installPlans(state, dependencies, startedAt);
       if (startedAt < state.readAt) return;
       this.#install(node, dependencies);
       state.readAt = startedAt;
@@ -161,6 +173,13 @@ export class MigrationMonitor {
     }
   }
 
+  #installPlans(state: NodeState, { plans }: CompiledDependencies, readAt: number): void {
+    if (plans === undefined || readAt < state.plansReadAt) return;
+    if (state.plans !== undefined && plans.value !== state.plans.value) this.planVersion++;
+    state.plans = plans;
+    state.plansReadAt = readAt;
+  }
+
   #install(node: NodeId, after: CompiledDependencies): void {
     const state = this.#stateOf(node);
     const before = state.dependencies;
@@ -173,8 +192,6 @@ export class MigrationMonitor {
     if (!isSame && (node === primary || ofPrimary === undefined))
       this.ambiguousTypes = AmbiguousTypes.of(after);
     if (before === undefined) return;
-    if (after.planChecksum !== undefined && after.planChecksum !== before.planChecksum)
-      this.planVersion++;
     const cause = causeOfReplacement(before, after);
     if (cause !== undefined) {
       const { database, log } = this.#deps;
@@ -206,9 +223,15 @@ function markStale(state: NodeState, migratedAfter: number): void {
   state.staleBefore = now;
 }
 
-function intervalMs(dependencies: CompiledDependencies | undefined): number {
+function arePlansDue({ plans, plansReadAt }: NodeState, now: number): boolean {
+  const interval = (plans?.size ?? 0) / PLAN_ROWS_PER_INTERVAL_MS;
+  return interval <= INTERVAL_MIN_MS || now - plansReadAt >= interval;
+}
+
+function intervalMs({ dependencies, plans }: NodeState): number {
   if (dependencies === undefined) return 0;
   const { size, declarations, extensions } = dependencies;
-  if (!declarations.hasFunctions && extensions.length <= 1) return EMPTY_INTERVAL_MS;
+  const isEmpty = !declarations.hasFunctions && !plans?.hasObjects && extensions.length <= 1;
+  if (isEmpty) return EMPTY_INTERVAL_MS;
   return Math.min(Math.max(size / ROWS_PER_INTERVAL_MS, INTERVAL_MIN_MS), INTERVAL_MAX_MS);
 }

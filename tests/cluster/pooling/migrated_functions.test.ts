@@ -1,5 +1,6 @@
 /** A client that connects after a migration must not get what functions have cached before it. */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { planChecksumOf, planChecksumSql } from "../../../proxy/catalog/plan_checksum.ts";
 import {
   defaultChecks,
   eventually,
@@ -62,7 +63,8 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
     return { own, session, value, run, direct: (sql: string) => primary.sql(own(sql)) };
   }
 
-  const migrations = [
+  type Migration = [name: string, schema: string, use: string, ddl: string, expected: string];
+  const migrations: Migration[] = [
     ["%TYPE", accounts, "SELECT f()", toNumeric, "1.4"],
     [
       "%TYPE of a replaced table",
@@ -94,6 +96,79 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
       "SELECT f()",
       "ALTER TABLE accounts ALTER balance TYPE float8",
       "0.5",
+    ],
+    [
+      "a field of a record from dynamic SQL",
+      `CREATE TABLE accounts AS SELECT 1 AS balance;
+        ${plpgsql("f(name text) RETURNS text", "DECLARE r record; BEGIN EXECUTE 'TABLE ' || name INTO r; RETURN r.balance / 2; END")}`,
+      "SELECT f('accounts')",
+      "ALTER TABLE accounts ALTER balance TYPE float8",
+      "0.5",
+    ],
+    ...["record", "anyelement"].map(
+      (type): Migration => [
+        `a field of an argument of type ${type}`,
+        `CREATE TABLE accounts AS SELECT 'a'::varchar AS name;
+        ${plpgsql(`f(r ${type}) RETURNS text`, "BEGIN RETURN upper(r.name); END")}`,
+        "SELECT f(a) FROM accounts AS a",
+        "ALTER TABLE accounts ALTER name TYPE text",
+        "A",
+      ],
+    ),
+    [
+      "a cast to a recreated type",
+      `CREATE TYPE mood AS ENUM ('a'); ${plpgsql("f() RETURNS text", "BEGIN RETURN enum_last('a'::mood); END")}`,
+      "SELECT f()",
+      "DROP TYPE mood; CREATE TYPE mood AS ENUM ('a', 'b')",
+      "b",
+    ],
+    [
+      "a renamed enum label",
+      `CREATE TYPE mood AS ENUM ('a'); ${plpgsql("f() RETURNS text", "BEGIN RETURN (SELECT 'a'::mood); END")}`,
+      "SELECT f()",
+      "ALTER TYPE mood RENAME VALUE 'a' TO 'old'; ALTER TYPE mood ADD VALUE 'a'",
+      "a",
+    ],
+    ...[
+      [
+        "recreated",
+        "DROP TEXT SEARCH CONFIGURATION g; CREATE TEXT SEARCH CONFIGURATION g (COPY = english)",
+      ],
+      [
+        "altered",
+        "ALTER TEXT SEARCH CONFIGURATION g ALTER MAPPING REPLACE simple WITH english_stem",
+      ],
+    ].map(
+      ([change, migration = ""]): Migration => [
+        `text search configuration ${change}`,
+        `CREATE TEXT SEARCH CONFIGURATION g (COPY = simple); ${plpgsql("f() RETURNS text", "BEGIN RETURN to_tsquery('g', 'cats'); END")}`,
+        "SELECT f()",
+        migration,
+        "'cat'",
+      ],
+    ),
+    [
+      "an altered dictionary",
+      `CREATE TEXT SEARCH DICTIONARY g (TEMPLATE = simple); ${plpgsql("f() RETURNS text", "BEGIN RETURN ts_lexize('g', 'the'); END")}`,
+      "SELECT f()",
+      "ALTER TEXT SEARCH DICTIONARY g (STOPWORDS = english)",
+      "{}",
+    ],
+    [
+      "a variable's recreated collation",
+      `CREATE COLLATION g FROM "C"; ${plpgsql("f() RETURNS text", "DECLARE v text COLLATE g := 'a'; BEGIN RETURN pg_collation_for(v) = 'g'; END")}`,
+      "SELECT f()",
+      'DROP COLLATION g; CREATE COLLATION g FROM "POSIX"',
+      "true",
+    ],
+    [
+      "a replaced IMMUTABLE function",
+      `CREATE FUNCTION other() RETURNS int IMMUTABLE RETURN 1;
+        CREATE FUNCTION g() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN other(); END';
+        ${plpgsql("f() RETURNS text", "BEGIN RETURN g(); END")}`,
+      "SELECT f()",
+      "CREATE OR REPLACE FUNCTION other() RETURNS int IMMUTABLE RETURN 2",
+      "2",
     ],
     [
       "a new overload",
@@ -276,4 +351,62 @@ describe.each(Object.keys(modes))("search_path in %s mode", (mode) => {
         results.push(await app.run(`SET search_path = ${path}`, "SELECT f()"));
       expect(results).toEqual(["1", "1.4", "1", "1.4"]);
     });
+});
+
+test("temporary objects, indexes, partitions and maintenance keep the checksum for plans", async () => {
+  await primary.sql("CREATE DATABASE jobs");
+  await RawClient.session(
+    { path: primary.socketPath },
+    { user: "postgres", database: "jobs" },
+    async (client) => {
+      await client.rows(`CREATE TABLE log (n int, note text) PARTITION BY LIST (n);
+        CREATE TABLE queue (note text); CREATE MATERIALIZED VIEW summary AS TABLE queue; ${accounts}`);
+      const checksum = async () => {
+        const { rows } = await client.query(`SELECT ${planChecksumSql}`);
+        return planChecksumOf(JSON.parse(rows[0]?.[0] ?? ""), [0, null]).value;
+      };
+      const before = await checksum();
+      for (const sql of [
+        "CREATE TEMP TABLE own (id serial, note text); CREATE TYPE pg_temp.mood AS ENUM ('a')",
+        "CREATE INDEX ON queue (note)",
+        "CREATE TABLE log_1 PARTITION OF log FOR VALUES IN (1)",
+        "DROP TABLE log_1",
+        "TRUNCATE queue; REFRESH MATERIALIZED VIEW summary; GRANT SELECT ON queue TO PUBLIC",
+        "VACUUM (FULL, ANALYZE) queue",
+      ]) {
+        await client.rows(sql);
+        expect([sql, await checksum()]).toEqual([sql, before]);
+      }
+      await client.rows("ALTER TABLE log ALTER note TYPE varchar");
+      expect(await checksum()).not.toBe(before);
+    },
+  );
+});
+
+test("auto_prepare uses a recreated collation in a database without functions", async () => {
+  await using own = new Scope();
+  const config = { pool_mode: "transaction", default_pool_size: 1, auto_prepare: "on" };
+  const pgpool = await Pgpool.create(own, { backends: [primary], config });
+  await pgpool.untilServing();
+  await primary.sql("CREATE DATABASE sorted");
+  const direct = (sql: string) => primary.sql(sql, "sorted");
+  const create = (locale: string) => `CREATE COLLATION words FROM "${locale}"`;
+  await direct(`${create("C")}; CREATE TABLE t AS SELECT 1 AS id, 'é' AS word; ANALYZE t`);
+  const session = <T>(body: (client: RawClient) => Promise<T>) =>
+    RawClient.session(pgpool.tcp, { user: "postgres", database: "sorted" }, body);
+  const upper = async (client: RawClient) =>
+    (await client.query("SELECT upper(word COLLATE words) FROM t WHERE id = 1")).rows[0]?.[0];
+  const prepared = "SELECT FROM pg_prepared_statements WHERE statement ~ 'COLLATE [w]ords'";
+
+  await session(async (client) => {
+    await eventually(async () => {
+      for (let count = 0; count < 20; count++) expect(await upper(client)).toBe("é");
+      return (await client.rows(prepared)).length > 0;
+    });
+    await direct(`DROP COLLATION words; ${create("und-x-icu")}`);
+    await eventually(async () => (await upper(client)) === "É");
+  });
+  await direct(`DROP COLLATION words; ${create("C")}`);
+  await Bun.sleep(SHARED_CHECK_MS);
+  expect(await session(upper)).toBe("é");
 });

@@ -34,8 +34,8 @@ const builtinNames = Object.entries(builtins).flatMap(([volatility, names]) =>
 );
 
 const noCompiledCode = {
-  ...{ functionRows: [0, null], triggerRows: [0, null], castRows: null, columnRows: null },
-  ...{ extensions: [], candidates: [] },
+  ...{ functionRows: [0, null], triggerRows: [0, null], plans: null },
+  ...{ extensions: [], collations: [], candidates: [] },
 };
 
 const hex = (text: string) => Buffer.from(text).toString("hex");

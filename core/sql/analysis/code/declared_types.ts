@@ -8,28 +8,17 @@ export type DeclaredType = {
   readonly column: string | undefined;
 };
 
-export type CompiledNames = {
-  /** Those of the variables and cursor parameters. May include keywords and built-in types. */
-  readonly types: readonly DeclaredType[];
-  /** Unqualified. May include columns and variables. */
-  readonly relations: readonly string[];
-};
-
 const afterType = wordSet("; : = default not collate for is");
 const semicolon = wordSet(";");
-const beforeRelation = wordSet("from join update into table using only ,");
 const beforeBlock = wordSet("; > begin then else loop");
 
-export function compiledNamesOf(source: string): CompiledNames {
+/** Those of the variables and cursor parameters. May include keywords and built-in types. */
+export function declaredTypesOf(source: string): readonly DeclaredType[] {
   const code = new CodeTokens(source);
   const types: DeclaredType[] = [];
-  const relations: string[] = [];
-  for (let at = 0; at < code.length; at++) {
+  for (let at = 0; at < code.length; at++)
     if (startsDeclarations(code, at)) types.push(...declaredFrom(code, at + 1));
-    const name = beforeRelation.has(code.word(at)) ? code.name(code.lastPart(at + 1)) : undefined;
-    if (name !== undefined) relations.push(name);
-  }
-  return { types, relations };
+  return types;
 }
 
 /** A compiler option such as `#variable_conflict error` has three tokens. */
