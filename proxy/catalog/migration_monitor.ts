@@ -9,7 +9,7 @@ import type { NodeId } from "../../core/base/state.ts";
 import { type CatalogQuery, runRead } from "./catalog_read.ts";
 import { type CompiledDependencies, readCompiledDependencies } from "./compiled_dependencies.ts";
 import { AmbiguousTypes, causeOfReplacement } from "./compiled_facts.ts";
-import type { PlanChecksum } from "./plan_checksum.ts";
+import { PlanChecksumCache } from "./plan_checksum_cache.ts";
 
 /** Stale connections are closed at times that are spread over this period. */
 const REPLACEMENT_PERIOD_MS = 10_000;
@@ -17,8 +17,6 @@ const REPLACEMENT_PERIOD_MS = 10_000;
 const INTERVAL_MIN_MS = 100;
 const INTERVAL_MAX_MS = 5000;
 const ROWS_PER_INTERVAL_MS = 10;
-/** The checksum for plans reads all columns, so in a large schema only some checks include it. */
-const PLAN_ROWS_PER_INTERVAL_MS = 50;
 /** Without functions, types or extensions, a database must get two migrations to have stale state. */
 const EMPTY_INTERVAL_MS = 1000;
 /** How far checks may be ahead of that average, so that each login checks while they are rare. */
@@ -43,9 +41,7 @@ type Connection = { readonly node: NodeId; readonly openedAt: number };
 /** Times are from `performance.now()`, like `Backend.openedAt`. */
 class NodeState {
   dependencies: CompiledDependencies | undefined;
-  /** From the last read that included it, and when that read started. */
-  plans: PlanChecksum | undefined;
-  plansReadAt = NEVER;
+  readonly plans = new PlanChecksumCache();
   /** When the read of `dependencies` started. */
   readAt = NEVER;
   generation = -1;
@@ -152,12 +148,12 @@ export class MigrationMonitor {
     try {
       const readsPlans =
         this.#deps.hasSharedPools() &&
-        (generation !== state.generation || arePlansDue(state, startedAt));
+        state.plans.begin(startedAt, generation !== state.generation);
       const dependencies = await runRead(
         readCompiledDependencies(state.dependencies, readsPlans),
         query,
       );
-      this.#installPlans(state, dependencies, startedAt);
+      if (state.plans.install(dependencies.plans, startedAt)) this.planVersion++;
       if (startedAt < state.readAt) return;
       this.#install(node, dependencies);
       state.readAt = startedAt;
@@ -171,13 +167,6 @@ export class MigrationMonitor {
       state.retryAt =
         now + (error.code === "42501" ? RETRY_AFTER_REFUSAL_MS : (now - startedAt) * RETRY_FACTOR);
     }
-  }
-
-  #installPlans(state: NodeState, { plans }: CompiledDependencies, readAt: number): void {
-    if (plans === undefined || readAt < state.plansReadAt) return;
-    if (state.plans !== undefined && plans.value !== state.plans.value) this.planVersion++;
-    state.plans = plans;
-    state.plansReadAt = readAt;
   }
 
   #install(node: NodeId, after: CompiledDependencies): void {
@@ -223,15 +212,10 @@ function markStale(state: NodeState, migratedAfter: number): void {
   state.staleBefore = now;
 }
 
-function arePlansDue({ plans, plansReadAt }: NodeState, now: number): boolean {
-  const interval = (plans?.size ?? 0) / PLAN_ROWS_PER_INTERVAL_MS;
-  return interval <= INTERVAL_MIN_MS || now - plansReadAt >= interval;
-}
-
 function intervalMs({ dependencies, plans }: NodeState): number {
   if (dependencies === undefined) return 0;
   const { size, declarations, extensions } = dependencies;
-  const isEmpty = !declarations.hasFunctions && !plans?.hasObjects && extensions.length <= 1;
+  const isEmpty = !declarations.hasFunctions && !plans.hasObjects && extensions.length <= 1;
   if (isEmpty) return EMPTY_INTERVAL_MS;
   return Math.min(Math.max(size / ROWS_PER_INTERVAL_MS, INTERVAL_MIN_MS), INTERVAL_MAX_MS);
 }

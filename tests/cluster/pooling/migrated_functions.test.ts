@@ -9,6 +9,7 @@ import {
   RawClient,
   Scope,
 } from "../harness/harness.ts";
+import { bind, execute, parse, sync } from "../harness/messages.ts";
 
 const scope = new Scope();
 const pgpools = new Map<string, Pgpool>();
@@ -160,15 +161,6 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
       "SELECT f()",
       'DROP COLLATION g; CREATE COLLATION g FROM "POSIX"',
       "true",
-    ],
-    [
-      "a replaced IMMUTABLE function",
-      `CREATE FUNCTION other() RETURNS int IMMUTABLE RETURN 1;
-        CREATE FUNCTION g() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN other(); END';
-        ${plpgsql("f() RETURNS text", "BEGIN RETURN g(); END")}`,
-      "SELECT f()",
-      "CREATE OR REPLACE FUNCTION other() RETURNS int IMMUTABLE RETURN 2",
-      "2",
     ],
     [
       "a new overload",
@@ -381,6 +373,30 @@ test("temporary objects, indexes, partitions and maintenance keep the checksum f
       expect(await checksum()).not.toBe(before);
     },
   );
+});
+
+test("a shared plan uses a replaced IMMUTABLE function in a database without PL/pgSQL", async () => {
+  const inner = (value: number) =>
+    `CREATE OR REPLACE FUNCTION g() RETURNS int IMMUTABLE RETURN ${value}`;
+  await primary.sql("CREATE DATABASE folded");
+  await primary.sql(`${inner(1)}; CREATE FUNCTION f() RETURNS int IMMUTABLE RETURN g()`, "folded");
+  const { tcp } = pgpools.get("transaction") as Pgpool;
+  const call = () =>
+    RawClient.session(tcp, { user: "postgres", database: "folded" }, async (client) => {
+      const values = new Set<string>();
+      client.send(parse("s", "SELECT f()"));
+      for (let count = 0; count < 20; count++) {
+        client.send(bind("s"), execute(), sync);
+        const row = (await client.until("Z")).find(({ type }) => type === "D");
+        values.add(row?.body.subarray(6).toString() ?? "no row");
+      }
+      return [...values];
+    });
+  for (const value of [1, 2, 3]) {
+    await primary.sql(inner(value), "folded");
+    await Bun.sleep(SHARED_CHECK_MS);
+    expect(await call()).toEqual([`${value}`]);
+  }
 });
 
 test("auto_prepare uses a recreated collation in a database without functions", async () => {
