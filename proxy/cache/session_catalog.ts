@@ -23,6 +23,7 @@ import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import type { DatabaseModel } from "../catalog/database_model.ts";
 import type { ModelSource } from "../catalog/model_source.ts";
 import { absentRelation, routingFactsOf } from "../catalog/routing_facts.ts";
+import { mayBeUserDefined } from "../catalog/statement_reach.ts";
 import type {
   CatalogLookup,
   CatalogLookups,
@@ -182,7 +183,17 @@ export class SessionCatalog implements CatalogLookups {
     return model === "pending" ? pendingFunction : model && routingFactsOf(model).function(name);
   }
 
-  #modelFor(kind: NameKind, name: RelationName): DatabaseModel | "pending" | undefined {
+  indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined {
+    const { statement, mentions, readTables, calledFunctions } = analysis;
+    const hasNoLookups =
+      statement.kind === "select" && readTables.length + calledFunctions.length === 0;
+    const needsModel =
+      hasNoLookups && this.catalogAccess.isGranted !== false && mentions.some(mayBeUserDefined);
+    if (needsModel && this.#modelFor() === undefined) return undefined;
+    return this.model.indirectCalls(analysis);
+  }
+
+  #modelFor(kind?: NameKind, name?: RelationName): DatabaseModel | "pending" | undefined {
     const shared = this.model.shared(kind, name);
     const { expireMs, clock } = this.#cache;
     if (expireMs > 0) this.#firstExpiry = Math.min(this.#firstExpiry, clock() + expireMs);

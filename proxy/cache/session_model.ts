@@ -3,7 +3,12 @@
  * through its own connection first.
  */
 import type { NodeId } from "../../core/base/state.ts";
-import type { RelationName } from "../../core/sql/syntax/parse_tree.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import {
+  type FunctionName,
+  qualifiedName,
+  type RelationName,
+} from "../../core/sql/syntax/parse_tree.ts";
 import { withoutCode } from "../catalog/catalog_filters.ts";
 import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import type { DatabaseModel } from "../catalog/database_model.ts";
@@ -27,6 +32,8 @@ interface ModelSession {
   readonly ranDdl: boolean;
   readonly catalogAccess: { readonly isGranted: boolean | undefined };
 }
+
+const none: readonly never[] = [];
 
 export const isModelLookup = ({ kind }: CatalogLookup): boolean =>
   kind === "model" || kind === "relation" || kind === "function";
@@ -94,6 +101,17 @@ export class SessionModel {
     if (this.#session.seesOwnCatalogs || source.isBeingRead) return "pending";
     const isScanning = source.scansInBackground && (source.confirmedChanges() ?? "none") !== "none";
     return isScanning ? "pending" : undefined;
+  }
+
+  /** Uses the last model. In a large database, a column's name may be that of a function that is not scanned yet. */
+  indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] {
+    const { model, changes } = this.source;
+    const known = model === undefined ? none : routingFactsOf(model).indirectCalls(analysis);
+    if (typeof changes === "string") return known;
+    const unscanned = analysis.mentions
+      .filter((name) => name.startsWith(".") && changes.calls.of(name.slice(1)))
+      .map((name) => qualifiedName(undefined, name.slice(1)));
+    return [...known, ...unscanned];
   }
 
   /** Whether a poll of the version is all that these lookups need. */

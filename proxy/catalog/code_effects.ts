@@ -11,6 +11,7 @@ import {
 import { nameKey } from "./catalog_filters.ts";
 
 import { type Causes, type CodeGraph, type CodeNode, nodeOf } from "./code_graph.ts";
+import { builtinNode } from "./code_nodes.ts";
 import { type CodeProperties, type OwnEffect, SETTINGS_MAX } from "./code_properties.ts";
 
 /** The query that must follow a statement: a probe, or a full inspection. */
@@ -20,6 +21,8 @@ export type CodeEffect = {
   /** The code can neither acquire an advisory lock nor change a built-in setting, so a short probe suffices. */
   readonly isShort?: true;
 };
+
+const allEdges = { extensionCalls: true, computedTables: true, computedCalls: true };
 
 type MaybeEffect = CodeEffect | undefined;
 
@@ -60,7 +63,7 @@ export class CodeEffects {
       mention: this.mentions,
     };
     for (const [node, effect] of effects) {
-      const [, access, name = ""] = /^(call|read|write|mention):(.*)/.exec(node) ?? [];
+      const [, access, name = ""] = /^(call|read|write|mention):([ -~]*)$/.exec(node) ?? [];
       if (access !== undefined) tables[access as keyof typeof tables].add(name, effect);
     }
   }
@@ -88,7 +91,16 @@ export function effectsOf(graph: CodeGraph): CodeEffects {
 /** `cause` is the stored code that creates the state, if the client's SQL does not. */
 export type StateSource = { readonly state: UntrackedState; readonly cause?: IsolationCause };
 
-/** The untracked state that each node may create. It pins the client, so computed table names do not count. */
+/**
+ * Dynamic SQL may reach any code, but counts only for the user's own settings. Otherwise an installed
+ * extension, or a function that seeds test data, would pin its callers with no remedy.
+ */
+const isSettingName = ({ reason }: UntrackedState): boolean =>
+  reason === "computed_setting_name" ||
+  reason === "non_ascii_setting_name" ||
+  reason === "too_many_settings";
+
+/** The untracked state that each node may create. It pins the client. */
 export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readonly StateSource[]> {
   const names = new Set(graph.units.flatMap(({ properties }) => properties.sessionSettings));
   const excess = new Set([...names].filter(isCustomName).slice(SETTINGS_MAX));
@@ -100,12 +112,16 @@ export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readon
   });
   for (const node of dblinkOpeners(graph)) origins.push({ node, state: namedDblink, location: {} });
 
+  const inExtensions = new Set(graph.functions.filter((each) => each.extension).map(nodeOf));
   const sources = new Map<CodeNode, readonly StateSource[]>();
   for (const group of Map.groupBy(origins, ({ state }) => keyOfState(state)).values()) {
-    const reaching = graph.dependentsOf(
-      group.map(({ node, location }) => [node, { reason: "session_object", ...location }]),
-      { extensionCalls: true, computedTables: false },
-    );
+    const targetsOf = (found: typeof origins) =>
+      found.map(({ node, location }) => [node, { reason: "session_object", ...location }] as const);
+    const own = group.filter(({ node, state }) => isSettingName(state) && !inExtensions.has(node));
+    const reaching = new Map([
+      ...graph.dependentsOf(targetsOf(own), allEdges),
+      ...graph.dependentsOf(targetsOf(group), { extensionCalls: true, computedTables: false }),
+    ]);
     for (const { state } of group.slice(0, 1))
       for (const [node, cause] of reaching)
         sources.set(node, [...(sources.get(node) ?? []), { state, cause }]);
@@ -122,14 +138,14 @@ export const unscanned: CodeEffect = { kind: "probe", cause: { reason: "code_not
 /** A probe for everything that reaches one of the changed nodes. */
 export function effectsOfChanges(graph: CodeGraph, changed: readonly CodeNode[]): CodeEffects {
   const affected = graph.dependentsOf(
-    changed.map((node) => [node, unscanned.cause]),
-    { extensionCalls: true, computedTables: true },
+    graph.withHomonyms(changed).map((node) => [node, unscanned.cause]),
+    allEdges,
   );
   return new CodeEffects(new Map([...affected.keys()].map((node) => [node, unscanned])));
 }
 
 const opaqueBuiltins = [...writingFunctions, ...pinningFunctions].map(
-  (name) => [`call:${name}`, { reason: "opaque_code", function: `pg_catalog.${name}` }] as const,
+  (name) => [builtinNode(name), { reason: "opaque_code", function: `pg_catalog.${name}` }] as const,
 );
 
 /** The nodes that reach code with such an effect. */

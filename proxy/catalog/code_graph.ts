@@ -1,10 +1,28 @@
 /** The call graph of a database: which relations and functions reach which code. */
 import type { IsolationCause } from "../../core/admin/isolation.ts";
+import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
+import {
+  type Access,
+  type Reference,
+  rowEvents,
+  type WriteEvent,
+  writeEvents,
+} from "../../core/sql/analysis/code/references.ts";
 import { nameKey } from "./catalog_filters.ts";
-import type { CodeNode, Dependency } from "./code_nodes.ts";
+import {
+  accessOf,
+  builtinNode,
+  type CodeNode,
+  DDL,
+  type Dependency,
+  nameNodeOf,
+  referenceNode,
+  relationNode,
+  writesWith,
+} from "./code_nodes.ts";
 import type { CodeProperties } from "./code_properties.ts";
 import { entryOf, indirectDependencies, mentionOf, runsUserCode } from "./indirect_calls.ts";
-import type { AttachedCode, CatalogObjects, Oid } from "./objects.ts";
+import type { AttachedCode, BuiltinFunction, CatalogObjects, Oid, Relation } from "./objects.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
 export type { CodeNode };
@@ -19,13 +37,27 @@ export type CodeUnit = {
 export type Causes = ReadonlyMap<CodeNode, IsolationCause>;
 
 /** The optional edges to follow. */
-export type Edges = { readonly extensionCalls: boolean; readonly computedTables: boolean };
+export type Edges = {
+  readonly extensionCalls: boolean;
+  readonly computedTables: boolean;
+  /** From opaque dynamic SQL to all functions. */
+  readonly computedCalls?: boolean;
+};
+
+/** The subset of `DatabaseModel` used here. */
+export interface Catalogs {
+  readonly objects: CatalogObjects;
+  relationsNamed(name: Omit<Reference, "access">): readonly Relation[];
+  functionsNamed(name: Omit<Reference, "access">): readonly (StoredFunction | BuiltinFunction)[];
+}
 
 export const nodeOf = ({ oid }: StoredFunction): CodeNode => `function:${oid}`;
 
 export class CodeGraph {
   readonly functions: readonly StoredFunction[];
   readonly units: readonly CodeUnit[];
+  /** The functions that only a trigger can call. */
+  readonly #triggers: ReadonlySet<CodeNode>;
   /** By target. */
   readonly #dependencies: ReadonlyMap<CodeNode, readonly Dependency[]>;
   readonly #extensionCalls: ReadonlyMap<CodeNode, readonly Dependency[]>;
@@ -43,9 +75,11 @@ export class CodeGraph {
       properties: each,
       location: { function: each.label },
     }));
+    this.#triggers = new Set(
+      functions.filter((each) => each.isTrigger || each.isEventTrigger).map(nodeOf),
+    );
     this.units = [...trees, ...sources];
-    const all: Dependency[] = [...dependencies, ...functions.flatMap(dependenciesOf)];
-    this.#dependencies = Map.groupBy(all, ([, to]) => to);
+    this.#dependencies = Map.groupBy(dependencies, ([, to]) => to);
     this.#extensionCalls = Map.groupBy(extensionCalls, ([, to]) => to);
   }
 
@@ -56,24 +90,60 @@ export class CodeGraph {
       if (!found.has(node)) found.set(node, via && !cause.via ? { ...cause, via } : cause);
     };
     for (const [node, cause] of found) {
-      // A write also evaluates the relation's policies or view definition.
-      if (node.startsWith("read:")) add(`write:${node.slice("read:".length)}`, cause);
-      if (edges.computedTables && node.startsWith("read:")) add("any_read", cause);
-      if (edges.computedTables && node.startsWith("write:")) add("any_write", cause);
-      if (edges.computedTables && /^mention:\w/.test(node)) add("any_type", cause);
+      const named = nameNodeOf(node);
+      if (named !== undefined) {
+        const access = accessOf(node);
+        add(named, cause);
+        if (access === "read") for (const write of writesWith(node)) add(write, cause);
+        if (access !== "call" && edges.computedTables) add(`any:${access}`, cause);
+      }
+      if (edges.computedCalls && this.#isCallable(node)) add("any:call", cause);
+      if (edges.computedTables && /^mention:\w/.test(node)) add("any:type", cause);
       for (const [from, , via] of this.#dependencies.get(node) ?? []) add(from, cause, via);
       if (!edges.extensionCalls) continue;
       for (const [from, , via] of this.#extensionCalls.get(node) ?? []) add(from, cause, via);
     }
     return found;
   }
+
+  /** The function may be newer than the graph. */
+  #isCallable(node: CodeNode): boolean {
+    return node.startsWith("function:") && !this.#triggers.has(node);
+  }
+
+  /** These nodes, and the relations and references that have their names. The names may be new. */
+  withHomonyms(nodes: readonly CodeNode[]): readonly CodeNode[] {
+    const names = new Set<CodeNode | undefined>(nodes);
+    const found = [...nodes];
+    for (const node of nodes) {
+      const [, access, name] = /^(read|write):(.*)/s.exec(node) ?? [];
+      if (access === undefined) continue;
+      names.add(`write:${name}`);
+      const accesses = access === "read" ? (["read", ...writeEvents] as const) : writeEvents;
+      for (const each of accesses) found.push(`${each}:${name}\0`);
+    }
+    for (const node of this.#dependencies.keys()) if (names.has(nameNodeOf(node))) found.push(node);
+    return found;
+  }
+}
+
+/** The functions or relations that the reference may use. */
+export function nodesOf(catalogs: Catalogs, reference: Reference): readonly CodeNode[] {
+  const { access, name } = reference;
+  if (access !== "call")
+    return catalogs.relationsNamed(reference).map((each) => relationNode(access, each));
+  if (name === DDL) return [`call:${DDL}`];
+  return catalogs
+    .functionsNamed(reference)
+    .map((each): CodeNode => ("language" in each ? nodeOf(each) : builtinNode(each.name)));
 }
 
 /** Functions of extensions come last, so that a cause names the user's own code first. */
 export function graphOf(
-  { relations, attached, inheritance, cascades, typeUses, builtins }: CatalogObjects,
+  catalogs: Catalogs,
   functions: ReadonlyMap<Oid, StoredFunction>,
 ): CodeGraph {
+  const { relations, attached, inheritance, cascades, typeUses, builtins } = catalogs.objects;
   const trees: CodeUnit[] = [];
   const dependencies: Dependency[] = [];
   const extensionCalls: Dependency[] = [];
@@ -83,22 +153,27 @@ export function graphOf(
     if (from !== undefined && to !== undefined) dependencies.push([from, to]);
   };
   /** Undefined if the access runs no code. */
-  const accessTo = (access: "read" | "write", oid: Oid): CodeNode | undefined => {
+  const accessTo = (access: Access, oid: Oid): CodeNode | undefined => {
     const relation = relations.get(oid);
-    return relation && relation.kind !== "m" ? `${access}:${nameKey(relation.name)}` : undefined;
+    return relation && relation.kind !== "m" ? relationNode(access, relation) : undefined;
+  };
+  const propagate = (from: Oid, to: Oid, events: Propagation) => {
+    for (const [event, caused] of events) depend(accessTo(event, from), accessTo(caused, to));
   };
 
-  for (const code of attached) {
+  const runs = attached.flatMap((code) => {
+    const runBy = runners[code.kind];
+    if (runBy === "function") return { code, node: `function:${code.owner}` as const };
+    if (runBy === "expression") return { code, node: entryOf(code) };
+    const accesses = runBy === "read" ? [runBy] : (code.events ?? rowEvents);
+    return accesses.map((access) => ({ code, node: accessTo(access, code.owner) }));
+  });
+  for (const { code, node } of runs) {
+    if (node === undefined) continue;
     const { kind, owner, properties } = code;
     const runBy = runners[kind];
     const isOfRelation = runBy === "read" || runBy === "write";
     const isOfFunction = runBy === "function";
-    const node = isOfRelation
-      ? accessTo(runBy, owner)
-      : isOfFunction
-        ? (`function:${owner}` as const)
-        : entryOf(code);
-    if (node === undefined) continue;
     if (runBy === "expression") {
       // Extensions have hundreds of harmless operators, whose signatures would connect their types to all code.
       const called = code.functions.flatMap(
@@ -121,15 +196,44 @@ export function graphOf(
     for (const type of code.types) depend(node, mentionOf(type));
     for (const used of code.relations) {
       depend(node, accessTo("read", used));
-      if (kind.endsWith("policy")) continue;
-      depend(isOfRelation ? accessTo("write", owner) : node, accessTo("write", used));
+      if (kind === "view") propagate(owner, used, sameEvent);
+      else if (!kind.endsWith("policy"))
+        for (const event of rowEvents) depend(node, accessTo(event, used));
     }
   }
-  for (const [from, to] of [...inheritance, ...cascades])
-    depend(accessTo("write", from), accessTo("write", to));
+  for (const [parent, child] of inheritance) propagate(parent, child, toChild);
+  for (const [from, to] of cascades) propagate(from, to, byForeignKey);
   const sorted = [...functions.values()].sort((a, b) => +!!a.extension - +!!b.extension);
-  for (const each of indirectDependencies(entries, typeUses, sorted)) dependencies.push(each);
-  return new CodeGraph({ functions: sorted, trees, dependencies, extensionCalls });
+  const indirect = indirectDependencies(entries, typeUses, sorted).flatMap((each) =>
+    ofRelations(catalogs, each),
+  );
+  return new CodeGraph({
+    functions: sorted,
+    trees,
+    dependencies: [...dependencies, ...indirect, ...sourceDependencies(catalogs, sorted)],
+    extensionCalls,
+  });
+}
+
+/** The events that a write causes in another relation. */
+type Propagation = readonly (readonly [event: WriteEvent, caused: WriteEvent])[];
+
+const sameEvent: Propagation = writeEvents.map((event) => [event, event]);
+/** An UPDATE can move a row to another partition. */
+const toChild: Propagation = [...sameEvent, ["update", "insert"], ["update", "delete"]];
+const byForeignKey: Propagation = [
+  ["update", "update"],
+  ["delete", "delete"],
+  ["delete", "update"],
+];
+
+/** Makes an edge from a relation's name start at each relation of that name. */
+function ofRelations(catalogs: Catalogs, [from, to]: Dependency): readonly Dependency[] {
+  const [, access, name] = /^(read|write):(.*)/s.exec(from) ?? [];
+  if (name === undefined) return [[from, to]];
+  return (access === "read" ? (["read"] as const) : rowEvents)
+    .flatMap((each) => nodesOf(catalogs, { access: each, schema: undefined, name }))
+    .map((node) => [node, to]);
 }
 
 /** What runs each kind of code. SELECT FOR UPDATE evaluates an UPDATE policy. */
@@ -148,13 +252,26 @@ function describe({ kind, name }: AttachedCode, qualified: string): string {
   return `${kind.endsWith("policy") ? "policy" : kind} ${name} on ${qualified}`;
 }
 
-function dependenciesOf(stored: StoredFunction): Dependency[] {
-  const node = nodeOf(stored);
-  const dependencies: Dependency[] = [[`call:${nameKey(stored.name)}`, node]];
-  if (stored.readsComputedTable) dependencies.push([node, "any_read"]);
-  if (stored.writesComputedTable) dependencies.push([node, "any_write"]);
-  for (const name of stored.calls) dependencies.push([node, `call:${name}`]);
-  for (const name of stored.readTables) dependencies.push([node, `read:${name}`]);
-  for (const name of stored.writtenTables) dependencies.push([node, `write:${name}`]);
+/** Each distinct reference is a node, or a schema per tenant would need a quadratic number of edges. */
+function sourceDependencies(
+  catalogs: Catalogs,
+  functions: readonly StoredFunction[],
+): readonly Dependency[] {
+  // These run a query from a string.
+  const dependencies = writingFunctions.map((name): Dependency => [builtinNode(name), "any:call"]);
+  const resolved = new Set<CodeNode>();
+  for (const stored of functions) {
+    const node = nodeOf(stored);
+    dependencies.push([`call:${nameKey(stored.name)}`, node]);
+    if (stored.isEventTrigger && !stored.isCompiled) dependencies.push([`call:${DDL}`, node]);
+    for (const access of stored.computedAccesses) dependencies.push([node, `any:${access}`]);
+    for (const reference of stored.references) {
+      const name = referenceNode(reference);
+      dependencies.push([node, name]);
+      if (resolved.has(name)) continue;
+      resolved.add(name);
+      for (const target of nodesOf(catalogs, reference)) dependencies.push([name, target]);
+    }
+  }
   return dependencies;
 }

@@ -29,9 +29,9 @@ type Catalog = {
   readonly trees?: string;
 };
 
-/** A function or relation, with its current name, or an object whose users the old model does not know. */
+/** A function, relation or schema, with its current name, or an object whose users the old model does not know. */
 type Owner =
-  | readonly [kind: "call" | "read" | "write", oid: string, name: string]
+  | readonly [kind: "call" | "read" | "write" | "schema", oid: string, name: string]
   | readonly [kind: "unknown"];
 
 const ownerOf = (access: string, oid: string): string =>
@@ -41,7 +41,7 @@ const catalogs: readonly Catalog[] = [
   {
     name: "pg_proc",
     filter: `${isUserObject} AND ${isPermanentSchema("pronamespace")}`,
-    owner: `ARRAY['call', oid::text, proname]`,
+    owner: `CASE prorettype WHEN 'event_trigger'::regtype THEN ARRAY['unknown'] ELSE ARRAY['call', oid::text, proname] END`,
     trees: functionTrees("pg_proc"),
   },
   {
@@ -109,6 +109,12 @@ const relations: Catalog = {
       OR oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
         AND classid IN ('pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)))`,
   owner: "ARRAY['read', oid::text, relname]",
+};
+
+const schemas: Catalog = {
+  name: "pg_namespace",
+  filter: "true",
+  owner: "ARRAY['schema', oid::text, nspname]",
 };
 
 export type CodeVersion = {
@@ -222,7 +228,7 @@ function changesSql(since: CodeVersion | undefined): string {
   // CASE spares old rows the filter's subqueries.
   const changed = ({ name, filter }: Catalog) =>
     `FROM ${name} WHERE CASE WHEN ${isNew} THEN ${filter} END`;
-  const owners = [...catalogs, relations].map(
+  const owners = [...catalogs, relations, schemas].map(
     (catalog) => `SELECT ${catalog.owner} ${changed(catalog)}`,
   );
   const limit = since === undefined ? 0 : CHANGES_MAX;
@@ -243,11 +249,16 @@ export function* readChanges(
   const nodes = changedOwners.flatMap((owner): CodeNode[] => {
     if (owner.length === 1) return [];
     const [kind, oid, name] = owner;
+    if (kind === "schema") return [];
     if (kind === "call") return [`call:${nameKey(name)}`, `function:${oid}`];
     const before = model?.objects.relations.get(Number(oid))?.name ?? name;
     return [`${kind}:${nameKey(name)}`, `${kind}:${nameKey(before)}`];
   });
-  const isComplete =
-    changedOwners.length < CHANGES_MAX && changedOwners.every(([kind]) => kind !== "unknown");
+  // Renaming a schema changes what qualified names refer to.
+  const isKnown = ([kind, oid, name]: Owner) =>
+    kind === "schema"
+      ? (model?.objects.schemas.get(Number(oid)) ?? name) === name
+      : kind !== "unknown";
+  const isComplete = changedOwners.length < CHANGES_MAX && changedOwners.every(isKnown);
   return { ...stateOf(json), nodes: since !== undefined && isComplete ? nodes : undefined };
 }

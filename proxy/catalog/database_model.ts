@@ -2,11 +2,7 @@
  * An immutable model of one database on one server: its relations, functions and their references.
  * Routing, the query cache and isolation derive their facts from it.
  */
-import {
-  type FunctionName,
-  isComparableName,
-  type RelationName,
-} from "../../core/sql/syntax/parse_tree.ts";
+import { isComparableName, type RelationName } from "../../core/sql/syntax/parse_tree.ts";
 import { nameKey } from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE } from "./catalog_read.ts";
 import { type CodeGraph, graphOf } from "./code_graph.ts";
@@ -45,8 +41,22 @@ export function derived<Facts extends object>(
   };
 }
 
+type Name = Pick<RelationName, "schema" | "name">;
+
 const none: readonly never[] = [];
-const byName = ({ name }: { readonly name: string }): string => nameKey(name);
+const keyOf = ({ schema, name }: Name): string =>
+  schema === undefined ? nameKey(name) : `${nameKey(schema)}\0${nameKey(name)}`;
+
+/** Lists each object under its name, and under its qualified name, since thousands of schemas may have the name. */
+function byName<Each extends { readonly name: string }>(
+  objects: readonly Each[],
+  schemaOf: (each: Each) => string | undefined,
+): ReadonlyMap<string, readonly Each[]> {
+  const groups = Map.groupBy(objects, ({ name }) => nameKey(name));
+  const qualified = (each: Each) => keyOf({ schema: schemaOf(each) ?? "", name: each.name });
+  for (const [key, group] of Map.groupBy(objects, qualified)) groups.set(key, group);
+  return groups;
+}
 
 /** Names are matched without search_path, so that the model is valid for all sessions. */
 export class DatabaseModel {
@@ -64,8 +74,10 @@ export class DatabaseModel {
     this.objects = objects;
     this.functions = functions;
     this.#functionsByOid = new Map([...functions.values()].map((each) => [each.oid, each]));
-    this.#functionsByName = Map.groupBy(functions.values(), byName);
-    this.#relationsByName = Map.groupBy(objects.relations.values(), byName);
+    this.#functionsByName = byName([...functions.values()], ({ namespace }) =>
+      objects.schemas.get(namespace),
+    );
+    this.#relationsByName = byName([...objects.relations.values()], ({ schema }) => schema);
     const ownedBy = (kinds: RegExp) =>
       Map.groupBy(
         objects.attached.filter(({ kind }) => kinds.test(kind)),
@@ -82,22 +94,22 @@ export class DatabaseModel {
   }
 
   get graph(): CodeGraph {
-    this.#graph ??= graphOf(this.objects, this.#functionsByOid);
+    this.#graph ??= graphOf(this, this.#functionsByOid);
     return this.#graph;
   }
 
   /** The relations that the name may refer to. */
-  relationsNamed(name: Pick<RelationName, "schema" | "name">): readonly Relation[] {
-    const found = this.#relationsByName.get(nameKey(name.name)) ?? none;
+  relationsNamed(name: Name): readonly Relation[] {
+    const found = this.#relationsByName.get(keyOf(name)) ?? none;
     return found.filter(
       (each) => mayMatch(name.name, each.name) && mayMatch(name.schema, each.schema),
     );
   }
 
   /** All overloads that the name may refer to. */
-  functionsNamed({ schema, name }: Pick<FunctionName, "schema" | "name">): readonly AnyFunction[] {
+  functionsNamed({ schema, name }: Name): readonly AnyFunction[] {
     const { schemas, builtins } = this.objects;
-    const stored = (this.#functionsByName.get(nameKey(name)) ?? none).filter(
+    const stored = (this.#functionsByName.get(keyOf({ schema, name })) ?? none).filter(
       (each) => mayMatch(name, each.name) && mayMatch(schema, schemas.get(each.namespace)),
     );
     const mayBeBuiltin = schema === undefined || isSystemSchema(schema);
@@ -151,7 +163,10 @@ const asciiPrefix = (name: string): string => name.slice(0, 63).replace(/[^ -~].
 /** A name in another encoding may be any name that is not ASCII and begins with the same ASCII characters. */
 function mayMatch(written: string | undefined, stored = ""): boolean {
   if (written === undefined || written === stored) return true;
-  const isInexact = written.length > 63 || !isComparableName(written) || !isComparableName(stored);
-  if (!isInexact || nameKey(written) !== nameKey(stored)) return false;
+  if (nameKey(written) !== nameKey(stored)) return false;
+  // The server folds more letters, and truncates later, in an encoding with single bytes.
+  if (written.toLowerCase() === stored.toLowerCase()) return true;
+  const mayBeTruncated = Buffer.byteLength(written) > 60;
+  if (!mayBeTruncated && isComparableName(written) && isComparableName(stored)) return false;
   return asciiPrefix(written) === asciiPrefix(stored);
 }

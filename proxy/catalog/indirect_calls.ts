@@ -6,6 +6,7 @@
  * `value:t` stands for SQL that has a value of type `t`. It may run the type's casts and operators, but
  * not the checks of a domain.
  */
+import { isAscii } from "../../core/wire/encodings.ts";
 import { nameKey } from "./catalog_filters.ts";
 import type { CodeNode, Dependency } from "./code_nodes.ts";
 import type { AttachedCode, BuiltinFunction, TypeUse } from "./objects.ts";
@@ -59,7 +60,7 @@ export function indirectDependencies(
     const node: CodeNode = `function:${each.oid}`;
     for (const name of findIn(each)) dependencies.push([node, mentionOf(name)]);
     if (each.code.dynamicSql !== "none" && /::|\bcast\b/i.test(each.source))
-      dependencies.push([node, "any_type"]);
+      dependencies.push([node, "any:type"]);
   }
   return dependencies;
 }
@@ -81,7 +82,7 @@ function throughTypes(
       if (kind === "function") users.push(`function:${user}`);
       // A relation's name is also that of its row type.
       else users.push(isValue ? valueOfType(user) : mentionOf(user));
-      if (kind === "relation") users.push(`${isValue ? "read" : "write"}:${nameKey(user)}`);
+      if (kind === "relation") users.push(`${isValue ? "read" : "write"}:${user}`);
     }
     for (const user of users) {
       dependencies.push([user, node]);
@@ -90,6 +91,10 @@ function throughTypes(
   }
   return dependencies;
 }
+
+/** The empty `nameKey` stands for all names that are not ASCII. */
+const hasName = (source: string, key: string): boolean =>
+  key === "" ? !isAscii(source) || /u&"/i.test(source) : source.includes(key);
 
 /** The search is textual, so that it includes dynamic SQL. A column of the same name counts too. */
 function mentionFinder(mentions: ReadonlySet<string>): (each: StoredFunction) => readonly string[] {
@@ -100,7 +105,7 @@ function mentionFinder(mentions: ReadonlySet<string>): (each: StoredFunction) =>
     ...words.flatMap((word) => byWord.get(word.slice(0, 63)) ?? []),
     ...others.filter(
       (name) =>
-        name === IMPLICIT || source.includes(name) || words.includes(keywords.get(name) ?? ""),
+        name === IMPLICIT || hasName(source, name) || words.includes(keywords.get(name) ?? ""),
     ),
   ];
 }

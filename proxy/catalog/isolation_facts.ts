@@ -1,7 +1,8 @@
 /** Derives from the model what the isolation of clients needs. */
+import type { Reference } from "../../core/sql/analysis/code/references.ts";
 import { nameKey } from "./catalog_filters.ts";
 import { type CodeEffects, effectsOf, type StateSource, untrackedStateOf } from "./code_effects.ts";
-import { type Causes, type CodeGraph, type CodeNode, nodeOf } from "./code_graph.ts";
+import { type Causes, type CodeGraph, type CodeNode, nodeOf, nodesOf } from "./code_graph.ts";
 import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
@@ -18,6 +19,8 @@ export type FunctionKind =
 export type IsolationFacts = {
   readonly effects: CodeEffects;
   readonly untrackedState: ReadonlyMap<CodeNode, readonly StateSource[]>;
+  /** The state that a statement with this reference may create. */
+  untrackedStateOf(reference: Reference): readonly StateSource[];
   readonly planRisk: PlanRisk;
   /** The settings that the code may set for the session. Those of extensions come last. */
   readonly settings: readonly SettingName[];
@@ -32,10 +35,15 @@ export type IsolationFacts = {
 export const isolationFactsOf = derived((model): IsolationFacts => {
   const { graph } = model;
   const effects = effectsOf(graph);
+  const untrackedState = untrackedStateOf(graph);
   const defining = callersOf(graph, ({ definesObject }) => definesObject);
   return {
     effects,
-    untrackedState: untrackedStateOf(graph),
+    untrackedState,
+    untrackedStateOf: (reference) =>
+      untrackedState.size === 0
+        ? []
+        : nodesOf(model, reference).flatMap((node) => untrackedState.get(node) ?? []),
     planRisk: planRiskOf(graph),
     settings: graph.units.flatMap(({ properties }) => properties.sessionSettings),
     changesBuiltin: graph.units.some(({ properties }) => mayChangeBuiltin(properties)),

@@ -1,4 +1,5 @@
 /** Reads the relations of a database, the code that is attached to them, and the built-in functions. */
+import type { WriteEvent } from "../../core/sql/analysis/code/references.ts";
 import {
   FIRST_USER_OID,
   isInNoExtension,
@@ -54,6 +55,8 @@ export type AttachedCode = {
   readonly ownerType: string | undefined;
   /** Empty if it has none. That of an explicit cast is `::`. */
   readonly name: string;
+  /** Those on which a trigger fires. Undefined for other code. */
+  readonly events: readonly WriteEvent[] | undefined;
   /** Includes those of the operators that it uses. Built-in ones are omitted if only a write runs them. */
   readonly functions: readonly Oid[];
   /** Those that a view, rule, policy or body refers to. */
@@ -143,6 +146,7 @@ const refersTo = (catalog: string): string => `refclassid = '${catalog}'::regcla
 /** OFFSET forces index lookups, as catalog statistics are often stale. */
 const attached = `(SELECT kind, owner, name, types, relations,
     CASE WHEN kind IN ('domain', 'operator', 'cast') THEN ${typeName("owner")} END AS owner_type,
+    CASE kind WHEN 'trigger' THEN (SELECT tgtype FROM pg_trigger WHERE oid = id) END AS trigger_type,
     CASE WHEN ${needsAnalysis("tree")} THEN tree END AS tree, ${traitsOfTree("tree")} AS traits,
     array_remove(function || functions || CASE WHEN ${readsRelations} THEN ${calledInTree("tree")} END, 0::oid) AS functions
   FROM (${objects} OFFSET 0) AS objects (catalog, id, kind, owner, name, tree, function), LATERAL (
@@ -170,7 +174,7 @@ const objectsSql = `SELECT json_build_object(
   )},
   'extensionRelations', ARRAY(SELECT objid::int8 FROM pg_depend
     WHERE refclassid = 'pg_extension'::regclass AND classid = 'pg_class'::regclass AND deptype = 'e'),
-  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], types, tree, traits, owner_type", attached)},
+  'attached', ${rowsOf("kind, owner::int8, name, functions::int8[], relations::int8[], types, tree, traits, owner_type, trigger_type", attached)},
   'inheritance', ${rowsOf("inhparent::int8, inhrelid::int8", "pg_inherits")},
   'cascades', ${rowsOf(
     "confrelid::int8, conrelid::int8",
@@ -198,6 +202,7 @@ export type ObjectsJson = Pick<
     tree: string | null,
     traits?: readonly TreeTrait[],
     ownerType?: string | null,
+    triggerType?: number | null,
   ])[];
   readonly builtins: string | null;
 };
@@ -213,8 +218,20 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
     relations.set(oid, { oid, schema, name, kind, isUnlogged, hasRowSecurity, isInExtension });
   }
   const attached = json.attached.map(
-    ([kind, owner, name, functions, used, types, tree, traits = [], ownerType]): AttachedCode => ({
+    ([
+      kind,
+      owner,
+      name,
+      functions,
+      used,
+      types,
+      tree,
+      traits = [],
+      ownerType,
+      triggerType,
+    ]): AttachedCode => ({
       ...{ kind, owner, name, traits },
+      events: triggerType ? eventsOf(triggerType) : undefined,
       functions: [...new Set(functions)],
       relations: [...new Set(used)].filter((oid) => oid !== owner),
       ownerType: ownerType ?? undefined,
@@ -236,6 +253,11 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
     canDeparse,
   };
 }
+
+/** In the order of their bits in pg_trigger.tgtype, from the third. */
+const triggerEvents = ["insert", "delete", "update", "truncate"] as const;
+const eventsOf = (triggerType: number): readonly WriteEvent[] =>
+  triggerEvents.filter((_, at) => triggerType & (4 << at));
 
 /** The list has thousands of functions and depends only on the server version, so models share it. */
 const builtinLists = new Map<string, Builtins>();

@@ -90,7 +90,9 @@ function dateSettingChange(
     const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
     if (literal !== undefined) return { reason: "date_literal", function: literal.label };
     const usingDates = new Set(
-      own.filter(({ calls }) => calls.some((name) => dateFunctions.test(name))).map(nodeOf),
+      own
+        .filter(({ code }) => [...code.calls].some((name) => dateFunctions.test(name)))
+        .map(nodeOf),
     );
     const foldable = own.filter(({ isFoldable }) => isFoldable);
     const folded = causeIn(

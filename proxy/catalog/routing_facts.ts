@@ -2,20 +2,30 @@
  * Derives from the model whether a relation or function can be read on a standby. Volatility is not
  * enough, since a stable function can call volatile ones, open cursors and change settings.
  */
+
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import {
   primaryFunctions,
   sideEffectFreeFunctions,
   statefulFunctions,
 } from "../../core/sql/analysis/builtin_functions.ts";
+import { type Access, keyOfReference } from "../../core/sql/analysis/code/references.ts";
 import { roleSettings } from "../../core/sql/analysis/code_analysis.ts";
 import { lockingCommands } from "../../core/sql/analysis/exclusive_locks.ts";
-import type { FunctionName, RelationName } from "../../core/sql/syntax/parse_tree.ts";
+import {
+  type FunctionName,
+  qualifiedName,
+  type RelationName,
+} from "../../core/sql/syntax/parse_tree.ts";
 import type { FunctionInfo, RelationInfo } from "../routing/catalog_lookups.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { FIRST_USER_OID } from "./catalog_filters.ts";
+import { type CodeNode, nodesOf } from "./code_graph.ts";
 import type { SettingName } from "./code_properties.ts";
 import { type AnyFunction, type DatabaseModel, derived, isStored } from "./database_model.ts";
+import { entryOf, IMPLICIT, mentionOf } from "./indirect_calls.ts";
 import type { Relation } from "./objects.ts";
+import { usesCatalog } from "./statement_reach.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
 /** The facts for a name that is not in the model. */
@@ -33,12 +43,15 @@ const NAMES_MAX = 50_000;
 export type RoutingFacts = {
   relation(name: RelationName): RelationInfo;
   function(name: FunctionName): FunctionInfo;
+  /** As in `CatalogLookups`. */
+  indirectCalls(analysis: StatementAnalysis): readonly FunctionName[];
 };
 
 export const routingFactsOf = derived(
   (model): RoutingFacts => ({
     relation: byName((name) => relationInfoOf(model, name)),
     function: byName((name) => functionInfoOf(model, name)),
+    indirectCalls: indirectCallsOf(model),
   }),
 );
 
@@ -89,21 +102,21 @@ function reachedBy(
   followsReads: boolean,
 ): ReadonlySet<AnyFunction> {
   const found = new Set(roots);
-  const [calls, reads] = [new Set<string>(), new Set<string>()];
-  const isNew = (seen: Set<string>) => (name: string) => !seen.has(name) && seen.add(name);
-  // Source is not resolved, so a name stands for the objects of all schemas.
-  const unqualified = (name: string) => ({ schema: undefined, name: name || "\ufffd" });
+  const seen = new Set<string>();
+  const newIn = ({ references }: StoredFunction, access: Access) =>
+    references.filter((each) => {
+      const key = each.access === access && keyOfReference(each);
+      return key && !seen.has(key) && seen.add(key);
+    });
   for (const each of found) {
     if (!isStored(each)) continue;
     const attached = model.codeOfFunction(each);
-    const named = each.calls.filter(isNew(calls)).map(unqualified);
-    for (const called of named.flatMap((name) => model.functionsNamed(name))) found.add(called);
+    const named = newIn(each, "call").flatMap((name) => model.functionsNamed(name));
+    for (const called of named) found.add(called);
     for (const called of attached.flatMap((code) => model.functionsOf(code))) found.add(called);
     if (!followsReads) continue;
     const read = [
-      ...each.readTables
-        .filter(isNew(reads))
-        .flatMap((name) => model.relationsNamed(unqualified(name))),
+      ...newIn(each, "read").flatMap((name) => model.relationsNamed(name)),
       ...attached.flatMap((code) => model.relationsOf(code)),
     ];
     for (const called of calledByRead(model, model.readBy(read))) found.add(called);
@@ -117,7 +130,7 @@ function reachedBy(
  */
 function needsPrimary(each: AnyFunction): boolean {
   if (!isStored(each)) return isStateful(each) || primaryFunctions.has(each.name);
-  return each.changedSettings.length > 0 || each.writtenTables.length > 0;
+  return each.changedSettings.length > 0 || each.code.writtenTables.size > 0;
 }
 
 const isStateful = (each: AnyFunction): boolean =>
@@ -176,4 +189,66 @@ function functionInfoOf(model: DatabaseModel, name: FunctionName): FunctionInfo 
     ...(volatile.some((code) => code.createsTemporary) && { mayCreateTemporary: true }),
     ...(volatile.some((code) => code.definesObject) && { mayRunDdl: true }),
   };
+}
+
+const none: readonly never[] = [];
+
+function indirectCallsOf(model: DatabaseModel): RoutingFacts["indirectCalls"] {
+  const byNode = indirectCallsByNode(model);
+  if (byNode.size === 0) return () => none;
+  const cache = new WeakMap<StatementAnalysis, readonly FunctionName[]>();
+  return (analysis) => {
+    let calls = cache.get(analysis);
+    if (calls !== undefined) return calls;
+    const { mentions, readTables, userFunctions } = analysis;
+    const nodes: readonly CodeNode[] = [
+      ...(usesCatalog(analysis) ? [IMPLICIT, ...mentions].map(mentionOf) : none),
+      ...readTables.flatMap((table) => nodesOf(model, { ...table, access: "read" })),
+      ...userFunctions.flatMap((called) => nodesOf(model, { ...called, access: "call" })),
+    ];
+    calls = [...new Set(nodes.flatMap((node) => byNode.get(node) ?? none))];
+    cache.set(analysis, calls);
+    return calls;
+  };
+}
+
+/**
+ * `row.f` in a client's SQL counts like `f(row)`. Other indirect calls count only if their code shows that
+ * they need the primary, since the functions of operators and domains are often volatile only by default.
+ */
+function indirectCallsByNode(model: DatabaseModel): ReadonlyMap<CodeNode, readonly FunctionName[]> {
+  const entries = [
+    ...[...model.functions.values()]
+      .filter(({ takesRow, isTrigger }) => takesRow && !isTrigger)
+      .map((each) => ({ called: each, node: mentionOf(`.${each.name}`), isField: true })),
+    ...model.objects.attached
+      .filter(({ kind }) => kind === "operator" || kind === "cast" || kind === "domain")
+      .flatMap((code) =>
+        model
+          .functionsOf(code)
+          .filter(isStored)
+          .map((called) => ({ called, node: entryOf(code), isField: false })),
+      ),
+  ];
+  const byNode = new Map<CodeNode, FunctionName[]>();
+  // With a schema per tenant, many functions have the same name.
+  const groups = Map.groupBy(
+    entries.filter(({ called }) => called.trust === undefined),
+    ({ called, node }) => `${node} ${called.name}`,
+  );
+  for (const [first, ...others] of groups.values()) {
+    if (first === undefined) continue;
+    const { node, isField } = first;
+    const roots = [first, ...others].map(({ called }) => called);
+    const name = qualifiedName(undefined, first.called.name);
+    const add = (to: CodeNode) => byNode.get(to)?.push(name) ?? byNode.set(to, [name]);
+    if (reachedBy(model, roots, true).values().some(needsPrimary)) {
+      const edges = { extensionCalls: true, computedTables: false };
+      for (const each of model.graph
+        .dependentsOf([[node, { reason: "opaque_code" }]], edges)
+        .keys())
+        add(each);
+    } else if (isField && reachedBy(model, roots, false).values().some(mayWrite)) add(node);
+  }
+  return byNode;
 }

@@ -1,6 +1,7 @@
 /** Determines which stored code a client's statement may reach. Runs for each statement. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { type CodeEffect, type CodeEffects, worseOf } from "./code_effects.ts";
+import { DDL } from "./code_nodes.ts";
 import { IMPLICIT } from "./indirect_calls.ts";
 
 export function effectOfStatement(
@@ -9,6 +10,7 @@ export function effectOfStatement(
 ): CodeEffect | undefined {
   let effect: CodeEffect | undefined;
   for (const { name } of analysis.userFunctions) effect = worseOf(effect, calls.of(name));
+  if (calls.worst !== undefined && mayBeDdl(analysis)) effect = worseOf(effect, calls.of(DDL));
   if (mentions.worst !== undefined) {
     const isComplete = analysis.isAnalysed && analysis.executed.length === 0;
     effect = worseOf(effect, isComplete ? mentions.of(IMPLICIT) : mentions.worst);
@@ -26,13 +28,22 @@ export function effectOfStatement(
 }
 
 const commonOperator = /^(?:[-+*/%=<>]|[<>]=|<>|\|\||::)$/;
-const mayBeUserDefined = (mention: string): boolean => !commonOperator.test(mention);
+export const mayBeUserDefined = (mention: string): boolean => !commonOperator.test(mention);
 
 /** Other statements, such as the `SELECT 1` of a health check, cause no read of the catalogs. */
 export const usesCatalog = (analysis: StatementAnalysis): boolean =>
   analysis.userFunctions.length > 0 ||
   mayUseTables(analysis) ||
   analysis.mentions.some(mayBeUserDefined);
+
+/** Whether the SQL itself may fire an event trigger. */
+export function mayBeDdl(analysis: StatementAnalysis): boolean {
+  const { statement, counter, ddlScope, multiStatement, usedTables } = analysis;
+  if (multiStatement && usedTables === undefined) return true;
+  if (statement.kind === "discard") return false;
+  if (statement.kind !== "other") return counter === "ddl" || ddlScope !== "nothing";
+  return counter === "ddl" && statement.tag !== "TruncateStmt";
+}
 
 export const isDoBlock = ({ statement }: StatementAnalysis): boolean =>
   statement.kind === "other" && statement.tag === "DoStmt";

@@ -1,14 +1,11 @@
 /** Loads and analyzes the user-defined functions of a database, including those of extensions. */
+import type { Access, Reference } from "../../core/sql/analysis/code/references.ts";
 import { analyzeCode, type CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
-import {
-  extensionOf,
-  isPermanentSchema,
-  isUserObject,
-  nameKey,
-  nameOfObject,
-} from "./catalog_filters.ts";
+import { wordSet } from "../../core/sql/syntax/code_tokens.ts";
+import { extensionOf, isPermanentSchema, isUserObject, nameOfObject } from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
+import { ddlReference } from "./code_nodes.ts";
 import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
 import { type Trust, trustOf, type Volatility } from "./trusted_functions.ts";
 
@@ -23,6 +20,7 @@ type Declaration = {
   readonly language: string;
   readonly volatility: Volatility;
   readonly isTrigger: boolean;
+  readonly isEventTrigger: boolean;
   readonly isAggregate: boolean;
   readonly isSecurityDefiner: boolean;
   /** The settings in its SET clauses. */
@@ -35,7 +33,6 @@ type Declaration = {
   readonly hasComputedDefault: boolean;
 };
 
-/** The names of relations and called functions are `nameKey`s. */
 export type StoredFunction = CodeProperties &
   Declaration & {
     readonly isCompiled: boolean;
@@ -54,11 +51,8 @@ export type StoredFunction = CodeProperties &
     /** Whether it may reach operators, casts and domains. */
     readonly runsSql: boolean;
     readonly definesObject: boolean;
-    readonly calls: readonly string[];
-    readonly readTables: readonly string[];
-    readonly writtenTables: readonly string[];
-    readonly readsComputedTable: boolean;
-    readonly writesComputedTable: boolean;
+    readonly references: readonly Reference[];
+    readonly computedAccesses: readonly Access[];
   };
 
 /** By OID and xmin, so that a later scan loads only the changed ones. */
@@ -77,6 +71,8 @@ type FunctionJson = Declaration & {
   readonly isPublic: boolean;
   /** Whether its search_path begins with pg_temp. */
   readonly createsInTemp: boolean;
+  /** Whether the encoding of the source is not UTF-8. */
+  readonly needsConversion: boolean;
   /** In hex. */
   readonly parameters: string | null;
   readonly source: string | null;
@@ -101,6 +97,7 @@ const functionsSql = (
     'label', concat(pronamespace::regnamespace, '.', quote_ident(proname)),
     'extension', ${extensionOf("pg_proc", "p.oid")}, 'language', lanname, 'volatility', provolatile,
     'isTrigger', prorettype = 'trigger'::regtype, 'isAggregate', prosrc = 'aggregate_dummy',
+    'isEventTrigger', prorettype = 'event_trigger'::regtype, 'needsConversion', getdatabaseencoding() <> 'UTF8',
     'isPublic', has_function_privilege('public', p.oid, 'EXECUTE'), 'isSecurityDefiner', prosecdef,
     'setClauses', ARRAY(SELECT lower(split_part(clause, '=', 1)) FROM unnest(proconfig) AS clause),
     'createsInTemp', concat(proconfig) ~ 'search_path=[^[:alnum:]_]*pg_temp',
@@ -184,14 +181,16 @@ const temporaryObject: OwnEffect = {
 };
 
 function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
-  const { key, isPublic, createsInTemp, parameters, definition, ...declaration } = json;
+  const { key, isPublic, createsInTemp, needsConversion, parameters, definition, ...declaration } =
+    json;
   const { language, extension } = json;
   const isSql = language === "sql" || language === "plpgsql";
   const isCompiled = language === "c" || language === "internal";
   const { trust, volatility } = trustOf({ ...json, isCompiled });
   const { code, words } = trust ? noCode : analyzed;
   // By name alone, the calls of an extension's IMMUTABLE function would reach overloads that it never uses.
-  const followsCalls = !(extension && volatility === "i");
+  const isFollowed = ({ access }: Reference) =>
+    access !== "call" || !extension || volatility !== "i";
   const isInlinable = language === "sql" && !json.isSecurityDefiner && json.setClauses.length === 0;
   const properties = propertiesOf(code);
   const ofDdl = createsInTemp && code.runsDdl ? temporaryObject : undefined;
@@ -208,12 +207,28 @@ function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
     createsTrigger: code.createsTrigger,
     runsSql: json.isAggregate || effect !== undefined || !(isCompiled || trust),
     definesObject: code.definesObject,
-    calls: followsCalls ? [...code.calls].map(nameKey) : [],
-    readTables: [...code.readTables].map(nameKey),
-    writtenTables: [...code.writtenTables].map(nameKey),
-    readsComputedTable: code.readsComputedTable,
-    writesComputedTable: code.writesComputedTable,
+    references: referencesOf(code, needsConversion).filter(isFollowed),
+    computedAccesses: [...code.computedAccesses],
   };
+}
+
+/** Event triggers fire on these commands. SELECT INTO is an assignment in PL/pgSQL. */
+const ddlCommands = wordSet(
+  "create alter drop comment grant revoke security import refresh reindex",
+);
+
+/** Bytes in another encoding may be valid UTF-8 by chance. The result fails `isComparableName`. */
+const inexactName = (name: string): string => name.replace(/[^ -~]/g, "\ufffd");
+
+export function referencesOf(code: CodeAnalysis, needsConversion = false): readonly Reference[] {
+  const references = [...code.references.values()];
+  if (!code.commands.isDisjointFrom(ddlCommands)) references.push(ddlReference);
+  if (!needsConversion) return references;
+  return references.map(({ access, schema, name }) => ({
+    access,
+    schema: schema && inexactName(schema),
+    name: inexactName(name),
+  }));
 }
 
 function opaqueEffect(

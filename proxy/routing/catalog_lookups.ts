@@ -1,6 +1,10 @@
 /** What routing knows about the catalogs. A miss makes the session run a lookup and decide again. */
 
-import type { FunctionName, RelationName } from "../../core/sql/analysis/analyze.ts";
+import type {
+  FunctionName,
+  RelationName,
+  StatementAnalysis,
+} from "../../core/sql/analysis/analyze.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import type { WrittenTable } from "../../core/sql/rewrite/written_table.ts";
 
@@ -53,6 +57,11 @@ export interface CatalogLookups {
   columns(name: RelationName): TableColumns | undefined;
   /** Combined info for all functions of this name, in the given schema or in any. */
   function(name: FunctionName): FunctionInfo | undefined;
+  /**
+   * The functions that may need the primary, and that the statement runs without naming them in a call:
+   * as `row.f`, or through an operator, cast or domain. Complete once its other names are looked up.
+   */
+  indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined;
 }
 
 export type CatalogLookup =

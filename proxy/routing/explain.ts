@@ -23,7 +23,7 @@ import type {
   RelationInfo,
 } from "./catalog_lookups.ts";
 import { isFence } from "./freshness.ts";
-import { isWriter } from "./functions.ts";
+import { isWriter, withIndirectCalls } from "./functions.ts";
 import { standbyProblem, unusedStandbys } from "./primary_reads.ts";
 import type { NodesRoute, Route } from "./routes.ts";
 import type { RoutingParams, RoutingRules } from "./rules.ts";
@@ -54,6 +54,10 @@ export class RecordedLookups implements CatalogLookups {
 
   columns(name: RelationName): TableColumns | undefined {
     return this.#catalog.columns(name);
+  }
+
+  indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined {
+    return this.#catalog.indirectCalls(analysis);
   }
 
   temporary(name: string): boolean | undefined {
@@ -309,12 +313,12 @@ function queryPatternRule(sql: string, params: RoutingParams): string {
 const firstMatching = (items: readonly string[], text: string): string | undefined =>
   items.find((item) => anchoredPattern(item)?.test(text) === true);
 
-function writeFunctionRule(
-  { calledFunctions, readTables }: StatementAnalysis,
-  view: RoutingView,
-): string {
+function writeFunctionRule(analysis: StatementAnalysis, view: RoutingView): string {
   const { rules, catalog } = view;
-  const writer = calledFunctions.find((called) => isWriter(called, rules, catalog) !== false);
+  const { calledFunctions, readTables } = analysis;
+  const writer = withIndirectCalls(calledFunctions, analysis, catalog).find(
+    (called) => isWriter(called, rules, catalog) !== false,
+  );
   if (writer === undefined) {
     const calling = readTables.find((table) => catalog.relation(table)?.callsVolatile === true);
     return calling === undefined ? "" : `a view calls a volatile function: ${nameOf(calling)}`;

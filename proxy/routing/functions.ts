@@ -1,11 +1,21 @@
 /**
  * Decides which functions may write, or must run on the primary because they change session state.
  */
-import type { FunctionName } from "../../core/sql/analysis/analyze.ts";
+import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { isComparableName } from "../../core/sql/syntax/parse_tree.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { isReadOnlyBuiltIn } from "./read_only_builtins.ts";
 import type { RoutingRules } from "./rules.ts";
+
+/** Adds the statement's indirect calls to these explicit ones. */
+export function withIndirectCalls(
+  calls: readonly FunctionName[],
+  analysis: StatementAnalysis,
+  catalog: CatalogLookups,
+): readonly FunctionName[] {
+  const indirect = catalog.indirectCalls(analysis);
+  return indirect === undefined || indirect.length === 0 ? calls : [...calls, ...indirect];
+}
 
 /**
  * Whether any of these functions may write; undefined if a catalog lookup is needed. One known

@@ -14,7 +14,7 @@ import { isLagging, primaryOf } from "./balance.ts";
 import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
 import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
 import { routeToFallback } from "./fallback_standby.ts";
-import { callsWriter, isWriter } from "./functions.ts";
+import { callsWriter, isWriter, withIndirectCalls } from "./functions.ts";
 import { mayBroadcastLocalSettings } from "./local_settings.ts";
 import { primaryReadReason } from "./primary_reads.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
@@ -159,7 +159,8 @@ function primaryReasonFromCatalog(
     }
   }
   if (rules.primaryPatterns.length > 0 && matchesPattern(sql, rules)) return "query_pattern";
-  if (callsWriter(analysis.calledFunctions, rules, catalog) !== false) return "writing_function";
+  const calls = withIndirectCalls(analysis.calledFunctions, analysis, catalog);
+  if (callsWriter(calls, rules, catalog) !== false) return "writing_function";
   if (viewCallsWriter(analysis, rules, catalog)) return "writing_function";
   if (mayUseTempObjects(analysis, session, view)) return "temporary_table";
   if (session.status !== "I" && readsWritten(analysis, session, rules)) return "dml_adaptive";
@@ -298,6 +299,9 @@ function missingLookups(
     }
   }
   addFunctionLookups(analysis.calledFunctions, rules, catalog, addLookup);
+  const indirect = hasChoice ? catalog.indirectCalls(analysis) : [];
+  if (indirect === undefined) addLookup({ kind: "model" });
+  else addFunctionLookups(indirect, rules, catalog, addLookup);
   for (const lookup of executedFunctionLookups(session, catalog)) addLookup(lookup);
   // The isolation level also determines how long the other results stay valid.
   return hasChoice || lookups?.length !== forSnapshot.length ? lookups : undefined;

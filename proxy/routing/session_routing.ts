@@ -20,7 +20,7 @@ import {
   recordFunctions,
   setExecutionPhase,
 } from "./executed_functions.ts";
-import { callsWriter } from "./functions.ts";
+import { callsWriter, withIndirectCalls } from "./functions.ts";
 import { mayBroadcastLocalSettings } from "./local_settings.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
@@ -264,8 +264,8 @@ function recordExecutedCode(
   catalog: CatalogLookups,
 ): void {
   const inTransaction = session.status !== "I";
-  if (analysis.userFunctions.length > 0)
-    recordFunctions(session, analysis.userFunctions, catalog, inTransaction);
+  const calls = withIndirectCalls(analysis.userFunctions, analysis, catalog);
+  if (calls.length > 0) recordFunctions(session, calls, catalog, inTransaction);
   if (analysis.setsInDoBlock) recordDoBlockSetting(session, analysis.mayChangeRole, inTransaction);
   for (const name of analysis.executed) {
     const setting = session.statements.infoOf(name)?.setting;
@@ -402,7 +402,9 @@ function recordWrite(
   if (statement.kind === "empty") return;
   // An unknown function counts as writing, so that reads stay on the primary.
   const writes =
-    !isRead(analysis, rules) || callsWriter(analysis.calledFunctions, rules, catalog) !== false;
+    !isRead(analysis, rules) ||
+    callsWriter(withIndirectCalls(analysis.calledFunctions, analysis, catalog), rules, catalog) !==
+      false;
   if (writes) markWriting(session, rules);
 }
 

@@ -58,6 +58,7 @@ import {
   routingPid,
   scanTree,
   type TreeScan,
+  writesOf,
   writingTags,
 } from "./tree_scan.ts";
 import {
@@ -183,6 +184,7 @@ const baseAnalysis: StatementAnalysis = {
   userFunctions: none,
   mentions: none,
   usedTables: undefined,
+  writes: none,
   ...emptyReplicationAnalysis,
   poolEffects: noPoolEffects,
   cache: emptyCacheAnalysis,
@@ -334,6 +336,10 @@ function analyzeStatements(
     mentions:
       scans.length === 1 ? scan.mentions : [...new Set(scans.flatMap((each) => each.mentions))],
     usedTables: all.every(namesItsTables) ? tablesOf(scans) : undefined,
+    writes: all.flatMap(({ tag, node }, at) => [
+      ...writesOf(tag, node),
+      ...(scans[at]?.writes ?? none),
+    ]),
     ...analyzeForReplication(all, scan),
     poolEffects: analyzePoolEffects(all),
     cache: analyzeForCache(all, scan),

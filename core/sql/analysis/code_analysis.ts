@@ -9,6 +9,7 @@ import { changeSetting, scanSettingCall, scanSettingCommand } from "./code/code_
 import { isDateLiteral } from "./code/date_literals.ts";
 import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
+import { writeEvents } from "./code/references.ts";
 import { Budget, isComputed } from "./code/templates.ts";
 import { keyOfState, unnamedDblink } from "./code/untracked_state.ts";
 
@@ -39,6 +40,8 @@ const NESTING_MAX = 4;
 const beforeStatement = wordSet("; begin then else loop");
 /** These follow a variable, or a column in a CASE expression. */
 const afterVariable = wordSet(": = end else when");
+const routineTypes = wordSet("function procedure");
+const beforeBody = wordSet("as ;");
 const roleKeywords = wordSet("current_user current_role session_user user");
 const privilegeFunction = /^(?:pg_has_role|has_\w+_privilege|row_security_active)$/;
 /** Such a string counts even without EXECUTE, since another function may run it. */
@@ -68,9 +71,19 @@ export function analyzeCode(source: string, parameters = ""): CodeAnalysis {
   if (found.dynamicSql === "statement") {
     for (const effect of ["sessionSetting", "parserSetting", "sessionObject"] as const)
       found.suspect(effect);
-    found.readsComputedTable = found.writesComputedTable = true;
+    for (const access of ["read", ...writeEvents] as const) found.computedAccesses.add(access);
   }
+  const isOpaque = found.dynamicSql === "fragment" || found.dynamicSql === "statement";
+  if (isOpaque) found.computedAccesses.add("call");
+  if (isOpaque || found.hasUpsert) addUpserts(found);
   return found;
+}
+
+/** The clause is not matched to its statement, so any INSERT may have it. */
+function addUpserts(found: Findings): void {
+  for (const each of [...found.references.values()])
+    if (each.access === "insert") found.addReference({ ...each, access: "update" });
+  if (found.computedAccesses.has("insert")) found.computedAccesses.add("update");
 }
 
 function scanSource(source: string, context: Context): void {
@@ -146,8 +159,11 @@ function scanTokens(code: CodeTokens, context: Context): boolean {
     if (code.word(at + 1) === "(") scanSettingCall(code, at, found);
     if (roleKeywords.has(word) ? previous !== "." : privilegeFunction.test(word))
       found.readSettings.add("role");
-    found.writesComputedTable ||= word === "cascade" && position.command === "truncate";
+    if (word === "cascade" && position.command === "truncate")
+      found.computedAccesses.add("truncate");
+    found.hasUpsert ||= previous === "do" && word === "update";
     if (word === "do") scanDoBlock(code, at, context);
+    if (routineTypes.has(word) && position.command === "create") scanTempRoutine(code, at, context);
     // As in plpy.execute() of other languages.
     if (word === "execute" && previous === "." && code.word(at + 1) === "(")
       found.addDynamicSql("statement");
@@ -169,6 +185,13 @@ function scanDoBlock(code: CodeTokens, at: number, context: Context): void {
   const isVisible = body !== undefined && isPlpgsql && code.isExact(at + 1) && !isComputed(body);
   if (isVisible) scanNested(body, context);
   context.found.addDynamicSql(isVisible ? "names" : "statement");
+}
+
+/** No model has temporary functions, so their code counts as run when they are created. */
+function scanTempRoutine(code: CodeTokens, at: number, context: Context): void {
+  if (code.name(at + 1) !== "pg_temp") return;
+  const body = code.string(code.find(beforeBody, at) + 1);
+  if (body !== undefined) scanNested(body, context);
 }
 
 /** Without INTO or USING, such a statement is rarely a query. Migration helpers run DDL this way. */

@@ -8,6 +8,7 @@ import type { FunctionName, RelationName } from "../syntax/parse_tree.ts";
 import type { Statement, TransactionControl } from "../syntax/statement.ts";
 import type { LockCall } from "./advisory_locks.ts";
 import type { CacheAnalysis } from "./cache_analysis.ts";
+import type { Reference } from "./code/references.ts";
 import type { DdlScope } from "./ddl_scope.ts";
 import type { Destination, KindReason } from "./destination.ts";
 import type { FastPathKind } from "./fast_path_kind.ts";
@@ -141,6 +142,8 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly mentions: readonly string[];
   /** The tables of all statements; undefined if one may use others, as FETCH and DDL do. */
   readonly usedTables: readonly RelationName[] | undefined;
+  /** The writes to `usedTables`. */
+  readonly writes: readonly Reference[];
   readonly poolEffects: PoolEffects;
   /** For the query cache. */
   readonly cache: CacheAnalysis;

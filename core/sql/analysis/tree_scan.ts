@@ -20,8 +20,10 @@ import {
   relationOf,
   type TreeNode,
   tagged,
+  textField,
   unwrap,
 } from "../syntax/parse_tree.ts";
+import { type Reference, rowEvents, type WriteEvent } from "./code/references.ts";
 
 /** Lifetime of a setting applied only on the server that runs the statement. */
 export type NodeSettingScope = "nothing" | "transaction" | "session";
@@ -66,6 +68,8 @@ export type TreeScan = {
   readonly mentions: readonly string[];
   /** The targets of INSERT, UPDATE, DELETE and MERGE in the tree, such as in a WITH. */
   readonly targets: readonly RelationName[];
+  /** The same, with their events. */
+  readonly writes: readonly Reference[];
   /** FOR UPDATE, NO KEY UPDATE, SHARE or KEY SHARE at any depth. */
   readonly locksRows: boolean;
   /** SELECT … INTO at any depth. */
@@ -131,6 +135,28 @@ function withTarget(targets: readonly RelationName[], statement: unknown): reado
   return target === undefined ? targets : [...targets, target];
 }
 
+const noWrites: readonly Reference[] = [];
+
+/** The writes of the statement itself, without those of its WITH clause. */
+export function writesOf(tag: string, statement: unknown): readonly Reference[] {
+  if (!isNode(statement)) return noWrites;
+  const writes = writingTags.has(tag) || (tag === "CopyStmt" && flagField(statement, "is_from"));
+  const target = writes ? relationOf(anyField(statement, "relation")) : undefined;
+  if (target === undefined) return noWrites;
+  const { schema, name } = target;
+  return eventsOf(tag, statement).map((access) => ({ access, schema, name }));
+}
+
+function eventsOf(tag: string, statement: TreeNode): readonly WriteEvent[] {
+  if (tag === "MergeStmt") return rowEvents;
+  if (tag === "UpdateStmt") return ["update"];
+  if (tag === "DeleteStmt") return ["delete"];
+  const onConflict = childNode(statement, "onConflictClause") ?? emptyNode;
+  return textField(onConflict, "action") === "ONCONFLICT_UPDATE"
+    ? ["insert", "update"]
+    : ["insert"];
+}
+
 /** Fields with a RangeVar without its tag, which is a table that the statement uses. */
 const bareRelationFields: ReadonlySet<string> = new Set(["relation"]);
 
@@ -144,6 +170,7 @@ export function scanTree(root: TreeNode): TreeScan {
   const functions = new NameList();
   let mentions: Set<string> | undefined;
   let targets = noNames;
+  let writes = noWrites;
   let locksRows = false;
   let selectsInto = false;
   let signalledPid: number | undefined;
@@ -197,7 +224,10 @@ export function scanTree(root: TreeNode): TreeScan {
       } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
       else if (unstableTags.has(field)) unstable = true;
       else if (bareRelationFields.has(field)) addRelation(tables, child);
-      else if (writingTags.has(field)) targets = withTarget(targets, child);
+      else if (writingTags.has(field)) {
+        targets = withTarget(targets, child);
+        writes = [...writes, ...writesOf(field, child)];
+      }
       pending.push(child);
     }
   }
@@ -206,6 +236,7 @@ export function scanTree(root: TreeNode): TreeScan {
     functions: functions.names,
     mentions: mentions === undefined ? noMentions : [...mentions],
     targets,
+    writes,
     locksRows,
     selectsInto,
     signalledPid,

@@ -69,3 +69,6 @@ function commentOfLastLine(text: string): number {
     if (found === "--") return from + index;
   return text.indexOf("--", from);
 }
+
+export const mayCreateTempFunction = (sql: string): boolean =>
+  /\b(?:function|procedure)\s+"?pg_temp\b/i.test(sql);

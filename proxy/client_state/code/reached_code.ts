@@ -3,68 +3,114 @@
  * tables, `effectOfStatement` assumes all of them. That is too coarse for a pin, so the SQL is scanned.
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import {
+  type Access,
+  keyOfReference,
+  type Reference,
+  writeEvents,
+} from "../../../core/sql/analysis/code/references.ts";
 import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
+import { mayCreateTempFunction } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { nameKey } from "../../catalog/catalog_filters.ts";
 import type { StateSource } from "../../catalog/code_effects.ts";
-import { IMPLICIT } from "../../catalog/indirect_calls.ts";
+import { type CodeNode, DDL, ddlReference } from "../../catalog/code_nodes.ts";
+import { IMPLICIT, mentionOf } from "../../catalog/indirect_calls.ts";
 import type { IsolationFacts } from "../../catalog/isolation_facts.ts";
 import type { Changes } from "../../catalog/model_source.ts";
-import { usesCatalog } from "../../catalog/statement_reach.ts";
+import { isDoBlock, mayBeDdl, usesCatalog } from "../../catalog/statement_reach.ts";
+import { referencesOf } from "../../catalog/stored_functions.ts";
 import type { UnreadableCode } from "../../catalog/unreadable_code.ts";
 
-type Access = "call" | "read" | "write" | "mention";
-
-const effectTables = {
-  call: "calls",
-  read: "reads",
-  write: "writes",
-  mention: "mentions",
-} as const;
-
 export class ReachedCode {
-  readonly #nodes = new Map<`${Access}:${string}`, readonly [Access, name: string]>();
+  /** By `keyOfReference`. */
+  readonly #references = new Map<string, Reference>();
+  readonly #mentions = new Set<string>();
+  readonly #computed = new Set<Access>();
 
   add(sql: string, analysis: StatementAnalysis): void {
-    for (const { name } of analysis.userFunctions) this.#add("call", name);
-    if (isPlainDdl(analysis)) return;
+    const { usedTables, isAnalysed, multiStatement } = analysis;
+    const isBlock = isDoBlock(analysis);
+    if (!isBlock) for (const each of analysis.userFunctions) this.#add("call", each);
+    // The scan below finds the DDL of a script.
+    if ((!multiStatement || usedTables) && mayBeDdl(analysis)) this.#add("call", ddlReference);
+    if (isPlainDdl(analysis) && !mayCreateTempFunction(sql)) return;
     if (usesCatalog(analysis))
-      for (const name of [IMPLICIT, ...analysis.mentions]) this.#add("mention", name);
-    for (const { name } of analysis.usedTables ?? analysis.readTables) this.#add("read", name);
-    for (const name of analysis.changedTables) this.#add("write", name);
-    if (analysis.usedTables !== undefined) return;
-    const { calls, readTables, writtenTables } = analyzeCode(sql);
-    if (!analysis.isAnalysed) for (const name of calls) this.#add("call", name);
-    for (const name of readTables) this.#add("read", name);
-    for (const name of writtenTables) this.#add("write", name);
+      for (const name of [IMPLICIT, ...analysis.mentions]) this.#mentions.add(name);
+    for (const each of usedTables ?? analysis.readTables) this.#add("read", each);
+    if (usedTables !== undefined) {
+      for (const each of analysis.writes) this.#add(each.access, each);
+      return;
+    }
+    const code = analyzeCode(sql);
+    // The analysis omits the schemas of the calls in a DO block, but includes those in its strings.
+    for (const each of isBlock ? analysis.userFunctions : [])
+      if (!code.calls.has(each.name)) this.#add("call", each);
+    const hasBody = code.commands.has("do") || mayCreateTempFunction(sql);
+    for (const each of referencesOf(code))
+      if (each.access !== "call" || each.name === DDL || hasBody || !isAnalysed)
+        this.#add(each.access, each);
+    // Outside a body, EXECUTE runs a prepared statement.
+    if (hasBody) for (const access of code.computedAccesses) this.#computed.add(access);
+    for (const name of analysis.changedTables)
+      if (!code.writtenTables.has(name))
+        for (const event of writeEvents) this.#add(event, { schema: undefined, name });
   }
 
-  #add(access: Access, name: string): void {
-    this.#nodes.set(`${access}:${nameKey(name)}`, [access, name]);
+  #add(access: Access, { schema, name }: Omit<Reference, "access">): void {
+    const reference = { access, schema, name };
+    this.#references.set(keyOfReference(reference), reference);
   }
 
   addAll(other: ReachedCode): void {
-    for (const [node, value] of other.#nodes) this.#nodes.set(node, value);
+    for (const [key, each] of other.#references) this.#references.set(key, each);
+    for (const name of other.#mentions) this.#mentions.add(name);
+    for (const access of other.#computed) this.#computed.add(access);
+  }
+
+  get #isEmpty(): boolean {
+    return this.#references.size + this.#mentions.size + this.#computed.size === 0;
   }
 
   /** Whether some of this code may have changed since the last scan. */
   mayInclude(changes: Changes | "unknown"): boolean {
-    if (typeof changes === "string") return changes !== "none" && this.#nodes.size > 0;
-    return this.#nodes.values().some(([access, name]) => changes[effectTables[access]].of(name));
+    if (typeof changes === "string") return changes !== "none" && !this.#isEmpty;
+    const { calls, reads, writes, mentions } = changes;
+    const effectsOf = (access: Access) =>
+      access === "call" ? calls : access === "read" ? reads : writes;
+    return (
+      this.#references.values().some(({ access, name }) => effectsOf(access).of(name)) ||
+      this.#mentions.values().some((name) => mentions.of(name)) ||
+      this.#computed.values().some((access) => effectsOf(access).worst)
+    );
   }
 
   mayRun({ runBy, functions }: UnreadableCode): boolean {
-    return this.#nodes.values().some(([access, name]) => {
-      if (runBy.has("any_statement")) return true;
+    const mayRun = ({ access, name }: Reference) => {
       if (access === "call") return functions.has(nameKey(name));
+      return runBy.has("read") || (access !== "read" && runBy.has("write"));
+    };
+    if (runBy.has("any_statement"))
+      return this.#mentions.size > 0 || this.#references.values().some(({ name }) => name !== DDL);
+    return (
+      this.#references.values().some(mayRun) ||
       // `row.f` calls a function.
-      if (access === "mention")
-        return name.startsWith(".") && functions.has(nameKey(name.slice(1)));
-      return runBy.has("read") || runBy.has(access);
-    });
+      this.#mentions
+        .values()
+        .some((name) => name.startsWith(".") && functions.has(nameKey(name.slice(1)))) ||
+      (this.#computed.size > 0 && functions.size + runBy.size > 0)
+    );
   }
 
   sourcesIn(facts: IsolationFacts | undefined): readonly StateSource[] {
-    return [...this.#nodes.keys()].flatMap((node) => facts?.untrackedState.get(node) ?? []);
+    if (facts === undefined || facts.untrackedState.size === 0) return [];
+    const nodes = [
+      ...this.#mentions.values().map(mentionOf),
+      ...this.#computed.values().map((access): CodeNode => `any:${access}`),
+    ];
+    return [
+      ...this.#references.values().flatMap(facts.untrackedStateOf),
+      ...nodes.flatMap((node) => facts.untrackedState.get(node) ?? []),
+    ];
   }
 }
 

@@ -16,6 +16,7 @@ import {
 } from "../../../core/sql/analysis/code/untracked_state.ts";
 import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
 import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_scan.ts";
+import { mayCreateTempFunction } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
 import { isAscii } from "../../../core/wire/encodings.ts";
@@ -173,7 +174,9 @@ function mayContainCode(analysis: StatementAnalysis, sql: string): boolean {
     return mayBeMultiStatement(analysis) || analysis.nodeSettingScope !== "nothing";
   return analysis.multiStatement
     ? beginsCode.test(sql)
-    : mayBeMultiStatement(analysis) || isCallOrDo(analysis);
+    : mayBeMultiStatement(analysis) ||
+        isCallOrDo(analysis) ||
+        (analysis.ddlScope === "temporary" && mayCreateTempFunction(sql));
 }
 
 /** `set_config` may appear in a string that a function executes. */

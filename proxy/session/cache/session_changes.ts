@@ -221,7 +221,7 @@ export class SessionChanges {
 
   /** Whether the statement may run code with unknown effects: a function, a trigger or a rule. */
   mayRunCode(analysis: StatementAnalysis): boolean {
-    const changes = this.#writesByView(analysis) ? unknownWrite : this.#allChangesOf(analysis);
+    const changes = this.#writesIndirectly(analysis) ? unknownWrite : this.#allChangesOf(analysis);
     if (changes.kind !== "tables") return changes.kind !== "nothing";
     return this.#cache.versions.targetsOf(this.#database, changes).includes(this.#database);
   }
@@ -234,7 +234,7 @@ export class SessionChanges {
 
   /** Like `#changesOf`, including functions called by views. */
   #changesWithViews(analysis: StatementAnalysis): Changes {
-    return this.#writesByView(analysis) ? unknownWrite : this.#changesOf(analysis);
+    return this.#writesIndirectly(analysis) ? unknownWrite : this.#changesOf(analysis);
   }
 
   #allChangesOf(analysis: StatementAnalysis): Changes {
@@ -252,10 +252,12 @@ export class SessionChanges {
     return changes;
   }
 
-  /** Whether a view in the statement calls a function that may write, as far as the last model shows. */
-  #writesByView({ cache }: StatementAnalysis): boolean {
-    if (cache.reads.length === 0) return false;
-    const { model } = this.#session.router.catalog.model.source;
+  /** Whether a view, `row.f` or an operator calls a function that may write, as far as the last model shows. */
+  #writesIndirectly(analysis: StatementAnalysis): boolean {
+    const { cache } = analysis;
+    const { model: sessionModel } = this.#session.router.catalog;
+    if (sessionModel.indirectCalls(analysis).length > 0) return true;
+    const { model } = sessionModel.source;
     return cache.reads.some((each) => model && routingFactsOf(model).relation(each).callsVolatile);
   }
 

@@ -25,6 +25,7 @@ import {
 import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
 import type { SessionFence, TrackedFreshness } from "../../routing/freshness.ts";
+import { withIndirectCalls } from "../../routing/functions.ts";
 import { onlySetsLocally } from "../../routing/local_settings.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
 import type { RecentlyWritten } from "../../routing/recently_written.ts";
@@ -507,7 +508,10 @@ export class SessionRouter extends SqlDecoder {
     this.statements.onSqlDone(analysis, nodes, this.catalog, this.#rewriter?.rewritten);
     recordSuccess(this.session, analysis, rules, this.catalog, nodes);
     // A function has not been looked up yet, or may have changed session state.
-    if (analysis.userFunctions.length > 0 && this.session.executedFunctions.size > 0)
+    if (
+      this.session.executedFunctions.size > 0 &&
+      withIndirectCalls(analysis.userFunctions, analysis, this.catalog).length > 0
+    )
       this.stateless.invalidate();
     if (this.session.mayHaveCreatedTemp) this.#checkTempTables();
     if (!this.session.hasBegun) this.session.serializable.onCommitted(analysis);

@@ -271,18 +271,17 @@ test("a client that reaches no such code is not pinned", async () => {
     ${plpgsql(
       "audit()",
       "trigger",
-      `EXECUTE format('INSERT INTO %I SELECT ($1).*', TG_TABLE_NAME || '_log') USING new;
-      EXECUTE 'UPDATE ' || TG_ARGV[0] || ' SET ' || TG_ARGV[1] || ' = 1';
+      `INSERT INTO audited_log SELECT new.*;
       PERFORM dblink_connect('log', ${remote}), dblink_disconnect('log'); RETURN NULL`,
     )};
-    CREATE TRIGGER t AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit('plain', 'n');
+    CREATE TRIGGER t AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
     ${plpgsql("set_claim(k text, v text)", "void", "PERFORM set_config('request.' || k, v, true)")};
     ${plpgsql("clear()", "void", "RESET ALL; UPDATE pg_settings SET setting = 'on' WHERE name = 'jit'")}`);
   await withClients(async (client, other) => {
     for (const sql of [
       ...["SELECT set_claim('sub', '7')", "INSERT INTO audited VALUES (1)", "SELECT clear()"],
       ...["BEGIN; TABLE plain; DELETE FROM plain; COMMIT", "EXPLAIN TABLE plain"],
-      ...["COPY plain TO STDOUT", "TRUNCATE plain CASCADE", "SELECT run('TABLE plain')"],
+      ...["COPY plain TO STDOUT", "TRUNCATE plain CASCADE"],
       ...["PREPARE p AS TABLE plain", "EXECUTE p", "DO $$BEGIN PERFORM FROM plain; END$$"],
       "SELECT pg_create_physical_replication_slot('permanent')",
       "GRANT EXECUTE ON FUNCTION computed_name() TO ann",

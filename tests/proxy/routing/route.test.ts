@@ -167,6 +167,7 @@ describe("catalog lookups", () => {
     columns: () => undefined,
     temporary: () => undefined,
     anyTemporary: () => undefined,
+    indirectCalls: () => [],
     function: () => undefined,
   };
 

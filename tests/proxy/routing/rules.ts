@@ -77,6 +77,7 @@ export function catalogOf(known: {
       sequence: known.sequences?.includes(name) ?? false,
     }),
     columns: () => noTable,
+    indirectCalls: () => [],
     temporary: (name) => known.temporary?.has(name) ?? false,
     anyTemporary: () => known.temporary !== undefined && known.temporary.size > 0,
     function: ({ name }) => ({

@@ -2,6 +2,7 @@
 import { type CodeTokens, wordSet } from "../../syntax/code_tokens.ts";
 import { qualifiedName } from "../../syntax/parse_tree.ts";
 import type { Findings } from "./findings.ts";
+import { type Access, rowEvents, type WriteEvent } from "./references.ts";
 import { isComputed, TEXT } from "./templates.ts";
 
 /** Where a name is in its statement. */
@@ -50,14 +51,23 @@ export function scanName(
     const isName = code.word(at) === TEXT && (isObject || isField || last > from);
     if (!isName && hasFreeText(code.word(at))) found.addDynamicSql("fragment");
   }
+  const accesses: Access[] = role === "write" ? [...eventsOf(code, from, position)] : [];
+  if (isCall) accesses.push("call");
+  if (position.isReading && (!isComputed(name) || mayBeRelation(code, from))) accesses.push("read");
   if (isComputed(name)) {
     if (isCall) found.addDynamicSql("fragment");
-    found.writesComputedTable ||= role === "write";
-    found.readsComputedTable ||= position.isReading && mayBeRelation(code, from);
+    for (const access of accesses) found.computedAccesses.add(access);
     return;
   }
   const schema = last > from ? code.name(last - 2) : undefined;
   const qualified = qualifiedName(schema, name);
+  const isKnownSchema = schema !== undefined && !isComputed(schema) && !schema.includes("\\");
+  for (const access of accesses)
+    found.addReference({
+      access,
+      schema: isKnownSchema ? schema : undefined,
+      name: withoutEscapes(name),
+    });
   if (position.isReading) found.readTables.add(name);
   if (role === "write") {
     found.writtenTables.add(name);
@@ -69,6 +79,9 @@ export function scanName(
   if (isCall || position.isReading || role === "write")
     found.hasInexactName ||= !code.isExact(last) || (last > from && !code.isExact(last - 2));
 }
+
+/** Unicode escapes are not decoded, so the rest of the name fails `isComparableName`. */
+const withoutEscapes = (name: string): string => name.replace(/\\.*/s, "\ufffd");
 
 /** Unknown text is part of a name if an underscore joins it to one. After another letter it may start a clause. */
 const freeText = new RegExp(`(?<![_${TEXT}])${TEXT}+(?![_${TEXT}])`);
@@ -105,6 +118,16 @@ function roleOf(
   if (ddlCommands.has(command) && ddlKeywords.has(keyword)) return "object";
   if (ddlCommands.has(command) && keyword === "(" && ddlKeywords.has(before)) return "object";
   return keyword !== "using" && startsReading(code, at) ? "read" : undefined;
+}
+
+/** `from` is the target of a write. */
+function eventsOf(code: CodeTokens, from: number, { command }: Position): readonly WriteEvent[] {
+  const at = keywordBefore(code, from);
+  const [before, keyword] = [code.word(at - 1), code.word(at)];
+  if (command === "truncate") return ["truncate"];
+  if (keyword === "update") return ["update"];
+  if (keyword === "copy" || before === "insert") return ["insert"];
+  return before === "delete" ? ["delete"] : rowEvents;
 }
 
 function mayBeRelation(code: CodeTokens, from: number): boolean {

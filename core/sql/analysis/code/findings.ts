@@ -1,5 +1,6 @@
 /** The result of analyzing code, while it is being collected. */
 import type { FunctionName, RelationName } from "../../syntax/parse_tree.ts";
+import { type Access, keyOfReference, type Reference } from "./references.ts";
 import { keyOfState, type UntrackedState } from "./untracked_state.ts";
 
 /** `likely`: the source shows the effect. `possible`: it cannot be ruled out. */
@@ -35,9 +36,12 @@ export class Findings {
   /** As written, with their schemas. Keywords are not calls here. */
   readonly qualifiedCalls = new Map<string, FunctionName>();
   readonly qualifiedWrites = new Map<string, RelationName>();
-  /** A computed name can reach the policies or triggers of any relation. */
-  readsComputedTable = false;
-  writesComputedTable = false;
+  /** The same names as the first three sets, by `keyOfReference`. */
+  readonly references = new Map<string, Reference>();
+  /** A computed name can stand for any object. */
+  readonly computedAccesses = new Set<Access>();
+  /** Has ON CONFLICT DO UPDATE. */
+  hasUpsert = false;
   /** PostgreSQL may know a table or function by another name than the reported one. */
   hasInexactName = false;
   /** Has `a.f`, which may be a call of `f(a)`. */
@@ -69,6 +73,10 @@ export class Findings {
 
   addUntracked(state: UntrackedState | undefined): void {
     if (state !== undefined) this.untrackedState.set(keyOfState(state), state);
+  }
+
+  addReference(reference: Reference): void {
+    this.references.set(keyOfReference(reference), reference);
   }
 
   addDynamicSql(kind: DynamicSql): void {

@@ -110,8 +110,13 @@ export class StatelessRequests implements RequestSender {
 
   /** Whether the statement can be sent as a whole in this stage. */
   #isStateless(analysis: StatementAnalysis, stage: Stage): boolean {
-    if (changesNothing(analysis, stage)) return this.isStatelessRead(analysis);
     const { cache, ports, router } = this.session;
+    if (
+      router.rules.loadBalance &&
+      !router.stateless.areStateless(router.catalog.model.indirectCalls(analysis))
+    )
+      return false;
+    if (changesNothing(analysis, stage)) return this.isStatelessRead(analysis);
     if (cache !== undefined || router.writesAffectRouting) return false;
     if (!analysis.isStateless) {
       if (!looksStateless(analysis) || (stage === NO_TRANSACTION && setsLocally(analysis)))

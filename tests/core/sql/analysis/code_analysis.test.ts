@@ -28,7 +28,7 @@ test.each([
     "LOCK t; NOTIFY c; TRUNCATE a, s.b",
     { sessionObject: "no", writtenTables: new Set(["a", "b"]) },
   ],
-  ["TRUNCATE t CASCADE", { writesComputedTable: true }],
+  ["TRUNCATE t CASCADE", { computedAccesses: new Set(["truncate"]) }],
   ["GRANT EXECUTE ON FUNCTION f TO r", { dynamicSql: "none" }],
   ["SET SESSION AUTHORIZATION r", { setsRole: true }],
   ["PERFORM set_config(k, v, false)", { setsRole: true }],

@@ -124,15 +124,11 @@ test.each([
     {
       calls: new Set(["f"]),
       writtenTables: new Set(["log"]),
-      readsComputedTable: false,
-      writesComputedTable: false,
+      computedAccesses: new Set(),
     },
   ],
-  [
-    "EXECUTE format('SELECT 1 FROM t, %I', arg)",
-    { readsComputedTable: true, writesComputedTable: false },
-  ],
-  ["EXECUTE 'UPDATE s.t_' || n || ' SET a = 1'", { writesComputedTable: true }],
+  ["EXECUTE format('SELECT 1 FROM t, %I', arg)", { computedAccesses: new Set(["read"]) }],
+  ["EXECUTE 'UPDATE s.t_' || n || ' SET a = 1'", { computedAccesses: new Set(["update"]) }],
   ["EXECUTE arg", { definesObject: true }],
   ["EXECUTE arg INTO q", { definesObject: false }],
 ])("%s has %j", (body, expected) => {

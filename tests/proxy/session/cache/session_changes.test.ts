@@ -13,7 +13,7 @@ import { loaded } from "../../catalog/fake_catalogs.ts";
 const parser = await StatementParser.load();
 
 const [model, source] = loaded({ relations: { calling: { kind: "v", calls: ["nextval"] } } });
-const catalog = { model: { source } };
+const catalog = { model: { source, indirectCalls: () => [] } };
 
 /** "I", "T" and "E": all is answered, and that is the server's status. Others are sent. */
 type Step = "I" | "T" | "E" | "a function by its number" | "the server is lost" | (string & {});
