@@ -2,7 +2,14 @@
  * Runs real PostgreSQL servers for tests, from this machine or conda-forge, in a directory of the test, and
  * as an unprivileged user when the tests run as root.
  */
-import { copyFileSync, existsSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
+import {
+  copyFileSync,
+  existsSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
 import { basename, dirname, join } from "node:path";
 import {
   condaFolder,
@@ -351,6 +358,8 @@ export class Postgres {
       },
     );
     if (!this.#isContained) await removeSharedMemory(this.dataDir);
+    // Another process can get the PID in this file, which would prevent the next start.
+    rmSync(`${this.socketPath}.lock`, { force: true });
   }
 
   /** Suspends the server with open sockets, like a machine that hangs. */
