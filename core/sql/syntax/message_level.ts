@@ -77,6 +77,7 @@ function assignmentAt(text: TokenizedSql, start: number, at: number): Assignment
   if (command === "set")
     return text.is(at, "=") || text.is(at, "to") ? { name: at - 1, value: at + 1 } : undefined;
   if (command === "select" || command === "perform") {
+    if (text.is(at - 1, ".") && !text.is(at - 2, "pg_catalog")) return undefined;
     const [name, value] = operandsOf(text, at, ["set_config", "(", OPERAND, ",", OPERAND, ","]);
     return name === undefined || value === undefined ? undefined : { name, value };
   }

@@ -32,6 +32,7 @@ test.each([
   "INSERT INTO t VALUES ('; SET client_min_messages = error', $$; SET client_min_messages = error$$)",
   "SELECT concat('client_min_messages', 'error')",
   "SELECT set_config('client_min_messages', error, false) FROM t",
+  "SELECT app.set_config('client_min_messages', 'error', false)",
   "SELECT 1 -- ; SET client_min_messages = error",
   "UPDATE app.pg_settings SET setting = 'error' WHERE name = 'client_min_messages'",
   "DO $$BEGIN UPDATE t SET client_min_messages = 'error'; END$$",
