@@ -21,6 +21,8 @@ import { hasStandbySignal, isRunning, Server } from "./server.ts";
 import { findLastPageEnd, findWalEnd } from "./wal_end.ts";
 
 const POLL_INTERVAL_MS = 1000;
+/** pgpool may have waited for the same standby, and then begins a promotion within this time. */
+const PROMOTION_WINDOW_MS = 6000;
 
 /**
  * Resolves to the primary that the server must rejoin first, or to the reason why it may start as it is.
@@ -57,6 +59,7 @@ export async function checkBeforeStart(
       name: nameOf(own),
     });
   const deadline = performance.now() + timeoutSeconds * 1000;
+  let earliestStart = 0;
   for (;;) {
     // Taken first, because an unreachable host delays the results of the others.
     const probedAt = Date.now();
@@ -71,6 +74,10 @@ export async function checkBeforeStart(
       followers: await followersOf(peers, port),
     };
     const decision = decideStart(stopped, peers);
+    if (decision.action === "start" && performance.now() < earliestStart) {
+      await delay(POLL_INTERVAL_MS);
+      continue;
+    }
     if (decision.action !== "wait") {
       const mayStart = `the server may start as ${isStandby ? "a standby" : "the primary"}`;
       if (decision.action === "start") return mayStart;
@@ -90,6 +97,7 @@ export async function checkBeforeStart(
       if (peers.some((peer) => peer.role === "standby" && peer.name === name))
         announcement?.startOn(name, withServerAddress(url, host, port));
     }
+    earliestStart = Math.min(performance.now() + PROMOTION_WINDOW_MS, deadline);
     progress.show(`waiting for the other servers: ${decision.reason}`, undefined);
     await delay(POLL_INTERVAL_MS);
   }

@@ -65,3 +65,24 @@ systemTest("a site boots after a failover although the old primary has not rejoi
   await old.catchUpWith(promoted);
   expect(await old.value("SELECT v::text FROM t WHERE pg_is_in_recovery()")).toBe("1");
 });
+
+systemTest("a primary follows a promotion that waited for the same standby", async () => {
+  await using scope = new Scope();
+  const old = await Postgres.create(scope, { hba });
+  const [promoted, last] = [await old.createStandby(), await old.createStandby()];
+  for (const standby of [promoted, last]) await standby.catchUpWith(old);
+  for (const server of [old, promoted, last]) await server.stop();
+  await promoted.start();
+
+  const guard = rejoin(old.dataDir, [old, promoted, last], "--before-start", "--timeout=60");
+  const announcements = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+  await eventually(async () => (await promoted.sql(announcements)).length > 0);
+  last.configure({ log_connections: "on" });
+  await last.start();
+  await eventually(() => last.log().includes("application_name=psql"));
+  await promoted.sql("SELECT pg_promote()");
+
+  expect(await guard).toMatchObject({ code: 0 });
+  await old.start();
+  expect(await old.isInRecovery()).toBe(true);
+});
