@@ -21,6 +21,8 @@ export type ObservedStandby = {
   /** The primary from which `synchronous_fencing` has disconnected it. */
   readonly fencedPrimary: NodeId | undefined;
   readonly isStreaming: boolean;
+  /** The end of the WAL that it has received or replayed. */
+  readonly lsn: bigint;
   /** False if its replay is paused or delayed, or has a recovery target. */
   readonly isReplaying: boolean;
   /** Its replay waits for a query to end. */

@@ -4,6 +4,7 @@
  * event or history, so a missed event or a restart needs no special case.
  */
 import type { NodeId } from "../../base/state.ts";
+import { formatLsn } from "../servers/lsn.ts";
 import { type FailoverSlotStep, failoverSlotSteps } from "./failover_slots.ts";
 import {
   type Member,
@@ -14,9 +15,15 @@ import {
   type UpstreamRole,
 } from "./observed_cluster.ts";
 
+type SlotOptions = {
+  readonly reservesWal: boolean;
+  /** The slot is created only if the server still has the WAL at this position. */
+  readonly requiredLsn?: string;
+};
+
 /** A change on `node`. It runs only once it has been due for `afterMs`. */
 export type Step = { readonly node: NodeId; readonly afterMs?: number } & (
-  | { readonly kind: "create_slot"; readonly slot: string; readonly reservesWal: boolean }
+  | ({ readonly kind: "create_slot"; readonly slot: string } & SlotOptions)
   | { readonly kind: "drop_slot"; readonly slot: string }
   | { readonly kind: "follow"; readonly upstream: NodeId }
   | { readonly kind: "record_role"; readonly role: UpstreamRole; readonly upstream: NodeId }
@@ -93,8 +100,10 @@ function stepsOfStandby(
     role !== actual && mayRecordRole
       ? [{ kind: "record_role", node, role: actual, upstream: upstream.node }]
       : [];
-  // An operator may have dropped the slot to free disk space. It retains WAL once the standby streams.
-  return [...missingSlot(server, upstream, { reservesWal: false }), ...record];
+  // An operator may have dropped the slot to free disk space. On newer versions, a standby reports
+  // its position as soon as it connects, so the slot would retain WAL even if streaming then fails.
+  const options = { reservesWal: false, requiredLsn: formatLsn(standby.lsn) };
+  return [...missingSlot(server, upstream, options), ...record];
 }
 
 function mustFollow(
@@ -112,10 +121,10 @@ function mustFollow(
 function missingSlot(
   { slotName }: ObservedServer,
   upstream: ObservedServer,
-  { reservesWal }: { readonly reservesWal: boolean },
+  options: SlotOptions,
 ): readonly Step[] {
   if (slotName === "") return [];
-  const create = { kind: "create_slot", node: upstream.node, slot: slotName, reservesWal } as const;
+  const create = { kind: "create_slot", node: upstream.node, slot: slotName, ...options } as const;
   const slot = upstream.slots.find(({ name }) => name === slotName);
   if (slot === undefined) return [create];
   // An invalidated slot retains no WAL, and cannot be made valid again.

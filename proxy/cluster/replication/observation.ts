@@ -54,6 +54,7 @@ export async function observe(
     cascadeUpstream: wasCascade ? await backendAt(recorded.upstream, node, nodes) : undefined,
     ...{ mayRecordRole, fencedPrimary },
     isStreaming: source !== undefined,
+    lsn: report.lsn,
     isPromoting: mayRecordRole && (await queryRows(backend, promotingSql)).length > 0,
     isReplaying: !report.isDelayed && !report.hasTarget,
     isReplayBlocked: report.isReplayBlocked,

@@ -19,7 +19,12 @@ import { backendAt } from "../servers/backend_lookup.ts";
 import type { SynchronousStandbys } from "../synchronous/synchronous_standbys.ts";
 import { FaultLog } from "./fault_log.ts";
 import { observe } from "./observation.ts";
-import { clearStandbySlots, dropSupersededSlot, setStandbySlots } from "./slot_queries.ts";
+import {
+  clearStandbySlots,
+  dropSupersededSlot,
+  hasRemovedWal,
+  setStandbySlots,
+} from "./slot_queries.ts";
 import { createSlot, queryConninfo, setConninfo, setRole } from "./standby_config.ts";
 
 const ROUND_INTERVAL_MS = 2000;
@@ -212,6 +217,8 @@ export class Reconciler {
     if (!isCurrent()) return;
     switch (step.kind) {
       case "create_slot":
+        if (step.requiredLsn !== undefined && (await hasRemovedWal(backend, step.requiredLsn)))
+          throw new Error(`its standby needs WAL at ${step.requiredLsn}, which has been removed`);
         await createSlot(backend, step.slot, step.reservesWal);
         log.write("LOG", `created replication slot "${step.slot}" on node ${step.node}`);
         return;

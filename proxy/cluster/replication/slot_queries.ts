@@ -68,6 +68,19 @@ async function querySyncSettings(backend: Backend): Promise<SlotSyncSettings> {
   };
 }
 
+/** Whether `lsn` precedes the server's oldest WAL segment. */
+export async function hasRemovedWal(backend: Backend, lsn: string): Promise<boolean> {
+  const [[isRemoved] = []] = await queryRows(
+    backend,
+    `SELECT ${literal(lsn)}::pg_catalog.pg_lsn - '0/0'::pg_catalog.pg_lsn < min(
+       ('x' || substr(name, 9, 8))::bit(32)::bigint::numeric * 4294967296
+       + ('x' || substr(name, 17, 8))::bit(32)::bigint
+         * pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size')))
+     FROM pg_catalog.pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'`,
+  );
+  return isRemoved === "t";
+}
+
 export const setStandbySlots = (backend: Backend, names: readonly string[]): Promise<void> =>
   alterSystem(backend, "synchronized_standby_slots", names.join(", "));
 

@@ -61,6 +61,7 @@ export const behind = (upstream: number | undefined, given: Given = {}): Given =
         upstreams: [upstream],
         role: upstream === 0 ? "primary" : undefined,
         mayRecordRole: true,
+        lsn: 0n,
       },
       ...{ isStreaming: true, ...given },
     },
