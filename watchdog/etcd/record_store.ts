@@ -12,6 +12,7 @@ import {
 import type { ReplicaFile } from "../network/majority_store.ts";
 import type { EtcdClient } from "./client.ts";
 import {
+  isNewer,
   isOlder,
   type RecordVersion,
   versionSchema,
@@ -93,7 +94,7 @@ export class EtcdRecordStore implements RecordStore {
   }
 
   #remember(entry: RecordVersion): void {
-    if (this.#newest === undefined || isOlder(this.#newest, entry)) this.#save(entry);
+    if (this.#newest === undefined || isNewer(entry, this.#newest)) this.#save(entry);
   }
 
   #save({ value, modified }: RecordVersion): void {

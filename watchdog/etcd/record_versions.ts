@@ -20,11 +20,28 @@ function serialOf(version: RecordVersion | undefined): number | undefined {
 }
 
 /** Revisions are only the fallback, because a restored etcd reuses them. */
-export function isOlder(one: RecordVersion, other: RecordVersion): boolean {
+function precedes(one: RecordVersion, other: RecordVersion): boolean {
   const [serial, otherSerial] = [serialOf(one), serialOf(other)];
   if (serial === undefined || otherSerial === undefined) return one.modified < other.modified;
   return serial < otherSerial;
 }
+
+function hasLaterTimeline(one: RecordVersion, other: RecordVersion): boolean {
+  const [record, otherRecord] = [one, other].map(({ value }) => parseSynchronousRecord(value));
+  if (record === undefined || record.systemIdentifier !== otherRecord?.systemIdentifier)
+    return false;
+  return record.timeline > otherRecord.timeline;
+}
+
+/**
+ * A later timeline is never older, because serials can come from a wrong clock. An earlier timeline
+ * can be newer, because an operator can accept a restored primary.
+ */
+export const isOlder = (entry: RecordVersion, known: RecordVersion): boolean =>
+  precedes(entry, known) && !hasLaterTimeline(entry, known);
+
+export const isNewer = (entry: RecordVersion, known: RecordVersion): boolean =>
+  precedes(known, entry) || hasLaterTimeline(entry, known);
 
 /** The clock orders the record after versions that etcd has lost and this pgpool never saw. */
 export function withSerial(text: string, newest: RecordVersion | undefined, now: number): string {

@@ -112,3 +112,32 @@ test("a discarded record stays discarded after a restore", async () => {
   await leader.observe(repaired);
   expect(etcd.contents).toBe(repaired);
 });
+
+test("a later timeline replaces a version from a clock that was ahead", async () => {
+  const { etcd, follower, write } = setUp();
+  const empty = etcd.contents;
+  const serial = Date.now() + 600_000;
+  etcd.put(KEYS.synchronous, JSON.stringify({ ...JSON.parse(recordOf(["b"])), serial }));
+  await follower.observe(etcd.contents);
+  etcd.contents = empty;
+  await write(recordOf(["b", "c"], 2));
+  const snapshot = etcd.contents;
+  await follower.observe(etcd.contents);
+  expect(etcd.record).toMatchObject({ timeline: 2, standbys: ["b", "c"] });
+
+  await write(recordOf(["c"], 2));
+  await follower.observe(etcd.contents);
+  etcd.contents = snapshot;
+  await follower.observe(etcd.contents);
+  expect(etcd.record).toMatchObject({ timeline: 2, standbys: [] });
+});
+
+test("the leader can record a restored primary on an earlier timeline", async () => {
+  const { etcd, leader, follower, write } = setUp();
+  await write(recordOf(["b"], 2));
+  const late = etcd.contents;
+  await write(recordOf(["c"]));
+  for (const contents of [late, etcd.contents, late, etcd.contents])
+    for (const store of [leader, follower]) await store.observe(contents);
+  expect(etcd.record).toMatchObject({ timeline: 1, standbys: ["c"] });
+});
