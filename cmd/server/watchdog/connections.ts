@@ -7,6 +7,7 @@ import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import { actualConnectError, codeOf } from "../../../proxy/transport/connect_error.ts";
 import { EtcdClient, type EtcdSettings } from "../../../watchdog/etcd/client.ts";
+import type { StoreRequest } from "../../../watchdog/etcd/store.ts";
 import type { WatchdogTls } from "../../../watchdog/network/links.ts";
 import { requireValidTls, type TlsWatcher } from "../auth/tls_watcher.ts";
 
@@ -59,12 +60,19 @@ export function watchedEtcdOf(config: Config, watcher: TlsWatcher, log: Log): Et
   return settings;
 }
 
+/** The condition never holds, so nothing is written. An etcd with a NOSPACE alarm still rejects it. */
+const WRITE_PROBE: StoreRequest = {
+  kind: "write",
+  conditions: [{ key: "check", modified: -1 }],
+  changes: [{ kind: "put", key: "check", value: "", lease: undefined }],
+};
+
 /** Tests each etcd endpoint, and reports an ERROR for each failure. */
 export async function checkEtcd(settings: EtcdSettings): Promise<readonly ConfigMessage[]> {
   return await Promise.all(
     settings.endpoints.map(async (endpoint): Promise<ConfigMessage> => {
       const client = new EtcdClient({ ...settings, endpoints: [endpoint] });
-      const response = await client.send({ kind: "write", conditions: [], changes: [] });
+      const response = await client.send(WRITE_PROBE);
       if (response.kind !== "failed")
         return { severity: "LOG", message: `connected to etcd at ${endpoint}` };
       const message = `could not query etcd at ${endpoint}`;
