@@ -12,7 +12,7 @@ import { maskProcessTitle } from "../cli/process_title.ts";
 import { createProbeDeps } from "./check_servers.ts";
 import { formatAdvice } from "./doctor_format.ts";
 import { PCP_USER, pcpFiles, planFailover } from "./init_failover.ts";
-import { pgpoolSections } from "./init_pgpools.ts";
+import { etcdPrefixSection, pgpoolSections } from "./init_pgpools.ts";
 import { rejoinCommands } from "./init_standbys.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
 
@@ -112,8 +112,12 @@ position in the URLs, from 0.
       ["pcp.conf", "pcppass"].some((name) => existsSync(join(directory, name)));
     const hasOwnPcp =
       hasOwnPcpUsers || ["pcp_listen_addresses", "pcp_socket_dir"].some(isOverridden);
+    const etcdPrefix =
+      values.etcd !== undefined && failover?.systemIdentifier !== undefined
+        ? [etcdPrefixSection(failover.systemIdentifier)]
+        : [];
     const sections = failover
-      ? [...failover.sections, PATHS, LOCAL_PCP]
+      ? [...etcdPrefix, ...failover.sections, PATHS, LOCAL_PCP]
       : [PATHS, hasOwnPcp ? NO_SOCKETS : optionalPcp(config.port)];
     const contents = {
       "pgpool.conf": formatConfig([...setup.sections, ...sections], overrides),

@@ -15,7 +15,11 @@ import type { ProbeDeps } from "../../proxy/backend/connection.ts";
 import { usesBuiltInPromotion } from "./check_failover.ts";
 import { readPlannedServers } from "./init_standbys.ts";
 
-type FailoverSetup = { readonly sections: readonly Section[]; readonly advice: readonly Advice[] };
+type FailoverSetup = {
+  readonly sections: readonly Section[];
+  readonly advice: readonly Advice[];
+  readonly systemIdentifier: string | undefined;
+};
 
 const SYNCHRONOUS_OFFER: Advice = {
   impact: "note",
@@ -64,7 +68,12 @@ export async function planFailover(
   const advice = assessFailover(configWith(sections), servers);
   rejectBlockers(advice);
   const isManaged = configWith(sections).synchronous_mode !== "off";
-  return { sections, advice: isManaged ? advice : [...advice, SYNCHRONOUS_OFFER] };
+  const { systemIdentifier } = servers.find(({ primaryInfo }) => primaryInfo)?.primaryInfo ?? {};
+  return {
+    sections,
+    advice: isManaged ? advice : [...advice, SYNCHRONOUS_OFFER],
+    systemIdentifier,
+  };
 }
 
 function rejectBlockers(advice: readonly Advice[]): void {

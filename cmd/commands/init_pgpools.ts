@@ -79,6 +79,12 @@ function watchdogSection(hosts: readonly string[]): Section {
 }
 
 const etcdSection = (endpoints: string): Section => ({
-  comment: "The pgpools elect a leader through etcd. Each cluster needs its own prefix.",
-  values: { wd_store: "etcd", wd_etcd_endpoints: endpoints, wd_etcd_prefix: "/pgpool/" },
+  comment: "The pgpools elect a leader through etcd.",
+  values: { wd_store: "etcd", wd_etcd_endpoints: endpoints },
+});
+
+/** The system identifier is the same on each host that runs init, whatever addresses it is given. */
+export const etcdPrefixSection = (systemIdentifier: string): Section => ({
+  comment: "Each cluster needs its own prefix, even one that was cloned from this cluster.",
+  values: { wd_etcd_prefix: `/pgpool/${systemIdentifier}/` },
 });

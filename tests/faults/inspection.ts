@@ -49,8 +49,12 @@ export async function requireStandbys(
 }
 
 async function readRecord({ etcd, pgpools }: Cluster): Promise<string> {
-  if (etcd !== undefined)
-    return (await etcd.ctl("get", "--print-value-only", "/pgpool/synchronous")).stdout;
+  if (etcd !== undefined) {
+    // init derives the prefix from the system identifier.
+    const keys = (await etcd.ctl("get", "--prefix", "--keys-only", "/pgpool/")).stdout.split("\n");
+    const key = keys.find((each) => each.endsWith("/synchronous"));
+    return key === undefined ? "" : (await etcd.ctl("get", "--print-value-only", key)).stdout;
+  }
   const replicas = pgpools
     .map(({ dir }) => join(dir, "pgpool_synchronous_replica"))
     .filter((path) => existsSync(path))

@@ -126,6 +126,14 @@ test("init --pgpools configures a cluster before its standbys exist, or writes n
     expect.stringContaining("6432"),
     expect.stringContaining("etcd"),
   ]);
+  const prefixes = (config: string) => config.match(/^wd_etcd_prefix .*/gm);
+  const system = await primary.value("SELECT system_identifier FROM pg_control_system()");
+  expect(prefixes(text)).toEqual([`wd_etcd_prefix = '/pgpool/${system}/'`]);
+  const other = join(scope.dir, "other");
+  await init("--new-standbys", two, etcd, "-cwd_etcd_prefix=/own/", "-d", other);
+  expect(prefixes(readFileSync(join(other, "pgpool.conf"), "utf8"))).toEqual([
+    "wd_etcd_prefix = '/own/'",
+  ]);
   expect(await runCommand([binary, "check", "-f", file])).toMatchObject({ code: 0 });
   const doctor = async (...args: string[]) =>
     (await runCommand([binary, "doctor", "-f", file, ...args])).stdout;
