@@ -12,6 +12,7 @@ import {
   WalStallDetector,
   walStallMessage,
 } from "../../core/cluster/primary/wal_stall.ts";
+import { STUCK_PROMOTION_HINT } from "../../core/cluster/promotion/promotion_limits.ts";
 import { slotAdvice } from "../../core/cluster/replication/slot_faults.ts";
 import type { SlotServer } from "../../core/cluster/replication/slots.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
@@ -29,10 +30,12 @@ import {
   queryWalActivity,
   reportOf,
 } from "../../proxy/cluster/promotion/promotion_queries.ts";
+import { hasPendingPromotion } from "../../proxy/cluster/promotion/promotion_replay.ts";
 import { queryServer } from "../../proxy/cluster/promotion/switchover_queries.ts";
 import { querySlotServer } from "../../proxy/cluster/replication/slot_queries.ts";
 
-type CheckedServer = FailoverServer & SlotServer & { readonly isWalStalled: boolean };
+type CheckedServer = FailoverServer &
+  SlotServer & { readonly isWalStalled: boolean; readonly isPromotionPending: boolean };
 
 const QUERY_TIMEOUT_MS = 10_000;
 const WAL_POLL_MS = 100;
@@ -62,14 +65,25 @@ export async function checkFailover(deps: ProbeDeps): Promise<readonly Advice[]>
   if (!usesBuiltInPromotion(deps.config())) return [];
   const { servers, failures } = await readFailoverServers(deps);
   const hasPrimary = servers.some(({ primaryInfo }) => primaryInfo !== undefined);
-  if (failures.length > 0 && !hasPrimary) return [...suspensionAdvice(deps.config()), ...failures];
+  const pending = servers
+    .filter((each) => !hasPrimary && each.isPromotionPending)
+    .map(pendingPromotionAdvice);
+  if (failures.length > 0 && !hasPrimary)
+    return [...pending, ...suspensionAdvice(deps.config()), ...failures];
   return [
+    ...pending,
     ...failures,
     ...servers.filter(({ isWalStalled }) => isWalStalled).map(walStallAdvice),
     ...assessFailover(deps.config(), servers),
     ...checkSlots(deps.config(), servers),
   ];
 }
+
+const pendingPromotionAdvice = ({ node }: CheckedServer): Advice => ({
+  impact: "outage",
+  message: `the promotion of node ${node} is still pending`,
+  fix: STUCK_PROMOTION_HINT,
+});
 
 const walStallAdvice = ({ node }: CheckedServer): Advice => ({
   impact: "outage",
@@ -143,6 +157,8 @@ async function readServer(backend: Backend): Promise<CheckedServer | Advice> {
     syncNames,
     syncBlocker,
     isWalStalled: primaryInfo !== undefined && (await detectWalStall(backend)),
+    isPromotionPending:
+      report.inRecovery && report.mayDisconnect === true && (await hasPendingPromotion(backend)),
     switchover: report.mayDisconnect ? await queryServer(backend) : undefined,
     canRewind: canRewind === "t",
     rejectsReplication:

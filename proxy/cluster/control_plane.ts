@@ -216,6 +216,7 @@ export class ControlPlane implements ClusterControl, EngineControl {
       isRefused: (node) => this.#streaming.isRefused(node),
       hasWatchdog: config.use_watchdog,
       isLeader: () => this.#isLeader,
+      leaderSince: () => peers?.leaderSince,
       resume: (node) =>
         void this.execute(
           { kind: "resume", node, byOperator: false },

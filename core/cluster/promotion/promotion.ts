@@ -9,7 +9,11 @@ import { hasFinishedWriting } from "../primary/primary_shutdown.ts";
 import { formatLsn } from "../servers/lsn.ts";
 import { dataLossRisk } from "../synchronous/synchronous.ts";
 import { disconnectBlocker, failoverFencingRisk } from "../synchronous/synchronous_fencing.ts";
-import { recordedLossRisk, withRecordedStandbys } from "../synchronous/synchronous_promotion.ts";
+import {
+  recordedLossRisk,
+  withoutStoppedSuccessor,
+  withRecordedStandbys,
+} from "../synchronous/synchronous_promotion.ts";
 import { candidateRefusal } from "./promotion_acceptance.ts";
 import {
   bestOf,
@@ -53,7 +57,8 @@ type PromotionDecision =
 export const SUSPENDED = "automatic failover is suspended (auto_promote = off)";
 
 export function decidePromotion(observed: PromotionInput): PromotionDecision {
-  const input = withRecordedStandbys(withoutForeignStandbys(withoutStaleStreams(observed)));
+  const relevant = withoutForeignStandbys(withoutStaleStreams(observed));
+  const input = withRecordedStandbys(withoutStoppedSuccessor(relevant));
   const decision = decideWithAttached(input);
   return (decision.kind === "wait" && reattachment(input)) || decision;
 }

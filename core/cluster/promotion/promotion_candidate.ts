@@ -38,6 +38,7 @@ const isReady = ({ lsn, replayLsn = lsn, ...standby }: StandbyReport): boolean =
   standby.mayPromote &&
   standby.configError === undefined &&
   standby.isDelayed !== true &&
+  standby.isRestoreStuck !== true &&
   lsn - replayLsn <= REPLAY_BACKLOG_MAX_BYTES;
 
 /**

@@ -43,6 +43,10 @@ export type StandbyReport = {
   readonly isDelayed?: boolean;
   /** Its replay waits for a query to end. */
   readonly isReplayBlocked?: boolean;
+  /** Its startup process is running `restore_command`. Visible since PostgreSQL 15. */
+  readonly isRestoring?: boolean;
+  /** It has been doing so for seconds, without replaying any WAL. */
+  readonly isRestoreStuck?: boolean | undefined;
   /** The end of the replayed WAL. */
   readonly replayLsn?: bigint | undefined;
   /** The location of its last restartpoint, if that is a shutdown checkpoint. */
@@ -111,7 +115,14 @@ export type PromotionInput = {
   readonly mayReturn: boolean;
   readonly oldPrimary: OldPrimary;
   /** A standby whose earlier promotion has an unknown result, and its current state. */
-  readonly pendingPromotion?: { readonly node: NodeId; readonly found: OldPrimary } | undefined;
+  readonly pendingPromotion?:
+    | {
+        readonly node: NodeId;
+        readonly found: OldPrimary;
+        /** It was made unable to acknowledge commits while it was still in recovery. */
+        readonly areCommitsBlocked?: boolean;
+      }
+    | undefined;
   readonly fence: Fence;
   /** `synchronous_fencing`. */
   readonly synchronousFencing: boolean;

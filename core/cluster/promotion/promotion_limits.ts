@@ -2,6 +2,9 @@
 
 import type { BackendConfig, Config } from "../../config/schema.ts";
 
+export const STUCK_PROMOTION_HINT =
+  "Check its log, restore_command and recovery_end_command. A promotion cannot be canceled: stop that server so that another can be promoted.";
+
 export const promotesInternally = (config: Config): boolean =>
   config.backend_clustering_mode === "streaming_replication" &&
   config.failover_method === "promote" &&

@@ -184,10 +184,14 @@ export function isSetTo(setting: SynchronousSetting, value: string | undefined):
   return [setting.active, setting.pending, setting.managed].every((each) => each === value);
 }
 
+/** Matches no standby, so that every commit waits. */
+export const BLOCKING_SETTING = "ANY 1 (pgpool_no_standby)";
+
 /** The setting until a standby is chosen. An empty list would let strict mode commit alone. */
 function initialSetting(mode: Mode, names: readonly string[]): string | undefined {
   if (mode !== "strict") return mode === "on" ? "" : undefined;
-  return `ANY 1 (${names.toSorted().map(quoteName).join(", ") || "pgpool_no_standby"})`;
+  if (names.length === 0) return BLOCKING_SETTING;
+  return `ANY 1 (${names.toSorted().map(quoteName).join(", ")})`;
 }
 
 export const synchronousName = (backend: BackendConfig | undefined): string =>

@@ -24,6 +24,19 @@ export function withRecordedStandbys(input: PromotionInput): PromotionInput {
   };
 }
 
+/**
+ * A successor that never acknowledged a commit can be replaced once it has stopped, because a restart
+ * discards its pending promotion.
+ */
+export function withoutStoppedSuccessor(input: PromotionInput): PromotionInput {
+  const { pendingPromotion: pending, synchronous, others } = input;
+  const record = synchronous?.record;
+  if (!record || !pending?.areCommitsBlocked || pending.found.kind !== "refused") return input;
+  const name = others.find(({ node }) => node === pending.node)?.applicationName.toLowerCase();
+  if (record.successor !== name) return input;
+  return { ...input, synchronous: { ...synchronous, record: { ...record, successor: undefined } } };
+}
+
 /** A recorded standby with less WAL was restored from a backup. The record's own position may be old. */
 function requiredLsn({ synchronous }: PromotionInput, { lsn }: SynchronousRecord): bigint {
   const replayed = synchronous?.replayedLsn ?? 0n;

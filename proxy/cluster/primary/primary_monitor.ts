@@ -52,10 +52,14 @@ export class PrimaryMonitor {
     return this.#last?.node === node ? this.#last : undefined;
   }
 
-  /** For a lost primary: the time since the first failed sample, or else since the first call. */
+  /** For a lost primary: the time since the first failed sample or its quarantine, or else since the first call. */
   downtimeMs(): number {
     this.#downSince ??= performance.now();
     return performance.now() - this.#downSince;
+  }
+
+  startDowntime(): void {
+    this.#downSince ??= performance.now();
   }
 
   resetDowntime(): void {

@@ -26,7 +26,10 @@ import type {
   OtherPrimary,
   PromotionInput,
 } from "../../../core/cluster/promotion/promotion_input.ts";
-import { restartGraceMs } from "../../../core/cluster/promotion/promotion_limits.ts";
+import {
+  restartGraceMs,
+  STUCK_PROMOTION_HINT,
+} from "../../../core/cluster/promotion/promotion_limits.ts";
 import {
   failedPrimary,
   recordedPrimaryInfo,
@@ -60,7 +63,7 @@ import {
   type ServerReport,
   type WithNode,
 } from "./promotion_queries.ts";
-import { unblockReplay } from "./promotion_replay.ts";
+import { detectStuckRestore, unblockReplay } from "./promotion_replay.ts";
 import { terminateIdleSenders, terminateIdleSendersUntil } from "./wal_senders.ts";
 
 export type PromotionPorts = {
@@ -78,6 +81,8 @@ export type PromotionPorts = {
   /** With a watchdog all pgpools share the node statuses, and only the leader promotes. */
   readonly hasWatchdog: boolean;
   readonly isLeader: () => boolean;
+  /** Identifies the leader term. */
+  readonly leaderSince: () => number | undefined;
   /** Queues the failover of a primary that is already detached. */
   readonly resume: (lost: NodeId) => void;
   /** Queues an attach request. `asBefore`: the node is the lost primary. */
@@ -92,6 +97,10 @@ const REFRESH_INTERVAL_MS = 1000;
 const QUERY_TIMEOUT_MS = 3000;
 /** Timeout for pg_promote(). */
 const PROMOTE_SECONDS = 60;
+/** A promotion that takes longer is reported, and prepared for replacement. */
+const SLOW_PROMOTION_MS = 5000;
+/** Lets the server's processes handle a reload. */
+const RELOAD_MS = 200;
 /** Retry policy when a promotion is likely to become possible soon. */
 const FAST_RETRY_MS = 20;
 const FAST_RETRIES = 100;
@@ -119,6 +128,8 @@ export class Promotion {
   #refreshAgain = false;
   /** The node that pg_promote() was called on, while its result is unknown. */
   #promoting: NodeId | undefined;
+  /** The pending promotion whose commits are blocked. Another leader may unblock them. */
+  #blocked: { readonly node: NodeId; readonly leaderSince: number | undefined } | undefined;
   /** The lost primary that fence_command has shut down, while it has no successor. */
   #fenced: NodeId | undefined;
   #hasSeenPrimary = false;
@@ -168,6 +179,7 @@ export class Promotion {
     // A fenced primary is not probed again, which would cost another timeout.
     let fencedState: OldPrimary | undefined;
     const disconnectErrors = new Map<NodeId, string>();
+    const isRestoreStuck = new Map<NodeId, boolean>();
     let waitingSince: number | undefined;
     this.#hasElected = true;
     for (let tries = 1; ; tries++) {
@@ -179,6 +191,7 @@ export class Promotion {
         standbys: observed.standbys.map((each) => ({
           ...each,
           configError: each.configError ?? disconnectErrors.get(each.node),
+          isRestoreStuck: isRestoreStuck.get(each.node),
         })),
         hasWaitedForReceivers:
           waitingSince !== undefined && performance.now() - waitingSince >= RECEIVER_EXIT_MS,
@@ -218,6 +231,13 @@ export class Promotion {
           await sleep(FAST_RETRY_MS, this.#stop.signal);
           continue;
         case "promote": {
+          const { node } = decision;
+          const isRestoring = input.standbys.some((each) => each.node === node && each.isRestoring);
+          // Only the record of synchronous_mode allows another choice.
+          if (isRestoring && synchronous !== undefined && !isRestoreStuck.has(node)) {
+            isRestoreStuck.set(node, await this.#detectStuckRestore(node));
+            continue;
+          }
           if (decision.mayServeReads && mayHaveLeases) {
             mayHaveLeases = false;
             await sleep(PRIMARY_LEASE_MS + LEASE_MARGIN_MS, this.#stop.signal);
@@ -229,7 +249,7 @@ export class Promotion {
             continue;
           }
           this.#lastWaitReason = "";
-          const promoted = this.promote(decision.node, decision.why, setSuccessor);
+          const promoted = this.promote(node, decision.why, setSuccessor);
           if (lacksCommits) {
             const repointed = promoted.then(() => this.untilRepointed());
             void terminateIdleSendersUntil(this.#servers, lost.node, repointed);
@@ -306,6 +326,13 @@ export class Promotion {
     await Promise.all(attempts);
   }
 
+  async #detectStuckRestore(node: NodeId): Promise<boolean> {
+    const isStuck = await this.#withNode(node, detectStuckRestore).catch(() => false);
+    if (isStuck)
+      this.#ports.log.write("WARNING", `replay on node ${node} waits for restore_command`);
+    return isStuck;
+  }
+
   /** After an error or a timeout, the next attempt tries again. */
   async #createRestartpoints(nodes: readonly NodeId[]): Promise<void> {
     await Promise.allSettled(
@@ -326,8 +353,12 @@ export class Promotion {
   primaryChanged(): void {
     this.#fenced = undefined;
     this.#reconciler.primaryChanged(this.#hasElected);
-    if (this.#ports.state().primary !== undefined) {
+    const { primary, quarantinedPrimary } = this.#ports.state();
+    // A quarantined primary is not sampled, but the time until the vote counts as downtime.
+    if (quarantinedPrimary !== undefined) this.#monitor.startDowntime();
+    if (primary !== undefined) {
       this.#promoting = undefined;
+      this.#blocked = undefined;
       this.#hasElected = false;
       this.#lastWaitReason = "";
       this.#monitor.resetDowntime();
@@ -514,7 +545,30 @@ export class Promotion {
     // the promotion was successful, and now this primary is lost
     if (this.#promoting === lost) this.#promoting = undefined;
     const node = this.#promoting;
-    return node === undefined ? undefined : { node, found: await this.#probe(node) };
+    if (node === undefined) return undefined;
+    const found = await this.#probe(node);
+    return { node, found, areCommitsBlocked: this.#areCommitsBlocked(node) };
+  }
+
+  #areCommitsBlocked(node: NodeId): boolean {
+    return this.#blocked?.node === node && this.#blocked.leaderSince === this.#ports.leaderSince();
+  }
+
+  /**
+   * If the candidate stops, it may just have been promoted and used by another pgpool. Blocking its commits
+   * while it is still in recovery rules out that it has any of its own.
+   */
+  async #blockCommits(backend: Backend): Promise<void> {
+    const { node } = backend;
+    const leaderSince = this.#ports.leaderSince();
+    try {
+      await this.#synchronous.blockCommits(backend);
+      await sleep(RELOAD_MS, this.#stop.signal);
+      if (!(await acceptsWrites(backend))) this.#blocked = { node, leaderSince };
+    } catch (error) {
+      const message = `could not set synchronous_standby_names on node ${node}`;
+      this.#ports.log.write("WARNING", message, { detail: reasonOf(error) });
+    }
   }
 
   /** Promotes the node and repoints the other attached standbys. Undefined on failure. */
@@ -537,10 +591,15 @@ export class Promotion {
         node,
         async (backend) => {
           for (const slot of slots) await this.createSlot(backend, slot);
-          await this.#synchronous.preparePromotion(backend);
+          if (this.#areCommitsBlocked(node)) await this.#synchronous.blockCommits(backend);
+          else await this.#synchronous.preparePromotion(backend);
           await setSuccessor?.(node);
           this.#promoting = node;
-          return await promoteAndWait(backend, log);
+          return await promoteAndWait(backend, log, async () => {
+            if (setSuccessor !== undefined) await this.#blockCommits(backend);
+            const message = `the promotion of node ${node} is still pending`;
+            log.write("WARNING", message, { hint: STUCK_PROMOTION_HINT });
+          });
         },
         limitMs,
       );
@@ -554,6 +613,7 @@ export class Promotion {
     }
     log.write("LOG", `node ${node} is promoted`);
     this.#promoting = undefined;
+    this.#blocked = undefined;
     this.#fenced = undefined;
     this.follow(node);
     return node;
@@ -616,9 +676,13 @@ export class Promotion {
 
 /**
  * Polls for completion, since pg_promote() itself checks only ten times a second. Returns false on
- * timeout.
+ * timeout. Calls `onSlow` at most once.
  */
-export async function promoteAndWait(backend: Backend, log: Log): Promise<boolean> {
+export async function promoteAndWait(
+  backend: Backend,
+  log: Log,
+  onSlow?: () => Promise<void>,
+): Promise<boolean> {
   const end = performance.now() + PROMOTE_SECONDS * 1000;
   // Since PostgreSQL 13, promotion resumes paused replay automatically.
   if (backend.major === 12) {
@@ -628,9 +692,14 @@ export async function promoteAndWait(backend: Backend, log: Log): Promise<boolea
   }
   await queryRows(backend, "SELECT pg_catalog.pg_promote(false)");
   let unblockAt = performance.now() + UNBLOCK_INTERVAL_MS;
+  let slowAt = performance.now() + SLOW_PROMOTION_MS;
   for (;;) {
     if (await acceptsWrites(backend)) return true;
     if (performance.now() >= end) return false;
+    if (performance.now() >= slowAt) {
+      slowAt = Number.POSITIVE_INFINITY;
+      await onSlow?.();
+    }
     if (performance.now() >= unblockAt)
       unblockAt = (await unblockReplay(backend, log))
         ? performance.now() + UNBLOCK_INTERVAL_MS

@@ -20,7 +20,7 @@ import type { Backend } from "../../backend/backend.ts";
 import { queryRows } from "../../backend/backend_query.ts";
 import type { InternalLogin } from "../../backend/connection.ts";
 import type { Address } from "../servers/backend_lookup.ts";
-import { blockedReplaySql } from "./promotion_replay.ts";
+import { blockedReplaySql, isRestoringSql } from "./promotion_replay.ts";
 
 export type WithNode = <T>(node: NodeId, run: (backend: Backend) => Promise<T>) => Promise<T>;
 
@@ -126,7 +126,8 @@ const reportSql = `SELECT pg_catalog.pg_is_in_recovery(),
   CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused()
     OR pg_catalog.current_setting('recovery_min_apply_delay') <> '0' END,
   (SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint() WHERE checkpoint_lsn = redo_lsn),
-  pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql}), ${idleReplayLsnSql}
+  pg_catalog.pg_last_wal_replay_lsn(), EXISTS (${blockedReplaySql}), ${idleReplayLsnSql},
+  ${isRestoringSql}
   FROM (SELECT) AS this LEFT JOIN pg_catalog.pg_stat_wal_receiver AS receiver ON true`;
 
 /** pg_stat_wal_receiver omits a walreceiver that is still connecting. */
@@ -183,6 +184,7 @@ export async function reportOf(backend: Backend): Promise<RawReport | undefined>
     replayLsn: parseLsn(row[13]),
     isReplayBlocked: row[14] === "t",
     idleReplayLsn: parseLsn(row[15]),
+    isRestoring: row[16] === "t",
     applicationName: conninfo?.get("application_name") || receiver[1] || "walreceiver",
     mayDisconnect,
     configError,

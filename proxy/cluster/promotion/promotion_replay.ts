@@ -1,8 +1,9 @@
 /**
- * Ends recovery conflicts during a failover. While replay waits for a query, a standby can neither be
- * promoted nor apply a new primary_conninfo, for as long as max_standby_streaming_delay allows.
+ * Detects stuck replay and ends recovery conflicts during a failover. While replay waits for a query or
+ * for restore_command, a standby can neither be promoted nor apply a new primary_conninfo.
  */
 
+import { setTimeout } from "node:timers/promises";
 import { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { Backend } from "../../backend/backend.ts";
@@ -13,6 +14,40 @@ import { reasonOf } from "../../backend/connection.ts";
 export const blockedReplaySql = `SELECT pid, wait_event_type FROM pg_catalog.pg_stat_activity
   WHERE backend_type = 'startup'
     AND (wait_event_type IN ('Lock', 'BufferPin') OR wait_event LIKE 'RecoveryConflict%')`;
+
+/** This wait event exists since PostgreSQL 15. */
+export const isRestoringSql = `EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+  WHERE backend_type = 'startup' AND wait_event = 'RestoreCommand')`;
+
+const RESTORE_TIMEOUT_MS = 2000;
+const RESTORE_POLL_MS = 20;
+
+/** Whether restore_command runs for the whole timeout while no WAL is replayed. */
+export async function detectStuckRestore(
+  backend: Backend,
+  timeoutMs = RESTORE_TIMEOUT_MS,
+): Promise<boolean> {
+  const sql = `SELECT ${isRestoringSql}, pg_catalog.pg_last_wal_replay_lsn()`;
+  const deadline = performance.now() + timeoutMs;
+  let firstLsn: string | undefined;
+  for (;;) {
+    const [[isRestoring, lsn] = []] = await queryRows(backend, sql);
+    firstLsn ??= lsn;
+    if (isRestoring !== "t" || lsn !== firstLsn) return false;
+    if (performance.now() >= deadline) return true;
+    await setTimeout(RESTORE_POLL_MS);
+  }
+}
+
+/** Requires a superuser. The startup process removes the file when it begins the promotion. */
+export async function hasPendingPromotion(backend: Backend): Promise<boolean> {
+  const [row] = await queryRows(
+    backend,
+    `SELECT (pg_catalog.pg_stat_file('promote', true)).size IS NOT NULL OR EXISTS (
+       SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'RecoveryEndCommand')`,
+  );
+  return row?.[0] === "t";
+}
 
 /** pg_blocking_pids() returns nothing for the startup process. */
 const lockHoldersSql = `SELECT held.pid

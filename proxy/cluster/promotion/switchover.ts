@@ -46,6 +46,7 @@ import {
 import { clearStandbySlots, querySlotServer } from "../replication/slot_queries.ts";
 import type { Promotion } from "./promotion.ts";
 import { promotionLogin, reportOf } from "./promotion_queries.ts";
+import { detectStuckRestore } from "./promotion_replay.ts";
 import { probeReplication } from "./replication_probe.ts";
 import {
   createJournal,
@@ -87,6 +88,8 @@ const RESTART_TIMEOUT_MS = 60_000;
 const CHECKPOINT_TIMEOUT_MS = 300_000;
 const PROBE_TIMEOUT_MS = 3000;
 const POLL_MS = 20;
+const INCOMPLETE_HINT =
+  'If the chosen server is stopped and accepted no writes, run "pgpool pcp promote_node --force" for another.';
 const INSUFFICIENT_PRIVILEGE = "42501";
 
 export class Switchover {
@@ -247,6 +250,9 @@ export class Switchover {
       await this.#awaitReplay(target, await queryWalEnd(demoted));
       if (!canCommit(await queryServer(target), this.#attachedNamesExcept(to)))
         await this.#awaitStreaming(demoted, to);
+      // The target runs restore_command only now that it has lost its primary. A promotion would wait for it.
+      if (await detectStuckRestore(target, STEP_TIMEOUT_MS))
+        throw new Error(`replay on node ${to} waits for restore_command`);
       if (!this.#ports.isLeader()) throw new Error("this pgpool lost leadership");
       await proposePrimary(demoted, journal, to);
     });
@@ -338,7 +344,10 @@ export class Switchover {
 
   #wait({ from, to }: Journal, detail: string): Completion {
     if (detail !== this.#lastWaitReason)
-      this.#ports.log.write("WARNING", `the switchover to node ${to} is incomplete`, { detail });
+      this.#ports.log.write("WARNING", `the switchover to node ${to} is incomplete`, {
+        detail,
+        hint: INCOMPLETE_HINT,
+      });
     this.#lastWaitReason = detail;
     return { from, primary: undefined };
   }

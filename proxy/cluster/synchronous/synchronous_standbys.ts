@@ -9,6 +9,7 @@ import {
 } from "../../../core/cluster/replication/observed_cluster.ts";
 import type { RecordStore } from "../../../core/cluster/synchronous/record_store.ts";
 import {
+  BLOCKING_SETTING,
   type Candidate,
   isSetTo,
   nextSynchronousStep,
@@ -128,6 +129,11 @@ export class SynchronousStandbys {
     const config = this.#servers.config();
     if (config.synchronous_mode === "strict")
       await setStandbySetting(backend, standbySetting(config, backend.node));
+  }
+
+  /** Makes commits on a standby wait after its promotion, until the loop has recorded it as the primary. */
+  blockCommits(backend: Backend): Promise<void> {
+    return setStandbySetting(backend, BLOCKING_SETTING);
   }
 
   async #reconcileStandby(cluster: ObservedCluster, { node, server }: Member): Promise<void> {

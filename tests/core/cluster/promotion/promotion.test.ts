@@ -956,6 +956,12 @@ describe("synchronous_mode", () => {
   const disconnected = { fencedPrimary: nodeId(0), hasReceiver: false };
   const receiving = { ...disconnected, hasReceiver: true };
   const blocked = { ...receiving, isReplayBlocked: true };
+  const pending = (found: PromotionInput["oldPrimary"], areCommitsBlocked = true, node = 2) => ({
+    ...successor,
+    standbys: one,
+    pendingPromotion: { node: nodeId(node), found, areCommitsBlocked },
+  });
+  const stopped = { kind: "refused" } as const;
   test.each<[string, Partial<PromotionInput>, string]>([
     ["one recorded standby suffices", { standbys: two }, "promote 2"],
     ["also without a sample", { standbys: two, primaryInfo: undefined }, "promote 2"],
@@ -987,6 +993,16 @@ describe("synchronous_mode", () => {
     ["but does not outweigh more WAL", first({ isReplayBlocked: true, lsn: 1001n }), "promote 1"],
     ["a large replay backlog does", first(backlog), "promote 2"],
     ["so does a configuration error", first({ configError: "typo", lsn: 1001n }), "promote 2"],
+    ["a stuck restore_command", first({ isRestoreStuck: true, lsn: 1001n }), "promote 2"],
+    ["a stopped successor is replaced", pending(stopped), "promote 1"],
+    ["not if it could commit", pending(stopped, false), "may have been promoted"],
+    ["not if it times out", pending(silent), "is unknown"],
+    ["not if another node stopped", pending(stopped, true, 3), "may have been promoted"],
+    [
+      "not by an unrecorded standby",
+      { ...pending(stopped), ...recorded(["s2"], { successor: "s2" }) },
+      "may lack",
+    ],
     ["and a missing privilege", first({ mayPromote: false }), "promote 2"],
     ["not for an unrecorded standby", { ...first(backlog), ...recorded(["s1"]) }, "promote 1"],
     ["not for one that may be restored", { ...first(backlog), primaryLsn: 1001n }, "promote 1"],
