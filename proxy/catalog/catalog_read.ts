@@ -2,9 +2,9 @@
  * A read of the catalogs is a generator of queries, so that it can run in the background, or on a
  * client's connection between the client's messages.
  */
-import { setImmediate } from "node:timers/promises";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { selectWithoutJit } from "../../core/sql/syntax/without_jit.ts";
+import { scheduleImmediate } from "../transport/immediate.ts";
 
 /** Yields a query and receives its only value, or yields `PAUSE` between steps that use the CPU. */
 export type CatalogRead<Result> = Generator<string | typeof PAUSE, Result, string>;
@@ -13,6 +13,8 @@ export const PAUSE = undefined;
 /** Runs a query and returns its only value. */
 export type CatalogQuery = (sql: string) => Promise<string>;
 
+const pause = () => new Promise<string>((resolve) => scheduleImmediate(() => resolve("")));
+
 export async function runRead<Result>(
   read: CatalogRead<Result>,
   query: CatalogQuery,
@@ -20,7 +22,7 @@ export async function runRead<Result>(
   try {
     for (let step = read.next(); ; ) {
       if (step.done) return step.value;
-      step = read.next(await (step.value === PAUSE ? setImmediate("") : query(step.value)));
+      step = read.next(await (step.value === PAUSE ? pause() : query(step.value)));
     }
   } finally {
     read.return(undefined as Result);
