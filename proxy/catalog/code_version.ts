@@ -106,6 +106,7 @@ const relations: Catalog = {
     AND (relkind <> 'r' OR relpersistence = 'u' OR relhasrules OR relrowsecurity OR relhastriggers
       OR relhassubclass OR relchecks > 0 OR oid IN (SELECT adrelid FROM pg_attrdef)
       OR oid IN (SELECT inhrelid FROM pg_inherits) OR oid IN (SELECT objid FROM ${typeDependencies("pg_class")})
+      OR reltype IN (SELECT proargtypes[0] FROM pg_proc WHERE ${isUserObject})
       OR oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
         AND classid IN ('pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_proc'::regclass)))`,
   owner: "ARRAY['read', oid::text, relname]",

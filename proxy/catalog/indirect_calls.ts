@@ -26,7 +26,7 @@ const keywords = new Map(
 );
 
 export const mentionOf = (name: string): CodeNode => `mention:${nameKey(name)}`;
-const valueOfType = (type: string): CodeNode => `value:${nameKey(type)}`;
+export const valueOfType = (type: string): CodeNode => `value:${nameKey(type)}`;
 
 /** The node that runs the code of an operator, cast or domain. */
 export function entryOf({ kind, name, ownerType }: AttachedCode): CodeNode {
@@ -65,7 +65,8 @@ export function indirectDependencies(
   return dependencies;
 }
 
-function throughTypes(
+/** The edges that lead to `entries` from the users of their types. */
+export function throughTypes(
   entries: ReadonlySet<CodeNode>,
   typeUses: readonly TypeUse[],
 ): readonly Dependency[] {

@@ -25,6 +25,7 @@ import type { SettingName } from "./code_properties.ts";
 import { type AnyFunction, type DatabaseModel, derived, isStored } from "./database_model.ts";
 import { entryOf, IMPLICIT, mentionOf } from "./indirect_calls.ts";
 import type { Relation } from "./objects.ts";
+import { rowCallsOf } from "./row_calls.ts";
 import { usesCatalog } from "./statement_reach.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
@@ -200,7 +201,10 @@ function indirectCallsOf(model: DatabaseModel): RoutingFacts["indirectCalls"] {
   return (analysis) => {
     let calls = cache.get(analysis);
     if (calls !== undefined) return calls;
-    const { mentions, readTables, userFunctions } = analysis;
+    const { readTables, userFunctions } = analysis;
+    const mentions = analysis.mentions.filter(
+      (name) => !name.startsWith(".") || rowCallsOf(model)(name, analysis),
+    );
     const nodes: readonly CodeNode[] = [
       ...(usesCatalog(analysis) ? [IMPLICIT, ...mentions].map(mentionOf) : none),
       ...readTables.flatMap((table) => nodesOf(model, { ...table, access: "read" })),

@@ -3,7 +3,13 @@ import type { Access, Reference } from "../../core/sql/analysis/code/references.
 import { analyzeCode, type CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { wordSet } from "../../core/sql/syntax/code_tokens.ts";
-import { extensionOf, isPermanentSchema, isUserObject, nameOfObject } from "./catalog_filters.ts";
+import {
+  extensionOf,
+  FIRST_USER_OID,
+  isPermanentSchema,
+  isUserObject,
+  nameOfObject,
+} from "./catalog_filters.ts";
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import { ddlReference } from "./code_nodes.ts";
 import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
@@ -29,6 +35,8 @@ type Declaration = {
   readonly usesCursor: boolean;
   /** Whether it takes a row, and so can be called like a column: `t.f`. */
   readonly takesRow: boolean;
+  /** Whether the type of that row is polymorphic or built in, and so has no `TypeUse`. */
+  readonly takesAnyRow: boolean;
   /** Whether a parameter has a default that is not a constant. */
   readonly hasComputedDefault: boolean;
 };
@@ -103,6 +111,7 @@ const functionsSql = (
     'createsInTemp', concat(proconfig) ~ 'search_path=[^[:alnum:]_]*pg_temp',
     'usesCursor', ${REFCURSOR} = ANY (prorettype || coalesce(proallargtypes, proargtypes::oid[])),
     'takesRow', EXISTS (SELECT FROM pg_type WHERE oid = proargtypes[0] AND (typtype = 'c' OR oid IN (${ROW_TYPES}))),
+    'takesAnyRow', (proargtypes[0] < ${FIRST_USER_OID}) IS TRUE,
     'hasComputedDefault', concat(proargdefaults) ~ '[{](?!CONST )',
     'parameters', CASE WHEN lanname = 'plpgsql' THEN ${inHex("pg_get_function_identity_arguments(p.oid)")} END,
     'source', CASE WHEN lanname NOT IN ('internal', 'c') THEN ${inHex("prosrc")} END,
