@@ -92,7 +92,7 @@ export function effectsOf(graph: CodeGraph): CodeEffects {
 export type StateSource = { readonly state: UntrackedState; readonly cause?: IsolationCause };
 
 /**
- * Dynamic SQL may reach any code, but counts only for the user's own settings. Otherwise an installed
+ * A computed function or table may reach any code, but counts only for the user's own settings. Otherwise an installed
  * extension, or a function that seeds test data, would pin its callers with no remedy.
  */
 const isSettingName = ({ reason }: UntrackedState): boolean =>
@@ -112,14 +112,15 @@ export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readon
   });
   for (const node of dblinkOpeners(graph)) origins.push({ node, state: namedDblink, location: {} });
 
-  const inExtensions = new Set(graph.functions.filter((each) => each.extension).map(nodeOf));
   const sources = new Map<CodeNode, readonly StateSource[]>();
   for (const group of Map.groupBy(origins, ({ state }) => keyOfState(state)).values()) {
     const targetsOf = (found: typeof origins) =>
       found.map(({ node, location }) => [node, { reason: "session_object", ...location }] as const);
-    const own = group.filter(({ node, state }) => isSettingName(state) && !inExtensions.has(node));
+    const own = group.filter(
+      ({ node, state }) => isSettingName(state) && !graph.isInExtension(node),
+    );
     const reaching = new Map([
-      ...graph.dependentsOf(targetsOf(own), allEdges),
+      ...graph.dependentsOf(targetsOf(own), { ...allEdges, needsEvidence: true }),
       ...graph.dependentsOf(targetsOf(group), { extensionCalls: true, computedTables: false }),
     ]);
     for (const { state } of group.slice(0, 1))

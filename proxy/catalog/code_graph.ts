@@ -1,6 +1,5 @@
 /** The call graph of a database: which relations and functions reach which code. */
 import type { IsolationCause } from "../../core/admin/isolation.ts";
-import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import {
   type Access,
   type Reference,
@@ -40,8 +39,10 @@ export type Causes = ReadonlyMap<CodeNode, IsolationCause>;
 export type Edges = {
   readonly extensionCalls: boolean;
   readonly computedTables: boolean;
-  /** From opaque dynamic SQL to all functions. */
+  /** From a computed function name to all functions. */
   readonly computedCalls?: boolean;
+  /** Excludes unknown statements, possible casts, and all dynamic SQL of extensions. */
+  readonly needsEvidence?: boolean;
 };
 
 /** The subset of `DatabaseModel` used here. */
@@ -58,6 +59,7 @@ export class CodeGraph {
   readonly units: readonly CodeUnit[];
   /** The functions that only a trigger can call. */
   readonly #triggers: ReadonlySet<CodeNode>;
+  readonly #inExtensions: ReadonlySet<CodeNode>;
   /** By target. */
   readonly #dependencies: ReadonlyMap<CodeNode, readonly Dependency[]>;
   readonly #extensionCalls: ReadonlyMap<CodeNode, readonly Dependency[]>;
@@ -78,6 +80,7 @@ export class CodeGraph {
     this.#triggers = new Set(
       functions.filter((each) => each.isTrigger || each.isEventTrigger).map(nodeOf),
     );
+    this.#inExtensions = new Set(functions.filter((each) => each.extension).map(nodeOf));
     this.units = [...trees, ...sources];
     this.#dependencies = Map.groupBy(dependencies, ([, to]) => to);
     this.#extensionCalls = Map.groupBy(extensionCalls, ([, to]) => to);
@@ -89,6 +92,7 @@ export class CodeGraph {
     const add = (node: CodeNode, cause: IsolationCause, via?: string) => {
       if (!found.has(node)) found.set(node, via && !cause.via ? { ...cause, via } : cause);
     };
+    const followsUnknown = edges.computedTables && !edges.needsEvidence;
     for (const [node, cause] of found) {
       const named = nameNodeOf(node);
       if (named !== undefined) {
@@ -96,14 +100,21 @@ export class CodeGraph {
         add(named, cause);
         if (access === "read") for (const write of writesWith(node)) add(write, cause);
         if (access !== "call" && edges.computedTables) add(`any:${access}`, cause);
+        if (access !== "call" && followsUnknown) add("any:statement", cause);
       }
       if (edges.computedCalls && this.#isCallable(node)) add("any:call", cause);
-      if (edges.computedTables && /^mention:\w/.test(node)) add("any:type", cause);
-      for (const [from, , via] of this.#dependencies.get(node) ?? []) add(from, cause, via);
+      if (followsUnknown && /^mention:\w/.test(node)) add("any:type", cause);
+      const skipsExtensions = edges.needsEvidence && node.startsWith("any:");
+      for (const [from, , via] of this.#dependencies.get(node) ?? [])
+        if (!skipsExtensions || !this.isInExtension(from)) add(from, cause, via);
       if (!edges.extensionCalls) continue;
       for (const [from, , via] of this.#extensionCalls.get(node) ?? []) add(from, cause, via);
     }
     return found;
+  }
+
+  isInExtension(node: CodeNode): boolean {
+    return this.#inExtensions.has(node);
   }
 
   /** The function may be newer than the graph. */
@@ -257,14 +268,14 @@ function sourceDependencies(
   catalogs: Catalogs,
   functions: readonly StoredFunction[],
 ): readonly Dependency[] {
-  // These run a query from a string.
-  const dependencies = writingFunctions.map((name): Dependency => [builtinNode(name), "any:call"]);
+  const dependencies: Dependency[] = [];
   const resolved = new Set<CodeNode>();
   for (const stored of functions) {
     const node = nodeOf(stored);
     dependencies.push([`call:${nameKey(stored.name)}`, node]);
     if (stored.isEventTrigger && !stored.isCompiled) dependencies.push([`call:${DDL}`, node]);
     for (const access of stored.computedAccesses) dependencies.push([node, `any:${access}`]);
+    if (stored.code.dynamicSql === "statement") dependencies.push([node, "any:statement"]);
     for (const reference of stored.references) {
       const name = referenceNode(reference);
       dependencies.push([node, name]);

@@ -8,12 +8,12 @@ import { nameKey } from "./catalog_filters.ts";
  * - `call:name`, `read:name` and `write:name` stand for the objects with that `nameKey` in any schema.
  * - `access:name\0id` stands for one relation, a built-in function, or the objects that match one reference in source.
  * - `function:oid` is one function.
- * - `any:access` and `any:type` stand for a computed name.
+ * - `any:access` and `any:type` stand for a computed name, and `any:statement` for SQL that is wholly unknown.
  * - indirect_calls.ts describes `mention` and `value`.
  */
 export type CodeNode =
   | `${Access | "write" | "function" | "mention" | "value"}:${string}`
-  | `any:${Access | "type"}`;
+  | `any:${Access | "type" | "statement"}`;
 
 /** `via` describes the trigger, view or policy that makes the call. */
 export type Dependency = readonly [from: CodeNode, to: CodeNode, via?: string | undefined];

@@ -9,7 +9,6 @@ import { changeSetting, scanSettingCall, scanSettingCommand } from "./code/code_
 import { isDateLiteral } from "./code/date_literals.ts";
 import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
-import { writeEvents } from "./code/references.ts";
 import { Budget, isComputed } from "./code/templates.ts";
 import { keyOfState, unnamedDblink } from "./code/untracked_state.ts";
 
@@ -68,13 +67,10 @@ export function analyzeCode(source: string, parameters = ""): CodeAnalysis {
   if (found.readTables.has("pg_settings")) found.readSettings.add(undefined);
   // The usual emulation of an autonomous transaction, which the server cannot verify.
   if (found.calls.has("dblink_disconnect")) found.untrackedState.delete(keyOfState(unnamedDblink));
-  if (found.dynamicSql === "statement") {
+  if (found.dynamicSql === "statement")
     for (const effect of ["sessionSetting", "parserSetting", "sessionObject"] as const)
       found.suspect(effect);
-    for (const access of ["read", ...writeEvents] as const) found.computedAccesses.add(access);
-  }
   const isOpaque = found.dynamicSql === "fragment" || found.dynamicSql === "statement";
-  if (isOpaque) found.computedAccesses.add("call");
   if (isOpaque || found.hasUpsert) addUpserts(found);
   return found;
 }

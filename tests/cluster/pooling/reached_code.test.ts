@@ -18,6 +18,10 @@ const dynamicSql = `CREATE TABLE plain (n int);
   ${plpgsql("add_table()", "CREATE TABLE added (); DROP TABLE added")}`;
 
 const schema = `${dynamicSql}; ${plpgsql("put()", SET)}; ${plpgsql("fire()", `${SET}; RETURN NULL`, "trigger")};
+  CREATE PROCEDURE put_all() LANGUAGE sql AS 'SELECT put()'; ${plpgsql("invoke(p text)", "EXECUTE 'CALL ' || p")};
+  ${plpgsql("sorted(c text, d text)", "EXECUTE format('SELECT n::text FROM plain ORDER BY %I %s', c, d)")};
+  ${plpgsql("of_extension(f text)", "EXECUTE format('SELECT %I()', f)")};
+  CREATE EXTENSION tcn; ALTER EXTENSION tcn ADD FUNCTION of_extension;
   CREATE TABLE on_insert (n int); ${trigger("INSERT", "on_insert")};
   CREATE TABLE on_update (n int UNIQUE); ${trigger("UPDATE", "on_update")};
   CREATE TABLE on_truncate (n int); ${trigger("TRUNCATE", "on_truncate")};
@@ -76,9 +80,8 @@ const unaffected = { isPinned: false, hasSetting: false };
 test.each([
   "SELECT dispatch('put')",
   "SELECT append('on_insert')",
-  "SELECT run('SELECT put()')",
+  "SELECT invoke('put_all()')",
   "SELECT in_schema('public')",
-  "SELECT query_to_xml('SELECT put()', true, true, '')",
   "DO $$BEGIN EXECUTE format('SELECT %I()', lower('PUT')); END$$",
   "DO $$BEGIN PERFORM put(); END$$",
   "SELECT public.put()",
@@ -107,6 +110,10 @@ test.each([
   "INSERT INTO parted VALUES (1)",
   "INSERT INTO parent VALUES (2)",
   "SELECT inserts()",
+  "SELECT run('TABLE plain')",
+  "SELECT sorted('n', 'DESC')",
+  "SELECT query_to_xml('TABLE plain', true, true, '')",
+  "SELECT of_extension('now')",
   "SELECT other.put()",
   "INSERT INTO other.on_insert VALUES (1)",
   "TABLE other.calling",

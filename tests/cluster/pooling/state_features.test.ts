@@ -281,7 +281,7 @@ test("a client that reaches no such code is not pinned", async () => {
     for (const sql of [
       ...["SELECT set_claim('sub', '7')", "INSERT INTO audited VALUES (1)", "SELECT clear()"],
       ...["BEGIN; TABLE plain; DELETE FROM plain; COMMIT", "EXPLAIN TABLE plain"],
-      ...["COPY plain TO STDOUT", "TRUNCATE plain CASCADE"],
+      ...["COPY plain TO STDOUT", "TRUNCATE plain CASCADE", "SELECT run('TABLE plain')"],
       ...["PREPARE p AS TABLE plain", "EXECUTE p", "DO $$BEGIN PERFORM FROM plain; END$$"],
       "SELECT pg_create_physical_replication_slot('permanent')",
       "GRANT EXECUTE ON FUNCTION computed_name() TO ann",

@@ -56,6 +56,8 @@ export function scanName(
   if (position.isReading && (!isComputed(name) || mayBeRelation(code, from))) accesses.push("read");
   if (isComputed(name)) {
     if (isCall) found.addDynamicSql("fragment");
+    // The text after CALL may include the arguments.
+    else if (code.word(from - 1) === "call") accesses.push("call");
     for (const access of accesses) found.computedAccesses.add(access);
     return;
   }

@@ -38,7 +38,7 @@ export class Findings {
   readonly qualifiedWrites = new Map<string, RelationName>();
   /** The same names as the first three sets, by `keyOfReference`. */
   readonly references = new Map<string, Reference>();
-  /** A computed name can stand for any object. */
+  /** The visible uses of a computed name, which can stand for any object. */
   readonly computedAccesses = new Set<Access>();
   /** Has ON CONFLICT DO UPDATE. */
   hasUpsert = false;
