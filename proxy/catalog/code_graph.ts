@@ -205,6 +205,8 @@ export function graphOf(
       else extensionCalls.push([node, nodeOf(called), via]);
     }
     for (const type of code.types) depend(node, mentionOf(type));
+    // A rule may write its own table with another command, as a soft delete does.
+    if (kind === "rule") for (const event of rowEvents) depend(node, accessTo(event, owner));
     for (const used of code.relations) {
       depend(node, accessTo("read", used));
       if (kind === "view") propagate(owner, used, sameEvent);

@@ -70,5 +70,8 @@ function commentOfLastLine(text: string): number {
   return text.indexOf("--", from);
 }
 
+export const mayCreateTempView = (sql: string): boolean =>
+  /\btemp(?:orary)?\s+view\b|\bview\s+"?pg_temp\b/i.test(sql);
+
 export const mayCreateTempFunction = (sql: string): boolean =>
   /\b(?:function|procedure)\s+"?pg_temp\b/i.test(sql);

@@ -7,10 +7,14 @@ import {
   type Access,
   keyOfReference,
   type Reference,
+  rowEvents,
   writeEvents,
 } from "../../../core/sql/analysis/code/references.ts";
 import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
-import { mayCreateTempFunction } from "../../../core/sql/analysis/unparsed_sql.ts";
+import {
+  mayCreateTempFunction,
+  mayCreateTempView,
+} from "../../../core/sql/analysis/unparsed_sql.ts";
 import { nameKey } from "../../catalog/catalog_filters.ts";
 import type { StateSource } from "../../catalog/code_effects.ts";
 import { type CodeNode, DDL, ddlReference } from "../../catalog/code_nodes.ts";
@@ -33,7 +37,8 @@ export class ReachedCode {
     if (!isBlock) for (const each of analysis.userFunctions) this.#add("call", each);
     // The scan below finds the DDL of a script.
     if ((!multiStatement || usedTables) && mayBeDdl(analysis)) this.#add("call", ddlReference);
-    if (isPlainDdl(analysis) && !mayCreateTempFunction(sql)) return;
+    const hasTempView = usedTables === undefined && mayCreateTempView(sql);
+    if (isPlainDdl(analysis) && !hasTempView && !mayCreateTempFunction(sql)) return;
     if (usesCatalog(analysis))
       for (const name of [IMPLICIT, ...analysis.mentions]) this.#mentions.add(name);
     for (const each of usedTables ?? analysis.readTables) this.#add("read", each);
@@ -49,8 +54,12 @@ export class ReachedCode {
     for (const each of referencesOf(code))
       if (each.access !== "call" || each.name === DDL || hasBody || !isAnalysed)
         this.#add(each.access, each);
-    // Outside a body, EXECUTE runs a prepared statement.
-    if (hasBody) for (const access of code.computedAccesses) this.#computed.add(access);
+    // No model has temporary views, so their tables count as written when they are created.
+    for (const each of hasTempView ? code.references.values() : [])
+      if (each.access === "read") for (const event of rowEvents) this.#add(event, each);
+    // Outside a body, only TRUNCATE CASCADE uses tables that it does not name.
+    for (const access of code.computedAccesses)
+      if (hasBody || access === "truncate") this.#computed.add(access);
     for (const name of analysis.changedTables)
       if (!code.writtenTables.has(name))
         for (const event of writeEvents) this.#add(event, { schema: undefined, name });
@@ -97,7 +106,8 @@ export class ReachedCode {
       this.#mentions
         .values()
         .some((name) => name.startsWith(".") && functions.has(nameKey(name.slice(1)))) ||
-      (this.#computed.size > 0 && functions.size + runBy.size > 0)
+      (this.#computed.values().some((access) => access !== "truncate" || runBy.has("write")) &&
+        functions.size + runBy.size > 0)
     );
   }
 

@@ -30,6 +30,9 @@ const schema = `${dynamicSql}; ${plpgsql("put()", SET)}; ${plpgsql("fire()", `${
   CREATE TABLE part2 PARTITION OF parted DEFAULT; INSERT INTO parted VALUES (1); ${trigger("DELETE", "part1", "ROW")};
   CREATE TABLE parent (n int PRIMARY KEY); CREATE TABLE child (n int REFERENCES parent ON DELETE SET NULL);
   INSERT INTO parent VALUES (1); INSERT INTO child VALUES (1); ${trigger("UPDATE", "child")};
+  CREATE TABLE soft AS SELECT 1 AS n; ${trigger("UPDATE", "soft", "ROW")};
+  CREATE RULE r AS ON DELETE TO soft DO INSTEAD UPDATE soft SET n = 0;
+  CREATE TABLE referenced (n int PRIMARY KEY); ALTER TABLE on_truncate ADD FOREIGN KEY (n) REFERENCES referenced;
   CREATE TABLE ruled (n int); CREATE RULE r AS ON INSERT TO ruled DO ALSO UPDATE on_update SET n = n;
   ${plpgsql("clear(t text)", "EXECUTE format('TRUNCATE %I', t)")};
   ${plpgsql("inserts()", "INSERT INTO on_update VALUES (NULL)")};
@@ -96,6 +99,8 @@ test.each([
   "UPDATE parted SET n = 2",
   "DELETE FROM parent",
   "INSERT INTO ruled VALUES (1)",
+  "DELETE FROM soft",
+  "TRUNCATE referenced CASCADE",
   "SELECT 設定()",
   "INSERT INTO 注文 VALUES (1)",
   "SELECT folds()",
@@ -105,7 +110,7 @@ test.each([
 test.each([
   "INSERT INTO on_update VALUES (NULL)",
   "INSERT INTO on_update VALUES (1) ON CONFLICT DO NOTHING",
-  "BEGIN; DELETE FROM on_update; INSERT INTO on_truncate VALUES (1); COMMIT",
+  "BEGIN; DELETE FROM on_update; INSERT INTO on_truncate VALUES (NULL); COMMIT",
   "EXPLAIN ANALYZE INSERT INTO updatable VALUES (NULL)",
   "INSERT INTO parted VALUES (1)",
   "INSERT INTO parent VALUES (2)",
@@ -164,6 +169,13 @@ test.each([SET, "PERFORM put()", "INSERT INTO on_insert VALUES (1)"])(
     expect(await outcomeOf("test", statements.join("; "))).toEqual(pinned);
   },
 );
+
+test("the pin of a write through a temporary view outlasts it", async () => {
+  const create = "CREATE TEMP VIEW v AS SELECT * FROM on_insert";
+  expect(await outcomeOf("test", create, "INSERT INTO v VALUES (1)", "DROP VIEW v")).toEqual(
+    pinned,
+  );
+});
 
 test("a constant name in a temporary function follows the client", async () => {
   const create = plpgsql("pg_temp.f()", "PERFORM set_config('app.k', '7', false)");
