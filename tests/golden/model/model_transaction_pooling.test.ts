@@ -183,7 +183,8 @@ class Play {
     );
     const write = (lines: string) => void this.#happened.push(lines.trim());
     this.#engine = memoryEngine({
-      ...{ config, parser, nodes, clock: () => 0, steadyClock: () => 0 },
+      // The clock follows the fake timers, so that catalog polls end when the database is idle.
+      ...{ config, parser, nodes, clock: () => 0, steadyClock: () => performance.now() },
       log: createLog(
         { settings: () => config, write, clock: () => 0 },
         { processName: "MAIN", applicationName: "main", pid: 1 },
