@@ -129,8 +129,12 @@ type ServerValues = Values<typeof serverFlags>;
 type PgpoolValues = Values<typeof pgpoolFlags>;
 
 /** The arguments of -c, followed by the setting for --port. */
-const settingsOf = ({ set = [], port }: Pick<Values<typeof serveFlags>, "set" | "port">) =>
-  port === undefined ? set : [...set, `port=${port}`];
+function settingsOf({ set = [], port }: Pick<Values<typeof serveFlags>, "set" | "port">) {
+  if (port === undefined) return set;
+  // The error for an invalid value would show the password.
+  if (looksLikeUrl(port)) throw new ConfigError("--port expects a port number, not a URL");
+  return [...set, `port=${port}`];
+}
 
 const pathsNote = `The default configuration directory is the first that exists of PREFIX/etc (for PREFIX/bin/pgpool),
 /etc/pgpool2 and /usr/local/etc. Paths in pgpool.conf are relative to its directory. A pool_hba.conf

@@ -208,6 +208,13 @@ test("the help starts with a URL example", () => {
   expect(example).toStartWith("  pgpool serve postgres://");
 });
 
+test("serve does not print a URL that follows --port", async () => {
+  const { exitCode, err } = await pgpool("serve", "--port", "postgres://app:secret@localhost/db");
+  expect(exitCode).toBe(3);
+  expect(err).toContain("--port expects a port number");
+  expect(err).not.toContain("secret");
+});
+
 test("serve validates --port, and --p still means --pcp-file", async () => {
   const { exitCode, err } = await pgpool("serve", "-f", conf, "-cport=6432", "--port", "http");
   expect(exitCode).toBe(3);
