@@ -30,6 +30,7 @@ import { isLongerThan } from "../../core/wire/encodings.ts";
 import { countGarbage } from "../transport/garbage.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
+import { StatementKinds } from "./statement_kinds.ts";
 
 /** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */
 export const TEXT_LENGTH_MAX = 1024 * 1024;
@@ -73,6 +74,7 @@ const VARIANTS_MAX = 4;
 const EDIT_BYTES = 300;
 
 export class StatementParser {
+  readonly kinds = new StatementKinds();
   readonly #compiled: WebAssembly.Module;
   #grammar: Grammar | undefined;
   #reloading: Promise<void> | undefined;
@@ -206,7 +208,10 @@ export class StatementParser {
   /** Undefined while the parser reloads; nothing may be cached then. */
   #analyze(text: string, normalized: NormalizedQuery): StatementAnalysis | undefined {
     const outcome = this.#parse(text, normalized.multiStatement);
-    return outcome === undefined ? undefined : analyzeSql(text, outcome);
+    if (outcome === undefined) return undefined;
+    const analysis = analyzeSql(text, outcome);
+    this.kinds.add(analysis, text);
+    return analysis;
   }
 
   /**

@@ -35,6 +35,12 @@ export const isRollbackTo = (statement: Statement): boolean =>
 export const isBegin = (statement: Statement): boolean =>
   statement.kind === "transaction" && statement.control.kind === "begin";
 
+/** The whole text is one transaction control statement. */
+export const isOnlyControl = (text: {
+  readonly statement: Statement;
+  readonly multiStatement: boolean;
+}): boolean => text.statement.kind === "transaction" && !text.multiStatement;
+
 export function runsInFailedTransaction(statement: Statement): boolean {
   const end = transactionEndOf(statement);
   return end === "commit" || end === "rollback" || isRollbackTo(statement);

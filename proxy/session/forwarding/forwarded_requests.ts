@@ -10,6 +10,7 @@
 
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
+import { isOnlyControl } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import { countGarbage } from "../../transport/garbage.ts";
@@ -54,6 +55,7 @@ import { NodeTransactions } from "./node_transactions.ts";
 import { SessionNodes } from "./nodes.ts";
 import { Outbound } from "./outbound.ts";
 import type { ResponseEvents } from "./pending_queue.ts";
+import { pendingBeforeControl } from "./pending_statements.ts";
 import { balanceReads, retryOnStandby } from "./read_balancing.ts";
 import { ResponseEffects } from "./response_effects.ts";
 import { PENDING_MAX, Responses } from "./responses.ts";
@@ -138,7 +140,9 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   get lastStatement(): StatementAnalysis | undefined {
-    return this.fastPath?.pendingStatement ?? this.router.lastRouted;
+    const last = this.fastPath?.pendingStatement ?? this.router.lastRouted;
+    if (last === undefined || !isOnlyControl(last)) return last;
+    return pendingBeforeControl(this.responses) ?? last;
   }
 
   get defersPrimary(): boolean {

@@ -124,7 +124,10 @@ interface ClientMessages extends MessageReader {
   rejectBlocked(message: Uint8Array, error: Uint8Array): boolean | undefined;
   terminate(): boolean;
 
-  /** The statement that was routed last. Correct without `catchUp`. */
+  /**
+   * The statement that was routed last, or the pending one before a pipelined COMMIT or RELEASE.
+   * Correct without `catchUp`.
+   */
   readonly lastStatement?: StatementAnalysis | undefined;
   /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
   rejectWaiting(type: number, error: Uint8Array): boolean;

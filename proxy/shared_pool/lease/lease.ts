@@ -7,7 +7,11 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import type { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
+import {
+  isBegin,
+  isOnlyControl,
+  transactionEndOf,
+} from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { SessionSettings } from "../../backend/session_settings.ts";
 import type {
@@ -171,13 +175,18 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
       return undefined;
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
+    if (analysis === undefined) return undefined;
     // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
-    return analysis?.statement.kind === "transaction" ? undefined : analysis;
+    const { statement } = analysis;
+    const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
+    return isBoundary && isOnlyControl(analysis) ? undefined : session?.router.kindOf(analysis);
   }
 
+  /** Implies that there is no `statement`. Otherwise a held BEGIN would be retried without end. */
   get awaitsBegin(): boolean {
     const analysis = this.#owner.host.activeSession?.requests.lastStatement;
-    return analysis !== undefined && isBegin(analysis.statement) && !this.hasUnsent;
+    if (analysis === undefined || this.hasUnsent) return false;
+    return isOnlyControl(analysis) && isBegin(analysis.statement);
   }
 
   retryBegin(): void {

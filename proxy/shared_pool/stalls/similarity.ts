@@ -1,12 +1,12 @@
 /** Decides whether a statement would stall like others, from its tables and from what has completed since. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 
-/** The parser shares an analysis between statements that differ only in constants, so it identifies their kind. */
-export type Kind = Pick<StatementAnalysis, "readTables" | "changedTables">;
+/** Compared by identity: see `StatementKinds`. */
+export type Kind = Pick<StatementAnalysis, "usedTables" | "changedTables">;
 
 /** The accesses that a lock can block. What blocks a read of a table also blocks a write. */
-export const accessesOf = ({ readTables, changedTables }: Kind): readonly string[] => [
-  ...readTables.map(({ name }) => `read ${name}`),
+export const accessesOf = ({ usedTables = [], changedTables }: Kind): readonly string[] => [
+  ...usedTables.map(({ name }) => `read ${name}`),
   ...changedTables.flatMap((name) => [`read ${name}`, `write ${name}`]),
 ];
 

@@ -47,6 +47,13 @@ const requests = {
     unnamed("COMMIT"),
   ],
   "a block": [[query("BEGIN")], [query(update)], [query("COMMIT")]],
+  "a block in one string": [[query(`BEGIN; ${update}; COMMIT`)]],
+  "a block with one Sync": [
+    [...["BEGIN", update].flatMap((sql) => unnamed(sql).slice(0, -1)), ...unnamed("COMMIT")],
+  ],
+  "a block that starts with a savepoint": ["BEGIN", "SAVEPOINT a", update, "COMMIT"].map((sql) => [
+    query(sql),
+  ]),
 };
 
 async function run(client: RawClient, request: readonly (readonly Buffer[])[]): Promise<void> {
@@ -85,6 +92,9 @@ test.each([
   ["LOCK orders", "a simple query"],
   ["LOCK orders", "a block"],
   ["LOCK orders", "a block with a pipelined BEGIN"],
+  ["LOCK orders", "a block in one string"],
+  ["LOCK orders", "a block with one Sync"],
+  ["LOCK orders", "a block that starts with a savepoint"],
   ["SELECT FROM orders FOR UPDATE", "an unnamed statement"],
 ] as const)("during %s, %s waits in pgpool while others run", async (lock, kind) => {
   await using own = new Scope();
@@ -92,13 +102,41 @@ test.each([
   const other = await RawClient.login(pgpool.tcp, user, 5000);
   const lift = await block(pgpool, lock, requests[kind]);
   for (let n = 0; n < 10; n++) await other.rows(`INSERT INTO users VALUES (${n})`);
-  expect(await waitingOnServer()).toBe(SIZE);
+  // Only a trial shows that the SAVEPOINT leads to the stalled statement.
+  const trials = kind.includes("savepoint") ? 1 : 0;
+  expect(await waitingOnServer()).toBeWithin(SIZE, SIZE + trials + 1);
   await lift();
   await eventually(async () => {
     const [{ in_use, idle } = {}] = await other.rows("SHOW pool_server_pools");
     return Number(in_use) + Number(idle) <= SIZE;
   });
   await other.terminate();
+});
+
+test.each([
+  [
+    "list lengths",
+    (n: number) => `SELECT FROM orders WHERE id IN (${Array(n + 1).fill(1)}) FOR UPDATE`,
+  ],
+  ["constants in a block", (n: number) => `BEGIN; SELECT ${n} FROM orders FOR UPDATE; COMMIT`],
+])("one stalled statement with several %s does not hold other reads", async (_, textOf) => {
+  await using own = new Scope();
+  const pgpool = await start(own);
+  const [holder, other] = [
+    await RawClient.login(server, user),
+    await RawClient.login(pgpool.tcp, user, 5000),
+  ];
+  const victims = await Promise.all(
+    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
+  );
+  await holder.rows("BEGIN; SELECT FROM orders FOR UPDATE");
+  const running = victims.map((victim, n) => run(victim, [[query(textOf(n))]]));
+  await eventually(async () => (await waitingOnServer()) === SIZE);
+  expect(await other.rows("SELECT id FROM orders")).toEqual([{ id: "1" }]);
+  expect(await waitingOnServer()).toBe(SIZE);
+  await holder.terminate();
+  await Promise.all(running);
+  for (const client of [other, ...victims]) await client.terminate();
 });
 
 test.each(["max_db_connections", "max_user_connections", "max_server_connections"])(
