@@ -155,9 +155,9 @@ export async function bindAll(
   }
   const [first] = bound;
   if (first === undefined) throw absent;
-  const sockets = bound.flatMap((listener) => listener.sockets ?? []);
-  const isShared = sockets.length === bound.length;
-  return { port: first.port, close, ...(isShared && { sockets, leave: close }) };
+  const sockets = bound.flatMap((listener) => listener.handover?.sockets ?? []);
+  const handover = sockets.length === bound.length ? { sockets, stopAccepting: close } : undefined;
+  return { port: first.port, close, handover };
 }
 
 /** Whether bind failed because the host lacks the address or its family. */
@@ -225,7 +225,7 @@ export async function listenUnix(
       if (isShared?.() !== true) removeOwnSocket(address.path, inode);
       await listener.close();
     },
-    ...(listener.sockets && { sockets: listener.sockets, leave: () => listener.close() }),
+    handover: listener.handover,
   };
 }
 

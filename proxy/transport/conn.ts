@@ -181,10 +181,14 @@ export interface Listener {
   readonly port: number | undefined;
   /** Stops accepting and removes any Unix socket file. Existing connections stay open. */
   close(): Promise<void>;
-  /** The sockets to share with another process. Undefined if the transport cannot share them. */
-  readonly sockets?: readonly SharedSocket[] | undefined;
-  /** Stops accepting, but leaves the address to the other process. */
-  leave?(): Promise<void>;
+  /** Undefined if the transport cannot share its sockets with another process. */
+  readonly handover?: ListenerHandover | undefined;
+}
+
+export interface ListenerHandover {
+  readonly sockets: readonly SharedSocket[];
+  /** Leaves the address, and any Unix socket file, to the other process. */
+  stopAccepting(): Promise<void>;
 }
 
 /** An accepted socket that has not been read, so any process can serve it. */

@@ -30,10 +30,10 @@ const loop = `while exec 3< /dev/tcp/127.0.0.1/${listener.port}; do read -u 3; d
 const client = spawn("bash", ["-c", loop], { stdio: "ignore" });
 // A client that no listener hears of lets this loop wait for ever.
 for (let round = 0; round < 30; round++) {
-  shared = listener.sockets?.[0]?.descriptor;
+  shared = listener.handover?.sockets[0]?.descriptor;
   const next = await listen();
   await nextClient();
-  await setImmediate(); // as in an upgrade, the order to leave comes between two turns of the sockets
+  await setImmediate(); // as in an upgrade, the listener closes between event loop iterations
   await listener.close();
   listener = next;
   for (const _ of [1, 2]) await nextClient();

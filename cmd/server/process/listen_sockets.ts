@@ -107,7 +107,7 @@ export class ListenSockets<Client = Conn> {
 
   /** The sockets to pass to another process. Undefined if any cannot be shared. */
   get shared(): readonly SharedSocket[] | undefined {
-    const all = this.#listeners.map(({ sockets }) => sockets);
+    const all = this.#listeners.map(({ handover }) => handover?.sockets);
     return all.includes(undefined) ? undefined : all.flatMap((sockets) => sockets ?? []);
   }
 
@@ -115,7 +115,7 @@ export class ListenSockets<Client = Conn> {
   async stopAccepting(): Promise<void> {
     const listeners = this.#listeners;
     this.#listeners = [];
-    await Promise.all(listeners.map((listener) => listener.leave?.()));
+    await Promise.all(listeners.map(({ handover }) => handover?.stopAccepting()));
   }
 }
 

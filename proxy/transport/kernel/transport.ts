@@ -148,7 +148,8 @@ function listenOn(
 function listenerOf(socket: SharedSocket, acceptor: Acceptor): Listener {
   const local = nameOf(libc().getsockname, socket.descriptor);
   const close = () => acceptor.close();
-  return { port: local?.kind === "tcp" ? local.port : undefined, close, sockets: [socket] };
+  const port = local?.kind === "tcp" ? local.port : undefined;
+  return { port, close, handover: { sockets: [socket], stopAccepting: close } };
 }
 
 /**

@@ -119,7 +119,7 @@ test.each(["kernel", "bun", "node"])(
 );
 
 pythonTest(
-  "socket activation works, also after an upgrade, and a reload is reported",
+  "socket activation works, a reload is reported, and only the new process accepts after an upgrade",
   async () => {
     await using own = new Scope();
     const [configuredPort, port] = [await freePort(), await freePort()];
@@ -141,10 +141,9 @@ while True: print(notify.recv(100).decode(), flush=True)`;
       runCommand([join(prefix, "bin/pgpool"), ...args, "-f", ini]);
     own.defer(async () => void (await pgpool("-mi", "stop")));
     const login = { user: "admin", database: "pgbouncer" };
-    const query = () =>
-      RawClient.session({ host: "127.0.0.1", port }, login, (client) =>
-        client.rows("SHOW VERSION"),
-      );
+    const address = { host: "127.0.0.1", port };
+    const query = (sql = "SHOW VERSION") =>
+      RawClient.session(address, login, (client) => client.rows(sql));
     await eventually(() => manager.log().includes("READY=1"));
     expect(await query()).toHaveLength(1);
 
@@ -154,7 +153,15 @@ while True: print(notify.recv(100).decode(), flush=True)`;
     const timeOf = (pattern: RegExp) => Number(pattern.exec(manager.log())?.[1]);
     expect(timeOf(reloaded)).toBeGreaterThan(timeOf(/began (\d+)/));
 
+    // A pending login keeps the old process running. That process would reject SET.
+    const oldPid = pid();
+    const pending = await RawClient.connect(address);
+    own.defer(() => pending.destroy());
     expect(await pgpool("upgrade")).toMatchObject({ code: 0 });
+    for (let size = 1; size <= 40; size++) await query(`SET default_pool_size = ${size}`);
+    expect(isAlive(oldPid)).toBe(true);
+    pending.destroy();
+    await eventually(() => !isAlive(oldPid));
     expect(await query()).toHaveLength(1);
     expect(existsSync(join(dir, `.s.PGSQL.${configuredPort}`))).toBe(false);
 
