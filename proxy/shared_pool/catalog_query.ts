@@ -45,7 +45,7 @@ export async function withBackgroundConnection(
 ): Promise<void> {
   if ((await choosePools(() => [pools], node)) === undefined)
     throw new BackendUnavailable("no connection for a background query");
-  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, { settings });
+  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, { settings, isBackground: true });
 }
 
 /**
@@ -98,5 +98,5 @@ const runOn = (pools: UserPools, node: NodeId, sql: string) =>
         throw error;
       }
     },
-    { isPoll: true },
+    { isBackground: true, isPoll: true },
   );

@@ -46,6 +46,8 @@ export interface Borrower extends GatedBorrower {
   readonly isPinned?: boolean;
   /** It acquires for a login or a reconnection, not for a statement. */
   readonly isInternal?: boolean;
+  /** It acquires for no client, so its wait is not reported and does not open the reserve. */
+  readonly isBackground?: boolean;
   /** It runs a frequent, brief query, which must not change the connections that clients get. */
   readonly isPoll?: boolean;
   /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
@@ -152,6 +154,8 @@ export class ServerPool {
   readonly #priority = new Set<Borrower>();
   /** The members of `#waiting` that precede all others. See `expedite`. */
   readonly #urgent = new Set<Borrower>();
+  /** The members of `#waiting` that serve no client. */
+  readonly #background = new Set<Borrower>();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
   /** Waiters that are not statements, such as logins and background scans. */
@@ -196,6 +200,10 @@ export class ServerPool {
   }
   get waitingCount(): number {
     return this.#waiting.size + this.#stalls.held.size;
+  }
+  /** Included in `waitingCount` and `waitingInternalCount`. */
+  get waitingBackgroundCount(): number {
+    return this.#background.size;
   }
   /** The connections that stalled statements hold, if those are limited. */
   get stalledCount(): number {
@@ -244,9 +252,9 @@ export class ServerPool {
     for (const [server, borrower] of this.#all) if (borrower !== undefined) yield server;
   }
 
-  /** Enqueue time of the oldest waiter. */
+  /** Enqueue time of the client that has waited longest. */
   get waitingSince(): number | undefined {
-    const [queued, held] = [this.#waiting.since, this.#stalls.held.since];
+    const [queued, held] = [this.#waiting.sinceExcept(this.#background), this.#stalls.held.since];
     return held === undefined ? queued : Math.min(held, queued ?? held);
   }
 
@@ -333,6 +341,7 @@ export class ServerPool {
     this.#waiting.add(borrower, this.#deps.clock());
     if (borrower.hasPriority) this.#priority.add(borrower);
     if (borrower.isInternal) this.waitingInternalCount++;
+    if (borrower.isBackground) this.#background.add(borrower);
     const { maxWaiting } = this.#deps.limits();
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
     const mayGrow = needsMore && this.size < this.#targetSize && !this.#awaitsPoll;
@@ -471,10 +480,10 @@ export class ServerPool {
    * them.
    */
   get wantsMore(): boolean {
-    const { size: waiting, since = 0 } = this.#waiting;
-    if (waiting <= this.#opening || this.#isRefused) return false;
+    if (this.#waiting.size <= this.#opening || this.#isRefused) return false;
     const { reserve, reserveAfterMs } = this.#deps.limits();
-    const mayUseReserve = this.#deps.clock() - since >= reserveAfterMs;
+    const since = this.#waiting.sinceExcept(this.#background);
+    const mayUseReserve = since !== undefined && this.#deps.clock() - since >= reserveAfterMs;
     if (this.size < this.#targetSize + (mayUseReserve ? reserve : 0)) return true;
     if (this.#urgent.size > 0 && !this.isOpening && !this.#isOversized) return true;
     return isDeadlocked(this) && this.#waiting.all().some((each) => each.holdsOther);
@@ -679,6 +688,10 @@ export class ServerPool {
     if (waiter.hasPriority) this.#priority.delete(waiter);
     if (this.#urgent.size > 0) this.#urgent.delete(waiter);
     if (waiter.isInternal) this.waitingInternalCount--;
+    if (waiter.isBackground) {
+      this.#background.delete(waiter);
+      return;
+    }
     if (failure !== undefined) this[failure]++;
     if (failure !== undefined) this.#onAdmissionEnded(waiter);
     this.#deps.onWaitEnded?.(now - since, failure);

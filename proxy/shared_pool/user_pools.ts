@@ -117,6 +117,8 @@ type Attempt = {
   readonly startedAt: number;
 };
 
+type AcquireOptions = Pick<Borrower, "hasPriority" | "isBackground" | "isPoll">;
+
 export class UserPools {
   readonly state: PoolState;
   /** The database name that clients use. `user` and `database` are the server's names. */
@@ -281,17 +283,17 @@ export class UserPools {
     node: NodeId,
     settings: SessionSettings,
     signal: AbortSignal,
-    { hasPriority = false, isPoll = false } = {},
+    options: AcquireOptions = {},
   ): Promise<ServerConnection> {
     for (;;) {
-      const server = await this.#acquire(node, { settings, hasPriority, isPoll }, signal);
+      const server = await this.#acquire(node, { settings, ...options }, signal);
       if (!server.needsCheck || (await this.pool(node).check(server))) return server;
     }
   }
 
   #acquire(
     node: NodeId,
-    request: Pick<Borrower, "settings" | "hasPriority" | "isPoll">,
+    request: Pick<Borrower, "settings"> & AcquireOptions,
     signal: AbortSignal,
   ): Promise<ServerConnection> {
     const pool = this.pool(node);
@@ -331,9 +333,9 @@ export class UserPools {
     node: NodeId,
     signal: AbortSignal,
     query: (backend: Backend) => Promise<T>,
-    { settings, isPoll = false }: { settings?: SessionSettings; isPoll?: boolean } = {},
+    { settings, ...options }: { settings?: SessionSettings } & AcquireOptions = {},
   ): Promise<T> {
-    const server = await this.lease(node, settings ?? noSettings, signal, { isPoll });
+    const server = await this.lease(node, settings ?? noSettings, signal, options);
     try {
       await server.state.clearShortTimeout();
       if (settings !== undefined) await server.state.applySettings(settings);

@@ -32,6 +32,16 @@ export class WaitQueue<T extends Waiter> {
     return this.size === 0 ? undefined : this.#times[this.#head];
   }
 
+  /** Enqueue time of the oldest waiter that is not `excluded`. */
+  sinceExcept(excluded: ReadonlySet<T>): number | undefined {
+    if (excluded.size === 0) return this.since;
+    for (let at = this.#head; at < this.#waiters.length; at++) {
+      const waiter = this.#waiters[at];
+      if (waiter !== undefined && !excluded.has(waiter)) return this.#times[at];
+    }
+    return undefined;
+  }
+
   /** The waiter that was enqueued `offset` places after the first, unless it has left. */
   afterFirst(offset: number): T | undefined {
     return this.#waiters[this.#head + offset];

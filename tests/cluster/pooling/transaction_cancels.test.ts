@@ -108,11 +108,10 @@ test("a client keeps its advisory lock even if the internal query for it is canc
       (pid) => primary.sql(`SELECT pg_cancel_backend(${pid})`),
     );
     await RawClient.session(pgpool.tcp, login, async (other) => {
+      const waiters = async () => (await client.rows("SHOW pool_server_pools"))[0]?.["waiting"];
+      expect(await waiters()).toBe("0"); // catalog checks wait too, but are not clients
       const trying = other.rows("SELECT pg_advisory_unlock(2) AS had");
-      await eventually(
-        async () => (await client.rows("SHOW pool_server_pools"))[0]?.["waiting"],
-        (count) => count === "1",
-      );
+      await eventually(waiters, (count) => count === "1");
       expect(await client.rows("SELECT pg_advisory_unlock(2) AS had")).toEqual([{ had: "t" }]);
       expect(await trying).toEqual([{ had: "f" }]);
     });

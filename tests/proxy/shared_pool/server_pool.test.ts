@@ -426,6 +426,25 @@ test.each([true, false])(
   },
 );
 
+test("a background query is not a waiting client, and does not open the reserve", async () => {
+  const fixture = new Fixture({ size: 1, reserve: 1 });
+  const { pool } = fixture;
+  new Client().ask(pool);
+  await settle();
+  const scan = Object.assign(new Client(), { isInternal: true, isBackground: true }).ask(pool);
+  fixture.now = 6000;
+  pool.tick();
+  expect([pool.waitingBackgroundCount, pool.waitingSince, pool.size]).toEqual([1, undefined, 1]);
+
+  new Client().ask(pool);
+  pool.tick();
+  expect([pool.waitingSince, pool.isStalled, pool.size]).toEqual([6000, false, 1]);
+  fixture.now = 10_000;
+  pool.tick();
+  expect(scan.error).toBeDefined();
+  expect([pool.waitingBackgroundCount, pool.timeouts]).toEqual([0, 0]);
+});
+
 test("a waiting poll does not reopen a recycled pool", async () => {
   const { pool } = new Fixture({ size: 1 });
   const holder = new Client().ask(pool);
