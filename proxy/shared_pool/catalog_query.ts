@@ -45,7 +45,10 @@ export async function withBackgroundConnection(
 ): Promise<void> {
   if ((await choosePools(() => [pools], node)) === undefined)
     throw new BackendUnavailable("no connection for a background query");
-  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, { settings, isBackground: true });
+  await pools.runQuery(node, AbortSignal.timeout(ACQUIRE_TIMEOUT_MS), work, {
+    settings,
+    isBackground: true,
+  });
 }
 
 /**
