@@ -29,6 +29,7 @@ const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
 const lineComment = /--[^\n\r]*/y;
 const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
 const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "create", "pgpool"]);
+const namingVerbs: ReadonlySet<string> = new Set(["declare", "prepare", "close"]);
 /** "&" is the end of a U& prefix. */
 const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ",", "&"]);
 const beforeTimeZone = /^(?:set|local|session)$/;
@@ -124,6 +125,8 @@ class TokenList {
       return lastKey !== "is" && lastKey !== "not";
     // Drivers generate a new name each time.
     if (this.#verb === "deallocate") return key !== "all" && key !== "prepare";
+    const followsVerb = (this.tokens.at(-2)?.key ?? ";") === ";";
+    if (followsVerb && namingVerbs.has(lastKey)) return key !== "all" && key !== "transaction";
     return lastKey === "savepoint";
   }
 

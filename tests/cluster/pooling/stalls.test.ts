@@ -139,6 +139,30 @@ test.each([
   for (const client of [other, ...victims]) await client.terminate();
 });
 
+test.each([
+  ["cursor", (n: number) => `DECLARE "curs_${n}" NO SCROLL CURSOR WITH HOLD FOR TABLE orders`],
+  ["statement", (n: number) => `PREPARE p${n} AS TABLE orders`],
+])("a generated %s name does not make each call a new kind", async (_, textOf) => {
+  await using own = new Scope();
+  const pgpool = await start(own);
+  const [holder, other] = [
+    await RawClient.login(server, user),
+    await RawClient.login(pgpool.tcp, user, 5000),
+  ];
+  const victims = await Promise.all(
+    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
+  );
+  own.defer(() => holder.destroy());
+  await holder.rows("BEGIN; LOCK orders");
+  const running = victims.map((victim, n) => victim.during(() => victim.rows(textOf(n))));
+  await eventually(async () => (await waitingOnServer()) >= SIZE);
+  await other.rows("TABLE users");
+  expect(await waitingOnServer()).toBe(SIZE);
+  await holder.terminate();
+  await Promise.all(running);
+  await other.terminate();
+});
+
 test.each(["max_db_connections", "max_user_connections", "max_server_connections"])(
   "the reserve does not exceed %s",
   async (limit) => {
