@@ -37,6 +37,7 @@ export class StallGate<Borrower extends GatedBorrower> {
   readonly #accessCompletedAt = new Map<string, number>();
   #similarities = new WeakMap<Kind, Similarity>();
   isClosed = false;
+  #closedAt = 0;
 
   /** Call several times a second while the gate is closed or clients wait. `size` is the pool's normal size. */
   sample(
@@ -79,6 +80,7 @@ export class StallGate<Borrower extends GatedBorrower> {
         kinds.some((each) => this.#stalledKinds.has(each)) ||
         (this.#admissions.get(borrower)?.similarity === "same" && this.#stalledKinds.size > 0),
     );
+    if (!this.isClosed) this.#closedAt = now;
     this.isClosed = stalled.length >= size / (this.isClosed ? 4 : 2);
     this.stalledCount = this.isClosed ? stalled.length : 0;
     if (!this.isClosed) this.#forgetAdmissions();
@@ -129,6 +131,9 @@ export class StallGate<Borrower extends GatedBorrower> {
 
   /** Each trial that stalls takes a connection of the reserve, so related kinds are tried one by one. */
   #awaitsTrial(kind: Kind, similarity: Similarity, now: number): boolean {
+    // A statement that was running when the gate closed is the trial of its kind.
+    for (const sample of this.#samples.values())
+      if (sample.kind === kind && sample.since <= this.#closedAt) return true;
     for (const trial of this.#trials) {
       if (this.#stalledKinds.has(trial.kind) || now - trial.at >= TRIAL_MS) continue;
       if (trial.kind === kind || (similarity === "related" && trial.similarity === "related"))

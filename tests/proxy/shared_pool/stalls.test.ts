@@ -120,6 +120,17 @@ test.each(cases)(
   },
 );
 
+test("a kind that already waits on the server gets no trial in the reserve", async () => {
+  const scene = simulate((sql) => (sql === "TABLE users" ? 400 : Infinity));
+  scene.start(SIZE / 2, () => "TABLE parent");
+  const others = scene.start(SIZE / 2, () => "TABLE users");
+  // Four of these start after 400 ms, so they are not stalled yet when the gate closes.
+  scene.start(20, (n) => `INSERT INTO child_${n % 4} VALUES (1)`);
+  await scene.pass(4000);
+  expect(fewest(others)).toBeGreaterThan(3);
+  expect(scene.pool.stalledCount).toBe(SIZE);
+});
+
 test("a slow query keeps the normal pool, and others on its table get the reserve", async () => {
   const scene = simulate((sql) => (sql.includes("note") ? 1500 : STEP_MS));
   const slow = scene.start(40, () => "SELECT * FROM orders WHERE note = 'a'");
