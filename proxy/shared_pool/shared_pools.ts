@@ -227,8 +227,12 @@ export class SharedPools {
 const internalCount = ({ borrowers }: ServerPool): number =>
   borrowers.filter(({ isInternal }) => isInternal).length;
 
+const SPARE_IDLE_MS = 1000;
+
 /** During shutdown, frees server connections that the new process of an upgrade may need. */
 function closeSpare(pool: ServerPool, clientCount: number): void {
   if (clientCount === 0) pool.recycle();
-  while (pool.idleCount > clientCount) pool.closeOneIdle();
+  // One stays open, since the server may no longer accept the login.
+  const { now } = pool;
+  while (pool.idleCount > 1 && now - (pool.idleSince ?? now) >= SPARE_IDLE_MS) pool.closeOneIdle();
 }

@@ -223,25 +223,30 @@ test("a client whose login the server no longer accepts keeps its shared connect
   );
 }, 60_000);
 
-test("the old process keeps no more shared connections than it has clients", async () => {
-  await using scope = new Scope();
-  const { pgpool, mustUpgrade } = await fixture(scope, { min_pool_size: 2 }, [primary]);
-  await primary.sql("CREATE ROLE crowd LOGIN");
-  const connections = () =>
-    primary.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'crowd'");
-  const clients: RawClient[] = [];
-  for (let i = 0; i < 4; i++) {
-    const client = await RawClient.login(pgpool.tcp, { user: "crowd", database: "test" });
-    scope.defer(() => client.destroy());
-    await client.rows("BEGIN; SELECT 1");
-    clients.push(client);
-  }
-  for (const client of clients) await client.rows("COMMIT");
-  for (const client of clients.slice(1)) await client.terminate();
-  expect(await connections()).toBe("4");
-  await mustUpgrade();
-  await eventually(connections, (count) => count === "1");
-}, 60_000);
+test.each([1, 4])(
+  "the old process keeps one idle connection for %d idle clients",
+  async (remaining) => {
+    await using scope = new Scope();
+    const { pgpool, mustUpgrade } = await fixture(scope, { min_pool_size: 2 }, [primary]);
+    const user = `crowd_${remaining}`;
+    await primary.sql(`CREATE ROLE ${user} LOGIN`);
+    const connections = () =>
+      primary.value(`SELECT count(*) FROM pg_stat_activity WHERE usename = '${user}'`);
+    const clients: RawClient[] = [];
+    for (let i = 0; i < 4; i++) {
+      const client = await RawClient.login(pgpool.tcp, { user, database: "test" });
+      scope.defer(() => client.destroy());
+      await client.rows("BEGIN; SELECT 1");
+      clients.push(client);
+    }
+    for (const client of clients) await client.rows("COMMIT");
+    for (const client of clients.slice(remaining)) await client.terminate();
+    expect(await connections()).toBe("4");
+    await mustUpgrade();
+    await eventually(connections, (count) => count === "1");
+  },
+  60_000,
+);
 
 /** A command that runs until the test ends it. */
 function heldCommand({ dir }: Scope) {
