@@ -228,9 +228,10 @@ export class SharedResults {
   ): Promise<readonly Uint8Array[] | undefined> {
     const generation = this.#checkGeneration();
     const read = dependencies.map(async (each) => {
-      const [stamp, writers] = await Promise.all([
-        this.#client.get(this.#keyOf("s", each.path)),
+      // The counter is read first, because a writer changes the stamp before it decrements.
+      const [writers, stamp] = await Promise.all([
         this.#client.get(this.#writers.key(each)),
+        this.#client.get(this.#keyOf("s", each.path)),
       ]);
       const hasNoWriters = writers === undefined || /^0*\s*$/.test(Buffer.from(writers).toString());
       return { stamp: stamp ?? (await this.#restamp(each)), hasNoWriters };

@@ -296,10 +296,16 @@ export class SessionCache {
     void shared.fetch(key, mark.reads.dependencies).then((result) => {
       // Another session may have run DDL meanwhile; if so, decide again.
       if (this.#cache.versions.isValid(mark)) fetch.result = result;
-      else if (this.#fetch === fetch) this.#fetch = undefined;
+      else this.#discardFetch(fetch);
       if (!this.#isClosed) this.#session.resume();
+      this.#discardFetch(fetch);
     });
     return "stall";
+  }
+
+  /** A result that its own message did not use would be stale for the next one. */
+  #discardFetch(fetch: Fetch): void {
+    if (this.#fetch === fetch) this.#fetch = undefined;
   }
 
   /** Whether the node has replayed all changes known to the cache. */
@@ -388,6 +394,7 @@ export class SessionCache {
 
   /** Must be called before each statement is sent to a server. */
   onSent(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+    this.#fetch = undefined; // its message has bypassed the cache
     const mayWrite = links.includes(this.#session.primaryLink);
     if (mayWrite) this.#onSentToPrimary();
     else if (changesNothing(analysis) && this.#changes.isClean) return;

@@ -136,6 +136,26 @@ test("a result is not used while one of two writers is still active", async () =
   expect(await a.look("q")).toBe("miss");
 });
 
+test("a result is not used if its writer unregisters during the lookup", async () => {
+  const { memory, a, b } = await pair();
+  await a.look("q", [a.t]);
+  const counted = await b.write();
+  // A new counter takes two round trips, so a result can be stored under the writer's first stamp.
+  const counters = [...memory.values].filter(([key]) => key.startsWith("pgpool:w:"));
+  for (const [key] of counters) memory.values.delete(key);
+  expect(await a.keep("q", 1, [a.t])).toBe(true);
+  for (const [key, value] of counters) memory.values.set(key, value);
+
+  // The write has committed. Its writer unregisters between the reads of the stamp and the counter.
+  const get = memory.get.bind(memory);
+  let reads = 0;
+  memory.get = async (key) => {
+    if (/^pgpool:[sw]:/.test(key) && ++reads === 2) await b.shared.unregisterWriter(counted);
+    return await get(key);
+  };
+  expect(await a.look("q", [a.t])).not.toBe(1);
+});
+
 describe("is not served:", () => {
   const spoil: [string, (value: Uint8Array, other: Uint8Array) => Uint8Array][] = [
     ["what is cut short", (value) => value.slice(0, -1)],

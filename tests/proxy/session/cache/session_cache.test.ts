@@ -3,6 +3,7 @@ import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/frontend.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
+import type { Fetched, SharedResults } from "../../../../proxy/cache/shared_results.ts";
 import { Fixture, type FixtureOptions } from "../../../golden/fixture.ts";
 import { cacheParams } from "../../cache/cache_params.ts";
 import { runOn } from "../../catalog/fake_catalogs.ts";
@@ -73,6 +74,45 @@ test("the replay LSN is also queried with the query cache on", () => {
   send(...unit("SELECT n FROM t"));
   fixture.settle();
   expect(sent).toEqual(["1"]);
+});
+
+test("a memcached result that one query did not use is not served to the next", async () => {
+  let now = 0;
+  const clock = () => now;
+  const fetches: ((result: Fetched) => void)[] = [];
+  const shared = {
+    isReady: true,
+    fetch: () => new Promise<Fetched>((resolve) => fetches.push(resolve)),
+  } as unknown as SharedResults;
+  const cache = new QueryCache({ params: cacheParams, clock, shared: () => shared });
+  const options = { nodes: 1, cache, clock, readConsistency: "eventual" } as const;
+  const { fixture, send, sent } = sceneOf(options);
+  const database = cache.versions.database("db");
+  const read = () => {
+    send({ kind: "Query", sql: "SELECT n FROM t" });
+    fixture.settle();
+  };
+  const respond = async (result: Fetched) => {
+    fetches.shift()?.(result);
+    await Promise.resolve();
+  };
+
+  read();
+  expect(fetches).toHaveLength(1);
+  // A catalog check is due when the result arrives, and a commit begins during that check.
+  now += 60_000;
+  cache.tick();
+  const bytes = encodeBackend({ kind: "CommandComplete", tag: "SELECT 0" });
+  await respond({ kind: "hit", bytes });
+  const commit = cache.versions.beginCommit(database, { kind: "tables", names: ["t"] });
+  fixture.settle();
+  expect(sent).toEqual(["0"]);
+  cache.versions.endCommit(database, commit);
+
+  read();
+  await respond({ kind: "none" });
+  fixture.settle();
+  expect([cache.hits, sent]).toEqual([0, ["0", "0"]]);
 });
 
 test("session: cache hits and notifications count as seen", () => {
