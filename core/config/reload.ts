@@ -84,7 +84,8 @@ export function reloadConfig(
       errors.push(error);
     }
   }
-  const removed = resetToDefaults(removedKeys(lines, old.settings), settings, old.config, isDown);
+  const missing = errors.length > 0 ? [] : removedKeys(lines, old.settings); // names may be invalid
+  const removed = resetToDefaults(missing, settings, old.config, isDown);
   const pools = readPools(source, settings, errors);
   if (errors[0] !== undefined) return refusedFor(errors[0], errors.slice(1));
   const pending = [...removed.pending, ...pendingRestartMessages(lines, settings)];
@@ -127,7 +128,9 @@ const isAddress = ({ name }: Target): boolean =>
 function keepsOnlyServer(old: Config, lines: readonly Setting[]): boolean {
   const only = onlyServerOf(old);
   if (only === undefined) return false;
-  return lines.filter(namesServer).every(({ name }) => targetOf(name)?.index === only.id);
+  // `targetOf` would throw for an index out of range, which `reloadLine` reports with its line.
+  const indexOf = ({ name }: Setting) => Number(name.slice("backend_port".length));
+  return lines.filter(namesServer).every((line) => indexOf(line) === only.id);
 }
 
 function removedKeys(lines: readonly Setting[], before: Settings): readonly string[] {

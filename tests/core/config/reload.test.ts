@@ -36,6 +36,14 @@ describe("a reload", () => {
     ]);
   });
 
+  test.each(["backend_port128", "backend_weight", "backend_weightx"])(
+    "reports the line of the invalid node index in %s",
+    (name) => {
+      const { refusal } = reload("backend_port0 = 5432", `backend_port0 = 5432\n${name} = 1`);
+      expect(refusal).toMatchObject({ message: expect.stringContaining("index"), line: 2 });
+    },
+  );
+
   test("applies nothing when a value is invalid", () => {
     const { config, refusal } = reload("", "log_connections = on\nclient_idle_limit = x");
     expect(config.log_connections).toBe(false);
