@@ -23,6 +23,8 @@ const fuzzers: readonly Fuzzer[] = [
 
 /** `smoke` runs this fraction, as it must take less than a minute. */
 const SMOKE_DIVISOR = 40;
+/** `smoke` is part of the test suite, which must be repeatable. */
+const SMOKE_SEED = 20_261_122;
 
 const USAGE = `usage: fuzz.ts [name|smoke] [--seed N] [--runs N]
 
@@ -76,7 +78,8 @@ async function main(): Promise<number> {
     console.log(USAGE);
     return values.help === true ? 0 : 2;
   }
-  const seed = whole(values.seed, "seed") ?? Math.floor(Math.random() * 2 ** 31);
+  const seed =
+    whole(values.seed, "seed") ?? (smoke ? SMOKE_SEED : Math.floor(Math.random() * 2 ** 31));
   console.log(`seed ${seed}`);
   let failures = 0;
   for (const row of chosen) {
