@@ -157,17 +157,11 @@ test(
 );
 
 test(
-  "a pinned client's write stays paused while only the background scan waits for its connection",
+  "a pinned client's write stays paused while no statement waits for its connection",
   withFixture({ default_pool_size: 1 }, async ({ primary, user, connect, operator, untilPool }) => {
-    await operator.rows("RECONNECT"); // leaves the scan no idle connection of another user
     const client = await connect();
-    // The table starts the scan, and the function pins the only connection.
+    // The function pins the only connection.
     await client.rows(`SELECT pg_advisory_lock(1), count(*) FROM ${user}`);
-    await eventually(
-      () => client.rows("SHOW pool_server_pools"),
-      (pools) => pools.some(({ waiting }) => waiting === "1"),
-      { what: "the scan to wait" },
-    );
     await operator.rows("PAUSE test");
     const inserted = client.rows(`INSERT INTO ${user} VALUES (1)`);
     await untilPool("cl_waiting", 1);

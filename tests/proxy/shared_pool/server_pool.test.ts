@@ -445,6 +445,19 @@ test("a background query is not a waiting client, and does not open the reserve"
   expect([pool.waitingBackgroundCount, pool.timeouts]).toEqual([0, 0]);
 });
 
+test("a client that only a background query waits for blocks no statement, so PAUSE holds it", async () => {
+  const { pool } = new Fixture({ size: 1 });
+  const first = new Client().ask(pool);
+  await settle();
+  pool.release(first.server as ServerConnection);
+  const { leases } = new LeaseFixture({ poolOf: () => pool });
+  expect(leases.open(primary).lease.acquire()).toBe(true);
+  Object.assign(new Client(), { isInternal: true, isBackground: true }).ask(pool);
+  expect(leases.blocksStatements).toBe(false);
+  new Client().ask(pool);
+  expect(leases.blocksStatements).toBe(true);
+});
+
 test("a waiting poll does not reopen a recycled pool", async () => {
   const { pool } = new Fixture({ size: 1 });
   const holder = new Client().ask(pool);
