@@ -225,10 +225,18 @@ export class ServerPool {
   get isExhausted(): boolean {
     return this.#idle.length === 0 && this.isServed && !this.hasRoom;
   }
-  /** Whether a new request would wait for another client's connection. */
-  get isFull(): boolean {
+  /** Whether a new request would wait for a release. */
+  get wouldWait(): boolean {
     if (this.#waiting.size > this.#opening) return true;
     return this.#idle.length === 0 && this.size >= this.#targetSize;
+  }
+  /** Whether it would wait for another client's connection. Background queries end soon. */
+  get isFull(): boolean {
+    if (!this.wouldWait) return false;
+    if (this.#waiting.size - this.#background.size > this.#opening) return true;
+    if (this.#opening > this.#waiting.size - this.#background.size) return false;
+    for (const borrower of this.#all.values()) if (borrower?.isBackground) return false;
+    return true;
   }
   /** Connections in use, plus waiting clients. */
   get demand(): number {

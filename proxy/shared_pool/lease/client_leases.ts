@@ -231,7 +231,7 @@ export class ClientLeases
 
   wouldWait(node: NodeId): boolean {
     const lease = this.#leases[node];
-    return lease !== undefined && lease.server === undefined && lease.pool.isFull;
+    return lease !== undefined && lease.server === undefined && lease.pool.wouldWait;
   }
 
   get loads(): PoolLoads | undefined {

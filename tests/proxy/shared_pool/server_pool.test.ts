@@ -458,6 +458,21 @@ test("a client that only a background query waits for blocks no statement, so PA
   expect(leases.blocksStatements).toBe(true);
 });
 
+test("background queries do not make a pool full for load balancing", async () => {
+  const { pool } = new Fixture();
+  const background = () =>
+    Object.assign(new Client(), { isInternal: true, isBackground: true }).ask(pool);
+  const scans = [background(), background(), background()];
+  expect([pool.wouldWait, pool.isFull]).toEqual([true, false]);
+  await settle();
+  expect([pool.wouldWait, pool.isFull]).toEqual([true, false]);
+  for (const _ of [1, 2]) new Client().ask(pool);
+  expect(pool.isFull).toBe(true);
+  for (const scan of scans) pool.release(scan.server as ServerConnection);
+  background();
+  expect([pool.waitingCount, pool.isFull]).toEqual([1, true]);
+});
+
 test("a waiting poll does not reopen a recycled pool", async () => {
   const { pool } = new Fixture({ size: 1 });
   const holder = new Client().ask(pool);
