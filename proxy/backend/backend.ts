@@ -358,6 +358,11 @@ const notInHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STAND
 export const asPromoted = (reported: Backend["parameters"]): Backend["parameters"] =>
   reported.has(HOT_STANDBY) ? new Map(reported).set(HOT_STANDBY, notInHotStandby) : reported;
 
+const inHotStandby = encodeBackend({ kind: "ParameterStatus", name: HOT_STANDBY, value: "on" });
+
+export const reportsHotStandby = (frame: Uint8Array): boolean =>
+  Buffer.from(frame).equals(inHotStandby);
+
 export type LoginResponse = {
   readonly processId: number;
   readonly secretKey: Uint8Array;

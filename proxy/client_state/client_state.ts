@@ -9,7 +9,7 @@ import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { PoolMode } from "../../core/config/pool_modes.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { changedParameters } from "../backend/backend.ts";
+import { changedParameters, reportsHotStandby } from "../backend/backend.ts";
 import type { ReportedParameters } from "../backend/reported_parameters.ts";
 import { createsInTemp, ISOLATION, type SessionSettings } from "../backend/session_settings.ts";
 import { unscanned } from "../catalog/code_effects.ts";
@@ -449,6 +449,9 @@ export class ClientState implements PooledState {
     const before = this.#reported;
     if (reported === before || reported.text === before.text) return;
     this.#reported = reported;
-    for (const frame of changedParameters(before.frames, reported.frames)) session.sendAsync(frame);
+    // A promoted server reports its new role only with its next response.
+    const isPrimary = session.primaryLink.id === session.router.primary;
+    for (const frame of changedParameters(before.frames, reported.frames))
+      if (!isPrimary || !reportsHotStandby(frame)) session.sendAsync(frame);
   }
 }

@@ -12,6 +12,7 @@ import {
   frame,
   type Pgpool,
   RawClient,
+  Scope,
   superuser,
 } from "../harness/harness.ts";
 
@@ -60,4 +61,27 @@ test("a session that keeps its connection to a promoted standby does not see it 
         const reports = (await client.until("Z")).filter(({ type }) => type === "S");
         expect(reports.map(({ body }) => body.toString())).not.toContain("in_hot_standby\0on\0");
       }),
+  ));
+
+test("pooled connections from before a promotion do not report a standby", () =>
+  withTestCluster(
+    1,
+    { pool_mode: "transaction", backend_weight0: 0 },
+    async ({ pgpool, nodes }) => {
+      await using own = new Scope();
+      // Several, since a catalog check may use one of the connections first.
+      const clients = await Promise.all([1, 2, 3].map(() => RawClient.login(pgpool.tcp, login)));
+      for (const client of clients) own.defer(() => client.destroy());
+      const read = "SELECT current_setting('port'), pg_sleep(0.05)";
+      for (const _ of [1, 2, 3]) await Promise.all(clients.map((client) => client.rows(read)));
+      await nodes[0]?.stop();
+      await pgpool.logged(/Starting degeneration/, 30_000);
+      await nodes[1]?.promote();
+      await pgpool.logged(/failover: set new primary node: 1/, 30_000);
+      for (const client of clients) client.send(frame("Q", cString("SELECT 1")));
+      for (const client of clients) {
+        const reports = (await client.until("Z")).filter(({ type }) => type === "S");
+        expect(reports.map(({ body }) => body.toString())).not.toContain("in_hot_standby\0on\0");
+      }
+    },
   ));
