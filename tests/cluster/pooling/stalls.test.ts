@@ -35,6 +35,20 @@ async function start(own: Scope, config: object = {}) {
   return pgpool;
 }
 
+/** `holder` connects directly, to take the lock. */
+async function startWithClients(own: Scope) {
+  const pgpool = await start(own);
+  const [holder, other] = [
+    await RawClient.login(server, user),
+    await RawClient.login(pgpool.tcp, user, 5000),
+  ];
+  const victims = await Promise.all(
+    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
+  );
+  own.defer(() => holder.destroy());
+  return { holder, other, victims };
+}
+
 const update = "UPDATE orders SET n = n + 1 WHERE id = 1";
 const query = (sql: string) => frame("Q", cString(sql));
 const unnamed = (sql: string) => [parse("", sql), bind("", []), execute(), sync];
@@ -121,14 +135,7 @@ test.each([
   ["constants in a block", (n: number) => `BEGIN; SELECT ${n} FROM orders FOR UPDATE; COMMIT`],
 ])("one stalled statement with several %s does not hold other reads", async (_, textOf) => {
   await using own = new Scope();
-  const pgpool = await start(own);
-  const [holder, other] = [
-    await RawClient.login(server, user),
-    await RawClient.login(pgpool.tcp, user, 5000),
-  ];
-  const victims = await Promise.all(
-    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
-  );
+  const { holder, other, victims } = await startWithClients(own);
   await holder.rows("BEGIN; SELECT FROM orders FOR UPDATE");
   const running = victims.map((victim, n) => run(victim, [[query(textOf(n))]]));
   await eventually(async () => (await waitingOnServer()) === SIZE);
@@ -144,15 +151,7 @@ test.each([
   ["statement", (n: number) => `PREPARE p${n} AS TABLE orders`],
 ])("a generated %s name does not make each call a new kind", async (_, textOf) => {
   await using own = new Scope();
-  const pgpool = await start(own);
-  const [holder, other] = [
-    await RawClient.login(server, user),
-    await RawClient.login(pgpool.tcp, user, 5000),
-  ];
-  const victims = await Promise.all(
-    Array.from({ length: VICTIMS }, () => RawClient.login(pgpool.tcp, user, 30_000)),
-  );
-  own.defer(() => holder.destroy());
+  const { holder, other, victims } = await startWithClients(own);
   await holder.rows("BEGIN; LOCK orders");
   const running = victims.map((victim, n) => victim.during(() => victim.rows(textOf(n))));
   await eventually(async () => (await waitingOnServer()) >= SIZE);
