@@ -233,8 +233,8 @@ export class ServerPool {
   /** Whether it would wait for another client's connection. Background queries end soon. */
   get isFull(): boolean {
     if (!this.wouldWait) return false;
-    if (this.#waiting.size - this.#background.size > this.#opening) return true;
-    if (this.#opening > this.#waiting.size - this.#background.size) return false;
+    const waitingClients = this.#waiting.size - this.#background.size;
+    if (waitingClients !== this.#opening) return waitingClients > this.#opening;
     for (const borrower of this.#all.values()) if (borrower?.isBackground) return false;
     return true;
   }
