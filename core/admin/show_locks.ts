@@ -2,6 +2,8 @@
 import { printableLine } from "../base/printable.ts";
 import type { NodeId } from "../base/state.ts";
 import {
+  type Activity,
+  AWAITS_STANDBY,
   describeLock,
   type LockChain,
   notesOf,
@@ -32,6 +34,11 @@ const UNKNOWN = {
 
 const textOf = (text: string | undefined): string | null => (text ? printableLine(text) : null);
 
+function stateOf(session: Activity | undefined): string | null {
+  if (session?.isRecovery) return "WAL replay";
+  return session?.awaitsStandby ? AWAITS_STANDBY : textOf(session?.state);
+}
+
 const chainRow = (node_id: NodeId, chain: LockChain): LockRow => ({
   node_id,
   waiting: chain.waiting,
@@ -40,7 +47,7 @@ const chainRow = (node_id: NodeId, chain: LockChain): LockRow => ({
   pid: chain.pid || null,
   user: textOf(chain.session?.user),
   application: textOf(chain.session?.application),
-  state: chain.session?.isRecovery ? "WAL replay" : textOf(chain.session?.state),
+  state: stateOf(chain.session),
   transaction_seconds: chain.session?.transactionSeconds ?? null,
   terminate: terminateStatement(chain) ?? null,
   note: textOf(notesOf(chain).join(" ")),

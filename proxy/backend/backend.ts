@@ -52,7 +52,7 @@ export type BackendLogin = {
 export type BackendAuthMethod = RequestedAuth | "trust";
 
 /** Resolves to whether the server process may be canceled now. */
-export type CancelCheck = (processId: number) => Promise<boolean>;
+export type CancelCheck = (backend: Backend) => Promise<boolean>;
 
 /** Called when an idle connection can no longer be used. */
 type IdleListener = (backend: Backend) => void;
@@ -81,6 +81,8 @@ export class Backend implements ConnHandler {
   refusesReads = false;
   /** The login used backend_password_file or backend_password_command. */
   hasExternalPassword = false;
+  /** Repeats this connection's login without its client. Undefined after pass-through authentication. */
+  login: BackendLogin | undefined;
   /** Undefined if the server could not be identified. */
   server: EndpointServer | undefined;
   onIdleLost: IdleListener | undefined;
@@ -398,7 +400,7 @@ async function sendCancel(
       onClose: (error) => (error ? closed.reject(error) : closed.resolve()),
     };
     // Checked last, so that the process has only one round trip in which to start a commit.
-    if (check !== undefined && !(await Promise.race([check(processId), closed.promise]))) {
+    if (check !== undefined && !(await Promise.race([check(backend), closed.promise]))) {
       conn.destroy();
       return false;
     }

@@ -5,7 +5,7 @@ import {
   ChannelBindingUnavailable,
   loginToBackend,
 } from "../../core/auth/client.ts";
-import { runExchange } from "../../core/auth/exchange.ts";
+import { type BackendSecret, runExchange } from "../../core/auth/exchange.ts";
 import { VerifierMismatch } from "../../core/auth/scram.ts";
 import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
@@ -27,6 +27,7 @@ import {
   type LoginResponse,
 } from "./backend.ts";
 import { BackendTlsFailed, handshakeRejection, negotiateTls } from "./backend_tls.ts";
+import { noPassword } from "./login_refused.ts";
 import { withExternalPassword } from "./passwords/login.ts";
 import { resetFallbackWarning, warnOfFallback } from "./plaintext_fallback.ts";
 
@@ -57,16 +58,33 @@ export function openBackend(
   );
 }
 
-function openHost(
+async function openHost(
   deps: BackendDeps,
   address: BackendAddress,
   login: BackendLogin,
   signal?: AbortSignal,
 ): Promise<Backend> {
-  return withExternalPassword(deps, address, login, signal, (resolved) =>
-    openWithTlsFallback(deps, address, resolved, signal),
-  );
+  let secret: BackendSecret | undefined;
+  const secretFor: BackendLogin["secretFor"] = async (demand) => {
+    secret = await login.secretFor(demand);
+    return secret;
+  };
+  const open = (resolved: BackendLogin) => openWithTlsFallback(deps, address, resolved, signal);
+  const backend = await withExternalPassword(deps, address, { ...login, secretFor }, signal, open);
+  if (secret?.kind !== "client") backend.login = reusableLogin(login, secret);
+  return backend;
 }
+
+/** A login that no longer depends on its client. */
+const reusableLogin = (
+  { startup, user, isReplication = false }: BackendLogin,
+  secret: BackendSecret | undefined,
+): BackendLogin => ({
+  startup,
+  user,
+  isReplication,
+  secretFor: () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword())),
+});
 
 async function openWithTlsFallback(
   deps: BackendDeps,

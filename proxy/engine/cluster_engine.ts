@@ -270,7 +270,7 @@ export class ClusterEngine implements LoginEngine {
   }
 
   get monitorConnections(): MonitorConnections | undefined {
-    return this.#process.monitorConnections;
+    return this.server === undefined ? this.#process.monitorConnections : undefined;
   }
 
   #newFence(): WalFence {

@@ -58,7 +58,7 @@ export type EngineOptions = {
   readonly createAuthQuery?: AuthQueryFactory;
   /** The login for the WAL fence's connections. */
   readonly srCheckLogin?: () => BackendLogin;
-  /** For `CancelGuard`, which must see the wait events of all users. */
+  /** For `CancelGuard`. */
   readonly monitorConnections?: MonitorConnections;
   readonly backendDeps: BackendDeps;
   readonly control: EngineControl;

@@ -348,10 +348,6 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     return this.pausedMessages?.isEmpty === false;
   }
 
-  get requiresReplicatedCommits(): boolean {
-    return this.#engine.cancelGuard.isEnabled;
-  }
-
   get needsWarnings(): boolean {
     return needsWarnings(this.#engine.config, this.#engine.server);
   }

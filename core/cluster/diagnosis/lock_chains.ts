@@ -21,7 +21,7 @@ export type LockWaiter = {
   readonly blockers: readonly number[];
 };
 
-/** A row of pg_stat_activity. The last two are hidden for other roles, except from pg_read_all_stats. */
+/** A row of pg_stat_activity. The last three are hidden for other roles, except from pg_read_all_stats. */
 export type Activity = {
   readonly user: string;
   readonly database: string;
@@ -30,6 +30,9 @@ export type Activity = {
   readonly transaction: string;
   /** The startup process of a standby, which holds the primary's exclusive locks. */
   readonly isRecovery: boolean;
+  /** The server has synchronous standbys, so a commit may wait for them. */
+  readonly isSynchronous: boolean;
+  readonly awaitsStandby: boolean;
   readonly state: string | undefined;
   readonly transactionSeconds: number | undefined;
 };
@@ -51,6 +54,8 @@ export type LockReport = {
   /** Why the server could not be checked. */
   readonly error?: string | undefined;
 };
+
+export const AWAITS_STANDBY = "waiting for a synchronous standby";
 
 const CHAINS_MAX = 10;
 /** What pg_blocking_pids() returns for a prepared transaction. */
@@ -101,7 +106,7 @@ export function describeHead({ pid, session }: LockChain): string {
     application && `application "${application}"`,
     user && `user "${user}"`,
     database && `database "${database}"`,
-    state,
+    session.awaitsStandby ? AWAITS_STANDBY : state,
     seconds !== undefined && `transaction started ${seconds} s ago`,
   ].filter(Boolean);
   return details.length === 0 ? `process ${pid}` : `process ${pid} (${details.join(", ")})`;
@@ -114,11 +119,17 @@ export function describeChain(server: string, chain: LockChain): string {
   );
 }
 
-/** The statement that ends the chain. Terminating WAL replay would stop the standby. */
-export const terminateStatement = ({ pid, session }: LockChain): string | undefined =>
-  pid === PREPARED_TRANSACTION || session?.isRecovery
-    ? undefined
-    : `SELECT pg_terminate_backend(${pid});`;
+/**
+ * The statement that ends the chain. Terminating WAL replay would stop the standby, and terminating
+ * a commit that waits for a standby rolls nothing back.
+ */
+export function terminateStatement({ pid, session }: LockChain): string | undefined {
+  if (pid === PREPARED_TRANSACTION || session?.isRecovery || session?.awaitsStandby)
+    return undefined;
+  if (session?.isSynchronous === false) return `SELECT pg_terminate_backend(${pid});`;
+  // The commit may begin before the operator acts. `state` is null if the wait event is hidden.
+  return `SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = ${pid} AND state IS NOT NULL AND wait_event IS DISTINCT FROM 'SyncRep';`;
+}
 
 /** What to do if there is no `terminateStatement`, and what is not visible. */
 export function notesOf({ pid, session, lock }: LockChain): readonly string[] {
@@ -126,9 +137,18 @@ export function notesOf({ pid, session, lock }: LockChain): readonly string[] {
   if (pid === PREPARED_TRANSACTION)
     notes.push("Find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED.");
   else if (session?.isRecovery)
-    notes.push("A transaction on the primary holds AccessExclusiveLock. End it there.");
+    notes.push("A transaction on the primary holds AccessExclusiveLock. Look for it there.");
+  else if (session?.awaitsStandby)
+    notes.push(
+      "Its commit waits for a standby in synchronous_standby_names. Restore that standby; see pg_stat_replication.",
+      "Do not cancel or terminate the process: the commit would become visible, and a failover could lose it.",
+    );
   else if (session?.state === undefined)
     notes.push("Its state and age are visible only to its own role and to pg_read_all_stats.");
+  if (session?.isSynchronous && session.state === undefined)
+    notes.push(
+      "If its wait_event is SyncRep, restore the synchronous standby instead of ending it.",
+    );
   if (lock.relationOid !== undefined && lock.relation === undefined)
     notes.push(`sr_check_user could not read the relation's name in database "${lock.database}".`);
   return notes.map((note) => printableLine(note));

@@ -94,7 +94,7 @@ const lastStatements = ({ statements, server }: SessionRow): readonly Child[] =>
 function terminateButton({ client, user, database }: SessionRow, refresh: () => void): HTMLElement {
   const confirmation: Confirmation = {
     title: `Terminate the session of ${user}?`,
-    text: `Client ${client}, in ${database}. Any open transaction is rolled back.`,
+    text: `Client ${client}, in ${database}. An open transaction is rolled back, unless it is already committing.`,
     verb: "Terminate",
     action: "kill_client",
     input: { client },

@@ -100,11 +100,13 @@ export class LockMonitor {
       deps.log.write("LOG", `could not check for lock waits on node ${node}`, {
         detail: report.error,
       });
-    for (const chain of report.chains)
-      if (this.#isNew(`${node} ${chain.pid} ${chain.session?.transaction}`))
+    for (const chain of report.chains) {
+      const { transaction, awaitsStandby } = chain.session ?? {};
+      if (this.#isNew(`${node} ${chain.pid} ${transaction} ${awaitsStandby}`))
         deps.log.write("WARNING", describeChain(`node ${node}`, chain), {
           hint: fixOf(chain).join("\n"),
         });
+    }
     return report;
   }
 

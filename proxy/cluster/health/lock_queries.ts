@@ -40,7 +40,9 @@ const WAITERS_SQL = `
 /** backend_type needs privileges, but on a standby only the startup process blocks without a user. */
 const ACTIVITY_SQL = `
   SELECT a.pid, usename, datname, application_name, l.virtualxid,
-    usesysid IS NULL AND pg_is_in_recovery(), state, extract(epoch FROM now() - xact_start)::int
+    usesysid IS NULL AND pg_is_in_recovery(), state, extract(epoch FROM now() - xact_start)::int,
+    current_setting('synchronous_standby_names') <> '' AND NOT pg_is_in_recovery(),
+    wait_event = 'SyncRep'
   FROM pg_stat_activity a
     LEFT JOIN pg_locks l ON l.pid = a.pid AND l.virtualxid = l.virtualtransaction`;
 
@@ -98,10 +100,11 @@ async function readActivity(server: Backend): Promise<ReadonlyMap<number, Activi
   const rows = await queryRows(server, ACTIVITY_SQL);
   return new Map(
     rows.map(([pid, user = "", database = "", application = "", transaction = "", ...rest]) => {
-      const [recovery, state, seconds] = rest;
+      const [recovery, state, seconds, synchronous, awaits] = rest;
       const transactionSeconds = seconds === undefined ? undefined : Number(seconds);
       const session = { user, database, application, transaction, state, transactionSeconds };
-      return [Number(pid), { ...session, isRecovery: recovery === "t" }];
+      const commit = { isSynchronous: synchronous === "t", awaitsStandby: awaits === "t" };
+      return [Number(pid), { ...session, ...commit, isRecovery: recovery === "t" }];
     }),
   );
 }

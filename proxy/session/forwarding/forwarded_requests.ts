@@ -700,8 +700,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     else this.#session.nodeLost(link, reason);
   }
 
-  onUnreplicatedCommit(link: NodeLink): boolean {
-    return this.#losses.onUnreplicatedCommit(link);
+  onUnreplicatedCommit(link: NodeLink): void {
+    this.#losses.onUnreplicatedCommit(link);
   }
 
   shutdownError(link: NodeLink, frame: Uint8Array): boolean {

@@ -69,8 +69,8 @@ export interface ResponseEvents {
   diverged(link: NodeLink, hasFailed: boolean): void;
   /** The node sent an invalid message, so its connection is unusable. */
   onInvalidMessage(link: NodeLink): void;
-  /** A commit stopped waiting for its synchronous standbys. Returns whether the session has ended. */
-  onUnreplicatedCommit(link: NodeLink): boolean;
+  /** A commit stopped waiting for its synchronous standbys. Ends the session. */
+  onUnreplicatedCommit(link: NodeLink): void;
   /**
    * The server is shutting down, or an administrator terminated the backend. Returns whether the
    * session withholds the error until it knows which.

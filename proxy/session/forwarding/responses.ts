@@ -432,8 +432,8 @@ export class Responses extends PendingQueue {
       }
       if (type === BACKEND.NoticeResponse && isCanceledSyncWait(bytes.subarray(at, frameEnd))) {
         this.#flush(bytes, runStart, at, last);
-        runStart = at;
-        if (this.events.onUnreplicatedCommit(link)) return;
+        this.events.onUnreplicatedCommit(link);
+        return;
       }
       let forward = this.#onMessage(link, pending, type, bytes, at, frameEnd) && isForClient;
       const mayHaveAsync =

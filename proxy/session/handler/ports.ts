@@ -30,8 +30,6 @@ export interface SessionPorts {
   readonly client: ByteSink;
   /** Whether PAUSE is holding back client messages. */
   readonly isPaused?: boolean;
-  /** Built-in promotion relies on no commit being acknowledged without its synchronous standbys. */
-  readonly requiresReplicatedCommits?: boolean;
   /** The client may not raise the servers' client_min_messages above `warning`. */
   readonly needsWarnings?: boolean;
   /** Is called at least once. */

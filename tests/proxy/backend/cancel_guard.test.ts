@@ -1,6 +1,8 @@
 import { expect, test } from "bun:test";
 import type { BackendNode, ClusterState, NodeId } from "../../../core/base/state.ts";
+import type { CommitReport, CommitState } from "../../../core/cluster/synchronous/commit_waits.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import type { Backend } from "../../../proxy/backend/backend.ts";
 import { CancelGuard } from "../../../proxy/backend/cancel_guard.ts";
 
 const [primary, standby] = [0, 1] as [NodeId, NodeId];
@@ -12,9 +14,9 @@ function stateOf(second: Partial<BackendNode> = {}): ClusterState {
 }
 
 /** Queries fail once `results` is used up. */
-function guardOf(settings: Partial<Config>, state = stateOf(), results: string[][][] = []) {
+function guardOf(settings: Partial<Config>, state = stateOf(), results: CommitReport[] = []) {
   const defaults = {
-    failover_method: "promote",
+    sr_check_user: "monitor",
     synchronous_fencing: false,
     synchronous_mode: "off",
   };
@@ -24,37 +26,50 @@ function guardOf(settings: Partial<Config>, state = stateOf(), results: string[]
     const rows = results[queries.push(node) - 1];
     return rows ? Promise.resolve(rows as never) : Promise.reject(new Error("login failed"));
   };
-  return { guard: new CancelGuard({ config, state, monitorConnections: { query } }), queries };
+  const cluster = { config, state, backendDeps: {} as never, monitorConnections: { query } };
+  const guard = new CancelGuard(cluster);
+  const check = (node = primary) => guard.checkFor(node)?.({ node, processId: 1 } as Backend);
+  return { guard, check, queries };
 }
 
-test("there is no check until a standby has been synchronous", () => {
-  const { guard } = guardOf({});
-  guard.observe(stateOf({ replicationSyncState: "async" }));
-  expect(guard.checkFor(primary)).toBeUndefined();
-  guard.observe(stateOf({ replicationSyncState: "quorum" }));
-  guard.observe(stateOf({ status: "down" }));
-  expect(guard.checkFor(primary)).toBeDefined();
+const asynchronous: CommitReport = { isSynchronous: false, states: new Map() };
+const reportOf = (state: CommitState): CommitReport => ({
+  isSynchronous: true,
+  states: new Map([[1, state]]),
 });
 
-test("there is no check without built-in promotion", () => {
-  const { guard } = guardOf({ failover_method: "external" });
-  guard.observe(stateOf({ replicationSyncState: "sync" }));
-  expect(guard.checkFor(primary)).toBeUndefined();
+test("a failed check sends the request until a synchronous standby is missing", async () => {
+  const { guard, check } = guardOf({});
+  guard.observe(stateOf({ replicationSyncState: "async" }));
+  expect(await check()).toBe(true);
+  guard.observe(stateOf({ replicationSyncState: "quorum" }));
+  guard.observe(stateOf({ status: "down" }));
+  expect(await check()).toBe(false);
+});
+
+test.each<[Config["synchronous_mode"], number]>([
+  ["off", 1],
+  ["on", 2],
+])("with synchronous_mode %s, two checks without standbys take %d queries", async (mode, count) => {
+  const reports = [asynchronous, asynchronous];
+  const { check, queries } = guardOf({ synchronous_mode: mode }, stateOf(), reports);
+  expect([await check(), await check(), queries.length]).toEqual([true, true, count]);
 });
 
 test.each<[string, ClusterState, NodeId, boolean]>([
   ["the primary", stateOf(), primary, true],
   ["a standby", stateOf(), standby, false],
   ["a detached node", stateOf({ status: "down" }), standby, true],
-  ["a standalone server", { ...stateOf(), mode: "raw" }, primary, false],
-])("synchronous_mode and a cancel request to %s", (_, state, node, isChecked) => {
-  const { guard } = guardOf({ synchronous_mode: "on" }, state);
+  ["a standalone server", { ...stateOf(), mode: "raw" }, primary, true],
+  ["a replica", { ...stateOf(), mode: "native_replication" }, primary, false],
+])("the check of a cancel request to %s", (_, state, node, isChecked) => {
+  const { guard } = guardOf({}, state);
   expect(guard.checkFor(node) !== undefined).toBe(isChecked);
 });
 
 test("concurrent checks share one query", async () => {
-  const { guard, queries } = guardOf({ synchronous_fencing: true }, stateOf(), [[]]);
-  const results = await Promise.all([1, 2].map((pid) => guard.checkFor(primary)?.(pid)));
+  const { check, queries } = guardOf({}, stateOf(), [asynchronous]);
+  const results = await Promise.all([check(), check()]);
   expect(results).toEqual([true, true]);
   expect(queries).toEqual([primary]);
 });
@@ -69,13 +84,13 @@ test.each<[string, Config["synchronous_mode"], Partial<BackendNode>, NodeId, boo
   ["a request to an old primary", "on", { status: "down", serverRole: "primary" }, standby, false],
   ["a request to a standby", "on", { status: "down", serverRole: "standby" }, standby, true],
 ])("a failed check with %s", async (_, mode, second, node, isSent) => {
-  const { guard } = guardOf({ synchronous_mode: mode }, stateOf(second));
-  expect(await guard.checkFor(node)?.(1)).toBe(isSent);
+  const { check } = guardOf({ synchronous_mode: mode }, stateOf(second));
+  expect(await check(node)).toBe(isSent);
 });
 
 test("a failed check withholds the request if the process was just committing", async () => {
-  const { guard } = guardOf({ synchronous_mode: "on" }, stateOf(sync), [[["1"]]]);
-  expect(await guard.checkFor(primary)?.(1)).toBe(false);
+  const { check } = guardOf({}, stateOf(sync), [reportOf("committing")]);
+  expect(await check()).toBe(false);
 });
 
 test("a detached standby counts as missing until the primary is checked again", async () => {
@@ -87,9 +102,9 @@ test("a detached standby counts as missing until the primary is checked again", 
     ["0/1", false],
     ["0/2", true],
   ] as const) {
-    const { guard } = guardOf({ synchronous_mode: "on" }, at(position, { status: "down" }));
+    const { guard, check } = guardOf({ synchronous_mode: "on" }, at(position, { status: "down" }));
     guard.observe(at("0/1", sync));
     guard.observe(at("0/1", { status: "down" }));
-    expect(await guard.checkFor(primary)?.(1)).toBe(isSent);
+    expect(await check()).toBe(isSent);
   }
 });

@@ -95,13 +95,11 @@ export class ConnectionLosses {
   }
 
   /** Ends the session instead of acknowledging a commit that a failover could lose. */
-  onUnreplicatedCommit(link: NodeLink): boolean {
-    if (this.#session.ports.requiresReplicatedCommits !== true) return false;
+  onUnreplicatedCommit(link: NodeLink): void {
     const message = "the wait for synchronous replication was canceled";
     const detail = "The transaction has committed on the primary, but can be lost in a failover.";
     this.shutdownError(link, errorResponse({ severity: "FATAL", code: "08007", message, detail }));
     this.terminate(link, message, false);
-    return true;
   }
 
   /** Whether idle_in_transaction_session_timeout on this standby ends the session. */
