@@ -4,11 +4,15 @@
 const statementReasons = {
   unsupported: "It is not one plain SELECT, INSERT, UPDATE or DELETE on a table.",
   too_long: "Its text or its values are too long.",
-  relative_time: "It has a literal such as 'now', which PostgreSQL evaluates when it parses.",
+  relative_time:
+    "It has a literal such as 'now', 'today' or a time of day, which PostgreSQL evaluates at parse time.",
+  constant_folding:
+    "A parameter decides whether an expression that can fail, such as a cast, is evaluated.",
+  audited: "pgaudit may log it, or log_statement would log it without its literals.",
   user_function:
     "It calls a function other than the common built-in ones, or its plan could embed the result of one.",
   user_type:
-    "It has an enum label as a constant, omits a column of a domain, or its table has a composite column.",
+    "It has an enum label or an object name as a constant, omits a column of a domain, or its table has a composite column.",
   literal_required: "A parameter could change the meaning of one of its literals.",
   search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
   plan_not_bounded: "Its generic plan could read many rows for some values.",

@@ -4,6 +4,7 @@
  * much.
  */
 
+import { hasRelativeTime } from "../syntax/parse_time.ts";
 import {
   anyField,
   childNode,
@@ -296,7 +297,7 @@ function mayChangeSession({ tag, node }: TaggedNode): boolean {
 
 /** Whether the body of a function uses only its arguments, so that the result depends only on these. */
 export const isPureBody = (body: string, { isCacheable, reads, functions }: CacheAnalysis) =>
-  isCacheable && reads.length === 0 && functions.length === 0 && isTimeIndependentSql(body);
+  isCacheable && reads.length === 0 && functions.length === 0 && !hasRelativeTime(body);
 
 export const needsLookup = ({ schema, name }: FunctionName): boolean =>
   (schema !== undefined && schema !== "pg_catalog") || !pureFunctions.has(name);
@@ -339,27 +340,6 @@ const conversions: ReadonlySet<string> = new Set([
 ]);
 const callsDateConversion = (functions: readonly FunctionName[]): boolean =>
   functions.some(({ name }) => conversions.has(name));
-
-/** Words in a constant that PostgreSQL may read as the current time or date. */
-const clockWords = /(?<![a-z])(?:now|today|tomorrow|yesterday)(?![a-z])/i;
-/**
- * Escapes and continued literals can hide such a word. A long comment after a quote also matches,
- * to avoid quadratic time.
- */
-const obscuredLiteral = /\\|u&['"]|'(?:\s|--[^\n]{0,99}\n)*(?:(?<!')'|--[^\n]{100})/i;
-
-/** A text without these characters has only numeric constants. */
-const quotes = /'|\$\D/;
-
-/** Whether no constant in this statement may mean the current time or date, as 'today' does. */
-export const isTimeIndependentSql = (sql: string): boolean =>
-  !quotes.test(sql) || !(clockWords.test(sql) || obscuredLiteral.test(sql));
-
-/** The same for values of parameters. */
-export const isTimeIndependentValue = (text: string): boolean => !clockWords.test(text);
-
-/** Whether the statement may have a constant that is a string. */
-export const mayHaveStrings = (sql: string): boolean => quotes.test(sql);
 
 /** Whether this reported parameter affects how PostgreSQL parses string literals. */
 export const affectsLiterals = (parameter: string): boolean =>

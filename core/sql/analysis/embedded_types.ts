@@ -3,6 +3,8 @@
  * parse them again after ALTER TYPE or ALTER DOMAIN, and no guard fails.
  */
 
+import { stringsOf } from "../syntax/parse_time.ts";
+
 /** A column of a user-defined type. The other fields also cover arrays and domains of such types. */
 export type TypedColumn = {
   readonly name: string;
@@ -12,17 +14,13 @@ export type TypedColumn = {
   readonly enumLabels: readonly string[];
 };
 
-const stringLiteral = /'((?:[^']|'')*)'/g;
-
 /** `columns` are those of the relations that the statement names. Errs toward true. */
 export function embedsType(
   sql: string,
   isInsert: boolean,
   columns: readonly TypedColumn[],
 ): boolean {
-  const strings = [...sql.matchAll(stringLiteral)].map(([, text = ""]) =>
-    text.replaceAll("''", "'"),
-  );
+  const strings = stringsOf(sql);
   const hasLabel = (label: string) =>
     strings.some((text) => text === label || (text.startsWith("{") && text.includes(label)));
   const words = new Set(sql.toLowerCase().match(/[\w$]+/g));

@@ -2,7 +2,7 @@
 
 import type { NotPreparable } from "../../base/prepare_outcomes.ts";
 import { isAscii } from "../../wire/encodings.ts";
-import { mayDependOnParseTime } from "../syntax/parse_time.ts";
+import { mayDependOnClock } from "../syntax/parse_time.ts";
 import {
   anyField,
   childList,
@@ -16,6 +16,7 @@ import {
   type RelationName,
   relationOf,
   statementsOf,
+  type TaggedNode,
   type TreeNode,
   textField,
   unwrap,
@@ -32,6 +33,7 @@ import {
   queryTags,
   visitNodes,
 } from "./clauses.ts";
+import { reliesOnConstantFolding } from "./constant_folding.ts";
 import { guardOf } from "./guard.ts";
 import { isReadOnlyBuiltin } from "./session_objects.ts";
 import { isBuiltinType } from "./tree_scan.ts";
@@ -46,9 +48,19 @@ export type Preparable = {
   readonly valuePositions: ReadonlySet<number>;
   /** Whether every parameter is in such a position. */
   readonly hasOnlyValueParameters: boolean;
+  /** Whether it modifies or locks rows. */
+  readonly isWrite: boolean;
 };
 
 const unsupportedNodes: ReadonlySet<string> = new Set(["intoClause", "CurrentOfExpr", "MergeStmt"]);
+const writeTags: ReadonlySet<string> = new Set([
+  "InsertStmt",
+  "UpdateStmt",
+  "DeleteStmt",
+  "LockingClause",
+]);
+const objectNameTypes =
+  /^reg(?:class|collation|config|dictionary|namespace|oper|operator|proc|procedure|role|type)$/;
 /** The search for value positions is quadratic in the depth of nested operators. */
 const OPERATORS_MAX = 500;
 
@@ -65,33 +77,53 @@ export function analyzePreparable(
   if (statement === undefined || others.length > 0 || !queryTags.has(statement.tag)) {
     return "unsupported";
   }
-  const { isSupported, operators, callsUserFunction, parameters } = scan(statement.node);
+  const { isSupported, operators, callsUserFunction, namesObject, isWrite, parameters } =
+    scan(statement);
   if (!isSupported) return "unsupported";
   if (operators > OPERATORS_MAX) return "too_long";
+  if (reliesOnConstantFolding(statement.node, declaredTypes)) return "constant_folding";
   const tables = [...new Map(tablesOf(statement.node, []).map((t) => [t.key, t])).values()];
   if (tables.length === 0 || !tables.every(({ key }) => isAscii(key))) return "unsupported";
 
   const clauses = clausesOf(statement);
   if (callsUserFunction || clauses.some(hasUnguardedCast)) return "user_function";
-  if (mayDependOnParseTime(sql)) return "relative_time";
+  if (namesObject) return "user_type";
+  if (mayDependOnClock(sql)) return "relative_time";
   const guard = guardOf(statement, clauses, tables, declaredTypes);
   if (guard !== undefined && !isAscii(guard)) return "unsupported";
   const valuePositions = valuePositionsOf(clauses);
   const hasOnlyValueParameters = parameters.every((position) => valuePositions.has(position));
-  return { tables, guard, valuePositions, hasOnlyValueParameters };
+  return { tables, guard, valuePositions, hasOnlyValueParameters, isWrite };
 }
 
-function scan(statement: TreeNode) {
-  const found = { isSupported: true, operators: 0, callsUserFunction: false };
+function scan(statement: TaggedNode) {
+  const found = {
+    isSupported: true,
+    operators: 0,
+    callsUserFunction: false,
+    namesObject: false,
+    isWrite: false,
+  };
   const parameters: number[] = [];
-  visitNodes(statement, (tag, node) => {
+  visitNodes({ [statement.tag]: statement.node }, (tag, node) => {
     // `RelationName` has no database name.
     if (unsupportedNodes.has(tag) || "catalogname" in node) found.isSupported = false;
     else if (tag === "A_Expr") found.operators++;
     else if (tag === "ParamRef") parameters.push(numberField(node, "location"));
+    else if (writeTags.has(tag)) found.isWrite = true;
+    else if (tag === "TypeCast") found.namesObject ||= isUntrackedObjectName(node);
     else if (tag === "FuncCall") found.callsUserFunction ||= !isBuiltinFunction(functionOf(node));
   });
   return { ...found, parameters };
+}
+
+/** A constant such as 'app'::regrole keeps its OID when the object is replaced. DDL invalidates plans with a regclass or regconfig. */
+function isUntrackedObjectName(cast: TreeNode): boolean {
+  const type = castTypeOf(cast).at(-1) ?? "";
+  const isArray = "arrayBounds" in (childNode(cast, "typeName") ?? emptyNode);
+  const isTracked = !isArray && (type === "regclass" || type === "regconfig");
+  const isConstant = unwrap(anyField(cast, "arg"), "A_Const") !== undefined;
+  return isConstant && objectNameTypes.test(type) && !isTracked;
 }
 
 function isBuiltinFunction(called: FunctionName | undefined): boolean {

@@ -269,7 +269,7 @@ const zonedTypes: ReadonlySet<string> = new Set(["timetz", "timestamptz"]);
 
 /**
  * Whether a cast to this type may use the current time, as 'now'::timestamp does. The text of constants is
- * checked elsewhere (`isTimeIndependentSql`).
+ * checked elsewhere (`hasRelativeTime`).
  */
 function readsClock(parent: TreeNode, type: object): boolean {
   const name = typeNameOf(type).at(-1) ?? "";

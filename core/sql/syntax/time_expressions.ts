@@ -76,18 +76,24 @@ const keywordTypes: ReadonlyMap<string, string> = new Map([
 ]);
 const timeTypes: ReadonlySet<string> = new Set(keywordTypes.values());
 
-const timeWords: ReadonlySet<string> = new Set(["now", "today", "tomorrow", "yesterday"]);
+const timeWords = ["now", "today", "tomorrow", "yesterday"];
+
+/** Date input ignores most punctuation, as in 'now()'. */
+const timeWordPattern = new RegExp(
+  String.raw`^[\s()"',;]*(${timeWords.join("|")})[\s()"',;]*$`,
+  "i",
+);
+const timeWordOf = (text: string): string | undefined =>
+  timeWordPattern.exec(text)?.[1]?.toLowerCase();
 
 /** Whether the string constant between these indexes means the current time or date when it is cast. */
 export function isTimeWord(sql: string, from = 0, to = sql.length): boolean {
   if (to - from < 3 || to - from > 16) return false;
-  return timeWords.has(sql.slice(from, to).trim().toLowerCase());
+  return timeWordPattern.test(sql.slice(from, to));
 }
 
-const timeWordBytes = [...timeWords].map((word) =>
-  Uint8Array.from(word, (each) => each.charCodeAt(0)),
-);
-const mayBeSpace = (byte: number): boolean => byte <= 0x20 || byte >= 0x80;
+const timeWordBytes = timeWords.map((word) => Uint8Array.from(word, (each) => each.charCodeAt(0)));
+const mayBeIgnored = (byte: number): boolean => byte <= 0x2c || byte === 0x3b || byte >= 0x80;
 
 /** True for the bytes of each such constant, in any encoding, and for few others. */
 export function mayBeTimeWord(bytes: Uint8Array, from: number, to: number): boolean {
@@ -95,8 +101,8 @@ export function mayBeTimeWord(bytes: Uint8Array, from: number, to: number): bool
   if (to - from < 3 || to - from > 3 * 16) return false;
   let first = from;
   let end = to;
-  while (first < end && mayBeSpace(bytes[first] as number)) first++;
-  while (first < end && mayBeSpace(bytes[end - 1] as number)) end--;
+  while (first < end && mayBeIgnored(bytes[first] as number)) first++;
+  while (first < end && mayBeIgnored(bytes[end - 1] as number)) end--;
   for (const word of timeWordBytes) {
     if (word.length !== end - first) continue;
     let at = 0;
@@ -154,7 +160,7 @@ function constantOf(node: TreeNode): TimeExpression | undefined {
   const constant = timeConstant(node);
   const text = textField(childNode(constant ?? {}, "sval") ?? {}, "sval");
   if (!isTimeWord(text)) return undefined;
-  const word = text.trim().toLowerCase();
+  const word = timeWordOf(text);
   const valueSql = word === "now" ? now : timestampSql(`CAST('${word}' AS ${timestamptz})`);
   const stable = name === "timestamptz" && word === "now";
   return {

@@ -108,6 +108,7 @@ export class AutoPreparer implements AutoPreparing {
       kind: "query",
       replacedSize: query.length,
       isInBlock,
+      replacesLiterals: true,
       bind: entry.shared.bindOf(form.values),
       execution: isInBlock ? executeInBlock : executeAlone,
     });
@@ -137,6 +138,7 @@ export class AutoPreparer implements AutoPreparing {
       kind: "unnamed",
       replacedSize: bindEnd,
       isInBlock: start !== "idle",
+      replacesLiterals: converted !== undefined,
       bind: entry.shared.bindOf(converted ? withResultFormats(converted.values, values) : values),
     });
   }
@@ -182,7 +184,12 @@ export class AutoPreparer implements AutoPreparing {
     const { shared } = entry;
     const replacedSize = shared.messagesOf(entry.parse).length + shared.describe.length;
     const isInBlock = start !== "idle";
-    return this.#guard(link, entry, plan, start, { kind: "parse", replacedSize, isInBlock });
+    return this.#guard(link, entry, plan, start, {
+      kind: "parse",
+      replacedSize,
+      isInBlock,
+      replacesLiterals: false,
+    });
   }
 
   isApproved({ id }: NodeLink, { approval }: StatementEntry): boolean {
@@ -232,7 +239,7 @@ export class AutoPreparer implements AutoPreparing {
   #guard(
     link: NodeLink,
     entry: StatementEntry,
-    { guard }: ApprovedPlan,
+    { guard, access, fingerprint }: ApprovedPlan,
     start: RequestStart,
     use: Use,
   ): PrepareOutcome {
@@ -240,6 +247,14 @@ export class AutoPreparer implements AutoPreparing {
     const lease = this.#client.leaseOf(link.id);
     const cache = lease?.canGuard === true ? lease.connection?.statements : undefined;
     if (cache === undefined || entry.parse === undefined) return "pipelined";
+    const settings = pool.planChecks.serverSettings.checkOf(
+      { node: link.id, cache },
+      this.#client.settings,
+      fingerprint,
+      pool.engine.steadyClock(),
+    );
+    if (use.replacesLiterals && settings.expected.logs[access]) return "audited";
+    if (use.kind === "parse") entry.onGuardedParse(link.id, settings.expected.text);
     entry.onGeneration(this.#generation + pool.implicitCode.catalog.versionChanges);
     const substitution = substitutionFor(
       {
@@ -248,6 +263,7 @@ export class AutoPreparer implements AutoPreparing {
         guard,
         node: link.id,
         cache,
+        settings,
         limit: pool.engine.config.max_prepared_statements,
         onClosed: (statement) => host.session.router.statements.evictShared(link, statement),
         onTableChanged: () => pool.planChecks.invalidate(),

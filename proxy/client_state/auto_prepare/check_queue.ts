@@ -17,6 +17,7 @@ import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan, Guard } from "../../session/statements/plan_approval.ts";
 import type { StatementEntry, StatementTable } from "../../session/statements/statement_table.ts";
 import { PlanChecker } from "./plan_check.ts";
+import { ServerSettings } from "./server_settings.ts";
 
 export type DueCheck = {
   readonly entry: StatementEntry;
@@ -46,6 +47,7 @@ const CATALOG_TIMEOUT_MS = 10_000;
 const BATCH_SIZE_MAX = 16;
 
 export class CheckQueue {
+  readonly serverSettings = new ServerSettings();
   readonly #deps: CheckQueueDeps;
   readonly #checker: PlanChecker;
   readonly #queue = new Set<DueCheck>();
@@ -76,7 +78,7 @@ export class CheckQueue {
     await undefined; // the client's request goes first
     for (const first of this.#queue) {
       // Statements that the parser refuses need no connection.
-      const analysis = this.#analyze(first);
+      const analysis = this.analyze(first.parse);
       if (typeof analysis === "string") this.#end(first, analysis);
       else await this.#runBatch(first);
     }
@@ -97,7 +99,8 @@ export class CheckQueue {
     }
   }
 
-  #analyze({ parse }: DueCheck): Preparable | NotPreparable {
+  /** The part of a check that needs no server. */
+  analyze(parse: Uint8Array): Preparable | NotPreparable {
     const typesAt = parse.indexOf(0, HEADER_SIZE + 1) + 1;
     const count = int16(parse, typesAt);
     if (typesAt + 2 + 4 * count !== parse.length) return "unsupported";
@@ -106,7 +109,7 @@ export class CheckQueue {
   }
 
   async #check(backend: Backend, check: DueCheck): Promise<ApprovedPlan | NotPreparable> {
-    const analysis = this.#analyze(check);
+    const analysis = this.analyze(check.parse);
     if (typeof analysis === "string") return analysis;
     const { entry, parse, generation } = check;
     if (generation !== this.#generation) this.#checker.clear();
@@ -118,10 +121,19 @@ export class CheckQueue {
         if (!(error instanceof BackendRefused)) throw error;
       });
     if (model === undefined) return "check_failed";
-    const verdict = await this.#checker.check(backend, { parse, tables: analysis.tables, model });
+    const access = analysis.isWrite ? "write" : "read";
+    const verdict = await this.#checker.check(backend, {
+      parse,
+      tables: analysis.tables,
+      access,
+      model,
+    });
     if (verdict.kind === "refused") return verdict.reason;
+    this.serverSettings.record(check.node, check.settings, verdict.fingerprint);
     const hasParameters = int16(parse, parse.indexOf(0, HEADER_SIZE + 1) + 1) > 0;
     return {
+      access,
+      fingerprint: verdict.fingerprint,
       guard: analysis.guard === undefined ? undefined : this.#guardOf(analysis.guard, entry),
       acceptsLiterals: analysis.hasOnlyValueParameters && !(hasParameters && verdict.needsLiterals),
       plan: verdict.plan,

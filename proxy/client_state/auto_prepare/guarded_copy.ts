@@ -2,6 +2,7 @@
  * Builds the checks that make a connection's copy of a statement as good as a new Parse, and
  * records their outcome. PostgreSQL parses a copy again after DDL and compares its result columns,
  * but keeps its parameter types. The guard fails if the columns that they came from have changed.
+ * A copy also keeps the values of its literals, so it is used only under the same server settings.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -21,11 +22,14 @@ import type { StatementCache, StatementCopy } from "../../session/statements/sta
 import type { StatementEntry } from "../../session/statements/statement_table.ts";
 import type { Substitution } from "./guarded_request.ts";
 import { prepareSavepoint, releaseSavepoint, type Step, setSavepoint } from "./savepoint.ts";
+import { prepareSettingsCheck, type SettingsCheck } from "./server_settings.ts";
 
 /** What the client has sent, and what takes its place. */
 export type Use = {
   readonly replacedSize: number;
   readonly isInBlock: boolean;
+  /** Whether parameters take the place of literals. */
+  readonly replacesLiterals: boolean;
 } & (
   | /** The session's Close, Parse and Describe of the shared statement. */
   { readonly kind: "parse" }
@@ -41,6 +45,7 @@ export type Target = {
   readonly guard: Guard | undefined;
   readonly node: NodeId;
   readonly cache: StatementCache;
+  readonly settings: SettingsCheck;
   /** max_prepared_statements. */
   readonly limit: number;
   /** Called for each statement that the connection loses or gets again. */
@@ -56,10 +61,11 @@ const noBytes: Uint8Array = new Uint8Array();
 
 /** Undefined if the connection has no room for the statement and its guard. */
 export function substitutionFor(target: Target, use: Use): Substitution | undefined {
-  const { entry, guard, node, cache, limit } = target;
+  const { entry, guard, node, cache, settings, limit } = target;
   const guardCopy = guard && currentCopy(cache, guard.statement);
   const copy = currentCopy(cache, entry.shared);
-  const isCached = copy !== undefined && entry.wouldInfer(node, copy, guardCopy);
+  const isCached =
+    copy?.fingerprint === settings.expected.text && entry.wouldInfer(node, copy, guardCopy);
   if (!isCached && !cache.admits(guard ? [entry.shared, guard.statement] : [entry.shared], limit))
     return undefined;
   return new GuardedCopy(target, use, isCached ? copy : undefined, guardCopy);
@@ -82,7 +88,8 @@ class GuardedCopy implements Substitution {
   readonly #isDescribed: boolean;
   readonly #guardCopy: StatementCopy | undefined;
   readonly #preparesGuard: boolean;
-  /** Positions in the response. The statement's description directly precedes the Bind. */
+  /** Positions in the response. The statement's description precedes them. */
+  readonly #settingsAt: number;
   readonly #bindAt: number;
   readonly #guardAt: number;
   readonly #releaseAt: number;
@@ -94,20 +101,25 @@ class GuardedCopy implements Substitution {
     copy: StatementCopy | undefined,
     guardCopy: StatementCopy | undefined,
   ) {
-    const { entry, guard, cache } = target;
+    const { entry, guard, cache, settings } = target;
     this.#target = target;
     this.#use = use;
     this.replacedSize = use.replacedSize;
     this.#preparesGuard = guard !== undefined && guardCopy === undefined;
     this.#guardCopy = guardCopy ?? (guard && cache.reprepare(guard.statement));
     this.#isDescribed = copy === undefined || use.kind === "parse";
-    if (this.#isDescribed) cache.reprepare(entry.shared);
+    if (this.#isDescribed) cache.reprepare(entry.shared).fingerprint = settings.expected.text;
 
     if (use.isInBlock && !cache.hasSavepoint) this.#addStep(prepareSavepoint);
     if (use.isInBlock) this.#addStep(setSavepoint);
     this.retryableAfter = this.responses;
     if (copy === undefined) this.#addParse();
     if (this.#isDescribed) this.#add(entry.shared.describe, 2);
+    this.#settingsAt = this.responses;
+    if (settings.isDue || copy === undefined) {
+      if (!cache.hasSettingsCheck) this.#addStep(prepareSettingsCheck);
+      this.#addStep(settings.step());
+    }
     this.#bindAt = this.responses;
     // The Bind precedes the guard, so that pg_stat_activity shows it during a wait for a lock.
     if (use.kind !== "parse") this.#add(use.bind, 1);
@@ -147,9 +159,13 @@ class GuardedCopy implements Substitution {
   }
 
   onSuccess(): Uint8Array {
-    const { entry, node, cache } = this.#target;
+    const { entry, node, cache, settings } = this.#target;
     const { kind, isInBlock } = this.#use;
     if (isInBlock) cache.hasSavepoint = true;
+    if (this.#bindAt > this.#settingsAt) {
+      cache.hasSettingsCheck = true;
+      settings.onSuccess();
+    }
     this.#endParses(true);
     if (this.#isDescribed) {
       const { columns, signature } = entry.typeOf(this.#description);
@@ -161,8 +177,12 @@ class GuardedCopy implements Substitution {
   }
 
   onFailure(position: number, error: Uint8Array, isRetried: boolean): Uint8Array {
-    const { entry, guard, cache } = this.#target;
+    const { entry, guard, cache, settings } = this.#target;
     this.#endParses(false);
+    if (position >= this.#settingsAt && position < this.#bindAt) {
+      // Unless the settings have changed, the statement itself may be missing.
+      cache.hasSettingsCheck = settings.onFailure(error);
+    }
     if (position < this.retryableAfter) cache.hasSavepoint = false;
     if (isRetried) {
       cache.invalidate(entry.shared);

@@ -19,6 +19,7 @@ import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { FIRST_USER_OID } from "../../catalog/catalog_filters.ts";
 import type { DatabaseModel } from "../../catalog/database_model.ts";
+import type { Access, Fingerprint } from "../../session/statements/plan_approval.ts";
 import { INTERVAL_OIDS, intervalTypes, tableFacts, typedColumns } from "./catalog_facts.ts";
 import { type CodeFinding, codeFindingsOf, readsQueryText } from "./code_findings.ts";
 import { FactsCache } from "./facts_cache.ts";
@@ -29,6 +30,7 @@ export type PlanRequest = {
   readonly parse: Uint8Array;
   /** Every relation that the SQL names, as written. ASCII names only. */
   readonly tables: readonly RelationName[];
+  readonly access: Access;
   /** That of the connection's server. */
   readonly model: DatabaseModel;
 };
@@ -42,6 +44,7 @@ export type PlanVerdict =
       readonly dependsOnSize: boolean;
       /** Replacing literals with parameters could have a visible effect. */
       readonly needsLiterals: boolean;
+      readonly fingerprint: Fingerprint;
     }
   | { readonly kind: "refused"; readonly reason: NotPreparable };
 
@@ -71,7 +74,7 @@ export class PlanChecker {
     const transaction = new PlanTransaction(backend);
     const { standardStrings } = backend;
     const check = { transaction, caches: this.#caches, model: request.model, standardStrings };
-    const verdict = await judge(check, parse, request.tables).catch((error: unknown) => {
+    const verdict = await judge(check, parse, request).catch((error: unknown) => {
       if (error instanceof BackendRefused) return refused("check_failed");
       throw error;
     });
@@ -103,9 +106,10 @@ type Findings = ReadonlySet<CodeFinding>;
 async function judge(
   check: Check,
   parse: ParseMessage,
-  tables: readonly RelationName[],
+  { tables, access }: PlanRequest,
 ): Promise<PlanVerdict> {
-  const { parameterTypes, relations } = await check.transaction.prepare(parse, tables);
+  const { parameterTypes, relations, fingerprint } = await check.transaction.prepare(parse, tables);
+  if (fingerprint.audits[access]) return refused("audited");
   if (relations.some(isUnsupportedRelation)) return refused("unsupported");
   if (relations.some(({ mayBeHidden }) => mayBeHidden)) return refused("search_path");
 
@@ -134,7 +138,7 @@ async function judge(
     (await hasInterval(check, parameterTypes)) ||
     mayReadQueryText(check.model, findings);
   const dependsOnSize = bound === "bounded_while_small";
-  return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals };
+  return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals, fingerprint };
 }
 
 /** The prefix is reserved, and includes temporary schemas. */

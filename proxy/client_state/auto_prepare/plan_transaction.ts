@@ -4,6 +4,7 @@ import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../backend/backend.ts";
 import { pipelined, queryPipeline } from "../../backend/backend_query.ts";
+import { FINGERPRINT_SQL, parseFingerprint } from "./fingerprint.ts";
 
 export type ParseMessage = Extract<FrontendMessage, { kind: "Parse" }>;
 
@@ -46,6 +47,7 @@ const catalogSettings = setLocal({
   enable_seqscan: "off",
   max_parallel_workers_per_gather: "0",
 });
+const readFingerprint = pipelined(`SELECT ${FINGERPRINT_SQL}`);
 const describe = encodeFrontend({ kind: "Describe", target: "S", name: STATEMENT });
 const close = encodeFrontend({ kind: "Close", target: "S", name: STATEMENT });
 const rollback = pipelined("ROLLBACK");
@@ -82,6 +84,7 @@ export class PlanTransaction {
       encodeFrontend({ ...parse, statement: STATEMENT }),
       describe,
       ...(this.#usesUtf8 ? [] : [useUtf8]),
+      readFingerprint,
       pipelined(RESOLVE, [names]),
     ]);
     const unqualified = tables.filter(({ schema }) => schema === undefined).map(quoteRelation);
@@ -92,7 +95,8 @@ export class PlanTransaction {
         return { oid, type, schema, mayBeHidden, hasRowSecurity: hasRowSecurity === "t" };
       },
     ) satisfies readonly ResolvedRelation[];
-    return { parameterTypes, relations };
+    const fingerprint = parseFingerprint(results.at(-2)?.[0]?.[0] ?? "");
+    return { parameterTypes, relations, fingerprint };
   }
 
   /** Returns the generic plan as JSON. */

@@ -6,7 +6,6 @@
 
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import {
-  bindOf,
   closeAndRun,
   closeOf,
   parseOf,
@@ -21,9 +20,17 @@ const RELEASE = "pgpool_release";
 /** Messages, and the number of messages in their success response. */
 export type Step = { readonly messages: Uint8Array; readonly responses: number };
 
-const run = (statement: string): Step => ({
+/** Executes a prepared statement that returns no rows. */
+export const run = (statement: string, parameters: readonly Uint8Array[] = []): Step => ({
   messages: concatenated([
-    bindOf(NAME, statement),
+    encodeFrontend({
+      kind: "Bind",
+      portal: NAME,
+      statement,
+      parameterFormats: [],
+      parameters,
+      resultFormats: [],
+    }),
     encodeFrontend({ kind: "Execute", portal: NAME, rowsMax: 0 }),
     closeOf(NAME, "P"),
   ]),

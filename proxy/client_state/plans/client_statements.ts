@@ -41,6 +41,13 @@ export class ClientStatements implements StatementSharing {
     return this.#user.pool.statements.of(parse, parseKeyOf(this.#user.settings));
   }
 
+  reliesOnConstantFolding(entry: StatementEntry): boolean {
+    entry.reliesOnConstantFolding ??=
+      entry.parse !== undefined &&
+      this.#user.pool.planChecks.analyze(entry.parse) === "constant_folding";
+    return entry.reliesOnConstantFolding;
+  }
+
   recordReparse(link: NodeLink, sql: string, shared: SharedStatement | undefined): void {
     const hasCopy = shared !== undefined && this.peek(link, shared) !== undefined;
     const reason = hasCopy ? "statement_outdated" : "statement_not_cached";

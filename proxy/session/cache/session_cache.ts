@@ -15,11 +15,13 @@ import {
   type CacheHint,
   cacheHintOf,
   includesDdl,
-  isTimeIndependentSql,
-  isTimeIndependentValue,
-  mayHaveStrings,
 } from "../../../core/sql/analysis/cache_analysis.ts";
 import { isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
+import {
+  hasRelativeTime,
+  isRelativeTime,
+  mayHaveStrings,
+} from "../../../core/sql/syntax/parse_time.ts";
 import { isComparableName } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, ReadSet } from "../../cache/cached_database.ts";
 import { FreshReads, type ReadingSession } from "../../cache/fresh_reads.ts";
@@ -258,8 +260,7 @@ export class SessionCache {
   ): CacheHit | "pass" | "stall" {
     // memcached keys cannot distinguish queries that differ only in bytes of another encoding.
     if (!isComparableName(key)) return "pass";
-    if (hint !== "force" && !(isTimeIndependentSql(sql) && isTimeIndependentValue(values)))
-      return "pass";
+    if (hint !== "force" && (hasRelativeTime(sql) || isRelativeTime(values))) return "pass";
     const mark = this.#cache.versions.begin(reads);
     if (mark === undefined) return "pass";
     let stamps: readonly Uint8Array[] | undefined;

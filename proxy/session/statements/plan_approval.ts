@@ -6,7 +6,21 @@ import type { SharedStatement } from "./shared_statements.ts";
 /** A statement whose Describe fails once the server would infer other parameter types. */
 export type Guard = { readonly statement: SharedStatement; readonly parse: Uint8Array };
 
+export type Access = "read" | "write";
+
+/** The server settings that matter for a prepared statement. */
+export type Fingerprint = {
+  readonly text: string;
+  /** Whether log_statement or pgaudit may log such a statement. */
+  readonly logs: Readonly<Record<Access, boolean>>;
+  /** Whether pgaudit may. It also logs a statement that is only explained. */
+  readonly audits: Readonly<Record<Access, boolean>>;
+};
+
 export type ApprovedPlan = {
+  readonly access: Access;
+  /** That of the connection that checked the plan. */
+  readonly fingerprint: Fingerprint;
   /** Undefined if no parameter takes its type from a column. */
   readonly guard: Guard | undefined;
   /** Whether its parameters may stand for the literals of a simple query. */

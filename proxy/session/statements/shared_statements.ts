@@ -66,6 +66,8 @@ export type StatementUsage = {
   signature: string | undefined;
   /** Counted only for first executions. */
   binds: number;
+  /** Whether more than the first execution needs a custom plan. */
+  reliesOnConstantFolding?: boolean;
 };
 
 /** PostgreSQL considers a generic plan only after this many custom plans. */
@@ -75,7 +77,10 @@ const CUSTOM_PLANS_MIN = 5;
 export const canUseCopy = (client: StatementUsage, copy: StatementUsage): boolean =>
   copy.version >= client.version &&
   copy.signature === client.signature &&
-  (client.binds > 0 || copy.binds < CUSTOM_PLANS_MIN);
+  (!needsCustomPlan(client) || copy.binds < CUSTOM_PLANS_MIN);
+
+export const needsCustomPlan = ({ binds, reliesOnConstantFolding }: StatementUsage): boolean =>
+  binds < (reliesOnConstantFolding ? CUSTOM_PLANS_MIN : 1);
 
 /** Returns the error with the client's name of the statement; undefined when the error does not name it. */
 export function withClientName(

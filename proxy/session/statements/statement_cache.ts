@@ -8,6 +8,8 @@ export class StatementCopy implements StatementUsage {
   readonly version: number;
   signature: string | undefined;
   binds = 0;
+  /** The server settings under which `auto_prepare` prepared it. */
+  fingerprint: string | undefined;
   /** False while the Parse is pending, and when the statement may have changed or may not exist. */
   isUsable = false;
   /** Undefined until the statement is described there. */
@@ -34,10 +36,12 @@ export class StatementCache {
   #warmUntil = 0;
   /** Whether the connection has the SAVEPOINT and RELEASE of guarded requests. */
   hasSavepoint = false;
+  /** Whether it has their check of server settings. */
+  hasSettingsCheck = false;
 
   /** The number of statements that the server should have. */
   get size(): number {
-    return this.#all.size + (this.hasSavepoint ? 2 : 0);
+    return this.#all.size + (this.hasSavepoint ? 2 : 0) + Number(this.hasSettingsCheck);
   }
 
   /** The usable copy, if any. Counts as a use. */
@@ -136,6 +140,6 @@ export class StatementCache {
 
   clear(): void {
     this.#all.clear();
-    this.hasSavepoint = false;
+    this.hasSavepoint = this.hasSettingsCheck = false;
   }
 }

@@ -17,6 +17,8 @@ export interface StatementSharing {
   of(parse: Uint8Array): StatementEntry;
   /** Increases when DDL is found on a server, which a standby may replay long after it ran. */
   readonly versionChanges?: number;
+  /** Whether a generic plan may raise an error that custom plans avoid. */
+  reliesOnConstantFolding?(entry: StatementEntry): boolean;
   /** Counts a repeated Parse. `shared` is undefined if the server uses the client's name. */
   recordReparse?(link: NodeLink, sql: string, shared: SharedStatement | undefined): void;
   /** The copy on this node's connection, if the client may use it. */

@@ -5,6 +5,7 @@
 
 import { createHash } from "node:crypto";
 import type { NodeId } from "../../../core/base/state.ts";
+import { mayDependOnParseTime } from "../../../core/sql/syntax/parse_time.ts";
 import { areEqual, areEqualAt } from "../../../core/wire/compare.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { GenerationalCache } from "../../util/generational_cache.ts";
@@ -41,13 +42,18 @@ export class StatementEntry {
   /** A Parse of the unnamed statement. Undefined if it is so long that only its clients store it. */
   readonly parse: Uint8Array | undefined;
   readonly approval = new PlanApproval();
+  /** Undefined until analyzed. */
+  reliesOnConstantFolding: boolean | undefined;
   #sql: string | undefined;
   #type: StatementType | undefined;
   /** What the copies of `shared` were last validated against. */
   #validated: Uint8Array | undefined;
   #generation = -1;
+  #mayDependOnParseTime: boolean | undefined;
   /** By node id, since OIDs can differ. */
   #inferences: (Inference | undefined)[] | undefined;
+  /** By node id. */
+  #fingerprints: (string | undefined)[] | undefined;
 
   constructor(nextName: () => string, settings: string, parse: Uint8Array | undefined) {
     this.shared = new SharedStatement(nextName(), settings);
@@ -92,12 +98,23 @@ export class StatementEntry {
     this.#generation = generation;
   }
 
-  /** Expires the copies unless a new Parse has shown the same source tables as the last one. */
-  validate(response: Uint8Array | undefined): void {
+  /** Expires the copies if the server's settings have changed: a client's Binds use unchecked connections. */
+  onGuardedParse(node: NodeId, fingerprint: string): void {
+    this.#fingerprints ??= [];
+    if (fingerprint !== this.#fingerprints[node]) this.shared.expire();
+    this.#fingerprints[node] = fingerprint;
+  }
+
+  /**
+   * Expires the copies unless a new Parse has shown the same source tables as the last one, and
+   * must have given the literals the same values.
+   */
+  validate(sql: string, response: Uint8Array | undefined): void {
+    this.#mayDependOnParseTime ??= mayDependOnParseTime(sql);
     const known = this.#validated;
     this.#validated = response;
-    if (response === undefined || (known !== undefined && !areEqual(known, response)))
-      this.shared.expire();
+    const isSame = response !== undefined && (known === undefined || areEqual(known, response));
+    if (!isSame || this.#mayDependOnParseTime) this.shared.expire();
   }
 }
 

@@ -90,6 +90,7 @@ const needs = {
   "postgresql-15-postgis-3": async () => await hasExtension("postgis"),
   "postgresql-15-partman": async () => await hasExtension("pg_partman"),
   "postgresql-15-cron": async () => await hasExtension("pg_cron"),
+  "postgresql-15-pgaudit": async () => await hasExtension("pgaudit"),
   "postgresql-15-set-user": async () => await hasExtension("set_user"),
   "network namespaces": async () => canCreateNetworks(),
   "prometheus-pgbouncer-exporter": async () =>

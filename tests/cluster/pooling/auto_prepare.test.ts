@@ -190,6 +190,85 @@ test.each([
   expect(await inBlock(client, sql, "007")).toBe("007");
 });
 
+/** Returns once the statement has been checked, since checks run in order. */
+async function repeat(run: Protocol, sql: string) {
+  for (let i = 1; i <= 30; i++) await run(client, sql, i);
+  await warmUp(unnamed, `SELECT a AS later FROM ${t} WHERE a = $1`);
+  for (let i = 1; i <= 10; i++) await run(client, sql, i);
+}
+
+/** Returns the result of each execution of one named statement. */
+async function executions(sql: string, values: readonly BoundValue[]) {
+  const results = [];
+  client.send(parse("s", sql), sync);
+  await result();
+  for (const value of values) {
+    client.send(bind("s", [value]), execute(), sync);
+    results.push(await result());
+  }
+  client.send(closeStatement("s"), sync);
+  await result();
+  return results;
+}
+const secondExecution: Protocol = async (_, sql, value) =>
+  (await executions(sql, [value, value]))[1];
+const allProtocols = Object.entries({ ...protocols, secondExecution });
+
+test.each(allProtocols)("'now()' is the current time in %s", async (_, run: Protocol) => {
+  const sql = `SELECT extract(epoch FROM timestamptz 'NOW()') FROM ${t} WHERE a = $1`;
+  await repeat(run, sql);
+  const [row] = await direct.rows("SELECT extract(epoch FROM now()) AS now");
+  expect(Number(await run(client, sql, 1))).toBeGreaterThan(Number(row?.["now"]));
+});
+
+describe("a cast that custom plans remove does not fail", () => {
+  const lookup = () => `SELECT a FROM ${t} WHERE c = $1 OR ($1 ~ '^[0-9]+$' AND a = $1::int)`;
+  beforeEach(() =>
+    direct.rows(`ALTER TABLE ${t} ADD c text UNIQUE; UPDATE ${t} SET c = 'c' || a; ANALYZE ${t}`),
+  );
+
+  test("in an unnamed statement, also in a transaction block", async () => {
+    await repeat(unnamed, lookup());
+    expect(await unnamed(client, lookup(), "c7")).toBe("7");
+    await client.rows("BEGIN");
+    expect(await unnamed(client, lookup(), "c8")).toBe("8");
+    await client.rows("COMMIT");
+  });
+
+  test("in the first five executions of a named statement", async () => {
+    await executions(lookup(), Array(20).fill(1));
+    for (let round = 0; round < 3; round++)
+      expect(await executions(lookup(), Array(5).fill("c7"))).toEqual(Array(5).fill("7"));
+  });
+});
+
+describe.each(allProtocols)("after a reload, %s", (_, run: Protocol) => {
+  const reload = (change: string) =>
+    direct.rows(`ALTER SYSTEM ${change}`).then(() => direct.rows("SELECT pg_reload_conf()"));
+  const until = (sql: string, expected: string) =>
+    eventually(
+      () => run(client, sql, 1),
+      (value) => value === expected,
+      { what: `${expected} from ${sql}` },
+    );
+
+  // The server does not report this setting, and no login replaces the connection.
+  test("literals follow the new settings", async () => {
+    const sql = `SELECT ('{NULL}'::text[])[1] IS NULL FROM ${t} WHERE a = $1`;
+    await repeat(run, sql);
+    await client.rows("BEGIN");
+    try {
+      await reload("SET array_nulls = off");
+      await until(sql, "f");
+      expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
+      await warmUp(run === secondExecution ? unnamed : run, sql);
+    } finally {
+      await reload("RESET array_nulls");
+    }
+    await until(sql, "t");
+  });
+});
+
 test("an error has its position in the client's text", async () => {
   const sql = `SELECT a FROM ${t} WHERE a = $1`;
   await warmUp(literal, sql);

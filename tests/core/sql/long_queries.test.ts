@@ -43,7 +43,7 @@ const script = `
       "core/sql/syntax/tokens.ts",
       "core/log/redact.ts",
     ],
-    ...["core/sql/analysis/cache_analysis.ts", "core/admin/console_command.ts"],
+    ...["core/sql/syntax/parse_time.ts", "core/admin/console_command.ts"],
   ])};
   const modules = await Promise.all(names.map((name) => import(process.argv[1] + name)));
   const all = Object.assign({}, ...modules);
@@ -53,7 +53,7 @@ const script = `
     parser.analysis(sql);
     new all.TokenizedSql(sql);
     all.redactPasswords(sql);
-    all.isTimeIndependentSql(sql);
+    all.hasRelativeTime(sql);
     all.namesInCode(sql);
     try {
       all.parseConsoleCommand(sql);

@@ -59,6 +59,7 @@ export type Plan = {
     | "reset_all"
     | "set_transaction"
     | "constraints"
+    | "settings_check"
     | "show"
     | "prepare_transaction"
     | "prepare"
@@ -110,6 +111,7 @@ const grammar: readonly Row[] = [
   ["reset_all", /^RESET ALL$/],
   ["set_transaction", /^SET TRANSACTION ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ)$/],
   ["constraints", /^SET CONSTRAINTS ALL DEFERRED$/],
+  ["settings_check", /^SELECT WHERE CASE WHEN .*$/s],
   ["show", /^SHOW (\w+)$/, "rows"],
   ["prepare_transaction", /^PREPARE TRANSACTION '(\w+)'$/, "ends"],
   ["prepare", /^PREPARE (\w+) AS (.*)$/],
@@ -414,6 +416,8 @@ export class SqlSession {
           this.#warn("25P01", "SET TRANSACTION can only be used in transaction blocks");
         this.#setIsolation(word.toLowerCase());
         return done("SET");
+      case "settings_check":
+        return done("SELECT 0");
       case "constraints":
         if (this.#block === "none")
           this.#warn("25P01", "SET CONSTRAINTS can only be used in transaction blocks");

@@ -7,6 +7,7 @@ import fc from "fast-check";
 import { createLog } from "../../../core/log/log.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { CheckQueue } from "../../../proxy/client_state/auto_prepare/check_queue.ts";
+import { parseFingerprint } from "../../../proxy/client_state/auto_prepare/fingerprint.ts";
 import type { Engine } from "../../../proxy/engine/engine.ts";
 import { parseOf } from "../../../proxy/session/protocol/internal_messages.ts";
 import { PlanApproval } from "../../../proxy/session/statements/plan_approval.ts";
@@ -76,7 +77,15 @@ const repeatingTalk = fc.record({
 /** The model has no planner, so every plain statement is approved at once. Its guard often fails. */
 function approveAll() {
   const guard = { statement: new SharedStatement("pgpool_0", ""), parse: parseOf("", GUARD_SQL) };
-  const plan = { guard, acceptsLiterals: true, plan: "", dependsOnSize: false };
+  const fingerprint = parseFingerprint("");
+  const plan = {
+    guard,
+    acceptsLiterals: true,
+    plan: "",
+    dependsOnSize: false,
+    access: "read",
+    fingerprint,
+  } as const;
   const due = spyOn(PlanApproval.prototype, "beginCheck").mockReturnValue(true);
   const checks = spyOn(CheckQueue.prototype, "add").mockImplementation((check) => {
     const sql = Buffer.from(check.parse).toString("latin1", 6, check.parse.indexOf(0, 6));

@@ -1,10 +1,9 @@
 /** Chooses the copy of a shared statement that a client's Bind uses. */
 
-import { mayDependOnParseTime } from "../../../../core/sql/syntax/parse_time.ts";
 import { emptyDescription } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { areSameColumns } from "../../statements/columns.ts";
-import { canUseCopy } from "../../statements/shared_statements.ts";
+import { canUseCopy, needsCustomPlan } from "../../statements/shared_statements.ts";
 import type { StatementCopy } from "../../statements/statement_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
@@ -23,6 +22,11 @@ export function findUsableCopy(
 
 /** Call before each Bind, since a copy can become unusable within a transaction. */
 export function recheckCopy(session: SessionContext, statement: Prepared, link: NodeLink): void {
+  const { entry, usage } = statement;
+  // A statement that runs only once needs no analysis.
+  if (entry !== undefined && usage?.binds === 1 && statement.usesFirst)
+    usage.reliesOnConstantFolding =
+      session.ports.statements?.reliesOnConstantFolding?.(entry) === true;
   if (isPromotable(session, statement, link)) promote(session, statement);
   else if (hasUnusableCopy(session, statement, link)) statement.markMissingOn(link);
 }
@@ -53,7 +57,12 @@ function isPromotable(
 ): boolean {
   const { entry, usage } = statement;
   if (!statement.usesFirst || entry === undefined || statement.state !== "confirmed") return false;
-  if (usage?.binds === 0 && ports.statements?.auto?.isApproved(link, entry) !== true) return false;
+  if (
+    usage !== undefined &&
+    needsCustomPlan(usage) &&
+    ports.statements?.auto?.isApproved(link, entry) !== true
+  )
+    return false;
   // Within a pipeline, leaving a usable copy could add a round trip.
   return (
     responses.empty || (descriptionOf(statement) !== undefined && !statement.on.includes(link))
@@ -72,6 +81,6 @@ function promote({ ports, router }: SessionContext, statement: Prepared): void {
   // A copy must have the columns of the client's own Parse, even if it never asked for them.
   if (!statement.isBare) statement.columns ??= type?.columns;
   entry.onGeneration(router.catalog.generation + (ports.statements?.versionChanges ?? 0));
-  entry.validate(mayDependOnParseTime(sql) ? undefined : type?.response);
+  entry.validate(sql, type?.response);
   statement.promote(type?.signature);
 }

@@ -2,8 +2,6 @@ import { describe, expect, test } from "bun:test";
 import {
   type Changes,
   cacheHintOf,
-  isTimeIndependentSql,
-  isTimeIndependentValue,
   mergedChanges,
   noChanges,
 } from "../../../../core/sql/analysis/cache_analysis.ts";
@@ -162,32 +160,6 @@ test.each([
   ["SELECT f()", false], // the catalog is asked
 ])("%s invalidates the session's settings: %p", (sql, unsettles) => {
   expect(of(sql).mayChangeSession).toBe(unsettles);
-});
-
-describe("time keywords", () => {
-  test.each([
-    ["SELECT 'TODAY'", false],
-    ["SELECT 'yesterday noon'", false],
-    ["SELECT 'today04:05'", false],
-    ["SELECT '[2026-01-01,tomorrow]'", false],
-    ["SELECT $$now$$", false],
-    ["SELECT E'tod\\x61y'", false],
-    ["SELECT U&'tod!0061y' UESCAPE '!'", false],
-    ["SELECT 'tod'\n'ay'", false],
-    ["SELECT 'tod' -- x\n 'ay'", false],
-    ["SELECT 'it''s known', snowfall FROM todays", true],
-    ["SELECT 'nowhere', 'a' , 'b'", true],
-    ["SELECT $1, $a$today$a$", false],
-    ['SELECT today, "now" FROM tomorrow WHERE yesterday = $1', true],
-  ])("%s is stable: %p", (sql, steady) => {
-    expect(isTimeIndependentSql(sql)).toBe(steady);
-  });
-  test.each([
-    ["\0\0\0\x05today", false],
-    ["\0\0\0\x04\0\0\0\\", true],
-  ])("a value %p: %p", (value, steady) => {
-    expect(isTimeIndependentValue(value)).toBe(steady);
-  });
 });
 
 test.each([

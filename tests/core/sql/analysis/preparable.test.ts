@@ -41,6 +41,10 @@ describe("refusals", () => {
     ["SELECT $1::mood, a FROM t", "user_function"],
     ["SELECT * FROM t WHERE a = 1 AND $1::mood = 'ok'", "user_function"],
     ["SELECT * FROM t WHERE a IN (SELECT $1::mood)", "user_function"],
+    ["SELECT * FROM t WHERE a = 'app'::regrole", "user_type"],
+    ["SELECT * FROM t WHERE a = ANY ('{t}'::regclass[])", "user_type"],
+    ["SELECT * FROM t WHERE a < 'now()'", "relative_time"],
+    ["SELECT * FROM t WHERE a < '10:00'", "relative_time"],
     ["SELECT * FROM t WHERE a < 'now'", "relative_time"],
     ["SELECT * FROM t WHERE a < E'n\\157w'", "relative_time"],
     ["SELECT * FROM t WHERE a < 'n'\n'ow'", "relative_time"],
@@ -67,6 +71,40 @@ test.each([
   const names = accepted(sql).tables.map(({ key }) => key.replace("\0", "."));
   expect(names.sort().join(" ")).toBe(expected);
 });
+
+describe("constant folding", () => {
+  test.each<[string, number[]?]>([
+    ["SELECT * FROM t WHERE a = $1 OR ($1 ~ '^[0-9]+$' AND b = $1::int)"],
+    ["SELECT * FROM t WHERE b = CASE WHEN $2 THEN CAST($1::text AS int) END"],
+    ["SELECT * FROM t WHERE b = CASE $2 WHEN 'id' THEN $1::int END", [25, 25]],
+    ["SELECT * FROM t WHERE a / b > 1 OR $1"],
+    ["SELECT * FROM t WHERE a / b > 1 OR NOT ($1 AND c)"],
+    ["SELECT * FROM t WHERE a = coalesce($1, (SELECT b FROM u))"],
+    ["SELECT * FROM t JOIN u ON $1 <> 0 AND u.a = 10 / $1"],
+    ["SELECT * FROM t WHERE a IN (SELECT a FROM u WHERE $1 OR sqrt(b) > 1)"],
+    ["WITH p AS (SELECT $1 AS k) SELECT * FROM t, p WHERE a = k OR (k < 'a' AND b = k::int)"],
+    ["SELECT * FROM t, (VALUES ($1)) p (k) WHERE k < 'a' AND b = k::int"],
+    ["SELECT f(a) FROM t WHERE $1 OR f(b)"],
+  ])("protects %s", (sql, types = []) =>
+    expect(parser.preparable(sql, types)).toBe("constant_folding"),
+  );
+
+  test.each([
+    "SELECT * FROM t WHERE a = $1::int AND b / c > $2",
+    "SELECT * FROM t WHERE $1::uuid IS NULL OR a = $1::uuid",
+    "SELECT * FROM t WHERE a = $1 AND ($2::text IS NULL OR lower(b) LIKE '%' || $2 || '%')",
+    "SELECT * FROM t WHERE $1 OR a BETWEEN '2020-01-01'::date AND $2",
+    "UPDATE t SET a = coalesce($1, a), n = n + 1 WHERE b = $2",
+    "UPDATE t SET a = CASE WHEN b = $1 THEN a / 2 ELSE coalesce(c / 2, $2) END",
+  ])("does not matter for %s", (sql) => expect(accepted(sql).tables).toHaveLength(1));
+});
+
+test.each([
+  ["SELECT * FROM t", false],
+  ["SELECT * FROM t FOR UPDATE", true],
+  ["DELETE FROM t", true],
+  ["WITH c AS (UPDATE t SET a = 1 RETURNING a) TABLE c", true],
+])("%s is a write: %p", (sql, isWrite) => expect(accepted(sql).isWrite).toBe(isWrite));
 
 describe("the guard", () => {
   test.each<[string, number[]]>([

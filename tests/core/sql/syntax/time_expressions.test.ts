@@ -45,9 +45,13 @@ test("the text has every microsecond of the binary value", () => {
   );
 });
 
+test.each(["now", " Today ", "now()", "NOW ()"])("%j is a time keyword", (text) => {
+  expect(isTimeWord(text)).toBe(true);
+});
+
 test("the byte prefilter matches every time keyword", () => {
   const spaces = fc
-    .array(fc.constantFrom(" ", "\t", "\n", "\u00a0", "\u3000"), { maxLength: 7 })
+    .array(fc.constantFrom(" ", "\t", "\n", "\u00a0", "\u3000", "(", ")", ";"), { maxLength: 7 })
     .map((each) => each.join(""));
   const word = fc.mixedCase(fc.constantFrom("now", "today", "tomorrow", "yesterday"));
   fc.assert(

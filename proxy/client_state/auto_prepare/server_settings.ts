@@ -1,0 +1,107 @@
+/**
+ * Tracks the settings fingerprint of a pool's connections. A reload changes it without notice, and
+ * ALTER ROLE only for new connections, so each connection is checked on its own.
+ */
+
+import type { NodeId } from "../../../core/base/state.ts";
+import { encodeText } from "../../../core/wire/text.ts";
+import type { SessionSettings } from "../../backend/session_settings.ts";
+import { closeOf, parseOf } from "../../session/protocol/internal_messages.ts";
+import { concatenated } from "../../session/protocol/partial_frame.ts";
+import { fieldOf } from "../../session/protocol/server_frames.ts";
+import type { Fingerprint } from "../../session/statements/plan_approval.ts";
+import type { StatementCache } from "../../session/statements/statement_cache.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
+import { FINGERPRINT_SQL, fingerprintSettings, parseFingerprint } from "./fingerprint.ts";
+import { run, type Step } from "./savepoint.ts";
+
+/** A reload is asynchronous, so a client cannot rely on it sooner. */
+const CHECK_INTERVAL_MS = 100;
+/** An audited connection may run no further check, and then follows the server's other ones. */
+const LIFETIME_MS = 60_000;
+const KEYS_MAX = 100;
+
+const STATEMENT = "pgpool_settings";
+const CHANGED = "pgpool: server settings have changed to ";
+
+/** The statement fails, with the new fingerprint in its message, so that the server skips the request. */
+export const prepareSettingsCheck: Step = {
+  messages: concatenated([
+    closeOf(STATEMENT),
+    parseOf(
+      STATEMENT,
+      `SELECT WHERE CASE WHEN ${FINGERPRINT_SQL} OPERATOR(pg_catalog.=) $1::pg_catalog.text THEN false
+        ELSE pg_catalog.concat('${CHANGED}[', ${FINGERPRINT_SQL}, ']')::pg_catalog.int4 IS NULL END`,
+    ),
+  ]),
+  responses: 2,
+};
+const reportedFingerprint = new RegExp(String.raw`${CHANGED}\[(.*)\]`, "s");
+
+/** What one request assumes about its connection. */
+export interface SettingsCheck {
+  readonly expected: Fingerprint;
+  readonly isDue: boolean;
+  step(): Step;
+  onSuccess(): void;
+  /** Returns whether the error reports other settings. */
+  onFailure(error: Uint8Array): boolean;
+}
+
+type Observation = { readonly fingerprint: Fingerprint; readonly checkedAt: number };
+
+/** One per pool. */
+export class ServerSettings {
+  /** By the key of the client's settings, which override those of the server. */
+  readonly #byConnection = new WeakMap<StatementCache, Map<string, Observation>>();
+  /** By node and that key: the best guess for a new connection. */
+  readonly #latest = new GenerationalCache<Fingerprint>({ countMax: KEYS_MAX });
+
+  record(node: NodeId, settings: SessionSettings, fingerprint: Fingerprint): void {
+    this.#latest.set(`${node} ${keyOf(settings)}`, fingerprint);
+  }
+
+  /** `fallback` is from any server, under the same client settings. */
+  checkOf(
+    { node, cache }: { readonly node: NodeId; readonly cache: StatementCache },
+    settings: SessionSettings,
+    fallback: Fingerprint,
+    now: number,
+  ): SettingsCheck {
+    const key = keyOf(settings);
+    const last = this.#byConnection.get(cache)?.get(key);
+    const age = now - (last?.checkedAt ?? Number.NEGATIVE_INFINITY);
+    const expected =
+      last !== undefined && age < LIFETIME_MS
+        ? last.fingerprint
+        : (this.#latest.get(`${node} ${key}`) ?? fallback);
+    const observe = (fingerprint: Fingerprint) => {
+      const observations = this.#byConnection.get(cache) ?? new Map<string, Observation>();
+      if (observations.size >= KEYS_MAX) observations.clear();
+      this.#byConnection.set(cache, observations.set(key, { fingerprint, checkedAt: now }));
+      this.record(node, settings, fingerprint);
+    };
+    return {
+      expected,
+      isDue: age >= CHECK_INTERVAL_MS,
+      step: () => run(STATEMENT, [encodeText(expected.text)]),
+      onSuccess: () => observe(expected),
+      onFailure(error) {
+        const text = reportedFingerprint.exec(fieldOf(error, "M") ?? "")?.[1];
+        if (text !== undefined) observe(parseFingerprint(text));
+        return text !== undefined;
+      },
+    };
+  }
+}
+
+const keys = new WeakMap<SessionSettings, string>();
+
+function keyOf(settings: SessionSettings): string {
+  let key = keys.get(settings);
+  if (key === undefined) {
+    key = JSON.stringify(fingerprintSettings.map((name) => settings.values.get(name)));
+    keys.set(settings, key);
+  }
+  return key;
+}
