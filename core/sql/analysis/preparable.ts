@@ -37,6 +37,7 @@ import { reliesOnConstantFolding } from "./constant_folding.ts";
 import { guardOf } from "./guard.ts";
 import { isReadOnlyBuiltin } from "./session_objects.ts";
 import { isBuiltinType } from "./tree_scan.ts";
+import { type Assignment, assignmentsOf } from "./value_limits.ts";
 import { valuePositionsOf } from "./value_positions.ts";
 
 export type Preparable = {
@@ -50,6 +51,7 @@ export type Preparable = {
   readonly hasOnlyValueParameters: boolean;
   /** Whether it modifies or locks rows. */
   readonly isWrite: boolean;
+  readonly assignments: readonly Assignment[];
 };
 
 const unsupportedNodes: ReadonlySet<string> = new Set(["intoClause", "CurrentOfExpr", "MergeStmt"]);
@@ -93,7 +95,8 @@ export function analyzePreparable(
   if (guard !== undefined && !isAscii(guard)) return "unsupported";
   const valuePositions = valuePositionsOf(clauses);
   const hasOnlyValueParameters = parameters.every((position) => valuePositions.has(position));
-  return { tables, guard, valuePositions, hasOnlyValueParameters, isWrite };
+  const assignments = isWrite ? assignmentsOf(statement) : [];
+  return { tables, guard, valuePositions, hasOnlyValueParameters, isWrite, assignments };
 }
 
 function scan(statement: TaggedNode) {

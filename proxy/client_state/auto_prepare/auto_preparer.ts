@@ -27,6 +27,7 @@ import type { ConnectionState } from "../connection_state.ts";
 import { needsOwnPlans } from "../plans/plan_isolation.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { LocalSettings } from "../settings/local_settings.ts";
+import { exceedsLimit } from "./bound_values.ts";
 import { substitutionFor, type Use } from "./guarded_copy.ts";
 import { GuardedRequest, type GuardedTransport } from "./guarded_request.ts";
 
@@ -103,6 +104,7 @@ export class AutoPreparer implements AutoPreparing {
     const plan = this.#use(link, entry);
     if (typeof plan === "string") return plan;
     if (!plan.acceptsLiterals) return "literal_required";
+    if (exceedsLimit(form.values, plan.valueLimits)) return "too_long";
     const isInBlock = start !== "idle";
     return this.#guard(link, entry, plan, start, {
       kind: "query",
@@ -134,6 +136,7 @@ export class AutoPreparer implements AutoPreparing {
     const plan = this.#use(link, entry);
     if (typeof plan === "string") return plan;
     if (converted !== undefined && !plan.acceptsLiterals) return "literal_required";
+    if (exceedsLimit(converted?.values ?? values, plan.valueLimits)) return "too_long";
     return this.#guard(link, entry, plan, start, {
       kind: "unnamed",
       replacedSize: bindEnd,

@@ -2,6 +2,7 @@
 import type { TypedColumn } from "../../../core/sql/analysis/embedded_types.ts";
 import { normalizeKey } from "../../../core/sql/analysis/plan_conditions.ts";
 import type { TableFacts } from "../../../core/sql/analysis/plan_scans.ts";
+import { type ColumnType, limitedTypes } from "../../../core/sql/analysis/value_limits.ts";
 import { FIRST_USER_OID } from "../../catalog/catalog_filters.ts";
 
 /** $1 is a JSON array of keys. Each row has one of them, and its value as JSON. */
@@ -74,6 +75,20 @@ export const typedColumns: FactsQuery<readonly TypedColumn[]> = {
             SELECT enumlabel FROM pg_enum WHERE enumtypid = ANY (ARRAY(SELECT id FROM base))))
         FROM base)
       FROM pg_attribute WHERE attrelid = key::oid AND attnum > 0 AND atttypid >= ${FIRST_USER_OID}))
+    FROM ${KEYS}`,
+  parse: JSON.parse,
+};
+
+/** The columns whose type may limit their values. The key is the relation's OID. */
+export const limitedColumns: FactsQuery<readonly ColumnType[]> = {
+  lifetimeMs: 10_000,
+  sql: `
+    SELECT key, to_json(ARRAY(
+      SELECT json_build_object('name', attname, 'type', base::int8, 'modifier', greatest(atttypmod, typtypmod))
+      FROM pg_attribute, LATERAL (
+        SELECT coalesce(nullif(typbasetype, 0), oid) AS base, typtypmod
+        FROM pg_type WHERE oid = atttypid OFFSET 0) t
+      WHERE attrelid = key::oid AND attnum > 0 AND base IN (${Object.values(limitedTypes)})))
     FROM ${KEYS}`,
   parse: JSON.parse,
 };

@@ -122,12 +122,9 @@ export class CheckQueue {
       });
     if (model === undefined) return "check_failed";
     const access = analysis.isWrite ? "write" : "read";
-    const verdict = await this.#checker.check(backend, {
-      parse,
-      tables: analysis.tables,
-      access,
-      model,
-    });
+    const { tables, assignments } = analysis;
+    const request = { parse, tables, access, assignments, model } as const;
+    const verdict = await this.#checker.check(backend, request);
     if (verdict.kind === "refused") return verdict.reason;
     this.serverSettings.record(check.node, check.settings, verdict.fingerprint);
     const hasParameters = int16(parse, parse.indexOf(0, HEADER_SIZE + 1) + 1) > 0;
@@ -136,6 +133,7 @@ export class CheckQueue {
       fingerprint: verdict.fingerprint,
       guard: analysis.guard === undefined ? undefined : this.#guardOf(analysis.guard, entry),
       acceptsLiterals: analysis.hasOnlyValueParameters && !(hasParameters && verdict.needsLiterals),
+      valueLimits: verdict.valueLimits,
       plan: verdict.plan,
       dependsOnSize: verdict.dependsOnSize,
     };

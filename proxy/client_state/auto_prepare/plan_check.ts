@@ -13,6 +13,11 @@ import {
   planNodes,
   scannedTables,
 } from "../../../core/sql/analysis/plan_tree.ts";
+import {
+  type Assignment,
+  type ValueLimit,
+  valueLimitsOf,
+} from "../../../core/sql/analysis/value_limits.ts";
 import { qualifiedName, type RelationName } from "../../../core/sql/syntax/parse_tree.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
@@ -20,7 +25,13 @@ import type { Backend } from "../../backend/backend.ts";
 import { FIRST_USER_OID } from "../../catalog/catalog_filters.ts";
 import type { DatabaseModel } from "../../catalog/database_model.ts";
 import type { Access, Fingerprint } from "../../session/statements/plan_approval.ts";
-import { INTERVAL_OIDS, intervalTypes, tableFacts, typedColumns } from "./catalog_facts.ts";
+import {
+  INTERVAL_OIDS,
+  intervalTypes,
+  limitedColumns,
+  tableFacts,
+  typedColumns,
+} from "./catalog_facts.ts";
 import { type CodeFinding, codeFindingsOf, readsQueryText } from "./code_findings.ts";
 import { FactsCache } from "./facts_cache.ts";
 import { type ParseMessage, PlanTransaction, type ResolvedRelation } from "./plan_transaction.ts";
@@ -31,6 +42,7 @@ export type PlanRequest = {
   /** Every relation that the SQL names, as written. ASCII names only. */
   readonly tables: readonly RelationName[];
   readonly access: Access;
+  readonly assignments: readonly Assignment[];
   /** That of the connection's server. */
   readonly model: DatabaseModel;
 };
@@ -45,6 +57,7 @@ export type PlanVerdict =
       /** Replacing literals with parameters could have a visible effect. */
       readonly needsLiterals: boolean;
       readonly fingerprint: Fingerprint;
+      readonly valueLimits: readonly ValueLimit[];
     }
   | { readonly kind: "refused"; readonly reason: NotPreparable };
 
@@ -91,6 +104,7 @@ export class PlanChecker {
 const createCaches = (clock: () => number) => ({
   tables: new FactsCache(tableFacts, clock),
   columns: new FactsCache(typedColumns, clock),
+  limitedColumns: new FactsCache(limitedColumns, clock),
   intervalTypes: new FactsCache(intervalTypes, clock),
 });
 type Caches = ReturnType<typeof createCaches>;
@@ -106,7 +120,7 @@ type Findings = ReadonlySet<CodeFinding>;
 async function judge(
   check: Check,
   parse: ParseMessage,
-  { tables, access }: PlanRequest,
+  { tables, access, assignments }: PlanRequest,
 ): Promise<PlanVerdict> {
   const { parameterTypes, relations, fingerprint } = await check.transaction.prepare(parse, tables);
   if (fingerprint.audits[access]) return refused("audited");
@@ -137,8 +151,18 @@ async function judge(
     /current_query/i.test(parse.sql) ||
     (await hasInterval(check, parameterTypes)) ||
     mayReadQueryText(check.model, findings);
+  const assigned = assignments.length === 0 ? [] : relations.map(({ oid }) => oid);
+  const limited = await check.caches.limitedColumns.get(check.transaction, assigned);
+  const valueLimits = valueLimitsOf(assignments, [...limited.values()].flat(), parameterTypes);
   const dependsOnSize = bound === "bounded_while_small";
-  return { kind: "bounded", plan: planKey(plan), dependsOnSize, needsLiterals, fingerprint };
+  return {
+    kind: "bounded",
+    plan: planKey(plan),
+    dependsOnSize,
+    needsLiterals,
+    fingerprint,
+    valueLimits,
+  };
 }
 
 /** The prefix is reserved, and includes temporary schemas. */

@@ -1,6 +1,7 @@
 /** Whether a statement may get a generic plan that no client asked for, and when to check again. */
 
 import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
+import type { ValueLimit } from "../../../core/sql/analysis/value_limits.ts";
 import type { SharedStatement } from "./shared_statements.ts";
 
 /** A statement whose Describe fails once the server would infer other parameter types. */
@@ -25,6 +26,8 @@ export type ApprovedPlan = {
   readonly guard: Guard | undefined;
   /** Whether its parameters may stand for the literals of a simple query. */
   readonly acceptsLiterals: boolean;
+  /** A request whose values may exceed these gets a custom plan. */
+  readonly valueLimits: readonly ValueLimit[];
   /** Identifies the shape of the generic plan. */
   readonly plan: string;
   /** The plan scans a table that is small now. */

@@ -242,6 +242,19 @@ describe("a cast that custom plans remove does not fail", () => {
   });
 });
 
+test.each([
+  ["varchar(3)", "UPDATE % SET c = $1 WHERE a = -1", unnamed, "abcd", "22001"],
+  ["varchar(3)", "UPDATE % SET c = $1 WHERE a = -1", literal, "abcd", "22001"],
+  ["numeric(5, 2)", "UPDATE % SET c = $1 WHERE a = -1", literal, "999.999", "22003"],
+  ["smallint", "UPDATE % SET c = $1::int WHERE a = -1", unnamed, "-32769", "22003"],
+  ["char(3)", "INSERT INTO % (a, c) SELECT a, $1 FROM % WHERE a = -1", unnamed, "abcd", "22001"],
+])("a value that does not fit %s fails without a row: %s", async (type, text, run, value, code) => {
+  const sql = text.replaceAll("%", t);
+  await direct.rows(`ALTER TABLE ${t} ADD c ${type}`);
+  await warmUp(run, sql);
+  expect(await run(client, sql, value)).toBe(code);
+});
+
 describe.each(allProtocols)("after a reload, %s", (_, run: Protocol) => {
   const reload = (change: string) =>
     direct.rows(`ALTER SYSTEM ${change}`).then(() => direct.rows("SELECT pg_reload_conf()"));

@@ -51,7 +51,7 @@ async function check(backend: Backend, sql: string, checker = new PlanChecker(()
     qualifiedName(schema, name ?? quoted),
   );
   const parse = encodeFrontend({ kind: "Parse", statement: "", sql, parameterTypes: [] });
-  return await checker.check(backend, { parse, tables, access: "read", model });
+  return await checker.check(backend, { parse, tables, access: "read", assignments: [], model });
 }
 
 function summary(verdict: PlanVerdict): string {

@@ -84,6 +84,7 @@ function approveAll() {
     plan: "",
     dependsOnSize: false,
     access: "read",
+    valueLimits: [],
     fingerprint,
   } as const;
   const due = spyOn(PlanApproval.prototype, "beginCheck").mockReturnValue(true);

@@ -106,6 +106,11 @@ test.each([
   ["WITH c AS (UPDATE t SET a = 1 RETURNING a) TABLE c", true],
 ])("%s is a write: %p", (sql, isWrite) => expect(accepted(sql).isWrite).toBe(isWrite));
 
+test("assignments are the parameters that only some rows may get", () => {
+  const sql = "INSERT INTO t (a) VALUES ($1) ON CONFLICT (a) DO UPDATE SET b = $2::int, c = c + $3";
+  expect(accepted(sql).assignments).toEqual([{ parameter: 2, column: "b" }]);
+});
+
 describe("the guard", () => {
   test.each<[string, number[]]>([
     ["SELECT * FROM t WHERE a = 1", []],
