@@ -70,9 +70,10 @@ services:
       PGPOOL_PARAMS_BACKEND_APPLICATION_NAME1: standby
       PGPOOL_PARAMS_ALLOW_CLEAR_TEXT_FRONTEND_AUTH: "on"
       PCP_PASSWORD: try-it-out
+    # The superuser's password is public, so other hosts must not connect.
     ports:
-      - "9999:9999"
-      - "9898:9898"
+      - "127.0.0.1:9999:9999"
+      - "127.0.0.1:9898:9898"
 
 configs:
   replication:

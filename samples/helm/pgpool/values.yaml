@@ -30,7 +30,7 @@ parameters: {}
 # A Secret whose pool_passwd key lists more users. Changes apply without a restart.
 usersSecretName: ""
 
-# pool_hba.conf. The default requires a SCRAM password, and TLS if tls.required is set.
+# pool_hba.conf. The default requires a SCRAM password, and TLS as tls.required describes.
 hba: ""
 
 # The pools file. The chart appends [peers].
@@ -41,7 +41,8 @@ pools: |
 tls:
   # A Secret with tls.crt and tls.key, which enables TLS for clients. A renewal needs no restart.
   secretName: ""
-  # Rejects clients without TLS. With your own hba, use hostssl lines instead.
+  # Rejects clients without TLS. With your own hba, use hostssl lines instead. A LoadBalancer or
+  # NodePort Service implies it, unless service.allowPlaintext is set.
   required: false
 
 metrics:
@@ -68,11 +69,22 @@ shutdown:
   timeoutSeconds: 45
 
 service:
+  # LoadBalancer and NodePort require tls.secretName.
   type: ClusterIP
+  # Lets clients of a LoadBalancer or NodePort connect without TLS, as on a private network.
+  allowPlaintext: false
   port: 5432
   annotations: {}
   # The CIDR blocks that may connect to a LoadBalancer. The default allows all.
   loadBalancerSourceRanges: []
+
+# A volume per pod for the record of the primary. Without it, a new pod can write to a former primary.
+persistence:
+  # auto enables it if database.standbys lists servers and not reader Services. Or true or false.
+  enabled: auto
+  # The default is the cluster's default class.
+  storageClassName: ""
+  size: 1Gi
 
 serviceAccount:
   create: false

@@ -73,10 +73,13 @@ const writableRoot = { allowPrivilegeEscalation: false, capabilities: { drop: ["
 const cloudOptions = {
   ...cloudSql,
   image: { tag: "ignored", digest },
+  tls: { secretName: "tls" },
   service: { type: "LoadBalancer", loadBalancerSourceRanges: ["10.0.0.0/8", "2001:db8::/32"] },
   initContainers: [{ name: "migrate", image: "migrate", securityContext: writableRoot }],
   extraContainers: [{ name: "logs", image: "logs" }],
 };
+
+const exposed = { service: { type: "NodePort" }, tls: { secretName: "tls" } };
 
 const template = (values: object) =>
   helm(scope, ["template", "shop", chart, "--kube-version=1.28.0"], { values });
@@ -109,6 +112,32 @@ describe("values", () => {
     expect<unknown>(rendered?.spec).toEqual(Bun.YAML.parse(rules));
   });
 
+  test("an exposed Service requires TLS from clients, unless plaintext is allowed", async () => {
+    const hba = "hostnossl all all all reject # first\nhostssl all all all md5";
+    for (const [values, rule] of [
+      [exposed, "hostssl all"],
+      [{ ...exposed, hba }, hba],
+      [{ service: { type: "LoadBalancer", allowPlaintext: true } }, "host all"],
+    ] as const) {
+      const files = (await render(values)).find(({ kind }) => kind === "ConfigMap")?.data;
+      expect(files?.["pool_hba.conf"]).toStartWith(rule);
+    }
+  });
+
+  test("pods that choose the primary have a persistent volume", async () => {
+    for (const [values, isPersistent] of [
+      [{}, false],
+      [{ database: { standbys: ["db-1.db"] } }, true],
+      [{ database: { standbys: ["db-1.db"] }, persistence: { enabled: false } }, false],
+      [{ database: { standbys: ["replica"], endpoints: true } }, false],
+      [{ database: { standbys: ["db-ro.shop:5432"] } }, false],
+    ] as const) {
+      const { stdout } = await template(values);
+      expect(stdout.includes("volumeClaimTemplates")).toBe(isPersistent);
+      expect(stdout.includes("name: work, emptyDir")).toBe(!isPersistent);
+    }
+  });
+
   test("invalid values are rejected with the cause", async () => {
     for (const [values, cause] of [
       [{ replicas: 3 }, "replicas"],
@@ -117,6 +146,10 @@ describe("values", () => {
       [{ parameters: { port: 6432 } }, "parameters.port is set by the chart"],
       [{ metrics: { enabled: true } }, "requires tls.secretName and metrics.tokenSecretName"],
       [{ tls: { required: true } }, "requires tls.secretName"],
+      [{ service: { type: "LoadBalancer" } }, "set service.allowPlaintext"],
+      [{ service: { type: "NodePort" } }, "NodePort requires tls.secretName"],
+      [{ ...exposed, hba: "hostssl a a all md5\n host all all all md5" }, "requires hostssl lines"],
+      [{ ...exposed, parameters: { enable_pool_hba: false } }, "enforces TLS"],
       [{ image: { digest: "0123abcd" } }, "digest"],
       [{ serviceAccount: { annotations: { a: "b" } } }, "requires serviceAccount.create"],
       [{ service: { loadBalancerSourceRanges: ["10.0.0.0/8"] } }, "requires service.type"],
@@ -192,6 +225,16 @@ describe("an API server", () => {
     await pods(3);
     expect((await get("configmaps/shop-pgpool")).data).toEqual(data);
     await install(allOptions);
+    await expect(install({ database: { standbys: ["db-1"] } })).rejects.toThrow("--cascade=orphan");
+  }, 300_000);
+
+  test("admits the pods' volume claims", async () => {
+    const { install, pods } = await createNamespace(own, "volumes");
+    const values = { database: { standbys: ["db-1"] } };
+    await install(values);
+    const [{ spec }] = await pods(2);
+    expect(spec.volumes[0]).toMatchObject({ name: "work", persistentVolumeClaim: {} });
+    await install({ ...values, replicaCount: 3 });
   }, 300_000);
 
   test("admits a service account, more containers, a digest and source ranges", async () => {

@@ -43,6 +43,23 @@ helm.sh/chart: {{ print .Chart.Name "-" .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
+{{/* Not empty if the Service is reachable from outside the cluster and must be encrypted. */}}
+{{- define "pgpool.serviceNeedsTls" -}}
+{{- if and (ne .Values.service.type "ClusterIP") (not .Values.service.allowPlaintext) }}true{{ end -}}
+{{- end }}
+
+{{/* Not empty if each pod has a persistent volume. A writer Service needs no record of the primary. */}}
+{{- define "pgpool.isPersistent" -}}
+{{- $enabled := toString (.Values.persistence).enabled -}}
+{{- if eq $enabled "true" -}}
+  true
+{{- else if and (ne $enabled "false") (not .Values.database.endpoints) -}}
+  {{- range .Values.database.standbys -}}
+    {{- if not (regexMatch "^[^.]+-ro?([.:]|$)" .) }}true{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* Rejects combinations of values that the schema cannot explain well. */}}
 {{- define "pgpool.validate" -}}
 {{- with .Values -}}
@@ -51,6 +68,24 @@ helm.sh/chart: {{ print .Chart.Name "-" .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- if and .tls.required .hba -}}
   {{- fail "tls.required cannot be combined with hba: use hostssl lines in hba" -}}
+{{- end -}}
+{{- if and (or .tls.required (include "pgpool.serviceNeedsTls" $)) (hasKey (.parameters | default dict) "enable_pool_hba") -}}
+  {{- fail "parameters.enable_pool_hba cannot be set: pool_hba.conf enforces TLS" -}}
+{{- end -}}
+{{- if include "pgpool.serviceNeedsTls" $ -}}
+  {{- if not .tls.secretName -}}
+    {{- fail (printf "service.type %s requires tls.secretName: to expose pgpool without TLS, set service.allowPlaintext" .service.type) -}}
+  {{- end -}}
+  {{- range regexFindAll "(?m)^[ \\t]*\"?host(nossl)?\"?[ \\t][^#\\n]*" .hba -1 -}}
+    {{- if not (regexMatch "\\sreject\\s*$" .) -}}
+      {{- fail (printf "service.type %s requires hostssl lines in hba: to expose pgpool without TLS, set service.allowPlaintext" $.Values.service.type) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- with lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "pgpool.fullname" $) -}}
+  {{- if ne (empty .spec.volumeClaimTemplates) (empty (include "pgpool.isPersistent" $)) -}}
+    {{- fail (printf "a StatefulSet's volumes cannot change: run \"kubectl delete statefulset %s --cascade=orphan\", which keeps the pods, or set persistence.enabled to %t" .metadata.name (not (empty .spec.volumeClaimTemplates))) -}}
+  {{- end -}}
 {{- end -}}
 {{- if and .metrics.enabled (not (and .tls.secretName .metrics.tokenSecretName)) -}}
   {{- fail "metrics.enabled requires tls.secretName and metrics.tokenSecretName" -}}
@@ -132,7 +167,8 @@ tcp_user_timeout: 30s
 
 {{- define "pgpool.files" -}}
 {{- $name := include "pgpool.fullname" . -}}
-{{- $rule := print (ternary "hostssl" "host" .Values.tls.required) " all all all scram-sha-256" -}}
+{{- $requiresTls := or .Values.tls.required (not (empty (include "pgpool.serviceNeedsTls" .))) -}}
+{{- $rule := print (ternary "hostssl" "host" $requiresTls) " all all all scram-sha-256" -}}
 pool_hba.conf: |
   {{- .Values.hba | default $rule | trim | nindent 2 }}
 pools.ini: |

@@ -145,7 +145,9 @@ spec:
       volumes:
         - { name: etc, emptyDir: {} }
         - { name: run, emptyDir: {} }
+        {{- if not (include "pgpool.isPersistent" .) }}
         - { name: work, emptyDir: {} }
+        {{- end }}
         - name: config
           configMap: { name: {{ include "pgpool.fullname" . }} }
         {{- range $name, $secret := $secrets }}
@@ -158,3 +160,14 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+  {{- if include "pgpool.isPersistent" . }}
+  volumeClaimTemplates:
+    - metadata: { name: work }
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with (.Values.persistence).storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ (.Values.persistence).size | default "1Gi" | quote }} }
+  {{- end }}
