@@ -42,6 +42,7 @@ import {
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { serverName } from "../cli/self.ts";
 import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
+import type { ObservedCluster } from "../server/process/timeline_store.ts";
 import { switchUser } from "../server/switch_user.ts";
 import { findPredecessor, isSuccessor } from "../server/upgrade/predecessor.ts";
 import type { ServerFiles } from "./check.ts";
@@ -296,15 +297,14 @@ async function serveUrls(
   });
   const location = locateConfig(values, setup);
   const config = loadStartupConfig(location.configFile, location.input);
-  const { foundEndpoints } = await testLogins(config, filesOf(values, location), call, {
-    allowsUnreachable: true,
-  });
-  if (foundEndpoints && !values.endpoints) {
+  const files = filesOf(values, location);
+  const tested = await testLogins(config, files, call, { allowsUnreachable: true });
+  if (tested.foundEndpoints && !values.endpoints) {
     // An upgrade reuses these arguments, and by then the reader may lead to a standby.
     process.argv.splice(process.argv.indexOf("serve") + 1, 0, "--endpoints");
     return await serveUrls({ ...values, endpoints: true }, urls, call);
   }
-  return await start(values, location, config, call);
+  return await start(values, location, config, call, tested.cluster);
 }
 
 /** Prints warnings and errors, for commands that have no log. */
@@ -338,6 +338,7 @@ async function start(
   location: ConfigLocation,
   config: Config,
   call: Invocation,
+  observed?: ObservedCluster,
 ): Promise<number> {
   const pidFile = pidFilePath(location.configFile, config);
   const predecessor = await findPredecessor();
@@ -353,6 +354,7 @@ async function start(
   return await serve({
     ...filesOf(values, location),
     preloadedTls,
+    observed,
     discardStatus: isFirst && values["discard-status"] === true,
     clearOidmaps: isFirst && values["clear-oidmaps"] === true,
     debug: values.debug === true,

@@ -6,7 +6,8 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { Lineage, NodeId } from "../../core/base/state.ts";
 import { supersedes } from "../../core/cluster/primary/primary.ts";
-import { serverIdSql } from "../../core/cluster/servers/timeline.ts";
+import { serverOf } from "../../core/cluster/primary/primary_record.ts";
+import { serverIdSql, standbyTimelineSql } from "../../core/cluster/servers/timeline.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
@@ -26,6 +27,7 @@ import { isInRecovery, srCheckLogin } from "../../proxy/cluster/health/probes.ts
 import { findAccountSync } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";
+import type { ObservedCluster } from "../server/process/timeline_store.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
 
@@ -95,12 +97,19 @@ function readPgpass(path: string, call: Invocation): string {
   }
 }
 
+export type TestedServers = {
+  /** The URLs turned out to be a writer and a reader endpoint. */
+  readonly foundEndpoints: boolean;
+  readonly down: readonly NodeId[];
+  /** Undefined for one server or a writer endpoint, where pgpool does not choose the primary. */
+  readonly cluster: ObservedCluster | undefined;
+};
+
 /**
  * Logs in to every server, so that a wrong URL fails now rather than at the first client. A server that is
  * down is tolerated if another one works. With `allowsUnreachable`, so is any standby that cannot be
  * reached while the primary works: Kubernetes and Compose remove the name of a stopped server.
  *
- * @returns whether the URLs turned out to be a writer and a reader endpoint, and the servers that are down
  * @throws ConfigError
  */
 export async function testLogins(
@@ -108,7 +117,7 @@ export async function testLogins(
   files: ServerFiles,
   call: Invocation,
   { expectsOutages = false, allowsUnreachable = false } = {},
-): Promise<{ readonly foundEndpoints: boolean; readonly down: readonly NodeId[] }> {
+): Promise<TestedServers> {
   const deps = createProbeDeps(config, files);
   const backends = config.backends.filter(isUsed);
   const servers: Server[] = [];
@@ -120,7 +129,7 @@ export async function testLogins(
     try {
       return await withBackend(deps, id, srCheckLogin(config), limit, async (backend) => {
         if (isCluster)
-          servers.push(await inspect(backend, `${hostname}:${port}`, flag.alwaysPrimary));
+          servers.push(await inspect(backend, serverOf({ hostname, port }), flag.alwaysPrimary));
         return [];
       });
     } catch (error) {
@@ -165,7 +174,11 @@ export async function testLogins(
       call.err(`DETAIL:  pgpool starts without this server, and uses it once it is reachable.\n`);
     call.err(`HINT:  ${hint}\n`);
   }
-  return { foundEndpoints, down };
+  const responding = servers.flatMap(({ name, lineage, isPrimary }) =>
+    lineage === undefined ? [] : { server: name, lineage, isPrimary },
+  );
+  const cluster = { servers: backends.map(serverOf), responding, isAnyDown: down.length > 0 };
+  return { foundEndpoints, down, cluster: isCluster && !hasWriter ? cluster : undefined };
 }
 
 type Server = {
@@ -187,7 +200,7 @@ async function inspect(backend: Backend, name: string, isWriter: boolean): Promi
   // Managed services may deny these functions.
   const sql = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
   const [row] = await queryRows(backend, sql).catch(() => []);
-  const lineage = isPrimary ? await lineageOf(backend).catch(() => undefined) : undefined;
+  const lineage = await (isPrimary ? lineageOf : standbyLineageOf)(backend).catch(() => undefined);
   const [started] = await queryRows(backend, `SELECT ${serverIdSql}`).catch(() => []);
   return {
     id: started?.[0] ?? name,
@@ -197,6 +210,13 @@ async function inspect(backend: Backend, name: string, isWriter: boolean): Promi
     systemIdentifier: row?.[0],
     lineage,
   };
+}
+
+async function standbyLineageOf(backend: Backend): Promise<Lineage | undefined> {
+  const sql = `SELECT ${standbyTimelineSql}, system_identifier FROM pg_catalog.pg_control_system()`;
+  const [[hex = "", systemIdentifier = ""] = []] = await queryRows(backend, sql);
+  const timeline = Number.parseInt(hex, 16);
+  return timeline > 0 ? { systemIdentifier, timeline } : undefined;
 }
 
 /** Otherwise a failover would move writes to unrelated data. */
@@ -212,7 +232,7 @@ function requireOneCluster(servers: readonly Server[]): void {
   }
   const [primary, rival] = servers.filter(
     ({ isPrimary, lineage }) =>
-      isPrimary && !servers.some((other) => supersedes(other.lineage, lineage)),
+      isPrimary && !servers.some((other) => other.isPrimary && supersedes(other.lineage, lineage)),
   );
   if (primary && rival) {
     throw new ConfigError(`servers ${primary.name} and ${rival.name} are both primaries`, { hint });

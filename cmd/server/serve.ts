@@ -58,7 +58,9 @@ import { openFileWarnings } from "./process/open_files.ts";
 import { RuntimeStateFile } from "./process/runtime_state.ts";
 import { activatedSockets, sdNotify, sdNotifyReloaded } from "./process/service_manager.ts";
 import { descriptorOf, stderrWritableCheck } from "./process/standard_error.ts";
+import { openStateDirectory } from "./process/state_directory.ts";
 import { noStatusStore, readText, statusStore } from "./process/status_store.ts";
+import { type ObservedCluster, TimelineStore } from "./process/timeline_store.ts";
 import { UncleanStopTracker } from "./process/unclean_stop.ts";
 import { sharedResults, warnOfUnusedCache } from "./shared_cache.ts";
 import { watchStalls } from "./stall_watch.ts";
@@ -79,6 +81,8 @@ type ServeOptions = {
   /** The key of AES entries in pool_passwd; the file may be missing. */
   readonly keyFile: string | undefined;
   readonly preloadedTls?: PreloadedTls | undefined;
+  /** For a start from the URLs of a primary and its standbys. */
+  readonly observed?: ObservedCluster | undefined;
   readonly discardStatus: boolean;
   readonly clearOidmaps: boolean;
   readonly debug: boolean;
@@ -389,7 +393,7 @@ class Server {
     });
     const watchdog = config.use_watchdog ? this.#watchdog(deps, log) : undefined;
     const decisions = new FailoverDecisions(watchdog);
-    const primaryStore = this.#statusStore("pgpool_primary");
+    const primaryStore = this.#statusStore("pgpool_primary") ?? this.#timelineStore(log);
     const rejoinStore = this.#statusStore("pgpool_rejoinable");
     const cluster = new ControlPlane({
       deps,
@@ -628,6 +632,13 @@ class Server {
     const isSaved =
       (builtIn === undefined && !isPgbouncer) || this.#loaded.settings.has("work_dir");
     return isSaved ? statusStore(`${this.#workDir}/${name}`) : undefined;
+  }
+
+  #timelineStore(log: Log): TimelineStore | undefined {
+    const { observed, discardStatus } = this.#options;
+    const store = observed && new TimelineStore(openStateDirectory(process.env), observed);
+    if (!discardStatus) store?.checkAtStartup(log);
+    return store;
   }
 
   #announceUrl(log: Log): void {

@@ -14,12 +14,13 @@ import {
 import { dirname } from "node:path";
 import type { StatusStore } from "../../../proxy/cluster/controller.ts";
 
-export function statusStore(path: string): StatusStore {
+/** Processes that share the file each need their own `tempPath`. */
+export function statusStore(path: string, tempPath?: string): StatusStore {
   return {
     path,
     read: () => (existsSync(path) ? readFileSync(path) : undefined),
     write(text) {
-      replaceFile(path, text);
+      replaceFile(path, text, undefined, tempPath);
       syncDirectory(dirname(path));
     },
     remove: () => rmSync(path, { force: true }),
@@ -57,8 +58,12 @@ export function readText(path: string): string | undefined {
 }
 
 /** Replaces a file atomically, so that a full disk or a crash leaves the old contents. */
-export function replaceFile(path: string, text: string, mode = 0o644): void {
-  const tempPath = `${path}.new`;
+export function replaceFile(
+  path: string,
+  text: string,
+  mode = 0o644,
+  tempPath = `${path}.new`,
+): void {
   try {
     // Remove it first: in a directory like /tmp it could be another user's symlink.
     rmSync(tempPath, { force: true });

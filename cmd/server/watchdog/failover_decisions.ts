@@ -52,7 +52,8 @@ export class FailoverDecisions implements WatchdogPeers {
   /** Ignores writes unless this process has failover control. */
   guardStore(store: StatusStore): StatusStore {
     return {
-      ...store,
+      path: store.path,
+      read: () => store.read(),
       write: (text) => {
         if (this.hasControl) store.write(text);
       },

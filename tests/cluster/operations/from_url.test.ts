@@ -46,12 +46,13 @@ async function prepare(scope: Scope) {
     mustRun([primary.program(program), ...args], { env: { PGPASSWORD } });
   const sql = async (url: string, text: string, secret = password) =>
     (await client("psql", ["-XAtc", text, url], secret)).trim();
+  const state = { XDG_STATE_HOME: scope.makeDir("state") };
   /** Runs in an unwritable directory, without HOME. */
   const serve = async (args: readonly string[], env = {}) => {
     const port = await freePort();
     const argv = ["env", "-C/", "-uHOME", binary, "serve", ...args, `--port=${port}`] as const;
     const logPath = join(scope.dir, `pgpool-${port}.log`);
-    const server = scope.start({ name: "pgpool", argv, env, owner, logPath });
+    const server = scope.start({ name: "pgpool", argv, env: { ...state, ...env }, owner, logPath });
     const url = `postgres://app@localhost:${port}/shop`;
     await server.untilReady(async () => server.log().includes(`ready at ${url}\n`));
     return { server, url };
@@ -270,6 +271,48 @@ test("a former primary is detached at startup and never takes writes", async () 
   await promoted.start();
   await eventually(() => sql(url, "CREATE TABLE t ()"));
   expect(await sql(urlOf(promoted), "SELECT count(*) FROM t")).toBe("0");
+});
+
+test("after a failover and a restart, a former primary gets no writes until it is restored", async () => {
+  await using scope = new Scope();
+  const { primary: former, urlOf, sql, serve } = await prepare(scope);
+  const [promoted, standby] = [await former.createStandby(), await former.createStandby()];
+  await standby.stop();
+  const urls = [urlOf(former), urlOf(promoted), urlOf(standby)];
+  const first = await serve([...urls, ...fastChecks]);
+  expect(first.server.log()).toContain("no record of this cluster's primary");
+  await former.stop();
+  await promoted.promote();
+  await eventually(() => sql(first.url, "CREATE TABLE t ()"));
+  await eventually(() => readdirSync(join(scope.dir, "state/pgpool")).length === 2);
+  await first.server.stop("SIGKILL");
+  await promoted.stop();
+  await former.start();
+
+  const second = await serve([...urls.toReversed(), ...fastChecks]);
+  expect(second.server.log()).toMatch(/only a former primary is writable.*--discard-status/s);
+  await eventually(() => second.server.log().includes("detaching node 2: it is a former primary"));
+  await promoted.start();
+  await eventually(() => sql(second.url, "INSERT INTO t DEFAULT VALUES"));
+  expect(await promoted.value("SELECT count(*) FROM t", "shop")).toBe("1");
+  await second.server.stop("SIGINT");
+
+  // Without a record, a standby that has followed the promotion reveals it.
+  standby.configure({
+    primary_conninfo: `host=${promoted.socketDir} port=${promoted.port} user=postgres`,
+  });
+  await standby.start();
+  await standby.catchUpWith(promoted);
+  await standby.stop();
+  await promoted.stop();
+  await standby.start();
+  const elsewhere = await serve([...urls, ...fastChecks], { XDG_STATE_HOME: scope.makeDir("new") });
+  await eventually(() => elsewhere.server.log().includes("detaching node 0: it is a former"));
+  await elsewhere.server.stop("SIGINT");
+  await standby.stop();
+
+  const restored = await serve([...urls, "--discard-status"]);
+  expect(await sql(restored.url, "CREATE TABLE restored ()")).toBe("CREATE TABLE");
 });
 
 test("an unrelated cluster is refused at startup, and is no failover target later", async () => {
