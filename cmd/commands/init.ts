@@ -15,6 +15,7 @@ import { PCP_USER, pcpFiles, planFailover } from "./init_failover.ts";
 import { etcdPrefixSection, pgpoolSections } from "./init_pgpools.ts";
 import { rejoinCommands } from "./init_standbys.ts";
 import { readUrlSetup, testLogins } from "./url_setup.ts";
+import { requireServerTrust } from "./url_trust.ts";
 
 const flags = {
   directory: { short: "d", arg: "DIRECTORY", brief: "output directory (default: the current one)" },
@@ -96,6 +97,8 @@ position in the URLs, from 0.
     const { setup, input, files, config, configWith } = tested?.foundEndpoints
       ? derive(true)
       : given;
+    if (tested && setup.admitsWithoutPassword && config.hba_file === "")
+      await requireServerTrust(config, files, tested);
     const newStandbys = (values["new-standbys"] && tested?.down) || [];
     const failover = promotes
       ? await planFailover(

@@ -304,6 +304,10 @@ async function serveUrls(
     process.argv.splice(process.argv.indexOf("serve") + 1, 0, "--endpoints");
     return await serveUrls({ ...values, endpoints: true }, urls, call);
   }
+  if (setup.admitsWithoutPassword && files.builtInHba !== undefined) {
+    const { requireServerTrust } = await import("./url_trust.ts");
+    await requireServerTrust(config, files, tested);
+  }
   return await start(values, location, config, call, tested.cluster);
 }
 

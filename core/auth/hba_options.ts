@@ -39,6 +39,7 @@ const optionSpecs: ReadonlyMap<string, OptionSpec> = new Map<string, OptionSpec>
   ["clientcert", { methods: hbaMethods }],
   ["clientname", { methods: hbaMethods }],
   ["known_user", { methods: ["trust", "password", "cert", "peer", "ident"] }],
+  ["require_server_trust", { methods: ["trust"] }],
   ["backend_use_passwd", { methods: ["ldap", "pam"] }],
 ]);
 
@@ -48,6 +49,10 @@ export const isHbaOption = (name: string | undefined): boolean =>
 /** Whether the user must be in pool_passwd or be returned by auth_query. */
 export const requiresKnownUser = (options: HbaOptions): boolean =>
   options.get("known_user") === "1";
+
+/** Whether a `trust` rule admits only the clients that the server would admit without pgpool. */
+export const requiresServerTrust = (options: HbaOptions): boolean =>
+  options.get("require_server_trust") === "1";
 
 type HbaOption = { readonly name: string; readonly value: string };
 
@@ -75,8 +80,12 @@ export function hbaOptionProblem(
   if (spec.values?.test(value) === false) {
     return { message: `invalid LDAP port number: "${value}"`, fatal: true };
   }
-  if (name === "known_user" && value !== "0" && value !== "1") {
-    return { message: `invalid value for known_user: "${value}" (use 0 or 1)`, fatal: true };
+  if (
+    (name === "known_user" || name === "require_server_trust") &&
+    value !== "0" &&
+    value !== "1"
+  ) {
+    return { message: `invalid value for ${name}: "${value}" (use 0 or 1)`, fatal: true };
   }
   if (name === "ldapscheme" && value !== "ldap" && value !== "ldaps") {
     return { message: `invalid ldapscheme value: "${value}"`, fatal: false };

@@ -50,6 +50,8 @@ export type UrlSetup = {
   /** The contents of pool_hba.conf and pool_passwd. */
   readonly hba: string;
   readonly poolPasswd: string;
+  /** Whether `hba` relies on the servers' `trust` authentication. */
+  readonly admitsWithoutPassword: boolean;
   /** The scheme of the URL for clients. */
   readonly scheme: string;
   readonly user: string;
@@ -132,9 +134,10 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
     warnings.push(
       context.hasPasswordSource
         ? `no client password is given for "${user}": put one in the URL or in PGPASSWORD`
-        : `no password is given, so any local client can log in as "${user}"`,
+        : `no password is given, so any local client can log in as "${user}" while the server trusts it`,
     );
   }
+  const admitsWithoutPassword = password === undefined && !context.hasPasswordSource;
   const failover = failoverSections(servers, user, database, context);
   const scheme = urls[0]?.scheme ?? "postgres";
   return {
@@ -171,7 +174,8 @@ export function setupFromUrls(texts: readonly string[], context: UrlContext): Ur
         values: { track_statements: "on" },
       },
     ],
-    hba: password === undefined && !context.hasPasswordSource ? loopbackHba(user) : PASSWORD_HBA,
+    hba: admitsWithoutPassword ? loopbackHba(user) : PASSWORD_HBA,
+    admitsWithoutPassword,
     poolPasswd: password === undefined ? "" : `${escapeField(user)}:TEXT${escapeField(password)}\n`,
     scheme: isLibpqScheme(scheme) ? "postgres" : scheme,
     user,
@@ -424,10 +428,10 @@ host all all all scram-sha-256
 
 function loopbackHba(user: string): string {
   const quoted = `"${user.replaceAll('"', '""')}"`;
-  return `# No password was given, so only local clients are admitted.
-local all ${quoted} trust
-host all ${quoted} 127.0.0.1/32 trust
-host all ${quoted} ::1/128 trust
+  return `# No password was given, so only local clients are admitted, and only if the server trusts them too.
+local all ${quoted} trust require_server_trust=1
+host all ${quoted} 127.0.0.1/32 trust require_server_trust=1
+host all ${quoted} ::1/128 trust require_server_trust=1
 `;
 }
 

@@ -29,7 +29,11 @@ import {
   type LocalInterface,
   matchHba,
 } from "../../core/auth/hba_match.ts";
-import { type HbaMethod, requiresKnownUser } from "../../core/auth/hba_options.ts";
+import {
+  type HbaMethod,
+  requiresKnownUser,
+  requiresServerTrust,
+} from "../../core/auth/hba_options.ts";
 import type { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import type { Credential } from "../../core/auth/password.ts";
 import {
@@ -248,6 +252,7 @@ export class Authenticator {
   #forcedPool: PoolSettings | undefined;
   /** Set only after pgpool has verified the client. */
   #externalSecret: BackendSecret | undefined;
+  #reliesOnServerTrust = false;
   #isLookedUp = false;
   #outage: AuthQueryResult["outage"];
   #proof: ClientProof | undefined;
@@ -292,7 +297,16 @@ export class Authenticator {
       runAuth: (exchange) => authenticator.#runAuth(exchange),
       rolesOf: () => rolesOf(deps, request),
     });
-    return authenticator;
+    if (!requiresServerTrust(rule.options)) return authenticator;
+    // As without pool_hba.conf, a stored password is used only after the client has proved it.
+    const deferred = new Authenticator(deps, channel, request, undefined);
+    deferred.#reliesOnServerTrust = true;
+    return deferred;
+  }
+
+  /** Whether the client matched a rule with `require_server_trust`. */
+  get reliesOnServerTrust(): boolean {
+    return this.#reliesOnServerTrust;
   }
 
   /** Runs auth_query once, before prompting the client, if pool_passwd has no entry. */

@@ -20,6 +20,7 @@ import { FRONTEND } from "../../core/wire/codes.ts";
 import { decodeText } from "../../core/wire/text.ts";
 import { Authenticator, type ClientStartup, type LoginDeps } from "../auth/startup.ts";
 import type { CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
+import { hasOwnIdentity } from "../backend/own_identity.ts";
 import { Channel } from "../transport/channel.ts";
 
 export type Operator = {
@@ -61,6 +62,12 @@ function isProcessOwner({ conn }: Channel, user: string, config: Config): boolea
     return false;
   const { peerUid } = conn;
   return peerUid !== undefined && peerUid === process.getuid?.();
+}
+
+/** No server checks a console login. It needs no password only if pgpool has no credential either. */
+async function isAnonymous(user: string, { login, config }: ConsoleDeps): Promise<boolean> {
+  if (login.credentialOf(user) !== undefined || login.hasPasswordSource === true) return false;
+  return config.sr_check_password === "" && !(await hasOwnIdentity(config));
 }
 
 /** Parameters that drivers expect before they send a statement. */
@@ -111,7 +118,8 @@ export async function serveConsole(
   const isOwner = isProcessOwner(channel, user, deps.config);
   if (!isOwner) {
     const authenticator = await Authenticator.begin(loginDepsOf(deps), channel, request);
-    await authenticator.authenticateLocally();
+    if (!(authenticator.reliesOnServerTrust && (await isAnonymous(user, deps))))
+      await authenticator.authenticateLocally();
     if (!isConsoleUser(user, deps.config)) {
       const hint = "The console is for admin_users and stats_users.";
       throw new ConsoleError("not allowed", { hint });

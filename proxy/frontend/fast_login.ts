@@ -3,6 +3,7 @@
  * authentication is trust. Other logins take the general path in `ClientLogin`, with the same
  * result.
  */
+import { requiresServerTrust } from "../../core/auth/hba_options.ts";
 import { mainNode, settledPrimaryOrMain } from "../../core/base/state.ts";
 import { usesSharedPool } from "../../core/config/pool_limits.ts";
 import { hasForcedLogin, usesPasswordSource } from "../auth/forced_user.ts";
@@ -79,5 +80,9 @@ function isTrusted(request: StartupRequest, conn: Conn, login: LoginDeps): boole
   if (usesPasswordSource(request.pool, login)) return false;
   if (login.hba === undefined) return !hasForcedLogin(request.pool);
   const rule = cachedRule(login, hbaClientOf(login, request.client, conn));
-  return rule?.method === "trust" && rule.options.size === 0; // an option may demand a certificate
+  if (rule?.method !== "trust") return false;
+  // Another option may demand a certificate.
+  if (requiresServerTrust(rule.options))
+    return rule.options.size === 1 && !hasForcedLogin(request.pool);
+  return rule.options.size === 0;
 }
