@@ -242,7 +242,8 @@ class Worker {
           },
           loginEnded: (origin, succeeded) => main.notify("loginEnded", origin, succeeded),
           roleOfClient: (address) => main.call("roleOfClient", [address]),
-          signalClient: (address, signal) => main.call("signalClient", [address, signal]),
+          signalClient: (address, role, signal) =>
+            main.call("signalClient", [address, role, signal]),
           findSlot: () => main.call("findSlot", []),
           borrowClientSlot: () => main.call("borrowClientSlot", []),
           areAllSlotsLongLived: () => main.call("areAllSlotsLongLived", []),
@@ -280,7 +281,8 @@ class Worker {
       },
       act: (action, database, signal) => executeDatabaseAction(engine, action, database, signal),
       roleOfClient: (address) => engine.clients.signals.roleOfClient(address),
-      signalClient: (address, signal) => engine.clients.signals.signalClient(address, signal),
+      signalClient: (address, role, signal) =>
+        engine.clients.signals.signalClient(address, role, signal),
       killClient: (pid) => engine.clients.kill(pid),
       activity: () => activityCounters(engine),
       report: (detail) => reportOf(engine, detail),

@@ -39,13 +39,16 @@ export class CancelKeys<Holder> {
    * requires.
    */
   issue({ processId, secretKey }: Pick<Backend, "processId" | "secretKey">, to: Holder): CancelKey {
-    const next = this.#issued.get(processId);
     for (;;) {
       const key = { processId, secretKey: this.#randomBytes(secretKey.length) };
-      if (secretKey.length > 0 && next !== undefined && this.#find(key) !== undefined) continue;
-      this.#issued.set(processId, { key, holder: to, next });
+      if (secretKey.length > 0 && this.#find(key) !== undefined) continue;
+      this.add(key, to);
       return key;
     }
+  }
+
+  add(key: CancelKey, holder: Holder): void {
+    this.#issued.set(key.processId, { key, holder, next: this.#issued.get(key.processId) });
   }
 
   revoke(key: CancelKey): void {

@@ -16,6 +16,9 @@ export type LoginIdentity = {
   readonly initialRole: string | undefined;
 };
 
+/** An OID, or else the login name. A proxy in front of the server may map that name to another role. */
+export type Role = number | string;
+
 export type ReplacedObject = "role" | "database";
 
 const systemIdSql = "(pg_catalog.pg_control_system()).system_identifier";

@@ -1,8 +1,14 @@
 /** Carries out pg_cancel_backend() and pg_terminate_backend() for a client in any worker. */
 import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
+import type { Role } from "../backend/login_identity.ts";
 import { adminShutdown, type Client } from "../frontend/client.ts";
-import type { ClientAddress, ClientDirectory } from "../frontend/other_engines.ts";
+import {
+  type ClientAddress,
+  type ClientDirectory,
+  roleDigest,
+  serverDigest,
+} from "../frontend/other_engines.ts";
 
 type LocalClients = { readonly inSession: Iterable<Client> };
 type Engine = { readonly others: ClientDirectory | undefined };
@@ -16,14 +22,20 @@ export class ClientSignals implements ClientDirectory {
     this.#engine = engine;
   }
 
-  async roleOfClient(address: ClientAddress): Promise<string | undefined> {
-    return this.#find(address)?.request.user ?? (await this.#engine.others?.roleOfClient(address));
+  async roleOfClient(address: ClientAddress): Promise<Role | undefined> {
+    const client = this.#find(address);
+    return client ? roleOf(client) : await this.#engine.others?.roleOfClient(address);
   }
 
-  async signalClient(address: ClientAddress, signal: SignalFunction): Promise<boolean> {
+  async signalClient(
+    address: ClientAddress,
+    role: string,
+    signal: SignalFunction,
+  ): Promise<boolean> {
     const client = this.#find(address);
     if (client === undefined)
-      return (await this.#engine.others?.signalClient(address, signal)) === true;
+      return (await this.#engine.others?.signalClient(address, role, signal)) === true;
+    if (roleDigest(roleOf(client)) !== role) return false;
     await (signal === "pg_cancel_backend" ? client.cancel(client.cluster.log) : terminate(client));
     return true;
   }
@@ -31,11 +43,13 @@ export class ClientSignals implements ClientDirectory {
   /** A role of another server may have the same name, so its clients are not visible. */
   #find({ pid, server }: ClientAddress): Client | undefined {
     for (const client of this.#clients.inSession)
-      if (client.source.pid === pid && client.cluster.server?.key === server)
+      if (client.source.pid === pid && serverDigest(client.cluster.server) === server)
         return client.activeSession && client;
     return undefined;
   }
 }
+
+const roleOf = ({ leases, request }: Client): Role => leases?.pools.role ?? request.user;
 
 /** A server would not notice the closed connection until the statement has ended, and committed. */
 async function terminate(client: Client): Promise<void> {

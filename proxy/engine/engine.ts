@@ -194,7 +194,12 @@ export class Engine implements ProcessServices {
       firstPid: options.pid + 1,
       now: this.coarseNow,
       given: options.among?.slots,
-      share: options.among?.part,
+      virtualPids: {
+        share: options.among?.part,
+        peerId: config.peer_id,
+        inUse: () =>
+          [...this.clients.loggingIn, ...this.clients.inSession].map(({ source }) => source.pid),
+      },
       onWait: () => this.others?.loadChanged(),
       ignoresBlock: (client) => client instanceof ClientLogin && !client.cluster.isBlocked,
     });

@@ -29,11 +29,13 @@ import {
   orphanedStatements,
 } from "../backend/cancel_keys.ts";
 import { isDraining } from "../backend/draining.ts";
+import type { Role } from "../backend/login_identity.ts";
 import { isDenied } from "../backend/login_refused.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
 import { needsWarnings } from "../backend/warning_level.ts";
 import { routingRules } from "../routing/rules.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
+import { OwnPid } from "../session/protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { StatementBlocks } from "../session/statements/statement_blocks.ts";
@@ -55,8 +57,9 @@ import type { ChangingSet } from "../util/changing_set.ts";
 import { type ClientSource, logDisconnection, logError, logInternalError } from "./client_log.ts";
 import { ClientTimeouts, hasTimeout } from "./client_timeouts.ts";
 import type { EngineServices } from "./engine_services.ts";
-import type { ClientDirectory } from "./other_engines.ts";
+import { type ClientDirectory, roleDigest, serverDigest } from "./other_engines.ts";
 import { isUnfinished, PausedMessages } from "./paused_messages.ts";
+import { PeerDirectory } from "./peer_signals.ts";
 import { resolveRequest } from "./pool_request.ts";
 import { rulesFor, standbyLost } from "./pool_target.ts";
 import { Reconnection } from "./reconnection.ts";
@@ -113,6 +116,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   readonly session: Session;
   /** Undefined in the slot pool. */
   readonly leases: ClientLeases | undefined;
+  ownPid: OwnPid | undefined;
   readonly meter: Meter;
   readonly recorder: StatementRecorder;
   /** The time of the client's last message in milliseconds, by the engine's coarse clock. */
@@ -155,6 +159,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     else {
       this.leases = new ClientLeases(access, this);
       this.set = this.leases.openAll(request, engine);
+      if (access.mode !== "session") this.ownPid = new OwnPid(this.source.pid);
     }
     if (this.#needsTracker) this.tracker = new StatementTracker(this, engine);
     this.session = newSession(this, engine);
@@ -217,6 +222,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     for (const backend of this.set.backends) if (backend !== undefined) this.#attach(backend);
     this.lastReceivedAt = previous.lastReceivedAt;
     this.timeoutWatch.idleSince = previous.timeoutWatch.idleSince;
+    this.ownPid = previous.ownPid;
     this.#cancelKey = previous.#cancelKey;
     if (this.#cancelKey !== undefined) cancelKeys.transfer(this.#cancelKey, this);
   }
@@ -581,14 +587,14 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
 
   // ---------------------------------------------------------------- cancel and termination
 
-  roleOfClient(pid: number): Promise<string | undefined> {
-    const { clients, server } = this.#engine;
-    return clients.signals.roleOfClient({ pid, server: server?.key });
+  roleOfClient(pid: number): Promise<Role | undefined> {
+    const server = serverDigest(this.#engine.server);
+    return new PeerDirectory(this.#engine).roleOfClient({ pid, server });
   }
 
-  signalClient(pid: number, signal: SignalFunction): Promise<boolean> {
-    const { clients, server } = this.#engine;
-    return clients.signals.signalClient({ pid, server: server?.key }, signal);
+  signalClient(pid: number, role: Role, signal: SignalFunction): Promise<boolean> {
+    const server = serverDigest(this.#engine.server);
+    return new PeerDirectory(this.#engine).signalClient({ pid, server }, roleDigest(role), signal);
   }
 
   /** Cancels the statement that is running, or waits for a server. */

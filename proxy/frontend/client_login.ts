@@ -269,7 +269,7 @@ export class ClientLogin implements ConnHandler {
   async #login(channel: Channel): Promise<boolean> {
     let engine = this.#engine;
     const first = await firstRequest(channel, engine.login.tls, this.#wasRefusedTls);
-    if (first.kind === "cancel") await handleCancelRequest(engine, first, this.#log);
+    if (first.kind === "cancel") await handleCancelRequest(engine, channel.conn, first, this.#log);
     if (first.kind !== "session") return false;
     const { request: startup } = first;
     const isConsole = isForConsole(startup, engine);

@@ -3,16 +3,27 @@
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
+import { digestOf } from "../../core/wire/peer_signals.ts";
+import type { Role } from "../backend/login_identity.ts";
 
-/** A client of a shared pool. `server` is the key of a standalone server. */
-export type ClientAddress = { readonly pid: number; readonly server: string | undefined };
+/** A client of a shared pool. `server` is a `serverDigest`. */
+export type ClientAddress = { readonly pid: number; readonly server: string };
+
+/** Tells standalone servers from each other, and from the cluster of pgpool.conf. */
+export const serverDigest = (server: { readonly key: string } | undefined): string =>
+  digestOf(server?.key ?? "");
+
+export const roleDigest = (role: Role): string => digestOf(JSON.stringify(role));
 
 /** Finds and signals clients by the process ID of their login. */
 export interface ClientDirectory {
   /** The role as which the client is logged in to the servers; undefined if there is no such client. */
-  roleOfClient(address: ClientAddress): Promise<string | undefined>;
-  /** Checks no privileges. Resolves to false if there is no such client. */
-  signalClient(address: ClientAddress, signal: SignalFunction): Promise<boolean>;
+  roleOfClient(address: ClientAddress): Promise<Role | undefined>;
+  /**
+   * `role` is the `roleDigest` for which the caller has checked the privileges. Resolves to false if
+   * there is no such client with that role.
+   */
+  signalClient(address: ClientAddress, role: string, signal: SignalFunction): Promise<boolean>;
 }
 
 export interface OtherEngines extends ClientDirectory {

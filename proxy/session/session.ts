@@ -262,8 +262,10 @@ export class Session implements HandledSession {
   }
 
   rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined {
-    if (this.ports.needsWarnings !== true) return undefined;
-    return keepingWarnings(bytes.subarray(at, end), this.router);
+    const { ports, router } = this;
+    const rewritten = ports.ownPid?.rewrite(bytes, at, end, router.standardStrings);
+    if (rewritten !== undefined || ports.needsWarnings !== true) return rewritten;
+    return keepingWarnings(bytes.subarray(at, end), router);
   }
 
   /**

@@ -14,6 +14,7 @@ import {
   identityConflict,
   queryLoginIdentity,
   type ReplacedObject,
+  type Role,
 } from "../backend/login_identity.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
 import { withTimeout } from "../backend/server_probes.ts";
@@ -63,6 +64,11 @@ export class ConnectionOpener {
     this.#deps = deps;
     this.#login = login;
     this.#pools = pools;
+  }
+
+  /** The role of the logins on the server. */
+  get role(): Role {
+    return this.#identity.roleOid ?? this.#login.user;
   }
 
   async open(

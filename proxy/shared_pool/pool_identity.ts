@@ -17,6 +17,10 @@ export class PoolIdentity {
   #current: LoginIdentity | undefined;
   #since = Number.NEGATIVE_INFINITY;
 
+  get roleOid(): number | undefined {
+    return this.#current && Number(this.#current.role);
+  }
+
   /** Records a new connection. `since` is its login start, as logins can finish out of order. */
   observe(
     identity: LoginIdentity,

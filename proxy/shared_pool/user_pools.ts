@@ -16,7 +16,7 @@ import type { Authenticator } from "../auth/startup.ts";
 import type { Backend, BackendAuthMethod, LoginResponse } from "../backend/backend.ts";
 import type { CancelGuard } from "../backend/cancel_guard.ts";
 import { checkIdle } from "../backend/idle_check.ts";
-import { IdentityReplaced, type ReplacedObject } from "../backend/login_identity.ts";
+import { IdentityReplaced, type ReplacedObject, type Role } from "../backend/login_identity.ts";
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import { noSettings, type SessionSettings } from "../backend/session_settings.ts";
 import type { RelationCache } from "../cache/relcache.ts";
@@ -175,6 +175,10 @@ export class UserPools {
       withConnection: (node, settings, work) =>
         deps.withBackgroundConnection(this, node, settings, work),
     });
+  }
+
+  get role(): Role {
+    return this.#opener.role;
   }
 
   get engine(): PoolingEngine {

@@ -2,8 +2,7 @@
  * Client slots, which correspond to the child processes of Pgpool-II. A session needs a slot, and there are
  * `num_init_children`. Without a free slot a client waits.
  */
-import type { WorkerShare } from "../../core/config/workers.ts";
-import { VirtualPids } from "../backend/virtual_pids.ts";
+import { type VirtualPidOptions, VirtualPids } from "../backend/virtual_pids.ts";
 
 export type SlotActivity =
   | "Wait for connection"
@@ -89,7 +88,7 @@ export class Slots {
     readonly now: number;
     /** The slots of this engine, if there are several engines. */
     readonly given?: readonly SlotRecord[] | undefined;
-    readonly share?: WorkerShare | undefined;
+    readonly virtualPids?: VirtualPidOptions;
     /** Called when a client has to wait, or waiters remain after `unblock`. */
     readonly onWait?: () => void;
     /** Whether this client may acquire a slot while others are blocked. */
@@ -103,7 +102,7 @@ export class Slots {
         (_, index) => new Slot({ index, pid: firstPid + index, startedAt: now }),
       );
     this.#nextPid = firstPid + count;
-    this.#virtualPids = new VirtualPids(options.share);
+    this.#virtualPids = new VirtualPids(options.virtualPids);
     this.#free = [...this.#all].reverse();
     this.#onWait = onWait;
     this.#ignoresBlock = options.ignoresBlock;

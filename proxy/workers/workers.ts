@@ -239,9 +239,9 @@ export class Workers implements ClientService {
         await ownerOf(address.pid)
           ?.call("roleOfClient", [address])
           .catch(() => undefined),
-      signalClient: async (address, signal) =>
+      signalClient: async (address, role, signal) =>
         (await ownerOf(address.pid)
-          ?.call("signalClient", [address, signal])
+          ?.call("signalClient", [address, role, signal])
           .catch(() => false)) === true,
       invalidatePools: (effects) => {
         others((calls) => calls.notify("invalidatePools", effects));

@@ -7,6 +7,7 @@ import {
   nameParts,
   numberField,
   type TaggedNode,
+  type TreeNode,
   textField,
   unwrap,
 } from "../syntax/parse_tree.ts";
@@ -23,14 +24,37 @@ export type SignalCall = {
 };
 
 export function bareSignalCall(statement: TaggedNode): SignalCall | undefined {
-  const found = bareCallOf(statement);
+  const { fromClause, whereClause, ...select } = statement.node;
+  const found = bareCallOf({ ...statement, node: select });
   if (found === undefined) return undefined;
   const { name, call, alias } = found;
   if (name !== "pg_cancel_backend" && name !== "pg_terminate_backend") return undefined;
   const [argument, ...others] = childList(call, "args");
-  const pid = others.length === 0 ? pidOf(withoutIntegerCast(argument)) : undefined;
+  const hasTimeout = name === "pg_terminate_backend" && typeof pidOf(others[0]) === "number";
+  if (others.length > Number(hasTimeout)) return undefined;
+  const isFiltered = fromClause !== undefined || whereClause !== undefined;
+  const id = isFiltered ? selectedPid(statement.node, argument) : argument;
+  const pid = pidOf(withoutIntegerCast(id));
   return pid === undefined ? undefined : { name, column: alias || name, pid };
 }
+
+/** The ID in `SELECT f(pid) FROM pg_stat_activity WHERE pid = ID`. */
+function selectedPid(select: TreeNode, argument: unknown): unknown {
+  const [source, ...others] = childList(select, "fromClause");
+  const view = unwrap(source, "RangeVar") ?? emptyNode;
+  const condition = unwrap(anyField(select, "whereClause"), "A_Expr") ?? emptyNode;
+  const selectsByPid =
+    others.length === 0 &&
+    textField(view, "relname") === "pg_stat_activity" &&
+    ["", "pg_catalog"].includes(textField(view, "schemaname")) &&
+    textField(condition, "kind") === "AEXPR_OP" &&
+    nameParts(childList(condition, "name")).join() === "=" &&
+    [argument, anyField(condition, "lexpr")].every(isPidColumn);
+  return selectsByPid ? anyField(condition, "rexpr") : undefined;
+}
+
+const isPidColumn = (expression: unknown): boolean =>
+  nameParts(childList(unwrap(expression, "ColumnRef") ?? emptyNode, "fields")).at(-1) === "pid";
 
 function withoutIntegerCast(expression: unknown): unknown {
   const cast = unwrap(expression, "TypeCast");

@@ -157,7 +157,7 @@ export class SignalCalls {
       return "wait";
     }
     if (progress === "allowed")
-      return this.#resumeAfter(ports.signalClient?.(target.pid, name), (isSent) => ({
+      return this.#resumeAfter(ports.signalClient?.(target.pid, target.role, name), (isSent) => ({
         kind: "done",
         isSent: isSent === true,
       }));

@@ -7,8 +7,10 @@ import type { RouteReason } from "../../../core/routing/reasons.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
+import type { Role } from "../../backend/login_identity.ts";
 import type { PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
+import type { OwnPid } from "../protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { StatementBlocks } from "../statements/statement_blocks.ts";
 import type { StatementSharing } from "../statements/statement_sharing.ts";
@@ -66,10 +68,12 @@ export interface SessionPorts {
   parameterStatus(link: NodeLink, frame: Uint8Array): void;
   /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
   executeCommand(sql: string, analysis: StatementAnalysis): AdminResponse;
+  /** Undefined if the client keeps its server process. */
+  readonly ownPid?: OwnPid | undefined;
   /** The role of the client that got this virtual process ID at login, if it is connected. */
-  roleOfClient?(pid: number): Promise<string | undefined>;
+  roleOfClient?(pid: number): Promise<Role | undefined>;
   /** Checks no privileges. Resolves to false if that client has disconnected. */
-  signalClient?(pid: number, signal: SignalFunction): Promise<boolean>;
+  signalClient?(pid: number, role: Role, signal: SignalFunction): Promise<boolean>;
   readonly recorder: StatementEvents;
   readonly blocks?: StatementBlocks | undefined;
   /** Set while statements are timed. A change requires `refreshClientSink`. */

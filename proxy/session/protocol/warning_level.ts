@@ -7,6 +7,7 @@ import {
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeBind } from "./messages.ts";
+import { withRewrittenSql } from "./rewritten_sql.ts";
 
 const UNDERSCORE = 0x5f;
 const LOWERCASE_BIT = 0x20;
@@ -26,17 +27,7 @@ export function keepingWarnings(message: Uint8Array, router: Router): Uint8Array
   if (type === FRONTEND.Bind) return bindsLevel(message) ? rewriteBind(message, router) : undefined;
   if ((type !== FRONTEND.Query && type !== FRONTEND.Parse) || !containsName(message))
     return undefined;
-  const from = type === FRONTEND.Parse ? message.indexOf(0, 5) + 1 : 5;
-  const to = message.indexOf(0, from);
-  if (from === 0 || to < 0) return undefined;
-  // Latin-1 preserves the bytes of any client encoding.
-  const original = Buffer.from(message.subarray(from, to)).toString("latin1");
-  const sql = withWarningLevel(original, router.standardStrings);
-  if (sql === undefined) return undefined;
-  const parts = [message.subarray(0, from), Buffer.from(sql, "latin1"), message.subarray(to)];
-  const rewritten = Buffer.concat(parts);
-  rewritten.writeInt32BE(rewritten.length - 1, 1);
-  return rewritten;
+  return withRewrittenSql(message, (sql) => withWarningLevel(sql, router.standardStrings));
 }
 
 function rewriteBind(message: Uint8Array, router: Router): Uint8Array | undefined {

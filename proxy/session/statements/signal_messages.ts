@@ -2,12 +2,13 @@
 import type { SignalCall, SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { literal } from "../../backend/internal_sql.ts";
+import type { Role } from "../../backend/login_identity.ts";
 import { EQUALS } from "../../cache/catalog_sql.ts";
 
 export type SignalTarget = {
   readonly call: SignalCall;
   readonly pid: number;
-  readonly role: string;
+  readonly role: Role;
 };
 
 /** A bound call, which no server knows. */
@@ -26,7 +27,7 @@ export const privilegesSql = ({ call, role }: SignalTarget): string =>
       WHERE proname ${EQUALS} '${call.name}' AND pronamespace ${EQUALS} '${PG_CATALOG_OID}'),
     caller.rolsuper OR target.rolsuper IS FALSE,
     pg_catalog.pg_has_role(target.oid, 'USAGE') OR pg_catalog.pg_has_role('pg_signal_backend', 'USAGE')
-  FROM pg_catalog.pg_roles caller LEFT JOIN pg_catalog.pg_roles target ON target.rolname ${EQUALS} ${literal(role)}
+  FROM pg_catalog.pg_roles caller LEFT JOIN pg_catalog.pg_roles target ON target.${typeof role === "number" ? "oid" : "rolname"} ${EQUALS} ${literal(`${role}`)}
   WHERE caller.rolname ${EQUALS} CURRENT_USER`;
 
 /** The error that a row of `privilegesSql` calls for, if any. */

@@ -12,6 +12,7 @@ import {
   Postgres,
   runCommand,
   Scope,
+  serverPid,
   testNeeding,
 } from "../harness/harness.ts";
 
@@ -83,10 +84,9 @@ async function setUp(scope: Scope, config: Record<string, string | number | bool
   /** Fails unless `ca` has signed pgpool's certificate. */
   const backendPid = async (ca: string) => {
     const env = { PGSSLMODE: "verify-full", PGSSLROOTCERT: ca };
-    const { stdout, stderr } = await runCommand(
-      ["psql", "-XAtwc", "SELECT pg_backend_pid()", url],
-      { env },
-    );
+    const { stdout, stderr } = await runCommand(["psql", "-XAtwc", `SELECT ${serverPid}`, url], {
+      env,
+    });
     expect(stderr).toBe("");
     return Number(stdout);
   };

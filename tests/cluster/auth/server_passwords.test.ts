@@ -11,11 +11,12 @@ import {
   RawClient,
   runCommand,
   Scope,
+  serverPid,
   testNeeding,
 } from "../harness/harness.ts";
 
 const test = await testNeeding("dist/pgpool", "postgres (system)", "psql");
-const BACKEND_PID = "SELECT pg_backend_pid()";
+const BACKEND_PID = `SELECT ${serverPid}`;
 let scope: Scope;
 let server: Postgres;
 

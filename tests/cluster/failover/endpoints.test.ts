@@ -9,6 +9,7 @@ import {
   RawClient,
   repositoryRoot,
   Scope,
+  serverPid,
   superuser,
   testNeeding,
 } from "../harness/harness.ts";
@@ -78,7 +79,7 @@ for (const mode of [{ pool_mode: "session" }, { pool_mode: "transaction", worker
       await second.stop();
       expect(numberIn(await client.rows(READ))).toBe(first.port);
       const pids = new Set<number>();
-      for (let i = 0; i < 10; i++) pids.add(await newClientGets("SELECT pg_backend_pid()"));
+      for (let i = 0; i < 10; i++) pids.add(await newClientGets(`SELECT ${serverPid}`));
       expect(pids.size).toBeLessThan(10);
 
       await second.start();
@@ -134,7 +135,7 @@ for (const mode of [{ pool_mode: "session" }, { pool_mode: "transaction", worker
       const pgpool = await Pgpool.create(scope, { backends: [gateway], config });
       await pgpool.untilServing();
       const client = mode.pool_mode === "session" ? undefined : await connect(scope, pgpool);
-      const sql = "INSERT INTO t VALUES (1) RETURNING pg_backend_pid()";
+      const sql = `INSERT INTO t VALUES (1) RETURNING ${serverPid}`;
       const pidAfterIdle = async () => {
         await Bun.sleep(4000); // server_check_delay plus a late tick; there is no condition to wait for
         return numberIn(await (client?.rows(sql) ?? pgpool.sql(sql)));

@@ -20,6 +20,7 @@ import {
   parse,
   RawClient,
   Scope,
+  serverPid,
   sync,
 } from "../harness/harness.ts";
 import { MockPostgres } from "../harness/mock_postgres.ts";
@@ -56,7 +57,7 @@ const errorOf = async (client: RawClient, sql: string): Promise<ErrorFields | un
 
 /** The process that serves this session at the server that takes writes. */
 async function backendOf(client: RawClient): Promise<string | null | undefined> {
-  const [{ pid } = {}] = await client.rows("BEGIN; SELECT pg_backend_pid() AS pid; COMMIT");
+  const [{ pid } = {}] = await client.rows(`BEGIN; SELECT ${serverPid} AS pid; COMMIT`);
   return pid;
 }
 
@@ -218,7 +219,7 @@ describe("pg_terminate_backend on a standby", () => {
     for (const sql of [undefined, long]) {
       const client = await pgpool.loginAllNodes(login, 60_000);
       await client.rows("SELECT count(*) FROM t"); // the catalogs have been asked
-      const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
+      const [{ pid } = {}] = await client.rows(`SELECT ${serverPid} AS pid`);
       const response = client.until("Z");
       if (sql !== undefined) client.send(frame("Q", cString(sql)));
       await eventually(

@@ -35,6 +35,9 @@ import { RawClient } from "./raw_client.ts";
 /** The administrator's role on each test server, which needs no password. */
 export const superuser = "postgres";
 
+/** The real process ID. In transaction pooling, a bare call returns the client's virtual one. */
+export const serverPid = "pg_backend_pid() + 0";
+
 export type PostgresInstall = {
   readonly kind: "system" | "conda-forge" | "container";
   /** The directory of initdb, postgres, psql and the others; for a container, the directory inside it. */

@@ -9,6 +9,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
   superuser,
   type Target,
   testNeeding,
@@ -237,13 +238,13 @@ test("DISABLE rejects new clients, KILL terminates existing ones", async () => {
 
 test("RECONNECT closes connections as clients release them, and WAIT_CLOSE waits for that", async () => {
   const client = await RawClient.login(pgpool.tcp, { user: superuser, database: "test" });
-  const [before] = await client.rows("SELECT pg_backend_pid() AS pid");
+  const [before] = await client.rows(`SELECT ${serverPid} AS pid`);
   const operator = await console();
   await operator.rows("RECONNECT");
   const closed = operator.rows("WAIT_CLOSE");
-  expect(await client.rows("SELECT pg_backend_pid() AS pid")).toEqual([before ?? {}]);
+  expect(await client.rows(`SELECT ${serverPid} AS pid`)).toEqual([before ?? {}]);
   await client.terminate();
   expect(await closed).toEqual([]);
-  expect(await pgpool.sql("SELECT pg_backend_pid() AS pid")).not.toEqual([before ?? {}]);
+  expect(await pgpool.sql(`SELECT ${serverPid} AS pid`)).not.toEqual([before ?? {}]);
   await operator.terminate();
 });

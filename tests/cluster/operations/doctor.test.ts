@@ -12,6 +12,7 @@ import {
   RawClient,
   runCommand,
   Scope,
+  serverPid,
   startCluster,
   testNeeding,
 } from "../harness/harness.ts";
@@ -85,7 +86,7 @@ test("doctor names the head of a lock chain instead of the pool size", async () 
     eventually(
       async () => (await server.sql("SELECT 1 FROM pg_locks WHERE NOT granted")).length === count,
     );
-  const pid = (await report.rows("SELECT pg_backend_pid() AS pid"))[0]?.["pid"];
+  const pid = (await report.rows(`SELECT ${serverPid} AS pid`))[0]?.["pid"];
   await report.rows("BEGIN; TABLE orders");
   const pending = [migration.rows("ALTER TABLE orders ADD j int")];
   await untilWaiting(1);

@@ -10,6 +10,7 @@ import {
   repositoryRoot,
   runCommand,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 
 const program = join(repositoryRoot, "dist/pgpool");
@@ -206,10 +207,10 @@ describe.each([1, 2])("workers = %d", (workers) => {
 test("SHUTDOWN WAIT_FOR_SERVERS waits for a client in session mode, until a fast stop", async () => {
   const pooler = await serve(1, "pool_mode = session");
   const client = await pooler.login();
-  const before = await client.rows("SELECT pg_backend_pid()");
+  const before = await client.rows(`SELECT ${serverPid}`);
   await pooler.admin("SHUTDOWN WAIT_FOR_SERVERS");
   await pooler.untilPortClosed();
-  expect(await client.rows("SELECT pg_backend_pid()")).toEqual(before);
+  expect(await client.rows(`SELECT ${serverPid}`)).toEqual(before);
   expect(await pooler.command("stop", "-m", "fast")).toMatchObject({ code: 0 });
   expect(await pooler.child.ended).toBe("exit 0");
   client.destroy();

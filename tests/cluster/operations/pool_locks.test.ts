@@ -11,6 +11,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
   testNeeding,
 } from "../harness/harness.ts";
 
@@ -53,7 +54,7 @@ async function start(
   const block = async (sql: string) => {
     const direct = { host: "127.0.0.1", port: primary.port };
     const head = await login("postgres", "test", direct, "<b>migration</b>");
-    const pid = (await head.rows("SELECT pg_backend_pid() AS pid"))[0]?.["pid"];
+    const pid = (await head.rows(`SELECT ${serverPid} AS pid`))[0]?.["pid"];
     await head.rows(`BEGIN; ${sql}`);
     return { head, pid };
   };

@@ -9,6 +9,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
   startCluster,
   superuser,
 } from "../harness/harness.ts";
@@ -132,7 +133,7 @@ test("reports a wait for a client slot, across workers", async () => {
 test("reports a pinned client with its reason and connection", async () => {
   const client = await connect("transaction");
   await client.query("SELECT pg_advisory_lock(1)");
-  const [row] = await client.rows("SELECT pg_backend_pid() AS pid");
+  const [row] = await client.rows(`SELECT ${serverPid} AS pid`);
   await eventually(
     () => metric('pgpool_clients_pinned{reason="advisory lock"}'),
     (count) => count === 1,

@@ -1,6 +1,6 @@
 /** A full server: pools close each other's idle connections. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { eventually, Pgpool, Postgres, RawClient, Scope, serverPid } from "../harness/harness.ts";
 
 const scope = new Scope();
 const databases = Array.from({ length: 10 }, (_, at) => `tenant${at}`);
@@ -22,7 +22,7 @@ async function withPgpool(body: (login: Login) => Promise<void>): Promise<void> 
 }
 
 type Login = (user: string, database: string) => Promise<RawClient>;
-const pidOf = (client: RawClient) => client.rows("SELECT pg_backend_pid()");
+const pidOf = (client: RawClient) => client.rows(`SELECT ${serverPid}`);
 
 test("a client can visit more databases than the server has connections", () =>
   withPgpool(async (login) => {

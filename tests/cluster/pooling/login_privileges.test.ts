@@ -1,6 +1,6 @@
 /** A login has the current privileges, and a session keeps its role and database. */
 import { describe, expect, test } from "bun:test";
-import { eventually, type Postgres } from "../harness/harness.ts";
+import { eventually, type Postgres, serverPid } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 
 const withFixture = maintenanceFixture();
@@ -84,7 +84,7 @@ test(
     await primary.sql(`CREATE ROLE ${role} ROLE ${user}`);
     const login = { database: user, parameters: { role } };
     const client = await connect(login);
-    const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
+    const [{ pid } = {}] = await client.rows(`SELECT ${serverPid} AS pid`);
     for (const [change, sqlstate] of [
       [`ALTER DATABASE ${user} CONNECTION LIMIT 0`, "53300"],
       [

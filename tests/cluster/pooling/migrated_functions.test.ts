@@ -8,6 +8,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
@@ -239,7 +240,7 @@ describe.each(Object.keys(modes))("%s mode", (mode) => {
         );
       const fill = (depth: number): Promise<void> =>
         app.session(async (client) => {
-          pids.add(await app.value(client, "BEGIN; SELECT f(); SELECT pg_backend_pid()"));
+          pids.add(await app.value(client, `BEGIN; SELECT f(); SELECT ${serverPid}`));
           if (depth > 1) await fill(depth - 1);
           await client.rows("COMMIT");
         });

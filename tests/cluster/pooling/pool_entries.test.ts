@@ -9,6 +9,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 
 const pools = `[databases]
@@ -122,7 +123,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
   });
 
   test("clients of a forced user authenticate as themselves and share a pool", async () => {
-    const sql = "/*NO LOAD BALANCE*/ SELECT session_user, pg_backend_pid()";
+    const sql = `/*NO LOAD BALANCE*/ SELECT session_user, ${serverPid}`;
     await RawClient.session(pgpool.tcp, to("forced", "alice"), async (alice) => {
       const row = await rowOf(alice, sql);
       expect(row).toStartWith("owner ");
@@ -267,7 +268,7 @@ test("a reload replaces the connections of a changed entry and closes those of a
   reload(withEntry("second", 1));
   await untilTenant("1");
 
-  const pid = await run(pgpool, to("app"), "SELECT pg_backend_pid()");
+  const pid = await run(pgpool, to("app"), `SELECT ${serverPid}`);
   reload(withEntry("second", 2));
   await untilTenant("2");
   await untilClosed(`pid = ${pid}`);

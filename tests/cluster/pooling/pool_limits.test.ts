@@ -2,7 +2,7 @@
 import { afterAll, afterEach, beforeAll, expect, test } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { eventually, Pgpool, Postgres, RawClient, Scope, serverPid } from "../harness/harness.ts";
 import type { Login } from "../harness/raw_client.ts";
 
 const POOLS = `[databases]
@@ -57,7 +57,7 @@ async function disconnect(...some: readonly RawClient[]): Promise<void> {
 
 const valueFrom = async (client: RawClient, expression: string) =>
   (await client.rows(`SELECT ${expression} AS value`))[0]?.["value"];
-const pidOf = (client: RawClient) => valueFrom(client, "pg_backend_pid()");
+const pidOf = (client: RawClient) => valueFrom(client, serverPid);
 
 async function total(database: string, column: string): Promise<number> {
   const rows = (await pgpool.show("pool_server_pools")).filter(
@@ -217,7 +217,7 @@ test("workers share pool_size, and refuse a reload that they could not enforce",
   await workers.untilServing();
   const all = await Promise.all([1, 2, 3, 4, 5, 6].map(() => connect("test", {}, workers)));
   const pids = await Promise.all(
-    all.map((each) => valueFrom(each, "pg_sleep(0.05), pg_backend_pid()")),
+    all.map((each) => valueFrom(each, `pg_sleep(0.05), ${serverPid}`)),
   );
   expect(new Set(pids).size).toBeLessThanOrEqual(2);
   workers.reload({ max_db_connections: 1 });

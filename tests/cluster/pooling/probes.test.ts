@@ -7,6 +7,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 
 let scope: Scope;
@@ -177,13 +178,13 @@ test("a deferrable session does not wait for a serializable writer after a call"
       "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE READ ONLY DEFERRABLE",
     );
     await client.rows("BEGIN");
-    const pid = await client.rows("SELECT pg_backend_pid(), find('true')");
+    const pid = await client.rows(`SELECT ${serverPid}, find('true')`);
     await RawClient.session(server, { user: "postgres", database: "test" }, async (writer) => {
       await writer.rows("BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO t VALUES (1)");
       await client.rows("COMMIT");
       await client.rows("BEGIN ISOLATION LEVEL READ COMMITTED");
       // A probe timeout would have closed the connection.
-      expect(await client.rows("SELECT pg_backend_pid(), find('true')")).toEqual(pid);
+      expect(await client.rows(`SELECT ${serverPid}, find('true')`)).toEqual(pid);
       await client.rows("COMMIT");
     });
   }));

@@ -163,6 +163,46 @@ describe.each([
     );
   });
 
+  test("an ID saved from pg_backend_pid() cancels only the statement of its client", async () => {
+    const [saver, other, caller] = [await connect(), await connect(), await connect()];
+    const sql = "SELECT pg_backend_pid()";
+    // Repeats must not take a shortcut that another client has taught.
+    for (const client of [other, saver]) {
+      const result = { columns: ["pg_backend_pid"], rows: [[`${client.pid}`]] };
+      for (let i = 0; i < 20; i++) {
+        expect(await client.query(sql)).toMatchObject(result);
+        expect(await client.extended(sql)).toMatchObject(result);
+      }
+    }
+    const byActivity = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE";
+    await start(other);
+    expect((await caller.query(`SELECT pg_cancel_backend(${saver.pid})`)).rows).toEqual([["t"]]);
+    await untilRunning(primary, 1);
+    const real = await primary.value(
+      "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+    );
+    expect((await caller.extended(`${byActivity} pid = $1`, [`${real}`])).rows).toEqual([["t"]]);
+    expect(codes(await result(other))).toEqual(["57014"]);
+    await start(saver);
+    expect((await other.extended(`${byActivity} pid = $1`, [saver.pid])).rows).toEqual([["t"]]);
+    expect(codes(await result(saver))).toEqual(["57014"]);
+  });
+
+  test("a client finds its own process by its saved ID", async () => {
+    const client = await connect();
+    const [[, pid] = []] = (await client.query("SELECT pg_advisory_lock(7), pg_backend_pid()"))
+      .rows;
+    const count = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid";
+    for (let i = 0; i < 10; i++) {
+      expect((await client.query(`${count} = pg_backend_pid()`)).rows).toEqual([["1"]]);
+      expect((await client.query(`${count} = 1`)).rows).toEqual([["0"]]);
+      expect((await client.query(`${count} = ${pid}`)).rows).toEqual([["1"]]);
+      expect((await client.extended(`${count} = $1`, [`${pid}`])).rows).toEqual([["1"]]);
+      expect((await client.extended(`${count} <> $1`, [`${pid}`])).rows).toEqual([["0"]]);
+    }
+    await client.rows("SELECT pg_advisory_unlock(7)");
+  });
+
   test("pg_terminate_backend() disconnects a client before its write commits", async () => {
     const [busy, idle, caller] = [await connect(), await connect(), await connect()];
     const terminate = ({ pid }: { pid: number }) =>

@@ -12,6 +12,7 @@ import {
   RawClient,
   runCommand,
   Scope,
+  serverPid,
   superuser,
 } from "../harness/harness.ts";
 import { cancelRequest } from "../harness/raw_peer.ts";
@@ -107,7 +108,7 @@ describe.each<Record<string, ConfigValue>>([
     clients.push(client);
     const { key, error } = await client.login({ user: superuser, database });
     if (key === undefined) throw new Error(error?.M);
-    const [[pid] = []] = (await client.query("BEGIN; SELECT pg_backend_pid()")).rows;
+    const [[pid] = []] = (await client.query(`BEGIN; SELECT ${serverPid}`)).rows;
     return { client, key, pid, origin: await originOf(client) };
   }
 

@@ -9,6 +9,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 
 /** Each timeout is set for the user of the same name. */
@@ -97,7 +98,7 @@ test.each(["session", "statement"])(
       await expectTermination(client, undefined, "57014");
       await eventually(blocked, (rows) => rows.length === 0);
       // The connection is replaced, so the cancel request cannot hit the next client.
-      const after = await eventually(() => pgpool.sql("SELECT pg_backend_pid() AS pid"));
+      const after = await eventually(() => pgpool.sql(`SELECT ${serverPid} AS pid`));
       expect(after).not.toEqual(before);
     });
   },

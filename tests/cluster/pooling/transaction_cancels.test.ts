@@ -8,6 +8,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 import { cancelRequest } from "../harness/raw_peer.ts";
 
@@ -149,7 +150,7 @@ test("the PID sent to a client is not a valid Linux PID", async () => {
 
 test("the key of an idle client does not cancel the next client on its connection", async () => {
   const { client: idle, cancel } = await cancellable();
-  const onPrimary = "/*NO LOAD BALANCE*/ SELECT pg_backend_pid() AS pid";
+  const onPrimary = `/*NO LOAD BALANCE*/ SELECT ${serverPid} AS pid`;
   const [before] = await idle.rows(onPrimary);
   await RawClient.session({ host: "127.0.0.1", port: primary.port }, login, async (locker) => {
     await locker.rows("BEGIN; LOCK t");

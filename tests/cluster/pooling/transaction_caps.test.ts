@@ -1,6 +1,6 @@
 /** Pools share max_db_connections and max_user_connections fairly and never exceed them. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { eventually, Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { eventually, Pgpool, Postgres, RawClient, Scope, serverPid } from "../harness/harness.ts";
 import { bind, execute, flush, parse, sync } from "../harness/messages.ts";
 import { gatherResult } from "../harness/raw_client.ts";
 
@@ -32,7 +32,7 @@ test.each([
 
   const pids: string[] = [];
   const ask = async (client: RawClient) => {
-    const [row] = await client.rows("SELECT pg_backend_pid() AS pid, pg_sleep(0.002)");
+    const [row] = await client.rows(`SELECT ${serverPid} AS pid, pg_sleep(0.002)`);
     pids.push(row?.["pid"] ?? "");
   };
   let isOver = false;

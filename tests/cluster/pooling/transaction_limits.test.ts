@@ -13,6 +13,7 @@ import {
   Postgres,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
@@ -129,7 +130,7 @@ test("a 100 MB statement is streamed", async () => {
 test("a server process that ends within a client's transaction is replaced for the next one", async () => {
   const client = await RawClient.login(pgpool.tcp, login);
   await client.rows("BEGIN");
-  const [row] = await client.rows("SELECT pg_backend_pid() AS pid");
+  const [row] = await client.rows(`SELECT ${serverPid} AS pid`);
   await primary.sql(`SELECT pg_terminate_backend(${row?.["pid"]})`);
   const { errors } = await client.query("SELECT 1");
   expect(errors[0]?.C).toBe("57P01");

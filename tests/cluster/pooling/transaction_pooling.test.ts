@@ -14,6 +14,7 @@ import {
   pcpAdmin,
   RawClient,
   Scope,
+  serverPid,
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
 
@@ -78,7 +79,7 @@ test("fifty clients on two connections keep their own settings and statements", 
     for (let round = 0; round < 5; round++) {
       const [seen = {}] = await client.rows(
         `SELECT current_setting('application_name') AS name, current_setting('app.tenant') AS tenant,
-                current_setting('search_path') AS path, pg_backend_pid() AS pid`,
+                current_setting('search_path') AS path, ${serverPid} AS pid`,
       );
       const { pid } = seen;
       pids.add(pid ?? "");

@@ -7,6 +7,7 @@ import {
   frame,
   gatherResult,
   RawClient,
+  serverPid,
   type Target,
 } from "../harness/harness.ts";
 import { bind, execute, parse, sync } from "../harness/messages.ts";
@@ -211,7 +212,7 @@ test("a statement before a Terminate counts toward the pool until it ends", asyn
 });
 
 describe("another client's statement_timeout of 1 ms terminates no session or connection", () => {
-  const pidOf = (client: RawClient) => client.rows("SELECT pg_backend_pid()");
+  const pidOf = (client: RawClient) => client.rows(`SELECT ${serverPid}`);
 
   test("when the server takes longer than that to read the settings", async () => {
     await using clients = await twoClients(servers.pgpool.tcp, {});

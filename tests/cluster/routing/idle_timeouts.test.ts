@@ -1,6 +1,6 @@
 /** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { closeStatement, Pgpool, Postgres, Scope, sync } from "../harness/harness.ts";
+import { closeStatement, Pgpool, Postgres, Scope, serverPid, sync } from "../harness/harness.ts";
 import { errorFields } from "../harness/raw_peer.ts";
 import { query } from "../protocol/pipelines_generator.ts";
 
@@ -51,7 +51,7 @@ test("a hung standby blocks neither the primary's response nor its timeout", asy
   await pgpool.untilServing();
   const client = await pgpool.loginAllNodes({ ...login, parameters });
   await client.rows("BEGIN");
-  const [{ pid } = {}] = await client.rows("SELECT pg_backend_pid() AS pid");
+  const [{ pid } = {}] = await client.rows(`SELECT ${serverPid} AS pid`);
   expect(await standby.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe("1");
   process.kill(Number(pid), "SIGSTOP");
   try {

@@ -1,6 +1,8 @@
 /** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
+
 import type { NodeId } from "../../../../core/base/state.ts";
 import { isDiverted } from "../../../../core/routing/reasons.ts";
+import { mayUseOwnPid } from "../../../../core/sql/rewrite/own_pid.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
 import { syncMessage } from "../../protocol/internal_messages.ts";
@@ -231,7 +233,8 @@ export class RouteLearner {
     const form = commonRequests.shouldAdd(bytes, sql)
       ? (batch ?? router.patternOf(sql))
       : undefined;
-    if (form === undefined) return undefined;
+    // `OwnPid` must see the statement, which it rewrites differently for each client.
+    if (form === undefined || mayUseOwnPid(sql)) return undefined;
     const cached = new FastPathRequest(bytes, analysis, form, encoding);
     commonRequests.add(cached, bytes);
     // A literal with a backslash does not match its own placeholder.

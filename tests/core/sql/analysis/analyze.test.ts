@@ -320,7 +320,17 @@ describe("pg_terminate_backend", () => {
     ["SELECT pg_cancel_backend(4711), 1", undefined],
     ["SELECT pg_cancel_backend(4711); SELECT 1", undefined],
     ["SELECT app.pg_cancel_backend(4711)", undefined],
-    ["SELECT pg_terminate_backend(4711, 1000)", undefined],
+    [
+      "SELECT pg_terminate_backend(4711, 1000) ok",
+      { name: "pg_terminate_backend", column: "ok", pid: 4711 },
+    ],
+    [
+      "SELECT pg_cancel_backend(a.pid) ok FROM pg_stat_activity a WHERE a.pid = $1",
+      { name: "pg_cancel_backend", column: "ok", pid: "$1" },
+    ],
+    ["SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid <> 4711", undefined],
+    ["SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid = 4711 AND false", undefined],
+    ["SELECT pg_cancel_backend(pid) FROM jobs WHERE pid = 4711", undefined],
   ])("%s is the single call %j", (sql, call) => {
     expect(parser.analysis(sql).signalCall).toEqual(call as never);
   });
