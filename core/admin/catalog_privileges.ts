@@ -45,12 +45,12 @@ const features: readonly (readonly [objects: readonly string[], consequence: str
 
 const isFunction = (object: string): boolean => object.endsWith(")");
 
-/** NULL for a function that the server lacks. */
+/** NULL for an object that the server lacks. */
 function isGranted(object: string, role: string): string {
   const grantee = object === ENUM_LABELS ? "'public'" : role;
   return isFunction(object)
     ? `has_function_privilege(${grantee}, to_regprocedure('pg_catalog.${object}'), 'EXECUTE')`
-    : `has_table_privilege(${grantee}, 'pg_catalog.${object}', 'SELECT')`;
+    : `has_table_privilege(${grantee}, to_regclass('pg_catalog.${object}'), 'SELECT')`;
 }
 
 export type MissingPrivileges = {

@@ -140,14 +140,14 @@ export class SessionModel {
       this.reset();
       const source = this.#sourceOn(node);
       const steps = isPoll
-        ? this.source.pollStandby()
+        ? this.source.pollStandby(source)
         : isPrivate
           ? source.readPrivately()
           : source.read(this.#client.needsModel);
       read = new SessionRead(steps, node, isPrivate, now);
       this.#read = read;
     }
-    return (this.#lacksCode ? withoutCode : "") + read.sql;
+    return this.#catalog.dialect.adapt((this.#lacksCode ? withoutCode : "") + read.sql);
   }
 
   onResult(lookups: readonly CatalogLookup[], value: string, isPoll: boolean): void {

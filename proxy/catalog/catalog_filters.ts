@@ -33,10 +33,14 @@ const plainEnums = `SELECT oid FROM pg_type WHERE typtype = 'e'
 
 /** A FROM item: the rows of pg_depend for objects of these catalogs that use a type that may run code. */
 export const typeDependencies = (...catalogs: readonly string[]): string =>
-  `(SELECT xmin, classid, objid, refobjid FROM pg_depend
+  `(SELECT pg_depend.xmin, classid, objid, refobjid FROM pg_depend
     WHERE refclassid = 'pg_type'::regclass AND refobjid >= ${FIRST_USER_OID} AND deptype = 'n'
       AND classid IN (${catalogs.map((name) => `'${name}'::regclass`).join(", ")})
       AND refobjid NOT IN (${plainEnums}) OFFSET 0) AS type_dependencies`;
+
+/** The count and the sum of xmin of the rows of `from`. Its first word must name them, unless `row` does. */
+export const checksumOf = (from: string, row = from.split(" ")[0]): string =>
+  `(SELECT ARRAY[count(*), sum(${row}.xmin::text::int8)] FROM ${from})`;
 
 /** A JSON array with an array for each row. */
 export const rowsOf = (columns: string, from: string): string =>

@@ -9,6 +9,7 @@ import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import {
+  checksumOf,
   isPermanentRelation,
   isPermanentSchema,
   isUserObject,
@@ -18,10 +19,13 @@ import {
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
 import type { DatabaseModel } from "./database_model.ts";
+import { currentSnapshot, type WithSnapshot } from "./snapshot_cache.ts";
 import { analyzeTree, functionTrees, mayChangeSession } from "./stored_trees.ts";
 
 type Catalog = {
   readonly name: string;
+  /** Needed if `name` is a subquery. */
+  readonly alias?: string;
   readonly filter: string;
   /** An SQL expression: the `Owner` that runs a row's code. */
   readonly owner: string;
@@ -66,6 +70,7 @@ const catalogs: readonly Catalog[] = [
   },
   {
     name: typeDependencies("pg_class"),
+    alias: "type_dependencies",
     filter: isPermanentRelation("objid"),
     owner: `CASE (SELECT relkind FROM pg_class WHERE oid = objid) WHEN 'c' THEN ARRAY['unknown']
       ELSE ${ownerOf("read", "objid")} END`,
@@ -118,26 +123,27 @@ const schemas: Catalog = {
   owner: "ARRAY['schema', oid::text, nspname]",
 };
 
-export type CodeVersion = {
+export type CodeVersion = WithSnapshot & {
   /** Changes with any permanent object that the model needs, or that outdates prepared statements. */
   readonly checksum: string;
-  /** All transactions before this one had ended. */
-  readonly xmin: number;
   /** The number of rows of pg_class, which determines the cost of catalog queries. */
   readonly size: number;
   /** Of the user who read it. */
   readonly missing: MissingPrivileges;
 };
 
+/** All transactions before this one had ended. In 32 bits, like the xmin of a row. */
+const xminOf = ({ snapshot }: CodeVersion): number | undefined =>
+  snapshot === null ? undefined : Number.parseInt(snapshot, 10) % 2 ** 32;
+
 /** Whether the first version is known to be from an older snapshot. Transaction IDs wrap around. */
-export const precedes = (first: CodeVersion, second: CodeVersion): boolean =>
-  ((first.xmin - second.xmin) | 0) < 0;
+export function precedes(first: CodeVersion, second: CodeVersion): boolean {
+  const [a, b] = [xminOf(first), xminOf(second)];
+  return a !== undefined && b !== undefined && ((a - b) | 0) < 0;
+}
 
 const checksums = [
-  ...catalogs.map(
-    ({ name, filter }) =>
-      `(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM ${name} WHERE ${filter})`,
-  ),
+  ...catalogs.map(({ name, alias, filter }) => checksumOf(`${name} WHERE ${filter}`, alias)),
   // The xmin of pg_class would also change with each TRUNCATE.
   `(SELECT sum(hashtext(concat(oid, relname, relnamespace, relpersistence, relrowsecurity)))
     FROM pg_class WHERE ${relations.filter})`,
@@ -148,11 +154,11 @@ const checksums = [
 ];
 const privilegesSql = missingPrivilegesSql("current_user");
 const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join(", ")}),
-  'xmin', txid_snapshot_xmin(txid_current_snapshot()) % 4294967296, 'size', (SELECT count(*) FROM pg_class),
+  'snapshot', ${currentSnapshot}, 'size', (SELECT count(*) FROM pg_class),
   'hasEnums', EXISTS (SELECT FROM pg_type WHERE typtype = 'e'), 'missing', ${privilegesSql})`;
 
 /** Only prepared statements depend on enum labels. The query is separate, since it needs another privilege. */
-const enumsSql = "SELECT json_build_array(count(*), sum(xmin::text::int8)) FROM pg_enum";
+const enumsSql = "SELECT json_build_array(count(*), sum(pg_enum.xmin::text::int8)) FROM pg_enum";
 
 export function* readVersion(): CatalogRead<CodeVersion> {
   const version = yield* queryJson<CodeVersion & { readonly hasEnums: boolean }>(versionSql);
@@ -224,8 +230,8 @@ export function* readPermittedCode({
   return { ofSources: stateOf({ sources, trees: [] }), ofTrees: stateOf({ sources: [], trees }) };
 }
 
-function changesSql(since: CodeVersion | undefined): string {
-  const isNew = since === undefined ? "true" : `age(xmin) <= age('${since.xmin}'::xid)`;
+function changesSql(since: number | undefined): string {
+  const isNew = since === undefined ? "true" : `age(xmin) <= age('${since}'::xid)`;
   // CASE spares old rows the filter's subqueries.
   const changed = ({ name, filter }: Catalog) =>
     `FROM ${name} WHERE CASE WHEN ${isNew} THEN ${filter} END`;
@@ -242,9 +248,10 @@ type ChangesJson = CodeJson & { readonly changedOwners: readonly Owner[] };
 
 /** Finds new and altered objects. Dropped ones do not matter, since they only remove code. */
 export function* readChanges(
-  since: CodeVersion | undefined,
+  version: CodeVersion | undefined,
   model: DatabaseModel | undefined,
 ): CatalogRead<CodeChanges> {
+  const since = version && xminOf(version);
   const json = yield* queryJson<ChangesJson>(changesSql(since));
   const { changedOwners } = json;
   const nodes = changedOwners.flatMap((owner): CodeNode[] => {

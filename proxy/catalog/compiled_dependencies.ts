@@ -7,7 +7,9 @@
  */
 import { type DeclaredType, declaredTypesOf } from "../../core/sql/analysis/code/declared_types.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
+import { positionOf } from "./catalog_dialect.ts";
 import {
+  checksumOf,
   FIRST_USER_OID,
   isInNoExtension,
   isPermanentSchema,
@@ -17,13 +19,13 @@ import {
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import {
   type Checksum,
-  checksumOf,
   isPlpgsql,
   type PlanChecksum,
   type PlanJson,
   planChecksumOf,
   planChecksumSql,
 } from "./plan_checksum.ts";
+import { currentSnapshot, type WithSnapshot } from "./snapshot_cache.ts";
 
 /** Functions with the same name and source, as with a schema per tenant. */
 export type FunctionGroup = {
@@ -60,7 +62,7 @@ type Declarations = {
   readonly hasFunctions: boolean;
 };
 
-export type CompiledDependencies = {
+export type CompiledDependencies = WithSnapshot & {
   readonly declarations: Declarations;
   /** Has the keys of `declarations.types` that name a user-defined object. */
   readonly candidates: ReadonlyMap<string, readonly Candidate[]>;
@@ -78,8 +80,6 @@ const SOURCES_PER_PAUSE = 50;
 
 const isUserTrigger = `tgfoid >= ${FIRST_USER_OID}
   AND (SELECT relpersistence FROM pg_class WHERE oid = tgrelid) <> 't'`;
-const positionOf = (row: string): string =>
-  `ARRAY[${row}.xmin::text::int8, ${row}.cmin::text::int8]`;
 const schemaOf = (oid: string): string => `(SELECT nspname FROM pg_namespace WHERE oid = ${oid})`;
 
 /** Independent of the client encoding and of standard_conforming_strings. */
@@ -173,6 +173,7 @@ const candidatesSql = ({ types }: Declarations): string =>
 function dependenciesSql(declarations: Declarations | undefined, readsPlans: boolean): string {
   const hasTypes = declarations !== undefined && declarations.types.size > 0;
   return `SELECT json_build_object(
+    'snapshot', ${currentSnapshot},
     'functionRows', ${checksumOf(`pg_proc WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")}`)},
     'triggerRows', ${checksumOf(`pg_trigger WHERE ${isUserTrigger}`)},
     'extensions', ARRAY(SELECT concat(oid, ' ', extversion) FROM pg_extension),
@@ -181,7 +182,7 @@ function dependenciesSql(declarations: Declarations | undefined, readsPlans: boo
     'plans', ${readsPlans ? planChecksumSql : "NULL"})`;
 }
 
-type DependenciesJson = Pick<CompiledDependencies, "extensions" | "collations"> & {
+type DependenciesJson = Pick<CompiledDependencies, "snapshot" | "extensions" | "collations"> & {
   readonly functionRows: Checksum;
   readonly triggerRows: Checksum;
   readonly plans: PlanJson | null;
@@ -195,6 +196,7 @@ export function* readCompiledDependencies(
 ): CatalogRead<CompiledDependencies> {
   let declarations = previous?.declarations;
   let json = yield* queryJson<DependenciesJson>(dependenciesSql(declarations, readsPlans));
+  const { snapshot } = json;
   const checksum = [json.functionRows, json.triggerRows].join();
   if (declarations?.checksum !== checksum) {
     const hadFunctions = declarations?.hasFunctions === true;
@@ -215,7 +217,7 @@ export function* readCompiledDependencies(
   }
   const { functionRows, triggerRows, extensions, collations, plans } = json;
   return {
-    ...{ declarations, candidates, extensions, collations },
+    ...{ snapshot, declarations, candidates, extensions, collations },
     plans: plans === null ? undefined : planChecksumOf(plans, functionRows),
     size: functionRows[0] + triggerRows[0] + keys.length + json.candidates.length,
   };

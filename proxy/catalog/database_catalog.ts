@@ -3,6 +3,7 @@ import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
 import type { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import { CatalogDialect } from "./catalog_dialect.ts";
 import type { IsolationFacts } from "./isolation_facts.ts";
 import { MigrationMonitor } from "./migration_monitor.ts";
 import { ModelSource } from "./model_source.ts";
@@ -41,12 +42,23 @@ export class DatabaseCatalog {
   /** Without these, sessions read the catalogs through their own connections. */
   pools: CatalogPools | undefined;
   readonly migrations: MigrationMonitor;
+  readonly dialect: CatalogDialect;
 
   constructor(deps: DatabaseCatalogDeps) {
     this.#deps = deps;
+    this.dialect = new CatalogDialect(({ detail }) =>
+      deps.log?.write(
+        "LOG",
+        `reading the catalogs of database "${deps.database}" without transaction IDs`,
+        {
+          detail: `${detail}. pgpool compares their contents instead.`,
+        },
+      ),
+    );
     this.migrations = new MigrationMonitor({
       database: deps.database,
       log: deps.log,
+      dialect: this.dialect,
       generation: () => this.generation,
       primary: deps.primary,
       hasSharedPools: () => this.pools !== undefined,
@@ -74,6 +86,7 @@ export class DatabaseCatalog {
   #newSource(node: NodeId, poolsOf: () => CatalogPools | undefined): ModelSource {
     return new ModelSource({
       clock: this.#deps.clock,
+      dialect: this.dialect,
       generation: () => this.generation,
       backgroundQuery: () => {
         const pools = poolsOf();

@@ -6,10 +6,14 @@ import { isDeepStrictEqual } from "node:util";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { type CatalogQuery, runRead } from "./catalog_read.ts";
+import { isPermissionDenied } from "../backend/internal_query.ts";
+import type { CatalogDialect } from "./catalog_dialect.ts";
+import { isUnsupported } from "./catalog_errors.ts";
+import { type CatalogQuery, type CatalogRead, runRead } from "./catalog_read.ts";
 import { type CompiledDependencies, readCompiledDependencies } from "./compiled_dependencies.ts";
 import { AmbiguousTypes, causeOfReplacement } from "./compiled_facts.ts";
 import { PlanChecksumCache } from "./plan_checksum_cache.ts";
+import { SnapshotCache } from "./snapshot_cache.ts";
 
 /** Stale connections are closed at times that are spread over this period. */
 const REPLACEMENT_PERIOD_MS = 10_000;
@@ -29,6 +33,7 @@ const NEVER = Number.NEGATIVE_INFINITY;
 export interface MigrationMonitorDeps {
   readonly database: string;
   readonly log: Pick<Log, "write"> | undefined;
+  readonly dialect: CatalogDialect;
   /** Incremented on possible DDL. */
   generation(): number;
   primary(): NodeId | undefined;
@@ -41,6 +46,7 @@ type Connection = { readonly node: NodeId; readonly openedAt: number };
 /** Times are from `performance.now()`, like `Backend.openedAt`. */
 class NodeState {
   dependencies: CompiledDependencies | undefined;
+  readonly cache = new SnapshotCache<CompiledDependencies>(() => performance.now());
   readonly plans = new PlanChecksumCache();
   /** When the read of `dependencies` started. */
   readAt = NEVER;
@@ -146,13 +152,7 @@ export class MigrationMonitor {
     const state = this.#stateOf(node);
     const [startedAt, generation] = [performance.now(), this.#deps.generation()];
     try {
-      const readsPlans =
-        this.#deps.hasSharedPools() &&
-        state.plans.begin(startedAt, generation !== state.generation);
-      const dependencies = await runRead(
-        readCompiledDependencies(state.dependencies, readsPlans),
-        query,
-      );
+      const dependencies = await runRead(this.#read(state), this.#deps.dialect.on(query));
       if (state.plans.install(dependencies.plans, startedAt)) this.planVersion++;
       if (startedAt < state.readAt) return;
       this.#install(node, dependencies);
@@ -162,11 +162,26 @@ export class MigrationMonitor {
       // Logins must not keep waiting for an unresponsive standby.
       if (state.isBehind) state.retryAt = performance.now() + INTERVAL_MAX_MS;
       if (!(error instanceof BackendRefused)) throw error;
-      // The user may not be allowed to read the catalogs. A check that times out must not delay each login.
+      // A check that times out must not delay each login.
       const now = performance.now();
+      const isPersistent = isPermissionDenied(error) || isUnsupported(error);
       state.retryAt =
-        now + (error.code === "42501" ? RETRY_AFTER_REFUSAL_MS : (now - startedAt) * RETRY_FACTOR);
+        now + (isPersistent ? RETRY_AFTER_REFUSAL_MS : (now - startedAt) * RETRY_FACTOR);
     }
+  }
+
+  #read(state: NodeState): CatalogRead<CompiledDependencies> {
+    const { cache, plans } = state;
+    const isAfterDdl = this.#deps.generation() !== state.generation;
+    const needsPlans = this.#deps.hasSharedPools();
+    // After a failover, the snapshot may be that of another server.
+    if (isAfterDdl || (needsPlans && cache.last?.plans === undefined)) cache.last = undefined;
+    return cache.read(() =>
+      readCompiledDependencies(
+        state.dependencies,
+        needsPlans && plans.begin(performance.now(), isAfterDdl),
+      ),
+    );
   }
 
   #install(node: NodeId, after: CompiledDependencies): void {

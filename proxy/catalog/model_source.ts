@@ -13,6 +13,8 @@ import { BackendRefused } from "../../core/auth/client.ts";
 import { isCustomName } from "../../core/base/setting_names.ts";
 import { isPermissionDenied } from "../backend/internal_query.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
+import type { CatalogDialect } from "./catalog_dialect.ts";
+import { isTransient } from "./catalog_errors.ts";
 import { type CatalogQuery, type CatalogRead, PAUSE, runRead } from "./catalog_read.ts";
 import { type CodeEffects, effectsOfChanges } from "./code_effects.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";
@@ -25,6 +27,7 @@ import {
 } from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
+import { SnapshotCache } from "./snapshot_cache.ts";
 import { allUnreadable, readWithout, type UnreadableCode } from "./unreadable_code.ts";
 
 const POLL_INTERVAL_MS = 1000;
@@ -49,6 +52,7 @@ const NEVER = Number.NEGATIVE_INFINITY;
 export type Changes = "none" | CodeEffects | "all";
 
 export interface ModelSourceDeps {
+  readonly dialect: CatalogDialect;
   clock(): number;
   /** Incremented on possible DDL. */
   generation(): number;
@@ -85,6 +89,7 @@ export class ModelSource {
   #versionGeneration = 0;
   /** Ahead of `#version` during a scan. */
   #latest: CodeVersion | undefined;
+  readonly #versions: SnapshotCache<CodeVersion>;
   #changes: Changes = "all";
   #areChangesKnown = false;
   #changesExpireAt = NEVER;
@@ -109,6 +114,7 @@ export class ModelSource {
 
   constructor(deps: ModelSourceDeps) {
     this.#deps = deps;
+    this.#versions = new SnapshotCache(deps.clock);
   }
 
   get isInUse(): boolean {
@@ -131,6 +137,8 @@ export class ModelSource {
 
   /** Called on possible DDL. */
   invalidate(): void {
+    // After a failover, the snapshot may be that of another server.
+    this.#versions.last = undefined;
     this.#areChangesKnown = false;
     this.suspect();
   }
@@ -159,12 +167,15 @@ export class ModelSource {
     // If another client's check fails, the changes are still unknown.
     while (this.#check?.generation === generation) await this.#check.done.catch(() => {});
     if (this.#areChangesKnown && !this.#isCheckRequested) return;
+    const isRequested = this.#isCheckRequested;
     this.#isCheckRequested = false;
-    const done = this.#checkThrough(query)
+    const done = this.#checkThrough(this.#deps.dialect.on(query))
       .catch((error: unknown) => {
         if (!(error instanceof BackendRefused)) throw error;
         this.#deps.onRefused(error);
-        this.#setUnreadable(allUnreadable, generation);
+        // Pinning all clients of an overloaded server would make an outage of it.
+        if (isTransient(error) && !isRequested && this.#isUnchanged) this.#setChanges("none");
+        else this.#setUnreadable(allUnreadable, generation);
       })
       .finally(() => {
         if (this.#check?.done === done) this.#check = undefined;
@@ -174,11 +185,23 @@ export class ModelSource {
     if (this.changes !== "none") this.refresh();
   }
 
+  /** Whether the model was complete at its last check, and nothing has suggested DDL since. */
+  get #isUnchanged(): boolean {
+    return (
+      this.#changes === "none" &&
+      this.#versionGeneration === this.#deps.generation() &&
+      this.#version?.checksum === this.#latest?.checksum
+    );
+  }
+
   async #checkThrough(query: CatalogQuery): Promise<void> {
     const generation = this.#deps.generation();
     // Repeating a query that is not permitted would fill the server's log.
     if (this.unreadable === undefined && !this.wasRefused) {
       try {
+        const version = await runRead(this.#versions.validate(), query);
+        if (version !== undefined && version === this.#version && this.#isUnchanged)
+          return this.#setChanges("none");
         return await runRead(this.#readChanges(), query);
       } catch (error) {
         if (!isPermissionDenied(error)) throw error;
@@ -255,17 +278,17 @@ export class ModelSource {
   async load(query: CatalogQuery): Promise<DatabaseModel | undefined> {
     while (this.#loading !== undefined) await this.#loading.catch(() => {});
     if (this.model && this.isCurrent(this.model, this.#deps.clock())) return this.model;
-    this.#loading = runRead(this.read(true), query).finally(() => {
+    this.#loading = runRead(this.read(true), this.#deps.dialect.on(query)).finally(() => {
       this.#loading = undefined;
     });
     return await this.#loading;
   }
 
   /** Polls through a standby, whose catalog rows are copies, so that reads do not depend on the primary. */
-  *pollStandby(): CatalogRead<undefined> {
+  *pollStandby(standby: ModelSource): CatalogRead<undefined> {
     const startedAt = this.#deps.clock();
     this.#extendDuringPoll();
-    const version = yield* readVersion();
+    const version = yield* standby.#versions.read(readVersion);
     const latest = this.#latest;
     // A lagging standby has nothing new. The background poll covers the primary.
     const isLagging = this.scansInBackground && latest !== undefined && precedes(version, latest);
@@ -330,7 +353,7 @@ export class ModelSource {
     this.#polledAt = this.#deps.clock();
     await runRead(
       this.#update(() => true),
-      query,
+      this.#deps.dialect.on(query),
     );
   }
 
@@ -356,7 +379,7 @@ export class ModelSource {
       this.#checkedSuspicions = Math.max(this.#checkedSuspicions, suspicions);
       this.#confirm(deps.clock());
     };
-    const version = yield* readVersion();
+    const version = yield* this.#versions.read(readVersion);
     this.#report(version.missing);
     if (read < this.#installedRead) return this.model;
     const isNew = this.#latest !== undefined && version.checksum !== this.#latest.checksum;
@@ -413,7 +436,8 @@ export class ModelSource {
 
   *#readChanges(): CatalogRead<void> {
     const [generation, installed] = [this.#deps.generation(), this.model];
-    const { nodes, settings, hasUntrackedState } = yield* readChanges(this.#version, installed);
+    const since = this.#deps.dialect.hasTransactionIds ? this.#version : undefined;
+    const { nodes, settings, hasUntrackedState } = yield* readChanges(since, installed);
     this.hasUntrackedState ||= hasUntrackedState;
     this.#setSettings([...settings, ...this.settings]);
     // A scan may succeed again too.

@@ -3,12 +3,9 @@
  * enum labels, collations and record fields that it embeds, nor when one object hides another.
  * Dynamic SQL and polymorphic arguments can reach any of them, so every change counts.
  */
-import { isPermanentSchema, isUserObject } from "./catalog_filters.ts";
+import { checksumOf, isPermanentSchema, isUserObject } from "./catalog_filters.ts";
 
 export type Checksum = readonly [count: number, sum: number | null];
-
-export const checksumOf = (from: string): string =>
-  `(SELECT ARRAY[count(*), sum(xmin::text::int8)] FROM ${from})`;
 
 export const isPlpgsql = `${isUserObject} AND ${isPermanentSchema("pronamespace")}
   AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql')`;
@@ -36,18 +33,18 @@ const objects = [
  * Only the plans of functions keep column types. A partition has those of its parent. The xmin of
  * pg_class would also change with TRUNCATE. OFFSET forces index lookups, as statistics are often stale.
  */
-const columns = `(SELECT ARRAY[count(*), sum(a.xmin::text::int8 + name)]
+const columns = `(SELECT ARRAY[count(*), sum(version::text::int8 + name)]
   FROM (SELECT oid, hashtext(concat(relname, relnamespace)) FROM pg_class WHERE ${isUserObject}
       AND relkind IN ('r', 'p', 'v', 'm', 'f', 'c') AND relpersistence <> 't' AND NOT relispartition
       OFFSET 0) AS c (id, name),
-    LATERAL (SELECT xmin FROM pg_attribute WHERE attrelid = id AND attnum > 0 OFFSET 0) AS a
+    LATERAL (SELECT pg_attribute.xmin FROM pg_attribute WHERE attrelid = id AND attnum > 0 OFFSET 0) AS a (version)
   WHERE EXISTS (SELECT FROM pg_proc WHERE ${isPlpgsql}))`;
 
 const TYPE_ROW_BYTES = 200;
 
 /** An SQL expression: `PlanJson`. The mappings of built-in configurations can be altered too. */
 export const planChecksumSql = `json_build_object(
-  'objects', ARRAY[${[...objects.map(checksumOf), columns].join(", ")}],
+  'objects', ARRAY[${[...objects.map((from) => checksumOf(from)), columns].join(", ")}],
   'mappings', ${checksumOf("pg_ts_config_map")},
   'typeCount', pg_relation_size('pg_type') / ${TYPE_ROW_BYTES})`;
 

@@ -21,7 +21,8 @@ export type Schema = {
   readonly inheritance?: readonly (readonly [string, string])[];
   readonly cascades?: readonly (readonly [string, string])[];
   readonly size?: number;
-  readonly xmin?: number;
+  /** By default, a transaction is in progress, so each check reads the version. */
+  readonly snapshot?: string;
 };
 
 const builtins = {
@@ -44,11 +45,12 @@ const split = (name: string) => (name.includes(".") ? name.split(".") : ["public
 function jsonOf(sql: string, schema: Schema): unknown {
   const { relations = {}, functions = {}, inheritance = [], cascades = [], size = 400 } = schema;
   const missing = { role: "app", objects: [] };
-  const checksum = JSON.stringify(schema);
-  if (sql.includes("'checksum'")) return { checksum, xmin: schema.xmin ?? 1, size, missing };
+  const { snapshot = "1:2:1", ...objects } = schema;
+  const checksum = JSON.stringify(objects);
+  if (sql.includes("'checksum'")) return { checksum, snapshot, size, missing };
   if (sql.includes("'objects', array_remove")) return missing;
   if (sql.includes("'changedOwners'")) return { changedOwners: [], sources: [], trees: [] };
-  if (sql.includes("'functionRows'")) return noCompiledCode;
+  if (sql.includes("'functionRows'")) return { ...noCompiledCode, snapshot };
   const isObjects = sql.includes("'extensionRelations'");
   if (!isObjects && !sql.includes("'hasComputedDefault'")) return undefined;
 
@@ -113,6 +115,7 @@ function jsonOf(sql: string, schema: Schema): unknown {
 
 /** Undefined for other queries. */
 export function catalogValue(sql: string, schema: Schema = {}): string | undefined {
+  if (sql === "SELECT txid_current_snapshot()::text") return schema.snapshot;
   const json = jsonOf(sql, schema);
   return json === undefined ? undefined : Buffer.from(JSON.stringify(json)).toString("base64");
 }

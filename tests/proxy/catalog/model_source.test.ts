@@ -79,8 +79,9 @@ test.each([
 ] as const)(
   "a poll of a standby with other catalogs that %s",
   async (_, primary, standby, changes) => {
-    const { source } = await scanned({ xmin: primary });
-    runOn({ xmin: standby }, source.pollStandby());
+    const { catalog, source } = await scanned({ snapshot: `${primary}:${primary}:` });
+    const schema = { relations: { a: {} }, snapshot: `${standby}:${standby}:` };
+    runOn(schema, source.pollStandby(catalog.sourceOn(nodeId(1))));
     expect(source.confirmedChanges()).toBe(changes);
   },
 );
