@@ -1,12 +1,15 @@
 /** The models of one database, and the generation of everything that is derived from its catalogs. */
 import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
-import type { BackendRefused } from "../../core/auth/client.ts";
+import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { CatalogDialect } from "./catalog_dialect.ts";
+import { CatalogsUnreadable } from "./catalog_errors.ts";
+import type { CatalogQuery } from "./catalog_read.ts";
 import type { IsolationFacts } from "./isolation_facts.ts";
 import { MigrationMonitor } from "./migration_monitor.ts";
 import { ModelSource } from "./model_source.ts";
+import { sharingSnapshot } from "./snapshot_cache.ts";
 
 export interface DatabaseCatalogDeps {
   readonly database: string;
@@ -28,6 +31,9 @@ export interface CatalogPools {
   onMissingPrivileges(missing: MissingPrivileges): void;
 }
 
+/** After a client's check has failed, the background polls for this long. */
+const RETRY_AFTER_REFUSAL_MS = 60_000;
+
 export class DatabaseCatalog {
   readonly #deps: DatabaseCatalogDeps;
   /** By node id, as a standby may have older definitions. */
@@ -43,6 +49,9 @@ export class DatabaseCatalog {
   pools: CatalogPools | undefined;
   readonly migrations: MigrationMonitor;
   readonly dialect: CatalogDialect;
+  /** The running `checkOnAcquire` of each node. */
+  readonly #checks = new Map<NodeId, Promise<void>>();
+  #checkRefusedAt = Number.NEGATIVE_INFINITY;
 
   constructor(deps: DatabaseCatalogDeps) {
     this.#deps = deps;
@@ -95,7 +104,9 @@ export class DatabaseCatalog {
       onExternalDdl: () => {
         // On a standby the change may be the replay of known DDL.
         const primary = this.#deps.primary() ?? node;
-        if (primary === node || !this.#byNode[primary]?.isInUse) this.#deps.onExternalDdl();
+        const ofPrimary = this.#byNode[primary];
+        const isPolled = ofPrimary?.isInUse === true && !ofPrimary.schedule.isSuspended;
+        if (primary === node || !isPolled) this.#deps.onExternalDdl();
       },
       onSettingsChanged: () => {
         this.settings = [...new Set(this.sources.flatMap(({ settings }) => settings))];
@@ -130,13 +141,71 @@ export class DatabaseCatalog {
     for (const source of this.sources) source.suspect();
   }
 
-  tick(): void {
+  // ---------------------------------------------------------------- polls
+
+  /** Called once a second. `isHeld`: a client in transaction pooling has a connection to the node. */
+  tick(isHeld: (node: NodeId) => boolean = () => true): void {
     const { pools } = this;
+    const now = this.#deps.clock();
+    const wasRefused = now < this.#checkRefusedAt + RETRY_AFTER_REFUSAL_MS;
     for (const [index, source] of this.#byNode.entries()) {
       const node = index as NodeId;
-      source?.tick();
-      if (pools && source?.isInUse && source.model)
-        this.migrations.poll(node, (sql) => pools.query(node, sql));
+      if (pools === undefined || source === undefined || this.#checks.has(node)) continue;
+      const mustPoll = () => wasRefused || !isPollable(source) || isHeld(node);
+      const query = source.schedule.tick(now, mustPoll)
+        ? sharingSnapshot((sql) => pools.query(node, sql))
+        : undefined;
+      source.tick(query);
+      if (query !== undefined && source.model !== undefined)
+        this.migrations.poll(node, query).catch(() => {}); // clients report a lost server
     }
   }
+
+  /** A client acquires a connection. Returns whether `checkOnAcquire` must precede its statements. */
+  onAcquire(node: NodeId): boolean {
+    const source = this.#byNode[node];
+    if (source === undefined) return false;
+    const isSkipped = source.schedule.onAcquire(this.#deps.clock());
+    return (isSkipped && isPollable(source)) || source.failure !== undefined;
+  }
+
+  /** Runs the skipped polls through the client's connection. Concurrent clients share them. */
+  async checkOnAcquire(node: NodeId, query: CatalogQuery): Promise<void> {
+    const running = this.#checks.get(node);
+    // Only the client whose connection is lost gets that error.
+    if (running !== undefined) return await running.catch(() => {});
+    const check = this.#check(node, sharingSnapshot(query)).finally(() =>
+      this.#checks.delete(node),
+    );
+    this.#checks.set(node, check);
+    await check;
+  }
+
+  async #check(node: NodeId, query: CatalogQuery): Promise<void> {
+    const { clock, primary } = this.#deps;
+    const [source, startedAt] = [this.sourceOn(node), clock()];
+    try {
+      if (source.failure !== undefined) return await source.retry(query);
+      await source.poll(query);
+      await this.migrations.poll(node, query);
+      const ofPrimary = this.#byNode[primary() ?? node];
+      if (ofPrimary !== source && ofPrimary?.schedule.isSuspended)
+        ofPrimary.onStandbyPolled(source, startedAt);
+    } catch (error) {
+      if (!(error instanceof BackendRefused)) throw error;
+      // The changes remain unknown, so the statement is inspected.
+      this.#checkRefusedAt = clock();
+    }
+    source.schedule.resume(clock());
+  }
+
+  /** Throws if transaction pooling would pin each client of the node. */
+  assertReadable(node: NodeId): void {
+    const { failure } = this.sourceOn(node);
+    if (failure !== undefined) throw new CatalogsUnreadable(this.#deps.database, failure);
+  }
 }
+
+/** Otherwise a poll would fail or scan, for which no statement should wait. */
+const isPollable = ({ model, wasRefused, unreadable }: ModelSource): boolean =>
+  model !== undefined && !wasRefused && unreadable === undefined;

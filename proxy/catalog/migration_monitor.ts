@@ -134,18 +134,16 @@ export class MigrationMonitor {
     await state.loginCheck;
   }
 
-  /** Called once a second while clients use the node. */
-  poll(node: NodeId, query: CatalogQuery): void {
+  /** Called once a second while the node is busy, and otherwise before its next use. */
+  async poll(node: NodeId, query: CatalogQuery): Promise<void> {
     const state = this.#stateOf(node);
     const now = performance.now();
     const isRecent = now - state.readAt < intervalMs(state);
     if (state.isPolling || now < state.retryAt || (isRecent && !this.hasUncheckedDdl(node))) return;
     state.isPolling = true;
-    void this.#check(node, query)
-      .catch(() => {}) // clients report a lost server
-      .finally(() => {
-        state.isPolling = false;
-      });
+    await this.#check(node, query).finally(() => {
+      state.isPolling = false;
+    });
   }
 
   async #check(node: NodeId, query: CatalogQuery): Promise<void> {

@@ -27,6 +27,7 @@ import {
 } from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
+import { PollSchedule } from "./poll_schedule.ts";
 import { SnapshotCache } from "./snapshot_cache.ts";
 import { allUnreadable, readWithout, type UnreadableCode } from "./unreadable_code.ts";
 
@@ -36,8 +37,6 @@ const POLL_INTERVAL_MAX_MS = 10_000;
 const SIZE_PER_INTERVAL = 10_000;
 /** Above this size, a scan takes too long for statements to wait for it. */
 const LARGE_SIZE = 4000;
-/** Polls end after this time without use. It exceeds the lifetime of a cached route, whose use is not seen. */
-const IDLE_MS = 12_000;
 const RETRY_AFTER_REFUSAL_MS = 60_000;
 const RETRY_INTERVAL_MS = 1000;
 /** After this time, another session may read the catalogs of a large database. */
@@ -82,6 +81,9 @@ export class ModelSource {
   readonly absentNames = new GenerationalCache<true>({ countMax: ABSENT_NAMES_MAX });
   /** How often the version has changed. Unlike an invalidation, this follows a standby's replay. */
   versionChanges = 0;
+  readonly schedule = new PollSchedule();
+  /** The error of the last check for changes, unless it was transient or a missing privilege. */
+  #checkError: BackendRefused | undefined;
   /** The error of the last refresh, if the server refused it. */
   #refusal: BackendRefused | undefined;
   /** The version of `model`, and the generation at which it was last read. */
@@ -99,12 +101,12 @@ export class ModelSource {
   #confirmedUntil = NEVER;
   /** Whether `#confirmedUntil` has passed. A timer sets it, so that cached routes read no clock. */
   isDue = true;
+  #hasDueTimer = false;
   /** Reads are numbered, so that a slow one does not replace the result of a later one. */
   #startedReads = 0;
   #installedRead = 0;
   #readStartedAt = NEVER;
   #polledAt = NEVER;
-  #usedAt = NEVER;
   #pausedUntil = NEVER;
   #retryAt = NEVER;
   #isCheckRequested = false;
@@ -118,12 +120,21 @@ export class ModelSource {
   }
 
   get isInUse(): boolean {
-    return this.#deps.clock() - this.#usedAt < IDLE_MS;
+    return this.schedule.isInUse(this.#deps.clock());
   }
 
   /** Whether no scan is expected soon. */
   get wasRefused(): boolean {
     return this.#refusal !== undefined;
+  }
+
+  /** The error that pins all clients, if neither time nor a GRANT is likely to end it. */
+  get failure(): BackendRefused | undefined {
+    if (this.unreadable !== undefined) return this.#checkError;
+    // Without a model, any statement may reach the code with untracked state.
+    return this.model === undefined && this.hasUntrackedState
+      ? ifPersistent(this.#refusal)
+      : undefined;
   }
 
   get isLarge(): boolean {
@@ -151,8 +162,9 @@ export class ModelSource {
 
   /** Called for each statement that may reach stored code. */
   onUse(): void {
-    this.#usedAt = this.#deps.clock();
-    if (this.#usedAt >= this.#changesExpireAt) this.#areChangesKnown = false;
+    const now = this.#deps.clock();
+    this.schedule.onUse(now);
+    if (now >= this.#changesExpireAt) this.#areChangesKnown = false;
     if (this.#areChangesKnown && this.#changes !== "none") this.refresh();
   }
 
@@ -175,7 +187,7 @@ export class ModelSource {
         this.#deps.onRefused(error);
         // Pinning all clients of an overloaded server would make an outage of it.
         if (isTransient(error) && !isRequested && this.#isUnchanged) this.#setChanges("none");
-        else this.#setUnreadable(allUnreadable, generation);
+        else this.#setUnreadable(allUnreadable, generation, ifPersistent(error));
       })
       .finally(() => {
         if (this.#check?.done === done) this.#check = undefined;
@@ -218,8 +230,9 @@ export class ModelSource {
     this.#setUnreadable(unreadable, generation);
   }
 
-  #setUnreadable(unreadable: UnreadableCode, generation: number): void {
+  #setUnreadable(unreadable: UnreadableCode, generation: number, error?: BackendRefused): void {
     this.unreadable = unreadable;
+    this.#checkError = error;
     if (generation === this.#deps.generation()) this.#setChanges("all");
   }
 
@@ -240,8 +253,9 @@ export class ModelSource {
 
   /** What the model does not cover; undefined if its version must be checked first. Counts as a use. */
   confirmedChanges(mayBeDue = false): Changes | undefined {
-    this.#usedAt = this.#deps.clock();
-    if (this.isSuspected || (!mayBeDue && this.#usedAt >= this.#confirmedUntil)) return undefined;
+    const now = this.#deps.clock();
+    this.schedule.onUse(now);
+    if (this.isSuspected || (!mayBeDue && now >= this.#confirmedUntil)) return undefined;
     if (this.#changes !== "none") this.refresh();
     return this.#changes;
   }
@@ -271,6 +285,7 @@ export class ModelSource {
       return yield* this.#update(() => mustScan || !this.isLarge || !this.scansInBackground);
     } finally {
       this.#readStartedAt = NEVER;
+      if (this.schedule.isSuspended) this.schedule.cover(this.#deps.clock());
     }
   }
 
@@ -296,6 +311,14 @@ export class ModelSource {
     else this.suspect();
   }
 
+  /** Like `pollStandby`, with the version that the standby has just read for itself. */
+  onStandbyPolled(standby: ModelSource, startedAt: number): void {
+    const isSame = standby.#latest?.checksum === this.#latest?.checksum;
+    if (standby.#polledAt < startedAt || !isSame) return;
+    this.#confirm(startedAt);
+    this.schedule.cover(this.#deps.clock());
+  }
+
   /** For a transaction that sees other catalogs than the rest: after its own DDL, or in an old snapshot. */
   *readPrivately(): CatalogRead<DatabaseModel> {
     const [model, version] = [this.model, this.#version];
@@ -319,25 +342,60 @@ export class ModelSource {
   #updateDue(): void {
     const remainingMs = this.#confirmedUntil - this.#deps.clock();
     this.isDue = remainingMs <= 0;
-    if (!this.isDue)
-      void setTimeout(remainingMs, undefined, { ref: false }).then(() => this.#updateDue());
+    if (this.isDue || this.#hasDueTimer) return;
+    this.#hasDueTimer = true;
+    void setTimeout(remainingMs, undefined, { ref: false }).then(() => {
+      this.#hasDueTimer = false;
+      this.#updateDue();
+    });
   }
 
   // ---------------------------------------------------------------- background
 
-  /** Must be called once a second. */
-  tick(): void {
+  get #isPollDue(): boolean {
+    return this.#deps.clock() - this.#polledAt > this.#pollIntervalMs - POLL_INTERVAL_MS / 2;
+  }
+
+  /** Must be called once a second, with a query if the `schedule` allows a poll. */
+  tick(query: CatalogQuery | undefined): void {
     const now = this.#deps.clock();
     // A poll may wait for a busy pool. Inspecting all statements meanwhile would add to the load.
     if (this.#isRefreshing && now < this.#changesExpireAt) this.#extendChanges();
-    const isDue = now - this.#polledAt > this.#pollIntervalMs - POLL_INTERVAL_MS / 2;
-    if (isDue && this.isInUse) this.refresh();
+    if (!this.#isPollDue) return;
+    if (query !== undefined) this.refresh(query);
+    else if (this.schedule.isSuspended) {
+      // Both include slack for the poll that was skipped.
+      this.#changesExpireAt = Math.min(this.#changesExpireAt, now);
+      this.#confirmedUntil = Math.min(this.#confirmedUntil, now);
+      this.isDue = true;
+    }
+  }
+
+  /** Runs a skipped poll through a connection that the caller holds. Leaves a scan to the background. */
+  async poll(query: CatalogQuery): Promise<void> {
+    if (!this.#isPollDue && !this.isDue) return;
+    const startedAt = this.#deps.clock();
+    await runRead(
+      this.#update(() => false),
+      this.#deps.dialect.on(query),
+    );
+    this.#polledAt = startedAt;
+  }
+
+  /** Repeats the reads that have caused the `failure`. */
+  async retry(query: CatalogQuery): Promise<void> {
+    this.requestCheck();
+    await this.checkChanges(query);
+    if (this.unreadable !== undefined || this.failure === undefined) return;
+    await this.load(query);
   }
 
   /** Polls the version in the background, and scans if it has changed. */
-  refresh(): void {
+  refresh(sharedQuery?: CatalogQuery): void {
     if (this.#isRefreshing || this.#deps.clock() < this.#retryAt) return;
-    const query = this.#deps.backgroundQuery();
+    const isPaused = this.#deps.clock() < this.#pausedUntil;
+    // After a pause, the shared snapshot would be outdated.
+    const query = (isPaused ? undefined : sharedQuery) ?? this.#deps.backgroundQuery();
     if (query === undefined) return;
     this.#isRefreshing = true;
     void this.#refresh(query)
@@ -467,3 +525,6 @@ export class ModelSource {
     this.#deps.onSettingsChanged();
   }
 }
+
+const ifPersistent = (error: BackendRefused | undefined): BackendRefused | undefined =>
+  error === undefined || isTransient(error) || isPermissionDenied(error) ? undefined : error;
