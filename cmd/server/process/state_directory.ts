@@ -10,7 +10,8 @@ export function openStateDirectory(env: Environment): string | undefined {
   const candidates = [
     [STATE_DIRECTORY?.split(":")[0], "pgpool"],
     [XDG_STATE_HOME, "pgpool"],
-    [HOME || findAccountSync()?.home, ".local/state/pgpool"],
+    [HOME, ".local/state/pgpool"],
+    [findAccountSync()?.home, ".local/state/pgpool"],
   ] as const;
   for (const [base, path] of candidates) {
     if (base !== undefined && isAbsolute(base) && mayWriteIn(base) && tryCreate(join(base, path)))

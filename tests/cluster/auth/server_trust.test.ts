@@ -66,7 +66,7 @@ test("pgpool's certificate and stored passwords admit no client", async () => {
   await standby.setHba([trust]);
   const urls = [urlOf(primary), urlOf(standby)];
   const psql = await serve(urls, "backend_weight0=0", "admin_users=app");
-  const inSession = await serve([urlOf(primary)], "pool_mode=session");
+  const inSession = await serve([urlOf(primary)], "pool_mode=session", "workers=2");
   const servedBy = ({ port }: Postgres) =>
     eventually(async () => (await psql(app, "SELECT inet_server_port()")) === `${port}`);
   await servedBy(standby);

@@ -22,7 +22,7 @@ import {
 } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir, userInfo } from "node:os";
-import { delimiter, join } from "node:path";
+import { delimiter, dirname, join } from "node:path";
 import { inspect } from "node:util";
 
 const { PATH: searchPath = "", PGPOOL_TEST_SCRATCH } = process.env;
@@ -306,9 +306,11 @@ export class ServerProcess implements Running {
     const log = openSync(options.logPath, "a");
     const logStart = fstatSync(log).size;
     const [program, ...args] = options.argv;
+    // pgpool falls back to the real home directory if it cannot use HOME.
+    const XDG_STATE_HOME = join(dirname(options.logPath), "state");
     const child = spawn(program, args, {
       cwd: options.cwd,
-      env: { ...bareEnv, HOME: options.cwd, ...options.env },
+      env: { ...bareEnv, HOME: options.cwd, XDG_STATE_HOME, ...options.env },
       stdio: ["ignore", log, log],
       // The server has its own process group. So Ctrl-C reaches only the test, which then stops it.
       detached: true,
