@@ -6,7 +6,9 @@
 import {
   anyField,
   childList,
+  emptyNode,
   functionOf,
+  isNode,
   nameParts,
   numberField,
   type TreeNode,
@@ -29,12 +31,12 @@ export function reliesOnConstantFolding(
   if (!contains(statement, (tag) => tag === "ParamRef")) return false;
   const inputCasts = inputCastsOf(statement, declaredTypes);
   const hasParameterColumns = contains(statement, isRowOfParameters);
-  // Folding one condition can remove any part of the outermost conditional expression.
+  // Folding one condition can remove other parts of the outermost conditional expression.
   return outermostBranches(statement).some(
-    (branch) =>
+    ({ whole, removable }) =>
       (hasParameterColumns ||
-        contains(branch, (tag, node) => conditionsOf(tag, node).some(dependsOnlyOnParameters))) &&
-      contains(branch, (tag, node) => mayFail(tag, node) && !inputCasts.has(node)),
+        contains(whole, (tag, node) => conditionsOf(tag, node).some(dependsOnlyOnParameters))) &&
+      contains(removable, (tag, node) => mayFail(tag, node) && !inputCasts.has(node)),
   );
 }
 
@@ -46,12 +48,28 @@ function contains(expression: unknown, matches: (tag: string, node: TreeNode) =>
   return isFound;
 }
 
-function outermostBranches(statement: TreeNode): readonly unknown[] {
-  const branches: unknown[] = [];
-  walkTree({ tag: "", node: statement }, (tag, node) => {
-    if (branchTags.has(tag)) branches.push({ [tag]: node });
-    return !branchTags.has(tag);
-  });
+type Branch = { readonly whole: unknown; readonly removable: unknown };
+
+function outermostBranches(statement: TreeNode): readonly Branch[] {
+  const branches: Branch[] = [];
+  const pending: unknown[] = [statement];
+  for (const expression of pending)
+    walkTree({ tag: "", node: { expression } }, (tag, node) => {
+      if (!branchTags.has(tag) || !isNode(node)) return true;
+      const whole = { [tag]: node };
+      const [first, ...rest] = childList(node, "args");
+      if (tag !== "CaseExpr") branches.push({ whole, removable: whole });
+      else {
+        // Every plan evaluates the first test.
+        const when = unwrap(first, "CaseWhen") ?? emptyNode;
+        branches.push({
+          whole,
+          removable: [anyField(when, "result"), rest, anyField(node, "defresult")],
+        });
+        pending.push(anyField(node, "arg"), anyField(when, "expr"));
+      }
+      return false;
+    });
   return branches;
 }
 
@@ -61,7 +79,7 @@ function conditionsOf(tag: string, node: TreeNode): readonly unknown[] {
   if (tag === "CoalesceExpr") return childList(node, "args").slice(0, -1);
   if (tag !== "CaseExpr") return [];
   const tests = childList(node, "args").map((each) =>
-    anyField(unwrap(each, "CaseWhen") ?? {}, "expr"),
+    anyField(unwrap(each, "CaseWhen") ?? emptyNode, "expr"),
   );
   return tests.map((test) => [anyField(node, "arg"), test]);
 }

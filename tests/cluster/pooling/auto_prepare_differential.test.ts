@@ -278,11 +278,14 @@ class Comparison {
   }
 }
 
+/** With log_statement, no literal would be replaced. The log of durations shows the same messages. */
+const logSettings = { ...statementLogSettings, log_statement: "none" };
+
 async function start(scope: Scope, hasStandby: boolean): Promise<Fixture> {
   const primary = await Postgres.create(scope, {
     databases: ["test", "twin"],
     // Feedback prevents recovery conflicts, which would block synchronous commits.
-    settings: { ...statementLogSettings, autovacuum: "off", hot_standby_feedback: "on" },
+    settings: { ...logSettings, autovacuum: "off", hot_standby_feedback: "on" },
   });
   const connect = (node: Postgres, database: string) =>
     RawClient.login({ path: node.socketPath }, loginTo(database));
@@ -293,7 +296,7 @@ async function start(scope: Scope, hasStandby: boolean): Promise<Fixture> {
   const nodes = [primary];
   if (hasStandby) {
     const standby = await primary.createSynchronousStandby();
-    standby.configure(statementLogSettings);
+    standby.configure(logSettings);
     await standby.reload();
     nodes.push(standby);
   }

@@ -84,6 +84,7 @@ describe("constant folding", () => {
     ["SELECT * FROM t WHERE a IN (SELECT a FROM u WHERE $1 OR sqrt(b) > 1)"],
     ["WITH p AS (SELECT $1 AS k) SELECT * FROM t, p WHERE a = k OR (k < 'a' AND b = k::int)"],
     ["SELECT * FROM t, (VALUES ($1)) p (k) WHERE k < 'a' AND b = k::int"],
+    ["SELECT CASE WHEN $1 OR a / b > 1 THEN 1 END FROM t"],
     ["SELECT f(a) FROM t WHERE $1 OR f(b)"],
   ])("protects %s", (sql, types = []) =>
     expect(parser.preparable(sql, types)).toBe("constant_folding"),
@@ -94,6 +95,7 @@ describe("constant folding", () => {
     "SELECT * FROM t WHERE $1::uuid IS NULL OR a = $1::uuid",
     "SELECT * FROM t WHERE a = $1 AND ($2::text IS NULL OR lower(b) LIKE '%' || $2 || '%')",
     "SELECT * FROM t WHERE $1 OR a BETWEEN '2020-01-01'::date AND $2",
+    "UPDATE t SET a = CASE WHEN length($1) > 0 THEN $1 ELSE a END",
     "UPDATE t SET a = coalesce($1, a), n = n + 1 WHERE b = $2",
     "UPDATE t SET a = CASE WHEN b = $1 THEN a / 2 ELSE coalesce(c / 2, $2) END",
   ])("does not matter for %s", (sql) => expect(accepted(sql).tables).toHaveLength(1));

@@ -40,7 +40,7 @@ function templateOf(sql: string): RewritingTemplate | undefined {
 
 const number = fc.oneof(fc.nat(9), fc.nat(999_999_999));
 const string = fc
-  .array(fc.constantFrom(...'a1 ,)"é日😀', "now()", "--", "x".repeat(300)), { maxLength: 4 })
+  .array(fc.constantFrom(...'a1 ,)"é日😀', "f(now())", "--", "x".repeat(300)), { maxLength: 4 })
   .map((pieces) => pieces.join(""));
 const constants = fc.array(fc.tuple(number, string), { minLength: 6, maxLength: 6 });
 const moment = fc.integer({ min: 0, max: 2 ** 50 }).map(timestampText);
