@@ -46,8 +46,11 @@ export class SignalCalls {
   readonly #extended: ExtendedDeps;
   #progress: Progress | undefined;
   #target: SignalTarget | undefined;
-  /** The last ID that no client had. The server gets such a call, which may wait and be read again. */
-  #unknownPid = 0;
+  /**
+   * The last ID that no client had. The server gets such a call, which may wait and be read again.
+   * A later call searches again, since a peer may have been unreachable.
+   */
+  #unknown: { readonly pid: number; readonly chunkCount: number } | undefined;
   /** Invalidates the result of a step whose message has failed meanwhile. */
   #generation = 0;
 
@@ -130,14 +133,14 @@ export class SignalCalls {
 
   /** Undefined if no client has this ID, or the server must report a failed transaction. */
   #find(call: SignalCall, pid: number): SignalTarget | "wait" | undefined {
-    const { ports, responses, transaction } = this.#session;
-    if (!isVirtualPid(pid) || pid === this.#unknownPid || ports.roleOfClient === undefined)
-      return undefined;
+    const { ports, responses, stream, transaction } = this.#session;
+    const isUnknown = this.#unknown?.pid === pid && this.#unknown.chunkCount === stream.chunkCount;
+    if (!isVirtualPid(pid) || isUnknown || ports.roleOfClient === undefined) return undefined;
     if (!responses.empty || this.#progress === "running") return "wait";
     if (transaction.rejectsStatements) return undefined;
     if (this.#target?.pid === pid) return this.#target;
     return this.#resumeAfter(ports.roleOfClient(pid), (role) => {
-      if (role === undefined) this.#unknownPid = pid;
+      if (role === undefined) this.#unknown = { pid, chunkCount: stream.chunkCount };
       else this.#target = { call, pid, role };
       return undefined;
     });

@@ -107,10 +107,12 @@ test("termination through a peer needs PostgreSQL's privileges", async () => {
   expect((await caller.query(sql)).rows).toEqual([["f"]]);
 });
 
-test("the ID of a stopped peer's client gives false", async () => {
+test("each call for a stopped peer's client tries that peer, and gives false", async () => {
   const caller = await connect(0, "app");
-  expect((await caller.query("SELECT pg_cancel_backend(1187500001)")).rows).toEqual([["f"]]);
-  await pgpools[0]?.logged(/could not send a request for client 1187500001 to peer 3/);
+  for (let i = 0; i < 2; i++)
+    expect((await caller.query("SELECT pg_cancel_backend(1187500001)")).rows).toEqual([["f"]]);
+  const failure = /could not send a request for client 1187500001 to peer 3/g;
+  await eventually(() => pgpools[0]?.log().match(failure)?.length === 2);
 });
 
 test.each([2, 3, 9])("a request that peer %d has not sent is ignored", async (from) => {
