@@ -3,6 +3,7 @@ import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 import { CatalogDialect } from "./catalog_dialect.ts";
 import { CatalogsUnreadable } from "./catalog_errors.ts";
 import type { CatalogQuery } from "./catalog_read.ts";
@@ -33,6 +34,8 @@ export interface CatalogPools {
 
 /** After a client's check has failed, the background polls for this long. */
 const RETRY_AFTER_REFUSAL_MS = 60_000;
+/** A connection that does not respond delays other clients only for this long. They are then inspected. */
+const SHARED_CHECK_WAIT_MS = 1500;
 
 export class DatabaseCatalog {
   readonly #deps: DatabaseCatalogDeps;
@@ -172,12 +175,13 @@ export class DatabaseCatalog {
   /** Runs the skipped polls through the client's connection. Concurrent clients share them. */
   async checkOnAcquire(node: NodeId, query: CatalogQuery): Promise<void> {
     const running = this.#checks.get(node);
-    // Only the client whose connection is lost gets that error.
-    if (running !== undefined) return await running.catch(() => {});
+    if (running !== undefined) return await running;
     const check = this.#check(node, sharingSnapshot(query)).finally(() =>
       this.#checks.delete(node),
     );
-    this.#checks.set(node, check);
+    // Only the client whose connection is lost gets that error.
+    const ended = check.catch(() => {});
+    this.#checks.set(node, withTimeoutOr(ended, SHARED_CHECK_WAIT_MS, undefined));
     await check;
   }
 

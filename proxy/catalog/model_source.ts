@@ -173,6 +173,15 @@ export class ModelSource {
     this.#isCheckRequested = true;
   }
 
+  /** Requests another check if the last one has failed and expired. Returns true to one caller, which must run it. */
+  requestRetry(): boolean {
+    const isDue = this.#check === undefined && this.#deps.clock() >= this.#changesExpireAt;
+    if (this.unreadable !== allUnreadable || !isDue) return false;
+    this.#extendChanges();
+    this.requestCheck();
+    return true;
+  }
+
   /** Completes `settings` if necessary, through a connection that the caller holds. */
   async checkChanges(query: CatalogQuery): Promise<void> {
     const generation = this.#deps.generation();

@@ -210,6 +210,26 @@ test("a refused refresh is reported, and not retried at once", async () => {
   expect(await pass(20)).toEqual([]);
 });
 
+test("a check on a connection that does not respond does not block other clients", async () => {
+  const { catalog, source, pass } = await scanned();
+  await pass(2, false);
+  void catalog.checkOnAcquire(node, () => new Promise(() => {}));
+  await catalog.checkOnAcquire(node, emptyQuery);
+  source.onUse();
+  expect(source.changes).toBe("unknown");
+});
+
+test("one caller at a time is asked to repeat a failed check", async () => {
+  const { server, source } = pooled();
+  server.onVersion = () => new Promise(() => {});
+  await source.checkChanges(() => Promise.reject(canceled));
+  expect(source.requestRetry()).toBe(false);
+  server.now += 3000;
+  expect([source.requestRetry(), source.requestRetry()]).toEqual([true, false]);
+  await source.checkChanges(emptyQuery);
+  expect(source.unreadable).toBeUndefined();
+});
+
 test("a timeout pins no client unless there is a sign of DDL", async () => {
   const { source, pass } = await scanned();
   await pass(20, false);
