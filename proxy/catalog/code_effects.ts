@@ -13,6 +13,8 @@ import { nameKey } from "./catalog_filters.ts";
 import { type Causes, type CodeGraph, type CodeNode, nodeOf } from "./code_graph.ts";
 import { builtinNode } from "./code_nodes.ts";
 import { type CodeProperties, type OwnEffect, SETTINGS_MAX } from "./code_properties.ts";
+import { isPresumed } from "./memory_state.ts";
+import type { StoredFunction } from "./stored_functions.ts";
 
 /** The query that must follow a statement: a probe, or a full inspection. */
 export type CodeEffect = {
@@ -104,7 +106,9 @@ const isSettingName = ({ reason }: UntrackedState): boolean =>
 export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readonly StateSource[]> {
   const names = new Set(graph.units.flatMap(({ properties }) => properties.sessionSettings));
   const excess = new Set([...names].filter(isCustomName).slice(SETTINGS_MAX));
+  const internal = internalFunctions(graph);
   const origins = graph.units.flatMap(({ node, properties, location }) => {
+    if (internal.has(node)) return [];
     const untracked = properties.sessionSettings
       .filter((name): name is string => excess.has(name ?? ""))
       .map((setting): UntrackedState => ({ reason: "too_many_settings", setting }));
@@ -130,6 +134,14 @@ export function untrackedStateOf(graph: CodeGraph): ReadonlyMap<CodeNode, readon
   return sources;
 }
 
+/** The C functions that may keep state in memory, but that their own extension calls, as from a trigger. */
+function internalFunctions({ functions }: CodeGraph): ReadonlySet<CodeNode> {
+  const isInternal = ({ name, extension }: StoredFunction) =>
+    functions.some((each) => each.extension === extension && each.code.calls.has(name));
+  const presumed = functions.filter((each) => each.untrackedState.length > 0 && isPresumed(each));
+  return new Set(presumed.filter(isInternal).map(nodeOf));
+}
+
 /** Parse trees refer to these by an OID that differs between databases. */
 const dblinkOpeners = ({ functions }: CodeGraph): readonly CodeNode[] =>
   functions.filter(({ name }) => opensDblink(name)).map(nodeOf);
@@ -143,6 +155,15 @@ export function effectsOfChanges(graph: CodeGraph, changed: readonly CodeNode[])
     allEdges,
   );
   return new CodeEffects(new Map([...affected.keys()].map((node) => [node, unscanned])));
+}
+
+/** Everything that names one of these nodes, directly or through other code. */
+export function callersOfNodes(graph: CodeGraph, nodes: readonly CodeNode[]): CodeEffects {
+  const callers = graph.dependentsOf(
+    nodes.map((node) => [node, unscanned.cause]),
+    { extensionCalls: true, computedTables: false },
+  );
+  return new CodeEffects(new Map([...callers.keys()].map((node) => [node, unscanned])));
 }
 
 const opaqueBuiltins = [...writingFunctions, ...pinningFunctions].map(

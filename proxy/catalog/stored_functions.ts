@@ -1,5 +1,6 @@
 /** Loads and analyzes the user-defined functions of a database, including those of extensions. */
 import type { Access, Reference } from "../../core/sql/analysis/code/references.ts";
+import { memoryState } from "../../core/sql/analysis/code/untracked_state.ts";
 import { analyzeCode, type CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { wordSet } from "../../core/sql/syntax/code_tokens.ts";
@@ -13,6 +14,7 @@ import {
 import { type CatalogRead, PAUSE, queryJson } from "./catalog_read.ts";
 import { ddlReference } from "./code_nodes.ts";
 import { type CodeProperties, type OwnEffect, propertiesOf } from "./code_properties.ts";
+import { keepsMemoryState } from "./memory_state.ts";
 import { type Trust, trustOf, type Volatility } from "./trusted_functions.ts";
 
 /** What pg_proc has about a function, besides its code. */
@@ -28,6 +30,7 @@ type Declaration = {
   readonly isTrigger: boolean;
   readonly isEventTrigger: boolean;
   readonly isAggregate: boolean;
+  readonly returnsVoid: boolean;
   readonly isSecurityDefiner: boolean;
   /** The settings in its SET clauses. */
   readonly setClauses: readonly string[];
@@ -106,6 +109,7 @@ const functionsSql = (
     'extension', ${extensionOf("pg_proc", "p.oid")}, 'language', lanname, 'volatility', provolatile,
     'isTrigger', prorettype = 'trigger'::regtype, 'isAggregate', prosrc = 'aggregate_dummy',
     'isEventTrigger', prorettype = 'event_trigger'::regtype, 'needsConversion', getdatabaseencoding() <> 'UTF8',
+    'returnsVoid', prorettype = 'void'::regtype,
     'isPublic', has_function_privilege('public', p.oid, 'EXECUTE'), 'isSecurityDefiner', prosecdef,
     'setClauses', ARRAY(SELECT lower(split_part(clause, '=', 1)) FROM unnest(proconfig) AS clause),
     'createsInTemp', concat(proconfig) ~ 'search_path=[^[:alnum:]_]*pg_temp',
@@ -189,6 +193,12 @@ const temporaryObject: OwnEffect = {
   isVisible: false,
 };
 
+const memoryEffect: OwnEffect = {
+  reason: "session_object",
+  needsFullInspection: true,
+  isVisible: true,
+};
+
 function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
   const { key, isPublic, createsInTemp, needsConversion, parameters, definition, ...declaration } =
     json;
@@ -202,6 +212,7 @@ function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
     access !== "call" || !extension || volatility !== "i";
   const isInlinable = language === "sql" && !json.isSecurityDefiner && json.setClauses.length === 0;
   const properties = propertiesOf(code);
+  const hasMemoryState = !isSql && keepsMemoryState(json, analyzed.source);
   const ofDdl = createsInTemp && code.runsDdl ? temporaryObject : undefined;
   const effect =
     isSql || trust
@@ -211,6 +222,10 @@ function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
     ...properties,
     ...declaration,
     ...{ isCompiled, source: analyzed.source, code, words, effect, trust, volatility },
+    ...(hasMemoryState && {
+      effect: memoryEffect,
+      untrackedState: [...properties.untrackedState, memoryState],
+    }),
     isFoldable: volatility === "i" && !json.isTrigger && !isCompiled,
     isRestricted: !isPublic && (volatility === "i" || isInlinable),
     createsTrigger: code.createsTrigger,

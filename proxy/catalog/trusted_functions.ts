@@ -34,7 +34,7 @@ const immutableExtensions = [
 /** Their C functions are table-free with any volatility, except set_limit(), which changes a setting. */
 const tableFreeExtensions = [
   ...["hstore", "insert_username", "ltree", "moddatetime", "pg_trgm", "pgcrypto", "tcn"],
-  ...["unaccent", "uuid-ossp"],
+  ...["pg_uuidv7", "unaccent", "uuid-ossp"],
 ];
 
 export const isTableFree = (name: string, extension: string | null): boolean =>

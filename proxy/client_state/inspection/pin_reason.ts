@@ -13,6 +13,7 @@ const descriptions = {
   too_many_settings: TOO_MANY_SETTINGS_PIN,
   non_ascii_setting_name: "name of a setting beyond ASCII",
   loaded_library: "loaded library",
+  memory_state: "extension state",
   prepared_statement: "PREPARE",
   unreadable_code: "stored code that cannot be read",
 } as const;

@@ -6,7 +6,7 @@ export type StateCheck = "dblink" | "replication_origin" | "temporary_slot" | "p
 export type UntrackedState = {
   readonly reason:
     | ("computed_setting_name" | "non_ascii_setting_name" | "too_many_settings")
-    | ("loaded_library" | "prepared_statement" | `${string}()`);
+    | ("loaded_library" | "memory_state" | "prepared_statement" | `${string}()`);
   /** The name of the setting, or the known prefix of a computed name. */
   readonly setting?: string;
   /** Without a check, the state is assumed to exist until disconnect. */
@@ -18,6 +18,7 @@ export const keyOfState = ({ reason, setting, check }: UntrackedState): string =
 
 export const randomSeed: UntrackedState = { reason: "setseed()" };
 export const loadedLibrary: UntrackedState = { reason: "loaded_library" };
+export const memoryState: UntrackedState = { reason: "memory_state" };
 export const preparedStatement: UntrackedState = {
   reason: "prepared_statement",
   check: "prepared_statement",
