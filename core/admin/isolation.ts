@@ -41,8 +41,8 @@ export type IsolationReason =
   | "restricted_function"
   /** The clients differ in a session-level custom setting or role. */
   | "session_tenant"
-  /** The client uses currval() or lastval(). */
-  | "sequence_state"
+  /** Another client follows one that may have advanced a sequence or run a function. */
+  | "client_change"
   /** The connection had no copy of the statement. */
   | "statement_not_cached"
   /** The connection's copy had expired, or was parsed with other settings or columns. */

@@ -64,9 +64,10 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
     description: "runs with another session-level custom setting or role than other clients",
     fix: "Set the tenant in each transaction, with SET LOCAL or set_config(..., true).",
   },
-  sequence_state: {
-    description: "uses currval() or lastval()",
-    fix: "Use INSERT ... RETURNING.",
+  client_change: {
+    description:
+      "may have advanced a sequence or run a function before the connection changed clients",
+    fix: "None is needed: this reset is cheap.",
   },
   statement_not_cached: {
     description: "was not prepared on the server connection",

@@ -21,11 +21,17 @@ export type CodeProperties = {
   /** Undefined if it leaves no session state. */
   readonly effect: OwnEffect | undefined;
   readonly readSettings: readonly SettingName[];
+  /** The custom settings among them for which it can tell an undefined one from an empty one. */
+  readonly unguardedSettings: readonly SettingName[];
   /** Both local and session changes. */
   readonly changedSettings: readonly SettingName[];
   readonly sessionSettings: readonly SettingName[];
+  /** The settings in the SET clauses of a function. */
+  readonly setClauses?: readonly string[];
   readonly untrackedState: readonly UntrackedState[];
   readonly hasDateLiteral: boolean;
+  /** Whether it calls currval() or lastval(). */
+  readonly readsCurrval: boolean;
   /** Whether it may acquire a session-level advisory lock, as any dynamic fragment may. */
   readonly mayLock: boolean;
 };
@@ -34,10 +40,12 @@ export function propertiesOf(code: CodeAnalysis): CodeProperties {
   return {
     effect: effectOf(code),
     readSettings: [...code.readSettings],
+    unguardedSettings: [...code.unguardedSettings],
     changedSettings: [...code.changedSettings],
     sessionSettings: [...code.sessionSettings],
     untrackedState: [...code.untrackedState.values()],
     hasDateLiteral: code.hasDateLiteral,
+    readsCurrval: code.calls.has("currval") || code.calls.has("lastval"),
     mayLock: code.sessionObject === "likely" || code.dynamicSql === "fragment",
   };
 }

@@ -4,10 +4,12 @@ import {
   type MissingPrivileges,
   missingPrivilegesSql,
 } from "../../core/admin/catalog_privileges.ts";
+import { isCustomName } from "../../core/base/setting_names.ts";
 import { pinningFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
+import { canReadSequencesSql, mayHaveCachedSequences } from "./cached_sequences.ts";
 import {
   checksumOf,
   isPermanentRelation,
@@ -20,6 +22,7 @@ import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
 import type { DatabaseModel } from "./database_model.ts";
 import { currentSnapshot, type WithSnapshot } from "./snapshot_cache.ts";
+import { mayKeepMemoryState } from "./memory_state.ts";
 import { analyzeTree, functionTrees, mayChangeSession } from "./stored_trees.ts";
 
 type Catalog = {
@@ -155,15 +158,22 @@ const checksums = [
 const privilegesSql = missingPrivilegesSql("current_user");
 const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join(", ")}),
   'snapshot', ${currentSnapshot}, 'size', (SELECT count(*) FROM pg_class),
+  'hasSequences', ${canReadSequencesSql} AND EXISTS (SELECT FROM pg_class WHERE relkind = 'S'),
   'hasEnums', EXISTS (SELECT FROM pg_type WHERE typtype = 'e'), 'missing', ${privilegesSql})`;
 
 /** Only prepared statements depend on enum labels. The query is separate, since it needs another privilege. */
 const enumsSql = "SELECT json_build_array(count(*), sum(pg_enum.xmin::text::int8)) FROM pg_enum";
 
+/** `hasSequences` is false if pg_sequence is not readable. */
+type VersionJson = CodeVersion & { readonly hasEnums: boolean; readonly hasSequences: boolean };
+
 export function* readVersion(): CatalogRead<CodeVersion> {
-  const version = yield* queryJson<CodeVersion & { readonly hasEnums: boolean }>(versionSql);
-  if (!version.hasEnums || lacksEnumLabels(version.missing)) return version;
-  return { ...version, checksum: version.checksum + (yield* queryJson<number[]>(enumsSql)).join() };
+  const { hasEnums, hasSequences, ...version } = yield* queryJson<VersionJson>(versionSql);
+  let { checksum } = version;
+  if (hasEnums && !lacksEnumLabels(version.missing))
+    checksum += (yield* queryJson<number[]>(enumsSql)).join();
+  if (hasSequences && (yield* mayHaveCachedSequences(true))) checksum += " cached";
+  return { ...version, checksum };
 }
 
 export const readPrivileges = (): CatalogRead<MissingPrivileges> =>
@@ -173,6 +183,7 @@ export const readPrivileges = (): CatalogRead<MissingPrivileges> =>
 type CodeState = {
   /** The settings that it may set for the session. */
   readonly settings: readonly (string | undefined)[];
+  /** Whether it may leave state that no inspection finds, so that only the model shows who has it. */
   readonly hasUntrackedState: boolean;
 };
 
@@ -184,7 +195,7 @@ export type CodeChanges = CodeState & {
 const CHANGES_MAX = 2000;
 /** Spares the transfer of source that can neither name a custom setting nor create untracked state. */
 const isRelevantSource = literal(
-  String.raw`set_config|\mset\s+(session\s+)?([^\s=;]+\.|[%']|seed\M)|\m(setseed|load|prepare)\M|${pinningFunctions.join("|")}`,
+  String.raw`set_config|\mset\s+((session|local)\s+)?([^\s=;]+\.|[%']|seed\M)|\m(setseed|load|prepare)\M|${pinningFunctions.join("|")}`,
 );
 
 /** Arguments for json_build_object() that yield `CodeJson`. `from` selects the rows of a catalog. */
@@ -209,7 +220,8 @@ const NO_ROWS = "SELECT ''::text WHERE false";
 
 type CodeJson = { readonly sources: readonly string[]; readonly trees: readonly string[] };
 
-function stateOf({ sources, trees }: CodeJson): CodeState {
+/** `definesSettings`: it assigns a custom setting locally, which leaves it defined. */
+function stateOf({ sources, trees }: CodeJson): CodeState & { readonly definesSettings: boolean } {
   const analyses = [
     ...sources.map((hex) => analyzeCode(Buffer.from(hex, "hex").toString())),
     ...trees.map(analyzeTree),
@@ -217,6 +229,11 @@ function stateOf({ sources, trees }: CodeJson): CodeState {
   return {
     settings: analyses.flatMap(({ sessionSettings }) => [...sessionSettings]),
     hasUntrackedState: analyses.some(({ untrackedState }) => [...untrackedState].length > 0),
+    definesSettings: analyses.some(({ changedSettings, sessionSettings }) =>
+      [...changedSettings].some(
+        (name) => isCustomName(name) && ![...sessionSettings].includes(name),
+      ),
+    ),
   };
 }
 
@@ -241,10 +258,16 @@ function changesSql(since: number | undefined): string {
   const limit = since === undefined ? 0 : CHANGES_MAX;
   return `SELECT json_build_object(
     'changedOwners', ARRAY(SELECT to_json(owner) FROM (${owners.join(" UNION ALL ")} LIMIT ${limit}) AS owners (owner)),
+    'hasHiddenState', EXISTS (SELECT FROM pg_proc WHERE ${isUserObject} AND CASE WHEN ${isNew}
+      THEN ${mayKeepMemoryState} OR concat(proconfig) ~ '[.][[:alnum:]_]+=' END),
     ${codeFields(catalogs, isNew, changed)})`;
 }
 
-type ChangesJson = CodeJson & { readonly changedOwners: readonly Owner[] };
+type ChangesJson = CodeJson & {
+  readonly changedOwners: readonly Owner[];
+  /** Whether a function may keep state in memory, or has a SET clause for a custom setting. */
+  readonly hasHiddenState: boolean;
+};
 
 /** Finds new and altered objects. Dropped ones do not matter, since they only remove code. */
 export function* readChanges(
@@ -268,5 +291,10 @@ export function* readChanges(
       ? (model?.objects.schemas.get(Number(oid)) ?? name) === name
       : kind !== "unknown";
   const isComplete = changedOwners.length < CHANGES_MAX && changedOwners.every(isKnown);
-  return { ...stateOf(json), nodes: since !== undefined && isComplete ? nodes : undefined };
+  const { settings, hasUntrackedState, definesSettings } = stateOf(json);
+  return {
+    settings,
+    hasUntrackedState: hasUntrackedState || definesSettings || json.hasHiddenState,
+    nodes: since !== undefined && isComplete ? nodes : undefined,
+  };
 }

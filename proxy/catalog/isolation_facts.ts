@@ -1,11 +1,18 @@
 /** Derives from the model what the isolation of clients needs. */
 import type { Reference } from "../../core/sql/analysis/code/references.ts";
 import { nameKey } from "./catalog_filters.ts";
-import { type CodeEffects, effectsOf, type StateSource, untrackedStateOf } from "./code_effects.ts";
+import {
+  type CodeEffects,
+  callersOfNodes,
+  effectsOf,
+  type StateSource,
+  untrackedStateOf,
+} from "./code_effects.ts";
 import { type Causes, type CodeGraph, type CodeNode, nodeOf, nodesOf } from "./code_graph.ts";
 import { mayChangeBuiltin, type SettingName } from "./code_properties.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
 import { type PlanRisk, planRiskOf } from "./plan_risk.ts";
+import { SettingFacts } from "./setting_facts.ts";
 import type { StoredFunction } from "./stored_functions.ts";
 
 export type FunctionKind =
@@ -24,8 +31,19 @@ export type IsolationFacts = {
   readonly planRisk: PlanRisk;
   /** The settings that the code may set for the session. Those of extensions come last. */
   readonly settings: readonly SettingName[];
+  readonly customSettings: SettingFacts;
+  /** What runs a function of the user's, which a migration can replace. */
+  readonly functionCallers: CodeEffects;
+  /** What runs one that is declared VOLATILE, and so may be meant to have side effects. */
+  readonly volatileCallers: CodeEffects;
+  /** What runs code that calls currval() or lastval(). Undefined if there is no such code. */
+  readonly currvalCallers: CodeEffects | undefined;
+  /** Whether a sequence has CACHE above 1. */
+  readonly hasCachedSequences: boolean;
   /** Whether some code may change a built-in setting for the session. */
   readonly changesBuiltin: boolean;
+  /** Whether a function of the user's with this name is declared VOLATILE. */
+  isVolatile(name: string): boolean;
   /** The worst case of all overloads; undefined if the model has no such function. */
   kindOf(name: string): FunctionKind | undefined;
   /** Whether a call of a function or a write to a table of this name may create or alter a permanent object. */
@@ -37,6 +55,12 @@ export const isolationFactsOf = derived((model): IsolationFacts => {
   const effects = effectsOf(graph);
   const untrackedState = untrackedStateOf(graph);
   const defining = callersOf(graph, ({ definesObject }) => definesObject);
+  const replaceable = graph.functions.filter(
+    ({ isCompiled, extension }) => !isCompiled && !extension,
+  );
+  const volatile = replaceable.filter(({ volatility }) => volatility === "v");
+  const volatileNames = new Set(volatile.map(({ name }) => nameKey(name)));
+  const readingCurrval = graph.units.filter(({ properties }) => properties.readsCurrval);
   return {
     effects,
     untrackedState,
@@ -46,7 +70,19 @@ export const isolationFactsOf = derived((model): IsolationFacts => {
         : nodesOf(model, reference).flatMap((node) => untrackedState.get(node) ?? []),
     planRisk: planRiskOf(graph),
     settings: graph.units.flatMap(({ properties }) => properties.sessionSettings),
+    customSettings: new SettingFacts(graph),
+    functionCallers: callersOfNodes(graph, replaceable.map(nodeOf)),
+    volatileCallers: callersOfNodes(graph, volatile.map(nodeOf)),
+    currvalCallers:
+      readingCurrval.length === 0
+        ? undefined
+        : callersOfNodes(
+            graph,
+            readingCurrval.map(({ node }) => node),
+          ),
+    hasCachedSequences: model.objects.hasCachedSequences,
     changesBuiltin: graph.units.some(({ properties }) => mayChangeBuiltin(properties)),
+    isVolatile: (name) => volatileNames.has(nameKey(name)),
     kindOf: kindsOf(model, effects, defining),
     mayDefineObjects: (name) =>
       defining.size > 0 &&

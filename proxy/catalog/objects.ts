@@ -1,5 +1,6 @@
 /** Reads the relations of a database, the code that is attached to them, and the built-in functions. */
 import type { WriteEvent } from "../../core/sql/analysis/code/references.ts";
+import { canReadSequencesSql, mayHaveCachedSequences } from "./cached_sequences.ts";
 import {
   FIRST_USER_OID,
   isInNoExtension,
@@ -98,6 +99,8 @@ export type CatalogObjects = {
   readonly functionKeys: readonly string[];
   /** Whether the user may call pg_get_functiondef(). */
   readonly canDeparse: boolean;
+  /** Whether a sequence has CACHE above 1. */
+  readonly hasCachedSequences: boolean;
 };
 
 /** An array counts as its element type. */
@@ -183,6 +186,7 @@ const objectsSql = `SELECT json_build_object(
   'typeUses', ${rowsOf("kind, used_by, type", typeUsesSql)},
   'functionKeys', ${functionKeysSql},
   'canDeparse', has_function_privilege('pg_get_functiondef(oid)', 'EXECUTE'),
+  'canReadSequences', ${canReadSequencesSql},
   'builtins', (SELECT string_agg(concat(oid, ':', provolatile, ':', proname), ' ') FROM pg_proc WHERE NOT ${isUserObject}))`;
 
 export type ObjectsJson = Pick<
@@ -205,10 +209,12 @@ export type ObjectsJson = Pick<
     triggerType?: number | null,
   ])[];
   readonly builtins: string | null;
+  readonly canReadSequences: boolean;
 };
 
 export function* readObjects(): CatalogRead<CatalogObjects> {
   const json = yield* queryJson<ObjectsJson>(objectsSql);
+  const hasCachedSequences = yield* mayHaveCachedSequences(json.canReadSequences);
   yield PAUSE;
   const schemas = new Map(json.schemas);
   const inExtensions = new Set(json.extensionRelations);
@@ -251,6 +257,7 @@ export function* readObjects(): CatalogRead<CatalogObjects> {
     builtins,
     functionKeys,
     canDeparse,
+    hasCachedSequences,
   };
 }
 

@@ -48,7 +48,11 @@ export function mayBeDdl(analysis: StatementAnalysis): boolean {
 export const isDoBlock = ({ statement }: StatementAnalysis): boolean =>
   statement.kind === "other" && statement.tag === "DoStmt";
 
-const mayWrite = ({ statement: { kind }, changedTables, executed }: StatementAnalysis): boolean =>
+export const mayWrite = ({
+  statement: { kind },
+  changedTables,
+  executed,
+}: StatementAnalysis): boolean =>
   kind === "write" || kind === "copy" || executed.length > 0 || changedTables.length > 0;
 
 function mayUseTables(analysis: StatementAnalysis): boolean {

@@ -14,6 +14,7 @@ import {
 const call = (oid: number): string => `:funcid ${oid} `;
 const SET_CONFIG = call(2078);
 const currentSetting = [2077, 3294].map(call);
+const currval = [1575, 2559].map(call);
 const untrackedCalls = Object.entries({
   setseed: [1599],
   pg_backup_start: [2172],
@@ -70,7 +71,7 @@ export const traitsOfTree = (tree: string): string => `array_remove(ARRAY[
 export const needsAnalysis = (tree: string): string =>
   containsAny(tree, [
     ...[SET_CONFIG, ...currentSetting, ...untrackedPrefixes, ":funcid 288", ...dynamicSql],
-    ...[":funcid 270", ":funcid 271", ":funcid 192"],
+    ...[...currval, ":funcid 270", ":funcid 271", ":funcid 192"],
     ...["{SQLVALUEFUNCTION :op 9", "{SQLVALUEFUNCTION :op 1", PG_SETTINGS],
   ]);
 
@@ -85,6 +86,10 @@ export function analyzeTree(tree: string): CodeProperties {
     ...untrackedCalls.filter(({ calls }) => has(calls)).map(({ name }) => stateOfCall(name)),
   ].filter((state) => state !== undefined);
   const readSettings = currentSetting.flatMap((each) => argumentsOfCalls(tree, each)).map(nameIn);
+  const unguardedSettings = currentSetting
+    .flatMap((each) => argumentsOfCalls(withoutGuardedReads(tree), each))
+    .map(nameIn)
+    .filter((name) => name?.includes(".") !== false);
   if (has(role) || has(privileges)) readSettings.push("role");
   if (has([PG_SETTINGS])) readSettings.push(undefined);
   if (has([PG_SETTINGS]) && has([":commandType 2 "])) sessionSettings.push(undefined); // UPDATE
@@ -102,9 +107,25 @@ export function analyzeTree(tree: string): CodeProperties {
   else if (sessionSettings.length > 0)
     effect = found("session_setting", !areCustom(sessionSettings));
   else if (mayLock || untrackedState.length > 0) effect = found("session_object", false);
-  const settings = { readSettings, changedSettings, sessionSettings };
-  return { effect, ...settings, untrackedState, mayLock, hasDateLiteral: false };
+  const settings = { readSettings, unguardedSettings, changedSettings, sessionSettings };
+  const readsCurrval = has(currval);
+  return { effect, ...settings, untrackedState, mayLock, readsCurrval, hasDateLiteral: false };
 }
+
+/** A call with constant arguments. */
+const callNode = (oid: number): string =>
+  String.raw`\{FUNCEXPR ${call(oid)}[^{}]*(?:\{CONST [^{}]*\}[^{}]*)+\}`;
+
+/** As for `isGuardedRead`: NULLIF or COALESCE with an empty string, or a cast that rejects one. */
+const guardedRead = new RegExp(
+  [
+    String.raw`(?<=\{(?:NULLIF|COALESCE)EXPR [^{}]*)${callNode(3294)}(?= \{CONST [^{}]*:constvalue 4 \[)`,
+    String.raw`(?<=\{COERCEVIAIO :arg )${callNode(2077)}(?= :resulttype (?:16|20|21|23|2950) )`,
+  ].join("|"),
+  "g",
+);
+
+const withoutGuardedReads = (tree: string): string => tree.replace(guardedRead, "");
 
 /** The first argument, if it is a constant. Its bytes follow a 4-byte length. */
 function nameIn([first = ""]: readonly string[]): SettingName {

@@ -17,6 +17,7 @@ import { usesCatalog } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
+import { ConnectionFit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
 import { describePin } from "./inspection/pin_reason.ts";
@@ -62,7 +63,7 @@ export interface ClientLease extends GuardingLease {
   readonly isBusy: boolean;
   readonly isCleaning: boolean;
   /** Called when a statement is sent. */
-  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis): void;
+  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis, sql: string): void;
 }
 
 /** What this layer needs from the pool. */
@@ -94,6 +95,9 @@ export class ClientState implements PooledState {
   /** The running query for the client's session state, if any. */
   #pendingInspection: Promise<void> | undefined;
   readonly localSettings = new LocalSettings();
+  readonly fit = new ConnectionFit(this);
+  /** The statement that waits to be sent, if it is the only one of its request and in no block. */
+  loneStatement: StatementAnalysis | undefined;
   readonly statements = new ClientStatements(this);
   /** Created lazily, since most clients have no session state. */
   #tracker: SessionStateTracker | undefined;
@@ -114,6 +118,7 @@ export class ClientState implements PooledState {
     const tracker = from.#tracker;
     const { deferredInspection } = from;
     this.#settings = from.#settings;
+    this.fit.inherit(from.fit);
     if (tracker !== undefined) this.#ensureTracker().inherit(tracker);
     if (deferredInspection !== undefined) this.deferredInspection?.inherit(deferredInspection);
   }
@@ -170,6 +175,12 @@ export class ClientState implements PooledState {
     return this.connectionOf(node)?.driftAffectsParsing === true;
   }
 
+  /** Called before a connection is acquired. `isAlone`: no other statement shares its transaction. */
+  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
+    this.loneStatement = isAlone ? analysis : undefined;
+    this.fit.beforeStatement(analysis, sql);
+  }
+
   recordStatement(
     node: NodeId,
     label: NodeStatementLabel,
@@ -177,11 +188,12 @@ export class ClientState implements PooledState {
     analysis: StatementAnalysis,
   ): void {
     if (label === "Bind") return;
+    this.loneStatement = undefined;
     if (this.deferredInspection && analysis.destination === "either" && !this.retains(node))
       this.deferredInspection.requestStandbyRead();
     const lease = this.#connections.leaseOf(node);
     const connection = lease?.connection;
-    lease?.recordStatement(label, analysis);
+    lease?.recordStatement(label, analysis, sql);
     if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.onDeallocateAll();
     const runsNow =
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
@@ -189,7 +201,10 @@ export class ClientState implements PooledState {
     const hasCalls = analysis.userFunctions.length > 0;
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
-    if (runsNow && connection !== undefined) this.#recordCodeUse(node, connection, analysis);
+    if (runsNow && connection !== undefined) {
+      this.#recordCodeUse(node, connection, analysis);
+      if (this.mode !== "session") this.fit.record(connection, analysis, sql);
+    }
     if (effect.kind !== "nothing" || analysis.settingChanges.length + analysis.prepares.length > 0)
       this.#ensureTracker();
     this.#tracker?.record(node, label, sql, analysis, effect);
@@ -201,15 +216,7 @@ export class ClientState implements PooledState {
     const { implicitCode } = this.pool;
     const hasCalls = analysis.userFunctions.length > 0;
     const callsDdl = hasCalls && implicitCode.changesCode(node, analysis);
-    if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode);
-    // A search_path that is set after the acquire cannot affect the choice of a connection.
-    if (this.mode !== "session" && !this.localSettings.affectsNamesOn(node))
-      connection.compiledFunctions.onStatement(
-        implicitCode.catalog,
-        node,
-        analysis,
-        this.#settings,
-      );
+    if (usesCatalog(analysis)) connection.codeUse.onUse(implicitCode, node, analysis);
     if (callsDdl) connection.codeUse.onChange(implicitCode);
     connection.ddl.onStatement(implicitCode.pendingDdl, analysis, callsDdl);
   }
@@ -302,6 +309,7 @@ export class ClientState implements PooledState {
     const tracker = this.#ensureTracker();
     const hadTemporaries = tracker.mayBePinnedByTemporaries(node);
     await tracker.inspect(node, connection, isPrimary);
+    this.fit.onInspected(connection);
     if (hadTemporaries || !tracker.mayBePinnedByTemporaries(node)) return;
     const { session } = this.host;
     // `run` leaves the fast path, which may have queued a read for a standby.

@@ -11,13 +11,16 @@ import { QUERY_TIMEOUT_MS } from "../backend/internal_query.ts";
 import type { ReportedParameters } from "../backend/reported_parameters.ts";
 import { unscanned } from "../catalog/code_effects.ts";
 import type { ClientState } from "./client_state.ts";
+import type { Fit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";
 import { SequenceUse } from "./sequences/sequence_use.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
 
+export type { Fit };
+
 const noDiscards: readonly string[] = [];
-const forCurrval = { reason: "sequence_state" } as const;
+const forHandover = { reason: "client_change" } as const;
 
 /** The lease whose traffic a pipelined setup carries. */
 export interface SetupObserver {
@@ -43,7 +46,7 @@ export class ConnectionSetup {
   constructor(client: ClientState, node: NodeId) {
     this.#client = client;
     this.#node = node;
-    this.#sequences = new SequenceUse(client.pool.nodeOf(node));
+    this.#sequences = new SequenceUse(client.pool, node);
   }
 
   /** Whether the client's last connection is better than any other. */
@@ -51,17 +54,43 @@ export class ConnectionSetup {
     return this.#sequences.usesCurrval || needsOwnPlans(this.#client.pool);
   }
 
+  /** A session-mode client gets any connection, since each would need a new one otherwise. */
+  fitOf(connection: ConnectionState): Fit {
+    const { mode, fit } = this.#client;
+    return mode === "session" ? "good" : fit.of(connection);
+  }
+
+  /** Whether the connections of some other clients are unfit, since they have a custom setting. */
+  get needsUndefinedSetting(): boolean {
+    return this.#client.fit.needsUndefinedSetting(this.#node);
+  }
+
+  /** Whether the choice of a connection should wait for the statement after BEGIN. */
+  get awaitsFirstStatement(): boolean {
+    const { mode, fit } = this.#client;
+    return mode === "transaction" && fit.awaitsFirstStatement(this.#node);
+  }
+
   /** Called on acquire. `start` or `run` must follow. */
   plan(connection: ConnectionState, isOtherClient: boolean): void {
-    const { pool, settings, pendingInspection } = this.#client;
-    if (connection.codeUse.onAcquire(pool.implicitCode) && connection.requireReset())
+    const { pool, settings, pendingInspection, fit } = this.#client;
+    const { implicitCode, customSettings } = pool;
+    fit.onAcquire(connection);
+    if (connection.codeUse.onAcquire(implicitCode) && connection.requireReset())
       pool.isolation.record("reset", unscanned.cause);
+    const areSettingsRead = customSettings.areRead || implicitCode.readsCustomSettings(this.#node);
+    if (
+      isOtherClient &&
+      connection.codeUse.onHandover(areSettingsRead) &&
+      connection.requireReset()
+    )
+      pool.isolation.record("reset", forHandover);
     const isFinal = pendingInspection === undefined;
     const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
     this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
-    if (!isOtherClient || !this.#sequences.takeOver(connection)) return;
+    if (!this.#sequences.onAcquire(connection, isOtherClient, this.#client.loneStatement)) return;
     this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
-    pool.isolation.record("reset", forCurrval);
+    pool.isolation.record("reset", forHandover);
   }
 
   /** Returns whether the client can use the connection now. If not, `run` must complete first. */
@@ -158,7 +187,7 @@ export class ConnectionSetup {
 
   /** The discards may not have run. */
   onIncomplete(connection: ConnectionState): void {
-    connection.mayHaveSequenceState = true;
+    connection.sequenceState = "foreign";
     connection.planOrigin.invalidate();
     connection.compiledFunctions.invalidatePlans();
   }
@@ -191,17 +220,18 @@ export class ConnectionSetup {
     return this.#sequences.usesCurrval;
   }
 
-  /** Whether the connection can hold only other clients' sequence state. */
-  get hasForeignSequenceState(): boolean {
-    return this.#sequences.hasNoState;
+  /** Whether the acquired connection needs DISCARD SEQUENCES before a call, or before a block that may have one. */
+  hasForeignSequenceState(connection: ConnectionState, isCall: boolean): boolean {
+    return this.#sequences.hasForeignState(connection, isCall);
   }
 
   /** Called when a statement is sent for execution. Says whether to reserve the connection for currval(). */
   onExecute(
     analysis: StatementAnalysis,
+    sql: string,
     connection: ConnectionState | undefined,
   ): "reserve" | "end" | undefined {
-    return this.#sequences.record(analysis, connection);
+    return this.#sequences.record(analysis, sql, connection);
   }
 
   /** Returns whether the sequence state on the client's last connection is another client's. */

@@ -25,7 +25,6 @@ import {
   type SessionSettings,
   settingsOf,
 } from "../backend/session_settings.ts";
-import type { MigrationMonitor } from "../catalog/migration_monitor.ts";
 import { StatementCache } from "../session/statements/statement_cache.ts";
 import { CodeUse } from "./code/code_use.ts";
 import { CompiledFunctions } from "./code/compiled_functions.ts";
@@ -34,8 +33,10 @@ import type { Probe } from "./inspection/probe.ts";
 import type { SessionObjects } from "./inspection/session_objects.ts";
 import type { SessionState } from "./inspection/session_state.ts";
 import { PlanOrigin } from "./plans/plan_origin.ts";
+import type { SequenceState } from "./sequences/sequence_use.ts";
 import { changeAsRoleSql, changeStatements, RESET_USER } from "./settings/change_statements.ts";
 import { DeferredReports } from "./settings/deferred_reports.ts";
+import { DefinedSettings } from "./settings/defined_settings.ts";
 import {
   NamedChanges,
   type NamedState,
@@ -71,9 +72,9 @@ export class ConnectionState {
   readonly planOrigin = new PlanOrigin();
   readonly codeUse = new CodeUse();
   readonly compiledFunctions = new CompiledFunctions();
+  readonly definedSettings = new DefinedSettings();
   readonly ddl: DdlTracker;
-  /** Whether a client may have called nextval() since the last DISCARD SEQUENCES. */
-  mayHaveSequenceState = false;
+  sequenceState: SequenceState = "none";
   hasProbeStatement = false;
   readonly #accessCheck = new RepeatedQuery("pgpool_access_check");
   /**
@@ -124,6 +125,7 @@ export class ConnectionState {
 
   /** Records the reported parameters as matching `settings`. */
   #updateBaseline(): void {
+    this.definedSettings.addSettings(this.#settings);
     this.#baseline = this.reported;
     this.#cache.reported.set(this.#settings, this.#baseline);
   }
@@ -140,11 +142,6 @@ export class ConnectionState {
     return fixed === undefined || (settings.values.get(TEMP_BUFFERS) ?? fixed) === fixed;
   }
 
-  /** Whether its compiled functions have the variable types that these settings would give them. */
-  hasTypesFor(migrations: MigrationMonitor, settings: SessionSettings): boolean {
-    return this.compiledFunctions.suits(migrations, settings);
-  }
-
   /** Whether a client with these settings needs no setup. */
   hasSettings({ key }: SessionSettings): boolean {
     return this.#settings.key === key && this.#unlisted !== "foreign";
@@ -158,6 +155,7 @@ export class ConnectionState {
   async applySettings(settings: SessionSettings): Promise<void> {
     if (!this.hasSettings(settings)) {
       const resetsAll = this.#unlisted === "foreign";
+      this.definedSettings.addSettings(settings);
       await internalQuery(this.backend, this.#statementsFor(settings).join("; ")).catch(
         (error: unknown) => {
           if (error instanceof BackendRefused) this.#cache.refused.add(settings);
@@ -219,6 +217,7 @@ export class ConnectionState {
     if (backend.major < DEFERRED_REPORTS_SINCE) return undefined;
     if (hasShortTimeout(previous) || hasShortTimeout(settings)) return undefined;
     const statements = this.#statementsFor(settings);
+    this.definedSettings.addSettings(settings);
     this.#previous = previous;
     this.#settings = settings;
     this.#baseline = expected;
@@ -310,6 +309,7 @@ export class ConnectionState {
     if (found.settings.key === this.#settings.key && this.driftAffectsParsing)
       this.#needsDeallocate = true;
     this.#settings = found.settings;
+    this.definedSettings.addSettings(found.settings);
     this.#mayHaveDefaultRole = found.hasDefaultRole;
     this.#recordObjects(found, found.hasTemporarySchema);
   }
@@ -363,7 +363,8 @@ export class ConnectionState {
     this.onDeallocateAll();
     this.#unlisted = "none";
     this.changes = undefined;
-    this.#needsDeallocate = this.mayHaveSequenceState = false;
+    this.#needsDeallocate = false;
+    this.sequenceState = "none";
     this.#settings = noSettings;
     this.#updateBaseline();
   }

@@ -6,11 +6,13 @@ import type { StatementTable } from "../session/statements/statement_table.ts";
 import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { CheckQueue } from "./auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
-import type { SequencePool } from "./sequences/sequence_use.ts";
+import type { CurrvalUsage } from "./sequences/currval_usage.ts";
+import type { CustomSettingUsage } from "./settings/custom_setting_usage.ts";
 import type { SettingsCache } from "./settings/settings_cache.ts";
 
 /** What a pool's connections to one server share. */
-export interface NodeContext extends SequencePool {
+export interface NodeContext {
+  readonly currvalUsage: CurrvalUsage;
   readonly settings: SettingsCache;
 }
 
@@ -27,5 +29,6 @@ export interface PoolContext {
   readonly planChecks: CheckQueue;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
+  readonly customSettings: CustomSettingUsage;
   nodeOf(node: NodeId): NodeContext;
 }

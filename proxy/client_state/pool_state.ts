@@ -23,6 +23,7 @@ import { inspect } from "./inspection/full_inspection.ts";
 import { namesInCode } from "./inspection/session_state.ts";
 import type { NodeContext, PoolContext } from "./pool_context.ts";
 import { CurrvalUsage } from "./sequences/currval_usage.ts";
+import { CustomSettingUsage } from "./settings/custom_setting_usage.ts";
 import { applyStartupSettings, readInitialSettings } from "./settings/login_settings.ts";
 import type { StartupState } from "./settings/restored_settings.ts";
 import { SettingsCache } from "./settings/settings_cache.ts";
@@ -65,16 +66,15 @@ export class PoolState {
       }),
       isolation,
       implicitCode,
+      customSettings: new CustomSettingUsage(),
       nodeOf: (node) => this.#nodeOf(node),
     };
   }
 
   #nodeOf(node: NodeId): NodeContext {
-    const { steadyClock: clock } = this.#context.engine;
     this.#nodes[node] ??= {
       settings: new SettingsCache(),
       currvalUsage: new CurrvalUsage(),
-      clock,
     };
     return this.#nodes[node];
   }
@@ -89,7 +89,7 @@ export class PoolState {
 
   /** Called once a second. */
   tick(): void {
-    for (const node of this.#nodes) node?.currvalUsage.tick(node.clock());
+    for (const node of this.#nodes) node?.currvalUsage.tick(this.#context.engine.steadyClock());
   }
 
   // ---------------------------------------------------------------- login

@@ -1,13 +1,17 @@
 /** A connection in a shared pool. */
 import type { Backend } from "../backend/backend.ts";
-import type { SessionSettings } from "../backend/session_settings.ts";
+import type { Fit } from "../client_state/connection_setup.ts";
 import { ConnectionState } from "../client_state/connection_state.ts";
 import type { LoginInfo } from "../slot_pool/access_validator.ts";
 
 /** Connections that were opened together expire within this last fraction of server_lifetime. */
 const LIFETIME_JITTER = 0.1;
 
-type Requester = { readonly connectedAt?: number; readonly settings: SessionSettings };
+export interface Requester {
+  /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
+  readonly connectedAt?: number;
+  fitOf?(connection: ConnectionState): Fit;
+}
 
 export class ServerConnection {
   readonly backend: Backend;
@@ -23,6 +27,8 @@ export class ServerConnection {
   needsCheck = false;
   /** Identifies the latest acquire; 0 before the first. */
   acquireId = 0;
+  /** When a client last got it because a custom setting is undefined here. */
+  neededAt = Number.NEGATIVE_INFINITY;
   #sampledAcquireId = -1;
   #sampledAt = 0;
   #isOutdated = false;
@@ -52,18 +58,12 @@ export class ServerConnection {
     return this.loginInfo?.migrations?.mustClose(this.backend) === true;
   }
 
-  /** False if it predates a migration, and the borrower's client does not. */
-  mayServe({ connectedAt }: Requester): boolean {
-    const migrations = this.loginInfo?.migrations;
-    if (migrations === undefined || connectedAt === undefined) return true;
-    return migrations.mayServe(this.backend, connectedAt);
-  }
-
-  /** Whether its functions also have the variable types of the borrower's search_path. */
-  suits(borrower: Requester): boolean {
-    const migrations = this.loginInfo?.migrations;
-    if (migrations === undefined || borrower.connectedAt === undefined) return true;
-    return this.mayServe(borrower) && this.state.hasTypesFor(migrations, borrower.settings);
+  /** It is also unfit if it predates a migration, and the borrower's client does not. */
+  fitFor(borrower: Requester): Fit {
+    const { connectedAt } = borrower;
+    if (connectedAt === undefined) return "good";
+    if (this.loginInfo?.migrations?.mayServe(this.backend, connectedAt) === false) return "unfit";
+    return borrower.fitOf?.(this.state) ?? "good";
   }
 
   /** Prevents reuse: the pool closes the connection on release. Cannot be undone. */

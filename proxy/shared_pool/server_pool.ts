@@ -7,6 +7,7 @@ import { AuthenticationFailed, BackendUnavailable, PgpoolError } from "../../cor
 import { isDenied, isTooManyConnections } from "../backend/login_refused.ts";
 import type { SessionSettings } from "../backend/session_settings.ts";
 import type { WaitFailure } from "../stats/meter.ts";
+import { bestIndex, type Chooser, lastSuitableIndex, suits } from "./connection_choice.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import { OverloadPolicy } from "./overload_policy.ts";
 import type { ServerConnection } from "./server_connection.ts";
@@ -26,16 +27,12 @@ const STALLED_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
+/** How long a waiter expects the release of a suitable connection. About the time to open one. */
+const PATIENCE_MS = 10;
 
 /** A lease that needs a connection. */
-export interface Borrower extends GatedBorrower {
-  /** The settings that the connection must have. A connection that has them already is preferred. */
-  readonly settings: SessionSettings;
-  /** When its client connected, by `performance.now()`. Undefined if it runs no client's statements. */
-  readonly connectedAt?: number;
-  /** An idle connection with this `acquireId` is preferred to all others. */
-  readonly preferredAcquireId?: number | undefined;
-  /** No other connection will do, so it waits for that one if an internal query has it. */
+export interface Borrower extends GatedBorrower, Chooser {
+  /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
   readonly needsPreferred?: boolean;
   /** Undefined if the client is not waiting, and so will release its connection. */
   readonly awaitedPool: ServerPool | undefined;
@@ -48,8 +45,6 @@ export interface Borrower extends GatedBorrower {
   readonly isInternal?: boolean;
   /** It acquires for no client, so its wait is not reported and does not open the reserve. */
   readonly isBackground?: boolean;
-  /** It runs a frequent, brief query, which must not change the connections that clients get. */
-  readonly isPoll?: boolean;
   /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
   canReject?(): boolean;
   /** It gets a released connection first, because it would otherwise open an extra one. */
@@ -158,6 +153,9 @@ export class ServerPool {
   readonly #background = new Set<Borrower>();
   /** Borrowers that wait outside the queue for one connection. See `Borrower.needsPreferred`. */
   readonly #claims = new Map<ServerConnection, Borrower>();
+  /** The first waiter that idle connections have passed over. */
+  #passed: { readonly borrower: Borrower; readonly until: number } | undefined;
+  #patienceTimer: ReturnType<typeof setTimeout> | undefined;
   /** Waiters that are not statements, such as logins and background scans. */
   waitingInternalCount = 0;
   #opening = 0;
@@ -308,9 +306,8 @@ export class ServerPool {
     return this.#idle.some(({ state }) => state.settings.key === key);
   }
 
-  #acquireIdle(borrower: Borrower): ServerConnection | undefined {
+  #acquireIdle(borrower: Borrower, at = this.#bestIndex(borrower)): ServerConnection | undefined {
     const idle = this.#idle;
-    const at = this.#bestIndex(borrower);
     const server = idle[at];
     if (server === undefined) return undefined;
     if (!server.state.canApply(borrower.settings)) {
@@ -354,9 +351,14 @@ export class ServerPool {
     const needsMore = this.#waiting.size > this.#opening && !this.#isRefused;
     const mayGrow = needsMore && this.size < this.#targetSize && !this.#awaitsPoll;
     if (mayGrow || (needsMore && borrower.holdsOther && isDeadlocked(this))) this.#openIfAllowed();
-    this.#replaceUnsuitable();
+    if (this.#idle.length > 0) this.#serveLater();
     const queued = this.#waiting.size - this.waitingInternalCount - this.#opening;
     if (maxWaiting > 0 && queued > maxWaiting) queueMicrotask(() => this.#reject(borrower));
+  }
+
+  /** Separate, since a closure would make its caller allocate on every wait. */
+  #serveLater(): void {
+    queueMicrotask(() => this.serve());
   }
 
   /** A poll usually ends sooner than a login. Otherwise `checkTimeouts` opens the connection. */
@@ -382,25 +384,45 @@ export class ServerPool {
     return this.#urgent.size === 0 ? undefined : this.#urgent.values().next().value;
   }
 
-  /** Makes room for waiters that cannot use the idle connections. Closes no more than they need. */
-  #replaceUnsuitable(): void {
-    while (this.#idle.length > 0 && this.#waiting.size > 0) {
-      if (this.hasRoom && this.refusal === undefined) return;
-      if (this.#countUnserved() <= this.#opening) return;
-      this.drop(this.#idle[0] as ServerConnection);
+  #bestIndex(borrower: Borrower): number {
+    const at = bestIndex(this.#idle, borrower);
+    return at >= 0 || this.#idle.length === 0
+      ? at
+      : lastSuitableIndex(this.#idle, borrower, this.now);
+  }
+
+  /**
+   * No idle connection suits the first waiter. Serves those after it, and replaces connections for
+   * waiters that cannot expect a suitable one soon.
+   */
+  #serveUnsuited(): void {
+    let unserved = 0;
+    for (const borrower of this.#waiting.leading(OVERTAKERS_MAX)) {
+      if (this.#idle.length === 0) return;
+      if (this.#waiting.sinceOf(borrower) === undefined) continue;
+      if (this.#tryGrant(borrower, this.#bestIndex(borrower))) continue;
+      const isCovered = ++unserved <= this.#opening || (this.hasRoom && this.refusal === undefined);
+      if (isCovered || (this.#isPatient(borrower) && this.#hasLeasedFor(borrower))) continue;
+      if (!this.#tryGrant(borrower, lastSuitableIndex(this.#idle, borrower, Infinity)))
+        this.drop(this.#idle[0] as ServerConnection);
     }
   }
 
-  /** Other variable types justify a new connection only if there is room: tenants may outnumber connections. */
-  #bestIndex(borrower: Borrower): number {
-    const at = bestIndex(this.#idle, borrower);
-    if (at >= 0 || this.#idle.length === 0) return at;
-    const mayGrow = this.hasRoom && !this.#isRefused && this.refusal === undefined;
-    return mayGrow ? -1 : lastServingIndex(this.#idle, borrower);
+  /** Waiters run out of patience one at a time, so that a long queue does not replace all connections. */
+  #isPatient(borrower: Borrower): boolean {
+    const passed = this.#passed;
+    if (passed !== undefined && this.#waiting.sinceOf(passed.borrower) !== undefined)
+      return passed.borrower !== borrower || this.now < passed.until;
+    this.#passed = { borrower, until: this.now + PATIENCE_MS };
+    this.#patienceTimer ??= setTimeout(() => this.serve(), PATIENCE_MS + 1);
+    this.#patienceTimer.refresh();
+    return true;
   }
 
-  #countUnserved(): number {
-    return this.#waiting.all().filter((each) => this.#bestIndex(each) < 0).length;
+  #hasLeasedFor(borrower: Borrower): boolean {
+    for (const [server, holder] of this.#all)
+      if (holder !== undefined && suits(server, borrower, this.now)) return true;
+    return false;
   }
 
   /** max_waiting_clients applies to each queue separately, so that held statements displace no others. */
@@ -655,7 +677,7 @@ export class ServerPool {
     if (
       next === undefined ||
       hasChoice ||
-      !server.suits(next) ||
+      !suits(server, next, now) ||
       !server.state.canApply(next.settings)
     ) {
       this.#addIdle(server);
@@ -791,15 +813,20 @@ export class ServerPool {
 
   /** Assigns idle connections to waiters. */
   serve(): void {
-    for (let borrower = this.#next; borrower !== undefined; borrower = this.#next) {
-      const server = this.#acquireIdle(borrower);
-      if (server === undefined) break;
-      this.#endWait(borrower, this.#deps.clock());
-      borrower.onGranted(server);
-    }
-    this.#replaceUnsuitable();
+    let borrower = this.#next;
+    while (borrower !== undefined && this.#tryGrant(borrower, this.#bestIndex(borrower)))
+      borrower = this.#next;
+    if (this.#idle.length > 0 && this.#waiting.size > 0) this.#serveUnsuited();
     if (this.#waiting.size > this.#opening && this.size < this.#targetSize && !this.#isRefused)
       this.#openIfAllowed();
+  }
+
+  #tryGrant(borrower: Borrower, idleIndex: number): boolean {
+    const server = this.#acquireIdle(borrower, idleIndex);
+    if (server === undefined) return false;
+    this.#endWait(borrower, this.#deps.clock());
+    borrower.onGranted(server);
+    return true;
   }
 
   /**
@@ -825,6 +852,7 @@ export class ServerPool {
     this.#expireWaits(this.#waiting, limits, now);
     this.#expireWaits(this.#stalls.held, limits, now);
     this.#checkStalls(limits, now);
+    if (this.#idle.length > 0 && this.#waiting.size > 0) this.serve();
     this.openWanted();
     this.#ageIdle(limits, now);
   }
@@ -940,24 +968,6 @@ const mayBeHeld = ({ isInternal, hasPriority, holdsOther }: Borrower): boolean =
 
 const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
   !isOutdated && !backend.closed && !backend.mayBeCancelled;
-
-/** Separate, since a closure would make its caller allocate on every acquire. */
-const lastServingIndex = (idle: readonly ServerConnection[], borrower: Borrower): number =>
-  idle.findLastIndex((server) => server.mayServe(borrower));
-
-/** The index of the best idle connection for the borrower; -1 if none. */
-function bestIndex(idle: readonly ServerConnection[], borrower: Borrower): number {
-  const { preferredAcquireId, settings } = borrower;
-  const last = idle.length - 1;
-  if (borrower.isPoll) return last > 0 ? last - 1 : last;
-  if (preferredAcquireId !== undefined)
-    for (let at = last; at >= 0; at--)
-      if (idle[at]?.acquireId === preferredAcquireId && idle[at]?.suits(borrower)) return at;
-  for (let at = last; at >= 0; at--)
-    if (idle[at]?.state.settings.key === settings.key && idle[at]?.suits(borrower)) return at;
-  for (let at = last; at >= 0; at--) if (idle[at]?.suits(borrower)) return at;
-  return -1;
-}
 
 /**
  * Whether every borrower waits for another deadlocked pool, or for a drain that may be waiting for

@@ -67,6 +67,16 @@ export class WaitQueue<T extends Waiter> {
     return this.#waiters.filter((waiter) => waiter !== undefined);
   }
 
+  /** The oldest waiters. */
+  leading(count: number): T[] {
+    const found: T[] = [];
+    for (let at = this.#head; at < this.#waiters.length && found.length < count; at++) {
+      const waiter = this.#waiters[at];
+      if (waiter !== undefined) found.push(waiter);
+    }
+    return found;
+  }
+
   add(waiter: T, now: number): void {
     waiter.position = this.#dropped + this.#waiters.length;
     this.#waiters.push(waiter);

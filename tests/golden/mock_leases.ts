@@ -82,7 +82,7 @@ export class MockLeases {
         parameterStatusOf: () => undefined,
         restorationAfter: () => undefined,
       },
-      beforeCurrval: () => undefined,
+      beforeStatement: () => undefined,
     };
   }
 

@@ -66,7 +66,7 @@ export class ImplicitCode {
   get readsChangeState(): boolean {
     for (const server of this.catalog.sources) {
       const { isolation: facts, changes } = server;
-      if (facts && affectsReads(facts.effects)) return true;
+      if (facts && mustRecordReads(facts)) return true;
       if (changes === "none") continue;
       if ((typeof changes === "string" || affectsReads(changes)) && server.isInUse) return true;
     }
@@ -113,6 +113,57 @@ export class ImplicitCode {
   mayChangeBuiltin(node: NodeId): boolean {
     const { isolation: facts, changes } = this.catalog.sourceOn(node);
     return changes !== "none" || facts?.changesBuiltin !== false;
+  }
+
+  /** Whether the statement is known to reach no code that reads sequence state or changes the session. */
+  isKnownStateless(node: NodeId, analysis: StatementAnalysis): boolean {
+    const { isolation: facts, changes } = this.catalog.sourceOn(node);
+    if (facts === undefined || changes !== "none") return false;
+    return effectOfStatement(facts.effects, analysis) === undefined && !this.readsCurrval(node, analysis);
+  }
+
+  /** Like `runsFunction`, but true while the model is incomplete. */
+  mayRunCode(node: NodeId, analysis: StatementAnalysis): boolean {
+    return this.catalog.sourceOn(node).changes !== "none" || this.runsFunction(node, analysis);
+  }
+
+  /** Whether the SQL itself calls a volatile function or a procedure of the user's. */
+  callsVolatile(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
+    const { isolation: facts } = this.catalog.sourceOn(node);
+    for (const { name } of userFunctions) if (facts?.isVolatile(name)) return true;
+    return false;
+  }
+
+  /** Whether the statement may run a function of the user's, also through a trigger, view or policy. */
+  runsFunction(node: NodeId, analysis: StatementAnalysis): boolean {
+    const callers = this.catalog.sourceOn(node).isolation?.functionCallers;
+    if (callers === undefined) return analysis.userFunctions.length > 0;
+    return effectOfStatement(callers, analysis) !== undefined;
+  }
+
+  runsVolatile(node: NodeId, analysis: StatementAnalysis): boolean {
+    const callers = this.catalog.sourceOn(node).isolation?.volatileCallers;
+    return callers !== undefined && effectOfStatement(callers, analysis) !== undefined;
+  }
+
+  readsCustomSettings(node: NodeId): boolean {
+    return this.catalog.sourceOn(node).isolation?.customSettings.areRead === true;
+  }
+
+  /** Whether the statement may run code that calls currval() or lastval(). */
+  readsCurrval(node: NodeId, analysis: StatementAnalysis): boolean {
+    const callers = this.catalog.sourceOn(node).isolation?.currvalCallers;
+    return callers !== undefined && effectOfStatement(callers, analysis) !== undefined;
+  }
+
+  /**
+   * Whether DISCARD SEQUENCES must wait until a client calls currval() or lastval(). It wastes the
+   * cached values of a sequence, and could exhaust an integer column.
+   */
+  sparesSequences(node: NodeId): boolean {
+    const { isolation: facts, wasRefused } = this.catalog.sourceOn(node);
+    if (facts === undefined) return wasRefused;
+    return facts.hasCachedSequences && facts.currvalCallers === undefined;
   }
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
@@ -208,6 +259,11 @@ export class ImplicitCode {
 
 const affectsReads = ({ reads, mentions }: CodeEffects): boolean =>
   reads.worst !== undefined || mentions.worst !== undefined;
+
+const mustRecordReads = (facts: IsolationFacts): boolean =>
+  affectsReads(facts.effects) ||
+  affectsReads(facts.functionCallers) ||
+  facts.customSettings.areDefinedByReads;
 
 const isInUse = (server: ModelSource): boolean => server.isInUse;
 

@@ -6,13 +6,21 @@
 /** A single manual call must not slow the pool permanently. */
 const ACTIVE_MS = 600_000;
 const TABLES_MAX = 10_000;
+/** An application that makes such calls shows it within this many INSERTs. */
+const TRIAL_COUNT = 100;
 
 export class CurrvalUsage {
   /** Whether any client made such a call recently. */
   isActive = false;
   #calledAt = 0;
+  #trials = TRIAL_COUNT;
   /** By table: whether a call has ever followed an INSERT. */
   readonly #isFollowed = new Map<string, boolean>();
+
+  /** Whether an autocommit statement may be followed by a call. Each use counts as a trial. */
+  takeTrial(): boolean {
+    return this.#trials-- > 0;
+  }
 
   isExpectedAfter(table: string): boolean {
     return this.isActive && this.#isFollowed.get(table) !== false;
@@ -22,6 +30,7 @@ export class CurrvalUsage {
   onCall(table: string | undefined, now: number): void {
     this.isActive = true;
     this.#calledAt = now;
+    this.#trials = Number.POSITIVE_INFINITY;
     if (table !== undefined) this.#record(table, true);
   }
 

@@ -2,18 +2,20 @@
  * One client's use of sequences on one server. currval() and lastval() must return the client's own
  * value or fail, also in a later transaction than its nextval().
  */
+import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { PoolContext } from "../pool_context.ts";
 import type { CurrvalUsage } from "./currval_usage.ts";
 
-export interface SequencePool {
-  readonly currvalUsage: CurrvalUsage;
-  clock(): number;
-}
+/** Who may have called nextval() since the last DISCARD SEQUENCES: only the last client, or also others. */
+export type SequenceState = "none" | "own" | "foreign";
 
-type Connection = { mayHaveSequenceState: boolean };
+type Connection = { sequenceState: SequenceState };
 
 export class SequenceUse {
-  readonly #pool: SequencePool;
+  readonly #pool: PoolContext;
+  readonly #node: NodeId;
+  readonly #usage: CurrvalUsage;
   /** Whether the client calls currval() or lastval() in a later transaction than nextval(). */
   usesCurrval = false;
   /** Applies to the last connection, since another client last used it. */
@@ -23,35 +25,63 @@ export class SequenceUse {
   /** Tables for which other clients need a reservation, but this client let one expire. */
   #expiredTables: Set<string> | undefined;
 
-  constructor(pool: SequencePool) {
+  constructor(pool: PoolContext, node: NodeId) {
     this.#pool = pool;
+    this.#node = node;
+    this.#usage = pool.nodeOf(node).currvalUsage;
   }
 
   /** Whether the client's connection can hold only other clients' sequence state. */
-  get hasNoState(): boolean {
+  get #hasNoState(): boolean {
     return !this.usesCurrval && !this.#mayHaveCalledNextval;
   }
 
-  /** Records that another client used this connection last. Returns whether DISCARD SEQUENCES must run. */
-  takeOver(connection: Connection): boolean {
-    this.#mayHaveCalledNextval = false;
-    // A client's first lastval() may follow an INSERT that advanced no sequence.
+  hasForeignState({ sequenceState }: Connection, isCall: boolean): boolean {
+    if (isCall && this.#hasNoState) return true;
+    return sequenceState === "foreign" && !this.#pool.implicitCode.sparesSequences(this.#node);
+  }
+
+  /** Returns whether DISCARD SEQUENCES must run. `lone` is the whole next transaction, if that is known. */
+  onAcquire(
+    connection: Connection,
+    isOtherClient: boolean,
+    lone: StatementAnalysis | undefined,
+  ): boolean {
+    if (isOtherClient) this.#mayHaveCalledNextval = false;
+    if (isOtherClient && connection.sequenceState === "own") connection.sequenceState = "foreign";
     const mustDiscard =
-      this.usesCurrval || (connection.mayHaveSequenceState && this.#pool.currvalUsage.isActive);
-    if (mustDiscard) connection.mayHaveSequenceState = false;
+      (isOtherClient && this.usesCurrval) ||
+      (connection.sequenceState === "foreign" && this.#mayCallSoon(isOtherClient, lone));
+    if (mustDiscard) connection.sequenceState = "none";
     return mustDiscard;
+  }
+
+  /** The discard cannot wait for a call in the same transaction, or it would remove the client's own values. */
+  #mayCallSoon(isOtherClient: boolean, lone: StatementAnalysis | undefined): boolean {
+    const { implicitCode } = this.#pool;
+    if (implicitCode.sparesSequences(this.#node)) return isOtherClient && this.#usage.isActive;
+    const kind = lone?.multiStatement === false ? lone.statement.kind : undefined;
+    if (lone === undefined || (kind !== "select" && kind !== "write")) return true;
+    // A client that becomes pinned would keep the connection for its later transactions.
+    if (lone.readsCurrval || lone.stateLevel !== "nothing") return true;
+    return !implicitCode.isKnownStateless(this.#node, lone) || this.#usage.takeTrial();
   }
 
   /** Called when a statement is sent for execution. Returns what follows for the connection's reservation. */
   record(
     analysis: StatementAnalysis,
+    sql: string,
     connection: Connection | undefined,
   ): "reserve" | "end" | undefined {
-    if (connection !== undefined && mayCallNextval(analysis))
-      this.#mayHaveCalledNextval = connection.mayHaveSequenceState = true;
+    const { implicitCode } = this.#pool;
+    if (implicitCode.readsCurrval(this.#node, analysis)) this.beforeCurrval();
+    if (connection !== undefined && this.#mayCallNextval(analysis, sql)) {
+      this.#mayHaveCalledNextval = true;
+      if (connection.sequenceState === "none") connection.sequenceState = "own";
+    }
     if (analysis.readsCurrval) {
       // In a transaction block it is too late to discard, but later calls can be protected.
-      if (connection !== undefined && this.hasNoState) this.#countCall();
+      if (connection !== undefined && this.#hasNoState) this.#countCall();
       this.#insertTable = undefined;
       return "end";
     }
@@ -59,7 +89,7 @@ export class SequenceUse {
     const table = analysis.changedTables[0] ?? "";
     this.#insertTable = table;
     if (!this.usesCurrval && this.#expiredTables?.has(table)) return undefined;
-    return this.#pool.currvalUsage.isExpectedAfter(table) ? "reserve" : undefined;
+    return this.#usage.isExpectedAfter(table) ? "reserve" : undefined;
   }
 
   /**
@@ -68,24 +98,47 @@ export class SequenceUse {
    */
   beforeCurrval(): boolean {
     this.#countCall();
-    const isForeign = this.hasNoState;
+    const isForeign = this.#hasNoState;
     this.usesCurrval = true;
     return isForeign;
   }
 
   #countCall(): void {
-    this.#pool.currvalUsage.onCall(this.#insertTable, this.#pool.clock());
+    this.#usage.onCall(this.#insertTable, this.#pool.engine.steadyClock());
   }
 
   onReservationExpired(): void {
     const table = this.#insertTable;
     if (table === undefined) return;
-    const { currvalUsage } = this.#pool;
-    currvalUsage.onReservationExpired(table);
-    if (!currvalUsage.isExpectedAfter(table)) return;
+    this.#usage.onReservationExpired(table);
+    if (!this.#usage.isExpectedAfter(table)) return;
     this.#expiredTables ??= new Set();
     this.#expiredTables.add(table);
   }
+
+  #mayCallNextval(analysis: StatementAnalysis, sql: string): boolean {
+    if (!isUpdateOrDelete(analysis)) return mayCallNextval(analysis);
+    const { implicitCode } = this.#pool;
+    return namesSequenceValue(analysis, sql) || implicitCode.mayRunCode(this.#node, analysis);
+  }
+}
+
+const isUpdateOrDelete = (analysis: StatementAnalysis): boolean =>
+  analysis.isAnalysed &&
+  !analysis.multiStatement &&
+  analysis.userFunctions.length === 0 &&
+  (analysis.counter === "update" || analysis.counter === "delete");
+
+const namingStatements = new WeakMap<StatementAnalysis, boolean>();
+
+/** The INSERT may be in a WITH clause. */
+function namesSequenceValue(analysis: StatementAnalysis, sql: string): boolean {
+  let isNamed = namingStatements.get(analysis);
+  if (isNamed === undefined) {
+    isNamed = /\b(?:nextval|setval|default|insert|merge)\b/i.test(sql);
+    namingStatements.set(analysis, isNamed);
+  }
+  return isNamed;
 }
 
 const sequenceFreeKinds: ReadonlySet<string> = new Set([

@@ -106,7 +106,7 @@ export class ClientParses {
     if (isInternal) return this.#extended.internalRequests.parse(name, analysis, sql);
     if (name !== "" && names.isInternal("S", name))
       return this.#extended.internalRequests.reject(alreadyPrepared(name));
-    if (analysis.readsCurrval && session.ports.leases?.beforeCurrval() === "wait")
+    if (session.ports.leases?.beforeStatement(analysis, sql, false) === "wait")
       return session.waitDrained();
     const existing = names.statements.parsedNamed(name);
     // The earlier Parse of this name may have been discarded after an error.

@@ -48,7 +48,7 @@ interface SessionDeps {
 interface Leases {
   acquire(links: readonly NodeLink[]): boolean;
   canDeferBegin(node: NodeId): boolean;
-  hasStalls?(link: NodeLink): boolean;
+  needsFirstStatement?(link: NodeLink): boolean;
   deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
 }
 
@@ -74,14 +74,14 @@ function mayFollowBegin(need: ServerNeed): boolean {
 }
 
 /** A BEGIN for one node is deferred only while its pool must see the first statement. */
-export const defersForStalls = (
+export const defersForPool = (
   { ports }: Pick<SessionDeps, "ports">,
   analysis: StatementAnalysis,
   links: readonly NodeLink[],
 ): boolean =>
   beginsTransaction(analysis) &&
   links.length === 1 &&
-  ports.leases?.hasStalls?.(links[0] as NodeLink) === true;
+  ports.leases?.needsFirstStatement?.(links[0] as NodeLink) === true;
 
 /** Must be called before a statement is sent, as it may begin a transaction. Its message is at `at`. */
 export function deferBegin(
@@ -94,7 +94,7 @@ export function deferBegin(
   const { ports, primaryLink, responses, router, segment, transaction } = session;
   if (
     !beginsTransaction(analysis) ||
-    (links.length === 1 && !defersForStalls(session, analysis, links)) ||
+    (links.length === 1 && !defersForPool(session, analysis, links)) ||
     analysis.multiStatement ||
     ports.leases === undefined
   )

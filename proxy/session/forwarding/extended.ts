@@ -143,7 +143,7 @@ export class Extended {
     const { signalCall } = statement.analysis;
     const isHandled = signalCall && this.signals.bind(signalCall, statement.sql, bytes, at, end);
     if (isHandled !== undefined) return isHandled;
-    if (statement.analysis.readsCurrval && session.ports.leases?.beforeCurrval() === "wait")
+    if (session.ports.leases?.beforeStatement(statement.analysis, statement.sql, false) === "wait")
       return session.waitDrained();
     const miscount = parameterCountError(bytes, nameEnd + 1, end, statement);
     // PostgreSQL checks the parameter count before the portal name. Any node with the statement can

@@ -220,7 +220,8 @@ export class SimpleQueries {
     const session = this.#session;
     const { cache, nodes, ports, responses, router, segment, transaction } = session;
     const { names, locations, placement, internalQueries } = this.#extended;
-    if (analysis.readsCurrval && ports.leases?.beforeCurrval() === "wait")
+    const isAlone = !transaction.isOpen && !segment.isOpen;
+    if (ports.leases?.beforeStatement(analysis, sql, isAlone) === "wait")
       return session.waitDrained();
     const joined = segment.beforeQuery(analysis);
     if (joined === "wait") return session.waitDrained();
@@ -268,8 +269,8 @@ export class SimpleQueries {
       return session.waitDrained();
     }
     if (this.#cached && cache?.cachesResults && joined === undefined && this.#split === undefined) {
-      const isAlone = isIdle && originalSql === sql && at === 0 && end === bytes?.length;
-      const found = this.#cached.query(cache, analysis, sql, links, isAlone ? bytes : undefined);
+      const fillsChunk = isIdle && originalSql === sql && at === 0 && end === bytes?.length;
+      const found = this.#cached.query(cache, analysis, sql, links, fillsChunk ? bytes : undefined);
       if (found !== "pass") return found === "hit";
     }
     if (cache?.maySend(analysis) === false) return false;

@@ -117,10 +117,11 @@ export interface PooledConnections {
   /** The waiting statement may end those that fill the pool, so it must not wait for them. */
   expedite?(): void;
   /**
-   * Call before `acquire` for a statement that uses currval() or lastval(). "wait": pending
+   * Call before `acquire`, since the statement affects the choice and setup of a connection.
+   * `isAlone`: it is the only one of its request, outside a transaction block. "wait": pending
    * responses must complete first.
    */
-  beforeCurrval(): "wait" | undefined;
+  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined;
   /** Discards the client's currval() and lastval() state. */
   discardSequenceValues?(): void;
   /** Whether the statement runs only on a connection that the client keeps until it disconnects. */
@@ -134,7 +135,7 @@ export interface PooledConnections {
   /** Whether a transaction can begin before the session has a connection to this node. */
   canDeferBegin(node: NodeId): boolean;
   /** Whether the node's pool must see a transaction's first statement before it grants a connection. */
-  hasStalls?(link: NodeLink): boolean;
+  needsFirstStatement?(link: NodeLink): boolean;
   /**
    * Inspects settings and releases idle connections, even though a message is waiting. Requires
    * that no response is pending.

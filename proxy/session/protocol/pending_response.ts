@@ -1,5 +1,6 @@
 /** Pending responses and the node links that deliver them. `Responses` keeps them in order. */
 import type { NodeId } from "../../../core/base/state.ts";
+import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
 import type { PartialFrame } from "./partial_frame.ts";
@@ -20,6 +21,8 @@ export interface ByteSink {
    * pooling.
    */
   acquire?(): boolean;
+  /** The fast path's form of `PooledConnections.beforeStatement`, for an idle session. */
+  beforeStatement?(analysis: StatementAnalysis, sql: string, isAlone: boolean): void;
   /** The node's BEGIN is deferred, so messages are buffered and responses emulated. */
   readonly isDeferred?: boolean;
 }

@@ -4,8 +4,8 @@
  */
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { SessionSettings } from "../../backend/session_settings.ts";
 import type { ConnectionSetup } from "../../client_state/connection_setup.ts";
+import type { Chooser } from "../connection_choice.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import { RESERVATION_MS, type ServerPool } from "../server_pool.ts";
 
@@ -43,8 +43,8 @@ export class Affinity {
   }
 
   /** Called when a statement is sent for execution. */
-  record(analysis: StatementAnalysis, server: ServerConnection | undefined): void {
-    const action = this.#setup.onExecute(analysis, server?.state);
+  record(analysis: StatementAnalysis, sql: string, server: ServerConnection | undefined): void {
+    const action = this.#setup.onExecute(analysis, sql, server?.state);
     if (action === "end") this.endReservation();
     else if (action === "reserve") this.#reservation ??= { server: undefined, deadline: undefined };
   }
@@ -73,12 +73,12 @@ export class Affinity {
     this.#pool.reserve(server, () => this.#expireReservation());
   }
 
-  takeReserved(settings: SessionSettings): ServerConnection | undefined {
+  takeReserved(borrower: Chooser): ServerConnection | undefined {
     const reservation = this.#reservation;
     if (reservation?.server === undefined) return undefined;
     const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
-    const mayUse = this.#pool.now < deadline && server.state.canApply(settings);
-    if (mayUse && this.#pool.unreserve(server)) {
+    const isFit = server.state.canApply(borrower.settings) && server.fitFor(borrower) !== "unfit";
+    if (isFit && this.#pool.now < deadline && this.#pool.unreserve(server)) {
       reservation.server = undefined;
       return server;
     }

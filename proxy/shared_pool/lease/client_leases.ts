@@ -9,6 +9,7 @@ import { isLive, type NodeId, primaryOrMain } from "../../../core/base/state.ts"
 import { standbyView } from "../../../core/cluster/servers/standby_target.ts";
 import type { PoolMode } from "../../../core/config/pool_modes.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../../auth/startup.ts";
 import type { Backend } from "../../backend/backend.ts";
 import type { ClientConnections, ClientState } from "../../client_state/client_state.ts";
@@ -244,17 +245,21 @@ export class ClientLeases
     return lease?.closed === false && lease.pool.probeAfterFailure() ? lease.pool : undefined;
   }
 
-  beforeCurrval(): "wait" | undefined {
+  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
+    this.state.beforeStatement(analysis, sql, isAlone);
+    const { readsCurrval, multiStatement, statement } = analysis;
+    if (!readsCurrval && !multiStatement && !isBegin(statement)) return undefined;
     const { id, inSegment, status, queue } = this.host.session.primaryLink;
     const lease = this.#leases[id];
     // Sequence state is discarded on acquire, so release the connection first.
-    const isForeign = lease?.server !== undefined && lease.setup.hasForeignSequenceState;
+    const connection = lease?.connection;
+    const isForeign = connection && lease.setup.hasForeignSequenceState(connection, readsCurrval);
     if (isForeign && status === IDLE && !inSegment && !lease.isPinned) {
       if (queue.size > 0) return "wait";
       this.inspectNow();
     }
     // A connection that is still acquired may hold the client's own sequence state.
-    if (lease?.server === undefined) lease?.affinity.beforeCurrval();
+    if (readsCurrval && lease?.server === undefined) lease?.affinity.beforeCurrval();
     return undefined;
   }
 
@@ -278,8 +283,9 @@ export class ClientLeases
     return lease.pool.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
 
-  hasStalls({ id }: NodeLink): boolean {
-    return (this.#leases[id]?.pool.stalledCount ?? 0) > 0;
+  needsFirstStatement({ id }: NodeLink): boolean {
+    const lease = this.#leases[id];
+    return lease !== undefined && (lease.pool.stalledCount > 0 || lease.setup.awaitsFirstStatement);
   }
 
   /** Releases the connections of a cancelled statement. */

@@ -20,7 +20,7 @@ import type {
   ClientState,
   RequestGuard,
 } from "../../client_state/client_state.ts";
-import { ConnectionSetup, type SetupObserver } from "../../client_state/connection_setup.ts";
+import { ConnectionSetup, type Fit, type SetupObserver } from "../../client_state/connection_setup.ts";
 import type { ConnectionState } from "../../client_state/connection_state.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { flushMessage } from "../../session/protocol/internal_messages.ts";
@@ -141,15 +141,23 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.#state = "idle";
   }
 
-  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis): void {
+  recordStatement(label: NodeStatementLabel, analysis: StatementAnalysis, sql: string): void {
     if (isBegin(analysis.statement) || analysis.multiStatement) this.setup.onBegin();
-    if (label !== "Parse") this.affinity.record(analysis, this.server);
+    if (label !== "Parse") this.affinity.record(analysis, sql, this.server);
   }
 
   // ---------------------------------------------------------------- acquire
 
   get settings(): SessionSettings {
     return this.#owner.state.settings;
+  }
+
+  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
+    this.#owner.state.beforeStatement(analysis, sql, isAlone);
+  }
+
+  fitOf(connection: ConnectionState): Fit {
+    return this.setup.fitOf(connection);
   }
 
   get preferredAcquireId(): number | undefined {
@@ -211,7 +219,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   #request(): void {
-    const server = this.affinity.takeReserved(this.settings) ?? this.pool.tryAcquire(this);
+    const server = this.affinity.takeReserved(this) ?? this.pool.tryAcquire(this);
     if (server !== undefined) {
       this.#prepare(server);
       return;
@@ -253,6 +261,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
 
   #prepare(server: ServerConnection): void {
     this.server = server;
+    if (this.setup.needsUndefinedSetting) server.neededAt = this.pool.now;
     this.setup.plan(server.state, this.affinity.onAcquire(server));
     this.#owner.host.meter?.recordAssignment();
     if (server.needsCheck) void this.#beginChecked(server);

@@ -88,6 +88,8 @@ const needs = {
   pgpool2: async () => originalPgpool() !== undefined,
   "postgresql-15-pgpool2": async () => await hasExtension("pgpool_recovery"),
   "postgresql-15-postgis-3": async () => await hasExtension("postgis"),
+  "postgresql-15-hypopg": async () => await hasExtension("hypopg"),
+  "postgresql-15-orafce": async () => await hasExtension("orafce"),
   "postgresql-15-partman": async () => await hasExtension("pg_partman"),
   "postgresql-15-cron": async () => await hasExtension("pg_cron"),
   "postgresql-15-pgaudit": async () => await hasExtension("pgaudit"),

@@ -33,6 +33,30 @@ export function changeSetting(found: Findings, name: Setting, isLocal: boolean):
   } else if (parserSettings.has(name ?? "")) found.parserSetting = "likely";
 }
 
+function readSetting(found: Findings, name: Setting, isGuarded: boolean): void {
+  found.readSettings.add(name);
+  if (!isGuarded && name?.includes(".") !== false) found.unguardedSettings.add(name);
+}
+
+const guardFunctions = wordSet("nullif coalesce");
+const typesWithoutEmptyValue = wordSet("int integer bigint smallint int4 int8 uuid boolean bool");
+
+/**
+ * Whether the call of current_setting() at `at` has the same outcome for an undefined and an empty
+ * setting: NULLIF or COALESCE makes them equal, or both are an error.
+ */
+function isGuardedRead(code: CodeTokens, at: number): boolean {
+  const close = code.close(at + 1);
+  const isMissingOk = code.word(close - 1) === "true";
+  if (code.find(argumentEnds, at + 2) === close)
+    return code.word(close + 1) === "::" && typesWithoutEmptyValue.has(code.word(close + 2));
+  const open = code.word(at - 1) === "." ? at - 3 : at - 1;
+  const isGuard = code.word(open) === "(" && guardFunctions.has(code.word(open - 1));
+  return isMissingOk && isGuard && code.word(close + 1) === "," && code.string(close + 2) === "";
+}
+
+const argumentEnds = wordSet(", )");
+
 /** `start` is the beginning of a computed name, which may show that it is a custom setting. */
 const mayBeRole = (name: Setting, start = ""): boolean =>
   name === undefined ? !/^\w+\./.test(start) : roleSettings.has(name);
@@ -51,7 +75,7 @@ export function scanSettingCall(code: CodeTokens, at: number, found: Findings): 
   const isLiteral = [",", ")"].includes(code.word(end)) && code.isExact(first);
   const name = isLiteral ? constant(code.string(first)) : undefined;
   if (called === "current_setting") {
-    found.readSettings.add(name);
+    readSetting(found, name, isGuardedRead(code, at));
     return;
   }
   const close = code.close(at + 1);
@@ -81,7 +105,8 @@ export function scanSettingCommand(code: CodeTokens, at: number, found: Findings
     ? keywordSettings.get(written)
     : constant(written);
   if (command === "show") {
-    found.readSettings.add(name);
+    if (written === "all") found.readSettings.add(name);
+    else readSetting(found, name, false);
     return;
   }
   const isLocal = scope === "local" || scope === "transaction";

@@ -49,6 +49,8 @@ export class Findings {
 
   /** Includes `role` for current_user and the like. */
   readonly readSettings = new Set<Setting>();
+  /** The custom settings among them for which it can tell an undefined one from an empty one. */
+  readonly unguardedSettings = new Set<Setting>();
   /** Both local and session changes. */
   readonly changedSettings = new Set<Setting>();
   /** The changes that outlive the transaction. */

@@ -187,6 +187,7 @@ export class FastPath {
       );
     }
     if (!isFenceStep(visibility) || visibility.step !== "wait") return false;
+    route.node.beforeStatement?.(cached.analysis, cached.sql, true);
     this.#store(cached, route, bytes);
     this.#tracker?.onFastPath(cached, route);
     this.#state = "waiting";
@@ -245,6 +246,7 @@ export class FastPath {
       if (boundary === undefined) return false;
       if (mode === "deferred") return this.#deferBegin(cached, route, boundary);
     }
+    route.node.beforeStatement?.(cached.analysis, cached.sql, route.stage === NO_TRANSACTION);
     const isAcquired = this.#implicitCode === undefined || this.#acquire(route);
     if (isAcquired && !this.#hasStatements(cached, route)) return false;
     const pendingBegin = this.#pendingBegin;

@@ -8,7 +8,7 @@ import { sqlOfQuery } from "../../routing/sql_decoder.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
-import { deferredBeginsOf } from "../deferred_begins.ts";
+import { deferredBeginsOf, defersForPool } from "../deferred_begins.ts";
 import { autoPrepare, requestStartOn } from "../prepared/auto_prepare.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
@@ -97,6 +97,7 @@ export class FastPathSession implements FastPathHost {
   ): boolean {
     const { responses, router } = this.#session;
     const { analysis } = cached;
+    if (defersForPool(this.#session, analysis, links)) return false;
     if (!this.#isQuiescent || (cached.mayNameStatements && router.statements.hasNamed))
       return false;
     for (const each of links)

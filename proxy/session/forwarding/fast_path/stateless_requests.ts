@@ -30,7 +30,7 @@ import { isBoundAsText } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { defersForStalls } from "../deferred_begins.ts";
+import { defersForPool } from "../deferred_begins.ts";
 import type { InternalQueries } from "../internal_queries.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
@@ -456,7 +456,8 @@ export class StatelessRequests implements RequestSender {
     sql: string,
     protocol: Protocol,
   ): readonly NodeLink[] | "lookup" | "fallback" {
-    const { router, nodes, nodeTransactions, primaryLink } = this.session;
+    const { router, nodes, nodeTransactions, ports, primaryLink, transaction } = this.session;
+    if (ports.leases?.beforeStatement(analysis, sql, !transaction.isOpen) === "wait") return "fallback";
     // The arguments of a function may name prepared statements, which the node would need.
     if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "fallback";
     const route = router.stateless.decide(analysis, sql, protocol);
@@ -474,7 +475,7 @@ export class StatelessRequests implements RequestSender {
     const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
     if (links !== chosen || links.length !== route.nodes.length) return "fallback";
     if (links.length > 1 && !links.includes(primaryLink)) return "fallback";
-    if (defersForStalls(this.session, analysis, links)) return "fallback";
+    if (defersForPool(this.session, analysis, links)) return "fallback";
     for (const link of links) if (link.status !== primaryLink.status) return "fallback";
     return links;
   }

@@ -1,0 +1,304 @@
+/** What a server process keeps through any reset never reaches another client. */
+import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import {
+  cString,
+  defaultChecks,
+  eventually,
+  frame,
+  Pgpool,
+  Postgres,
+  RawClient,
+  Scope,
+} from "../harness/harness.ts";
+import { gatherResult } from "../harness/raw_client.ts";
+
+let scope: Scope;
+let primary: Postgres;
+let pgpool: Pgpool;
+let databases = 0;
+
+beforeAll(async () => {
+  scope = new Scope();
+  primary = await Postgres.create(scope);
+  pgpool = await Pgpool.create(scope, {
+    backends: [primary],
+    config: { ...defaultChecks, pool_mode: "transaction", default_pool_size: 3 },
+  });
+  await pgpool.untilServing();
+}, 300_000);
+afterAll(() => scope.close());
+
+/** A database that pgpool has not seen yet. */
+async function databaseWith(schema: string) {
+  const login = { user: "postgres", database: `db${++databases}` };
+  await primary.sql(`CREATE DATABASE ${login.database}`);
+  const direct = (sql: string) =>
+    RawClient.session({ host: "127.0.0.1", port: primary.port }, login, (each) => each.rows(sql));
+  await direct(schema);
+  const session = <T>(body: (client: RawClient) => Promise<T>) =>
+    RawClient.session(pgpool.tcp, login, body);
+  /** The outcome of the last statement before any COMMIT, for a new client. */
+  const run = (...statements: string[]) => session((client) => outcomeOf(client, statements));
+  /** Waits until a read is no longer followed by a query for session state. */
+  const scanned = () =>
+    session((client) => {
+      const work = async () =>
+        (await client.rows("SHOW pool_isolation"))
+          .filter(({ database }) => database === login.database)
+          .map(({ inspections, probes }) => [inspections, probes])
+          .join();
+      return eventually(async () => {
+        const before = await work();
+        for (const _ of [1, 2]) await client.rows("SELECT FROM pg_am LIMIT 0");
+        return (await work()) === before;
+      });
+    });
+  return { direct, session, run, scanned };
+}
+
+async function outcomeOf(client: RawClient, statements: readonly string[]) {
+  let outcome: string | null | undefined;
+  for (const sql of statements) {
+    const { errors, rows } = await client.query(sql);
+    if (sql !== "COMMIT") outcome = errors[0]?.C ?? rows[0]?.[0];
+  }
+  return outcome;
+}
+
+describe("a custom setting that the client never made is undefined", () => {
+  const schema = `CREATE TABLE audit (author text DEFAULT current_setting('app.author', true));
+    CREATE VIEW tenant AS SELECT current_setting('app.tenant');
+    CREATE FUNCTION author() RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN current_setting('app.author', true); END$$;
+    CREATE FUNCTION sign_in() RETURNS text LANGUAGE sql AS $$SELECT set_config('app.author', 'ann', true)$$;
+    CREATE FUNCTION as_ann() RETURNS int LANGUAGE sql SET app.author = 'ann' AS 'SELECT 1'`;
+  const write = "INSERT INTO audit DEFAULT VALUES RETURNING author";
+
+  test.each([
+    [["BEGIN", "SET LOCAL app.author = 'ann'", "COMMIT"]],
+    [["BEGIN", "SELECT set_config('app.author', 'ann', true)", "ROLLBACK"]],
+    [["SET app.author = 'ann'", "SELECT FROM audit"]],
+    [["DO $$BEGIN PERFORM set_config('app.author', 'ann', true); END$$"]],
+    [["SELECT set_config('app.' || 'author', 'ann', true)"]],
+    [["SELECT sign_in()"]],
+    [["SELECT as_ann()"]],
+  ])("after %j of another client", async (statements) => {
+    const { run } = await databaseWith(schema);
+    for (const reader of [
+      [write],
+      ["SELECT author()"],
+      ["BEGIN", "SELECT FROM audit", write, "COMMIT"],
+      ["BEGIN", "SET LOCAL app.other = 1", write, "COMMIT"],
+    ]) {
+      await run(...statements);
+      expect([reader, await run(...reader)]).toEqual([reader, null]);
+    }
+  });
+
+  test("in the client's own SQL, and where it is an error", async () => {
+    const { run, scanned } = await databaseWith(schema);
+    await scanned();
+    for (const [name, read, outcome] of [
+      ["app.a", "SELECT current_setting('app.a', true)", null],
+      ["app.b", "SHOW app.b", "42704"],
+      ["app.tenant", "SELECT * FROM tenant", "42704"],
+    ]) {
+      await run(`SET ${name} = 1`);
+      expect([name, await run(read)]).toEqual([name, outcome]);
+    }
+  });
+
+  test("new clients that begin by making it share a connection", async () => {
+    const { run, scanned } = await databaseWith(schema);
+    await scanned();
+    for (const first of ["SET LOCAL app.author = 'ann'", "SELECT sign_in()"]) {
+      const pids = new Set();
+      for (let n = 0; n < 12; n++)
+        pids.add(await run("BEGIN", first, `${write} || pg_backend_pid()`, "COMMIT"));
+      // On a busy machine, a deferred BEGIN can time out.
+      expect(pids.size).toBeLessThan(6);
+    }
+  });
+
+  test("code that cannot tell the difference needs no other connection", async () => {
+    const { run, scanned } = await databaseWith(`CREATE TABLE audit (
+        a text DEFAULT nullif(current_setting('app.author', true), ''),
+        b text DEFAULT coalesce(current_setting('app.author', true), ''));
+      CREATE VIEW tenant AS SELECT current_setting('app.author')::int;
+      CREATE FUNCTION author() RETURNS text LANGUAGE sql
+        AS $$SELECT nullif(pg_catalog.current_setting('app.author', true), '')$$`);
+    await scanned();
+    const pids = new Set();
+    for (let n = 0; n < 8; n++)
+      pids.add(
+        await run(
+          "BEGIN",
+          "SELECT 1",
+          "SET LOCAL app.author = 1",
+          "SELECT inet_client_port()",
+          "COMMIT",
+        ),
+      );
+    expect(pids.size).toBeLessThan(4);
+  });
+
+  test("in a full pool, which keeps a connection for the clients without it", async () => {
+    const { session, scanned } = await databaseWith(schema);
+    await scanned();
+    let isRunning = true;
+    const web = Array.from({ length: 8 }, () =>
+      session(async (client) => {
+        while (isRunning) await client.rows("SELECT sign_in(), pg_sleep(0.001)");
+      }),
+    );
+    const rows = await session(async (job) => {
+      const found = [];
+      while (found.length < 200) found.push(...(await job.rows(`${write}, inet_client_port()`)));
+      return found;
+    }).finally(() => {
+      isRunning = false;
+    });
+    await Promise.all(web);
+    expect(new Set(rows.map(({ author }) => author))).toEqual(new Set([null]));
+    expect(new Set(rows.map((row) => row.inet_client_port)).size).toBeLessThan(100);
+  });
+});
+
+describe("a function that tenants share has the caller's types", () => {
+  const prices = { a: "15", b: "15.4", c: "15.40", d: "15.400" };
+  const tenantSql = ([name, price]: string[]) =>
+    `CREATE SCHEMA ${name}; CREATE TABLE ${name}.items AS SELECT ${price}::numeric(9, ${Math.max(price.length - 3, 0)}) AS price`;
+  const price = `SET check_function_bodies = off;
+    CREATE FUNCTION price() RETURNS numeric LANGUAGE plpgsql
+      AS $$DECLARE found items.price%TYPE; BEGIN SELECT price INTO found FROM items; RETURN found; END$$`;
+
+  test("with more tenants than connections, however they set search_path", async () => {
+    const tenants = Object.entries(prices);
+    const { session } = await databaseWith(`${tenants.map(tenantSql).join(";")}; ${price}`);
+    for (const form of [
+      ["SET search_path = ?, public"],
+      ["BEGIN", "SET LOCAL search_path = ?, public"],
+      ["BEGIN", "SELECT set_config('search_path', '?, public', true)"],
+      ["BEGIN", "SELECT 1", "SET LOCAL search_path = ?, public"],
+    ])
+      await session(async (client) => {
+        for (const [name, expected] of [...tenants, ...tenants]) {
+          const statements = [
+            ...form.map((sql) => sql.replace("?", name)),
+            "SELECT price()",
+            "COMMIT",
+          ];
+          expect([form, await outcomeOf(client, statements)]).toEqual([form, expected]);
+        }
+      });
+  });
+
+  test("for a tenant that is created after the first call", async () => {
+    const { run } = await databaseWith(`${tenantSql(["a", prices.a])}; ${price}`);
+    expect(await run("SET search_path = a, public", "SELECT price()")).toBe(prices.a);
+    await run(tenantSql(["c", prices.c]));
+    expect(await run("SET search_path = c, public", "SELECT price()")).toBe(prices.c);
+  });
+});
+
+describe("a setting that new code makes does not reach the next client", () => {
+  const sets = (name: string, value: string) => `PERFORM set_config('${name}', '${value}', false)`;
+  const replace = (body: string) =>
+    `CREATE OR REPLACE FUNCTION sign_in() RETURNS bool LANGUAGE plpgsql AS $$BEGIN ${body}; RETURN true; END$$`;
+  const tenant = "nullif(current_setting('app.tenant', true), '')";
+
+  test.each([
+    ["a replaced function", replace(sets("app.tenant", "42")), "SELECT sign_in()", tenant],
+    ["one behind a view", replace(sets("app.tenant", "42")), "SELECT * FROM member", tenant],
+    [
+      "its role",
+      replace(sets("role", "pg_monitor")),
+      "SELECT sign_in()",
+      "nullif(current_user, 'postgres')",
+    ],
+    [
+      "a new trigger",
+      `CREATE FUNCTION mark() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN ${sets("app.tenant", "42")}; RETURN NEW; END$$;
+        CREATE TRIGGER mark BEFORE UPDATE ON pages FOR EACH ROW EXECUTE FUNCTION mark()`,
+      "UPDATE pages SET id = 1",
+      tenant,
+    ],
+  ])("%s", async (_, migration, statement, leak) => {
+    const { direct, session, scanned } = await databaseWith(
+      `CREATE TABLE pages AS SELECT 1 AS id; ${replace("NULL")}; CREATE VIEW member AS SELECT sign_in()`,
+    );
+    await scanned();
+    await session((member) =>
+      session(async (visitor) => {
+        for (let n = 0; n < 40; n++) {
+          if (n === 20) await direct(migration);
+          await member.rows(statement);
+          expect(await visitor.rows(`SELECT ${leak} AS leak`)).toEqual([{ leak: null }]);
+        }
+      }),
+    );
+  });
+});
+
+describe("currval() and lastval() return the client's own value or an error", () => {
+  const NOT_DEFINED = "55000";
+  const schema = (cache = 1) => `CREATE SEQUENCE ids CACHE ${cache};
+    CREATE TABLE orders (id int DEFAULT nextval('ids')); CREATE TABLE notes (id serial)`;
+  const order = "INSERT INTO orders DEFAULT VALUES RETURNING id";
+
+  test.each([
+    [["BEGIN", "SELECT 1", "SELECT lastval()"]],
+    [["INSERT INTO notes VALUES (0)", "SELECT lastval()"]],
+    [["BEGIN", "INSERT INTO notes DEFAULT VALUES", "SELECT currval('ids')"]],
+    [["DO $$BEGIN PERFORM lastval(); END$$"]],
+  ])("in the pool's first call: %j", async (statements) => {
+    const { run, scanned } = await databaseWith(schema());
+    await scanned();
+    await run(order);
+    expect(await run(...statements)).toBe(NOT_DEFINED);
+  });
+
+  test("after many INSERTs without a call, which need no discard", async () => {
+    const { run, session, scanned } = await databaseWith(schema());
+    await scanned();
+    const resets = async (client: RawClient) =>
+      (await client.rows("SHOW pool_isolation")).reduce((sum, row) => sum + Number(row.resets), 0);
+    await session((first) =>
+      session(async (second) => {
+        const before = await resets(first);
+        for (let n = 0; n < 200; n++) for (const each of [first, second]) await each.rows(order);
+        expect((await resets(first)) - before).toBeLessThan(200);
+        const block = ["BEGIN", "INSERT INTO notes DEFAULT VALUES"];
+        expect(await run(...block, "SELECT currval('notes_id_seq')", "COMMIT")).toBe("1");
+        await first.rows(order);
+        // The block follows on the connection that the INSERT has acquired.
+        const pipeline = ["INSERT INTO notes VALUES (0)", ...block, "SELECT currval('ids')"];
+        second.send(...pipeline.map((sql) => frame("Q", cString(sql))));
+        for (const _ of pipeline.slice(1)) await second.until("Z");
+        expect(gatherResult(await second.until("Z")).errors[0]?.C).toBe(NOT_DEFINED);
+      }),
+    );
+  });
+
+  test.each([1, 1000])("in a function and a default, with CACHE %d", async (cache) => {
+    const { run, session, scanned } = await databaseWith(`${schema(cache)};
+      CREATE TABLE lines (id int DEFAULT currval('ids'));
+      CREATE FUNCTION last_order() RETURNS bigint LANGUAGE sql AS 'SELECT lastval()'`);
+    await scanned();
+    for (const call of ["SELECT last_order()", "INSERT INTO lines DEFAULT VALUES RETURNING id"]) {
+      await run(order);
+      expect(await run(call)).toBe(NOT_DEFINED);
+      await session(async (client) => {
+        await client.rows("BEGIN");
+        const own = await outcomeOf(client, [order]);
+        expect(await outcomeOf(client, [call, "COMMIT"])).toBe(own);
+      });
+    }
+  });
+
+  test("cached values are not wasted while nothing calls them", async () => {
+    const { run, scanned } = await databaseWith(schema(1000));
+    await scanned();
+    for (let n = 0; n < 10; n++) await run(order);
+    expect(Number(await run(order))).toBeLessThan(4000);
+  });
+});
