@@ -147,7 +147,7 @@ export class DatabaseCatalog {
   // ---------------------------------------------------------------- polls
 
   /** Called once a second. `isHeld`: a client in transaction pooling has a connection to the node. */
-  tick(isHeld: (node: NodeId) => boolean = () => true): void {
+  tick(isHeld: (node: NodeId) => boolean): void {
     const { pools } = this;
     const now = this.#deps.clock();
     const wasRefused = now < this.#checkRefusedAt + RETRY_AFTER_REFUSAL_MS;

@@ -70,7 +70,7 @@ export type StoredFunction = CodeProperties &
 export type StoredFunctions = ReadonlyMap<string, StoredFunction>;
 
 /** An SQL expression: the keys of `StoredFunctions`. */
-export const functionKeysSql = `ARRAY(SELECT concat(oid, ':', xmin) FROM pg_proc
+export const functionKeysSql = `ARRAY(SELECT concat(oid, ':', pg_proc.xmin) FROM pg_proc
   WHERE ${isUserObject} AND ${isPermanentSchema("pronamespace")})`;
 
 const BATCH_SIZE = 200;

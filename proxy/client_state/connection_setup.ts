@@ -9,6 +9,7 @@ import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { skipUntilSync } from "../backend/backend_query.ts";
 import { QUERY_TIMEOUT_MS } from "../backend/internal_query.ts";
 import type { ReportedParameters } from "../backend/reported_parameters.ts";
+import { catalogQueryOn } from "../catalog/backend_read.ts";
 import { unscanned } from "../catalog/code_effects.ts";
 import type { ClientState } from "./client_state.ts";
 import type { Fit } from "./connection_fit.ts";
@@ -19,6 +20,8 @@ import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined
 
 export type { Fit };
 
+/** A statement waits for the check of the catalogs, and is inspected if that times out. */
+const CHECK_TIMEOUT_MS = 1000;
 const noDiscards: readonly string[] = [];
 const forHandover = { reason: "client_change" } as const;
 
@@ -38,6 +41,8 @@ export class ConnectionSetup {
   #pipelined: PipelinedSetup | undefined;
   /** Statements that remove the previous client's state. */
   #discards = noDiscards;
+  /** Defined if `run` must check the catalogs, on which the discards depend. */
+  #unplanned: { readonly isOtherClient: boolean } | undefined;
   /** Whether the client sent a cancel request since the setup began, or one must be ignored. */
   #cancel: "none" | "sent" | "ignored" = "none";
   /** The last connection's parameters when it was acquired. */
@@ -73,6 +78,23 @@ export class ConnectionSetup {
 
   /** Called on acquire. `start` or `run` must follow. */
   plan(connection: ConnectionState, isOtherClient: boolean): void {
+    const mustCheck = this.#client.pool.implicitCode.catalog.onAcquire(this.#node);
+    this.#unplanned = mustCheck ? { isOtherClient } : undefined;
+    if (!mustCheck) this.#plan(connection, isOtherClient);
+  }
+
+  async #checkAndPlan(connection: ConnectionState, isOtherClient: boolean): Promise<void> {
+    const { pool, mode } = this.#client;
+    const { catalog } = pool.implicitCode;
+    this.#unplanned = undefined;
+    await connection.clearShortTimeout();
+    const query = catalogQueryOn(connection.backend, CHECK_TIMEOUT_MS, QUERY_TIMEOUT_MS);
+    await catalog.checkOnAcquire(this.#node, query);
+    if (mode !== "session") catalog.assertReadable(this.#node);
+    this.#plan(connection, isOtherClient);
+  }
+
+  #plan(connection: ConnectionState, isOtherClient: boolean): void {
     const { pool, settings, pendingInspection, fit } = this.#client;
     const { implicitCode, customSettings } = pool;
     fit.onAcquire(connection);
@@ -95,6 +117,7 @@ export class ConnectionSetup {
 
   /** Returns whether the client can use the connection now. If not, `run` must complete first. */
   start(connection: ConnectionState): boolean {
+    if (this.#unplanned !== undefined) return false;
     const { settings, pendingInspection, deferredInspection } = this.#client;
     if (pendingInspection !== undefined || deferredInspection?.isLost === true) return false;
     if (connection.hasSettings(settings) && this.#discards.length === 0)
@@ -120,6 +143,7 @@ export class ConnectionSetup {
   /** Sets the connection up in round trips of its own, once the client's settings are known. */
   async run(connection: ConnectionState): Promise<void> {
     const client = this.#client;
+    if (this.#unplanned) await this.#checkAndPlan(connection, this.#unplanned.isOtherClient);
     if (this.#discards.length > 0) await connection.run(this.#discards);
     while (client.pendingInspection !== undefined) await client.pendingInspection;
     const { settings } = client;

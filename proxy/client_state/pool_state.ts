@@ -156,6 +156,8 @@ interface PoolStatesDeps {
   catalogOf(database: string): DatabaseCatalog;
   /** Runs a catalog query on a pooled connection of any user. */
   query(database: string, node: NodeId, sql: string): Promise<string>;
+  /** Whether a client in transaction pooling has a connection. */
+  isHeld(database: string, node: NodeId): boolean;
 }
 
 /** Creates each `PoolState`. Those of one database share the analysis of its stored code. */
@@ -186,7 +188,7 @@ export class PoolStates {
   /** Called once a second with the databases that still have pools. */
   tick(databases: ReadonlySet<string>): void {
     for (const [database, { catalog }] of this.#code) {
-      if (databases.has(database)) catalog.tick();
+      if (databases.has(database)) catalog.tick((node) => this.#deps.isHeld(database, node));
       else {
         catalog.pools = undefined;
         this.#code.delete(database);

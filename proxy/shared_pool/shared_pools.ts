@@ -43,6 +43,12 @@ export class SharedPools {
       log,
       catalogOf: (database) => engine.relcache.catalogOf(database),
       query: (database, node, sql) => queryCatalog(() => this.#poolsOf(database), node, sql),
+      isHeld: (database, node) =>
+        this.#poolsOf(database).some(
+          ({ settings, pools }) =>
+            settings.mode !== "session" &&
+            pools[node]?.borrowers.some(({ isInternal }) => !isInternal),
+        ),
     });
   }
 

@@ -4,6 +4,7 @@ import type { PgpoolError } from "../../../core/base/errors.ts";
 import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import { reasonOf } from "../../backend/connection.ts";
 import { isDenied, sessionDenied, settingsDenied } from "../../backend/login_refused.ts";
+import { CatalogsUnreadable } from "../../catalog/catalog_errors.ts";
 import type { Session } from "../../session/session.ts";
 import { AcquireTimeout } from "../server_pool.ts";
 import type { Lease, LeaseHost } from "./lease.ts";
@@ -14,7 +15,8 @@ export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): vo
   // A lagging standby may also reject a setting, such as a new role.
   const link = isLogin || isDenied(error) ? session.currentLinks()[lease.node] : undefined;
   // A server that is starting or stopping counts as one that is down.
-  const isReachable = error instanceof AcquireTimeout || isDenied(error);
+  const isReachable =
+    error instanceof AcquireTimeout || error instanceof CatalogsUnreadable || isDenied(error);
   if (link !== undefined && link !== session.primaryLink) session.nodeLost(link, reasonOf(error));
   else if (isLogin && isDenied(error)) host.failed(sessionDenied(error));
   else if (isReachable && error instanceof BackendRefused) host.failed(settingsDenied(error));

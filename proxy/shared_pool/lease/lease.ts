@@ -14,6 +14,7 @@ import {
 } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { SessionSettings } from "../../backend/session_settings.ts";
+import { CatalogsUnreadable } from "../../catalog/catalog_errors.ts";
 import type {
   ClientHost,
   ClientLease,
@@ -308,7 +309,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
         this.#state = "idle";
         this.server = undefined;
         this.#onSetupIncomplete(server);
-        if (error instanceof BackendRefused && !server.isOutdated) this.pool.release(server);
+        const isIntact = error instanceof BackendRefused || error instanceof CatalogsUnreadable;
+        if (isIntact && !server.isOutdated) this.pool.release(server);
         else this.pool.drop(server);
         if (!this.#closed) this.#owner.refused(this, error);
       },
