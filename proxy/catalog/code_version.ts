@@ -21,8 +21,8 @@ import {
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import type { CodeNode } from "./code_graph.ts";
 import type { DatabaseModel } from "./database_model.ts";
-import { currentSnapshot, type WithSnapshot } from "./snapshot_cache.ts";
 import { mayKeepMemoryState } from "./memory_state.ts";
+import { currentSnapshot, type WithSnapshot } from "./snapshot_cache.ts";
 import { analyzeTree, functionTrees, mayChangeSession } from "./stored_trees.ts";
 
 type Catalog = {

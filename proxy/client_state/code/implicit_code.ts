@@ -119,7 +119,9 @@ export class ImplicitCode {
   isKnownStateless(node: NodeId, analysis: StatementAnalysis): boolean {
     const { isolation: facts, changes } = this.catalog.sourceOn(node);
     if (facts === undefined || changes !== "none") return false;
-    return effectOfStatement(facts.effects, analysis) === undefined && !this.readsCurrval(node, analysis);
+    return (
+      effectOfStatement(facts.effects, analysis) === undefined && !this.readsCurrval(node, analysis)
+    );
   }
 
   /** Like `runsFunction`, but true while the model is incomplete. */

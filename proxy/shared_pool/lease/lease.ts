@@ -21,7 +21,11 @@ import type {
   ClientState,
   RequestGuard,
 } from "../../client_state/client_state.ts";
-import { ConnectionSetup, type Fit, type SetupObserver } from "../../client_state/connection_setup.ts";
+import {
+  ConnectionSetup,
+  type Fit,
+  type SetupObserver,
+} from "../../client_state/connection_setup.ts";
 import type { ConnectionState } from "../../client_state/connection_state.ts";
 import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { flushMessage } from "../../session/protocol/internal_messages.ts";

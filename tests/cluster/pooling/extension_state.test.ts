@@ -29,7 +29,7 @@ async function withClients(body: (client: RawClient, other: RawClient) => Promis
 async function pinsOf(client: RawClient) {
   await client.rows("SELECT 1"); // follows the inspection
   const clients = await client.rows("SHOW pool_clients");
-  return clients.flatMap((each) => each.keeps_connection_for || []);
+  return clients.flatMap(({ keeps_connection_for: reason }) => reason || []);
 }
 
 const output = "SELECT line AS found FROM dbms_output.get_line()";
@@ -42,7 +42,7 @@ for (const [statement, read, found] of [
     "SELECT max(1) AS found FROM hypopg()",
     "1",
   ],
-])
+] as const)
   test(`only its client sees the state of ${statement}`, () =>
     withClients(async (client, other) => {
       await client.rows(statement);

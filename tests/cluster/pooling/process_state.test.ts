@@ -101,7 +101,7 @@ describe("a custom setting that the client never made is undefined", () => {
       ["app.a", "SELECT current_setting('app.a', true)", null],
       ["app.b", "SHOW app.b", "42704"],
       ["app.tenant", "SELECT * FROM tenant", "42704"],
-    ]) {
+    ] as const) {
       await run(`SET ${name} = 1`);
       expect([name, await run(read)]).toEqual([name, outcome]);
     }
@@ -113,7 +113,7 @@ describe("a custom setting that the client never made is undefined", () => {
     for (const first of ["SET LOCAL app.author = 'ann'", "SELECT sign_in()"]) {
       const pids = new Set();
       for (let n = 0; n < 12; n++)
-        pids.add(await run("BEGIN", first, `${write} || pg_backend_pid()`, "COMMIT"));
+        pids.add(await run("BEGIN", first, `${write} || inet_client_port()`, "COMMIT"));
       // On a busy machine, a deferred BEGIN can time out.
       expect(pids.size).toBeLessThan(6);
     }
@@ -159,13 +159,13 @@ describe("a custom setting that the client never made is undefined", () => {
     });
     await Promise.all(web);
     expect(new Set(rows.map(({ author }) => author))).toEqual(new Set([null]));
-    expect(new Set(rows.map((row) => row.inet_client_port)).size).toBeLessThan(100);
+    expect(new Set(rows.map(({ inet_client_port: port }) => port)).size).toBeLessThan(100);
   });
 });
 
 describe("a function that tenants share has the caller's types", () => {
   const prices = { a: "15", b: "15.4", c: "15.40", d: "15.400" };
-  const tenantSql = ([name, price]: string[]) =>
+  const tenantSql = ([name, price]: readonly [string, string]) =>
     `CREATE SCHEMA ${name}; CREATE TABLE ${name}.items AS SELECT ${price}::numeric(9, ${Math.max(price.length - 3, 0)}) AS price`;
   const price = `SET check_function_bodies = off;
     CREATE FUNCTION price() RETURNS numeric LANGUAGE plpgsql
@@ -261,7 +261,10 @@ describe("currval() and lastval() return the client's own value or an error", ()
     const { run, session, scanned } = await databaseWith(schema());
     await scanned();
     const resets = async (client: RawClient) =>
-      (await client.rows("SHOW pool_isolation")).reduce((sum, row) => sum + Number(row.resets), 0);
+      (await client.rows("SHOW pool_isolation")).reduce(
+        (sum, { resets }) => sum + Number(resets),
+        0,
+      );
     await session((first) =>
       session(async (second) => {
         const before = await resets(first);

@@ -164,7 +164,7 @@ test("an expired reservation is not repeated until the client calls lastval()", 
   const { leases } = new LeaseFixture({ poolOf: () => pool });
   leases.state.pool.nodeOf(primary).currvalUsage.onCall("events", fixture.now);
   const { lease } = leases.open(primary);
-  const run = (sql: string) => lease.recordStatement("", parser.analysis(sql));
+  const run = (sql: string) => lease.recordStatement("", parser.analysis(sql), sql);
   const isReservedAfterInsert = (table: string) => {
     fixture.now += RESERVATION_MS;
     expect(lease.acquire()).toBe(true);

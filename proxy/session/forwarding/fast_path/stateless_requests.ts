@@ -457,7 +457,8 @@ export class StatelessRequests implements RequestSender {
     protocol: Protocol,
   ): readonly NodeLink[] | "lookup" | "fallback" {
     const { router, nodes, nodeTransactions, ports, primaryLink, transaction } = this.session;
-    if (ports.leases?.beforeStatement(analysis, sql, !transaction.isOpen) === "wait") return "fallback";
+    if (ports.leases?.beforeStatement(analysis, sql, !transaction.isOpen) === "wait")
+      return "fallback";
     // The arguments of a function may name prepared statements, which the node would need.
     if (analysis.userFunctions.length > 0 && mayUseNames(analysis, sql)) return "fallback";
     const route = router.stateless.decide(analysis, sql, protocol);
