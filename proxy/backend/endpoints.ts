@@ -5,7 +5,6 @@
  */
 import { isIP } from "node:net";
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { BackendSecret } from "../../core/auth/exchange.ts";
 import type { HbaRules } from "../../core/auth/hba_index.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { ServerIdentity } from "../../core/base/state.ts";
@@ -25,7 +24,7 @@ import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backe
 import { openBackend } from "./backend_login.ts";
 import type { EngineControl } from "./engine_control.ts";
 import { LoginBackoff } from "./login_backoff.ts";
-import { isDenied, noPassword } from "./login_refused.ts";
+import { isDenied } from "./login_refused.ts";
 import { identifyServer, lineageOf } from "./server_identity.ts";
 import { openAnonymously } from "./server_trust.ts";
 
@@ -75,13 +74,8 @@ export class Endpoints {
   async #openAndIdentify(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
     const engine = this.#engine;
     const startedAt = Date.now();
-    let secret: BackendSecret | undefined;
-    const secretFor: BackendLogin["secretFor"] = async (demand) => {
-      secret = await login.secretFor(demand);
-      return secret;
-    };
     const address = engine.addressOf(node);
-    const backend = await this.#openWithBackoff(node, address, { ...login, secretFor }, signal);
+    const backend = await this.#openWithBackoff(node, address, login, signal);
     // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
     if (login.isReplication === true || replicates(engine.state)) return backend;
     // The hosts of a list do not replace each other.
@@ -101,7 +95,7 @@ export class Endpoints {
       );
     }
     backend.server = this.#observe(node, identity);
-    if (secret?.kind !== "client") this.#logins.set(node, reusableLogin(login, secret));
+    if (backend.login !== undefined) this.#logins.set(node, backend.login);
     return backend;
   }
 
@@ -224,16 +218,6 @@ const mayLackCommits = ({ config, state }: EndpointEngine, node: NodeId): boolea
   config.failover_method === "promote" &&
   state.mode === "streaming_replication" &&
   node === primaryOrMain(state);
-
-/** A login that no longer depends on its client. */
-const reusableLogin = (
-  { startup, user }: BackendLogin,
-  secret: BackendSecret | undefined,
-): BackendLogin => ({
-  startup,
-  user,
-  secretFor: () => (secret ? Promise.resolve(secret) : Promise.reject(noPassword())),
-});
 
 const aborted = (node: NodeId, { reason }: AbortSignal): BackendUnavailable =>
   new BackendUnavailable(`failed to create a backend ${node} connection`, { cause: reason });
