@@ -37,6 +37,8 @@ export type IsolationReason =
   | "format_setting"
   /** Has a date or time literal, whose value depends on settings. */
   | "date_literal"
+  /** Has a literal such as 'now', whose value depends on the clock. */
+  | "relative_time"
   /** Can be inlined, and not every role may execute it. */
   | "restricted_function"
   /** The clients differ in a session-level custom setting or role. */

@@ -56,6 +56,10 @@ export const isolationReasons: Readonly<Record<IsolationCount["reason"], ReasonT
     description: "has a date or time literal, whose value depends on settings",
     fix: "Pass the value as a parameter, or give all clients the same TimeZone and DateStyle.",
   },
+  relative_time: {
+    description: "has a literal such as 'now' or 'today', whose value its cached plans keep",
+    fix: "Write now() or current_date without quotes. If the literal is a string, cast it to text.",
+  },
   restricted_function: {
     description: "can be inlined into plans, but not every role may execute it",
     fix: "Grant EXECUTE to PUBLIC, or write it in PL/pgSQL and declare it STABLE or VOLATILE.",

@@ -209,7 +209,8 @@ export class ClientState implements PooledState {
       this.#ensureTracker();
     this.#tracker?.record(node, label, sql, analysis, effect);
     const hasUntracked = this.localSettings.hasChanges || this.#tracker?.isDirty === true;
-    if (connection !== undefined) recordPlannedStatement(connection, analysis, hasUntracked);
+    if (connection !== undefined)
+      recordPlannedStatement(this.pool, connection, analysis, hasUntracked);
   }
 
   #recordCodeUse(node: NodeId, connection: ConnectionState, analysis: StatementAnalysis): void {

@@ -6,7 +6,7 @@ import { CodeTokens, wordSet } from "../syntax/code_tokens.ts";
 import { definedTypes, scanObjectCommand, scanSessionObject } from "./code/code_commands.ts";
 import { scanName, startsReading } from "./code/code_names.ts";
 import { changeSetting, scanSettingCall, scanSettingCommand } from "./code/code_settings.ts";
-import { isDateLiteral } from "./code/date_literals.ts";
+import { isDateLiteral, isRelativeTimeLiteral } from "./code/date_literals.ts";
 import { type ExecutedSql, executedSql } from "./code/dynamic_sql.ts";
 import { Findings } from "./code/findings.ts";
 import { Budget, isComputed } from "./code/templates.ts";
@@ -140,6 +140,7 @@ function scanTokens(code: CodeTokens, context: Context): boolean {
     const [previous, word] = [code.word(at - 1), code.word(at)];
     position.isReading = word !== ";" && (position.isReading || startsReading(code, at));
     found.hasDateLiteral ||= isDateLiteral(code, at);
+    found.hasRelativeTime ||= isRelativeTimeLiteral(code, at);
     scanSessionObject(code, at, found);
     if (code.name(at) === undefined) continue;
     if (at === 0 || beforeStatement.has(previous)) {

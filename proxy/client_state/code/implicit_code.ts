@@ -19,6 +19,7 @@ import type { ModelSource } from "../../catalog/model_source.ts";
 import type { PlanRisk } from "../../catalog/plan_risk.ts";
 import { settingClass } from "../../catalog/setting_classes.ts";
 import { effectOfStatement, isDoBlock, usesCatalog } from "../../catalog/statement_reach.ts";
+import { hasRelativeTimeCode } from "../plans/relative_time.ts";
 import { PendingDdl } from "./pending_ddl.ts";
 
 export interface ImplicitCodeDeps {
@@ -67,6 +68,7 @@ export class ImplicitCode {
     for (const server of this.catalog.sources) {
       const { isolation: facts, changes } = server;
       if (facts && mustRecordReads(facts)) return true;
+      if (hasRelativeTimeCode(server.model)) return true;
       if (changes === "none") continue;
       if ((typeof changes === "string" || affectsReads(changes)) && server.isInUse) return true;
     }

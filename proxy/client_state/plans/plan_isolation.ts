@@ -1,4 +1,4 @@
-/** Keeps a cached plan that may embed one client's setting from another client. */
+/** Keeps a cached plan that may embed one client's setting or time from another client. */
 import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
@@ -12,6 +12,7 @@ import {
 import { isDoBlock } from "../../catalog/statement_reach.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
+import { relativeTimeCauseOf } from "./relative_time.ts";
 
 const migration: IsolationCause = { reason: "utility_statement" };
 const sessionTenants: IsolationCause = { reason: "session_tenant" };
@@ -34,7 +35,7 @@ export function mustDiscardPlans(
   const known = isFinal ? settings : undefined;
   planOrigin.onAcquire(known, isOtherClient);
   let cause = planOrigin.isShared
-    ? causeOfDiscard(pool, backend.node, planOrigin.varied)
+    ? (causeOfDiscard(pool, backend.node, planOrigin.varied) ?? planOrigin.relativeTime)
     : undefined;
   if (compiledFunctions.takeOutdatedPlans(pool.implicitCode.catalog.migrations))
     cause ??= migration;
@@ -68,10 +69,15 @@ export function hasPlansOfOtherRole(
 
 /** `hasUntracked`: the client may have changed a setting since it acquired the connection. */
 export function recordPlannedStatement(
-  { planOrigin }: ConnectionState,
+  { implicitCode }: PoolContext,
+  { planOrigin, backend }: ConnectionState,
   analysis: StatementAnalysis,
   hasUntracked: boolean,
 ): void {
+  planOrigin.relativeTime ??= relativeTimeCauseOf(
+    implicitCode.catalog.sourceOn(backend.node).model,
+    analysis,
+  );
   for (const { name, isLocal } of analysis.settingChanges) {
     // The Parse of set_config($1, …) changes nothing, and its Execute has the name.
     if (name === undefined && !hasUntracked) continue;

@@ -3,6 +3,7 @@
  * or inside functions.
  */
 
+import type { IsolationCause } from "../../../core/admin/isolation.ts";
 import type { SessionSettings } from "../../backend/session_settings.ts";
 import {
   differingClasses,
@@ -15,6 +16,8 @@ export class PlanOrigin {
   /** Undefined if no client has used the connection, or its settings were unknown. */
   #settings: SessionSettings | undefined;
   #varied: SettingClasses = settingClass.none;
+  /** Set if a plan may contain the time at which it was made. */
+  relativeTime: IsolationCause | undefined;
 
   /** Whether it may have another client's plans. A client keeps its own, as on a direct connection. */
   get isShared(): boolean {
@@ -40,6 +43,7 @@ export class PlanOrigin {
   /** The connection has no plans, and now serves a client with these settings. */
   restart(settings: SessionSettings | undefined): void {
     this.#clients = "one";
+    this.relativeTime = undefined;
     this.#settings = settings;
     this.#varied = settings === undefined ? settingClass.all : settingClass.none;
   }

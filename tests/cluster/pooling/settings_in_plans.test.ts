@@ -148,7 +148,33 @@ test.each([
   ),
 );
 
+const parseTime = "extract(epoch FROM timestamptz 'now')";
+
 test.each([
+  ["a function", plpgsql(parseTime), "SELECT cached()"],
+  ["a view's function", `${plpgsql(parseTime)}; CREATE VIEW v AS SELECT cached()`, "TABLE v"],
+  [
+    "a trigger",
+    `CREATE TABLE stamps (at numeric); CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql
+       AS $$BEGIN NEW.at := ${parseTime}; RETURN NEW; END$$;
+     CREATE TRIGGER stamp BEFORE INSERT ON stamps FOR EACH ROW EXECUTE FUNCTION stamp()`,
+    "INSERT INTO stamps VALUES (0) RETURNING at",
+  ],
+])("the value of 'now' in %s does not reach another client", (_, schema, sql) =>
+  withClients(schema, async (...clients) => {
+    let last = 0;
+    for (let round = 0; round < 25; round++) {
+      for (const client of clients) {
+        const time = Number(Object.values((await client.rows(sql))[0] ?? {})[0]);
+        expect(time).toBeGreaterThan(last);
+        last = time;
+      }
+    }
+  }),
+);
+
+test.each([
+  ["an unused function with 'now'", plpgsql(parseTime), "SET application_name = ?", "ab"],
   ["equal settings", immutable("'constant'"), "SET app.tenant = ?", "aa"],
   ["no IMMUTABLE function", stable, "SET application_name = ?", "ab"],
   ["local tenants and no IMMUTABLE function", stable, "BEGIN; SET LOCAL app.tenant = ?; END", "ab"],

@@ -61,6 +61,8 @@ export class Findings {
   setsRole = false;
   /** Has a string whose value as a date or time depends on settings or on the clock. */
   hasDateLiteral = false;
+  /** Whether such a literal depends on the clock, as 'now' does. */
+  hasRelativeTime = false;
 
   /** Creates a permanent object, or alters or drops any object. This leaves no session state. */
   runsDdl = false;

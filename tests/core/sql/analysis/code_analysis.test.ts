@@ -86,6 +86,17 @@ test.each([
 );
 
 test.each([
+  ["'now()'", true],
+  ["timestamptz 'Today 10:00 Europe/Berlin'", true],
+  ["'[today,tomorrow)'", true],
+  ["now()", false],
+  ["'now'::text", false],
+  ["'the job is now done'", false],
+])("%s depends on the clock: %p", (literal, expected) =>
+  expect(analyzeCode(`RETURN ${literal}`).hasRelativeTime).toBe(expected),
+);
+
+test.each([
   ...["0.0.0.0", "10.10.10.10", "192.168.0.0/16", "2001:4860:4860::8888", "08:00:2b:01:02:03"],
   ...["1.2.3", "15.4.0-rc1", "10.0.19041.1", "00000000-0000-0000-0000-000000000000"],
 ])("'%s' is not a date or time", (text) =>
