@@ -305,6 +305,11 @@ export class ClientState implements PooledState {
     this.#tracker?.requireInspection(node);
   }
 
+  /** Ends a pin for unreadable code without waiting for the client's next statement, if possible. */
+  retryUnreadable(node: NodeId): void {
+    this.#tracker?.retryUnreadable(node);
+  }
+
   /** Queries an idle connection, and updates the client's settings and pin reason. */
   async inspect(node: NodeId, connection: ConnectionState, isPrimary: boolean): Promise<void> {
     const tracker = this.#ensureTracker();

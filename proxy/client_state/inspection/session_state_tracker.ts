@@ -304,6 +304,11 @@ export class SessionStateTracker {
     this.isDirty = state.needsInspection = state.hasUnnamed = true;
   }
 
+  retryUnreadable(node: NodeId): void {
+    if (this.#stateIfDirty(node)?.untracked.mustRetry(this.#deps.pool, node))
+      this.requireInspection(node);
+  }
+
   ranUnknown(node: NodeId): void {
     this.requireInspection(node);
     const state = this.#stateOf(node);

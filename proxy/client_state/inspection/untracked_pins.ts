@@ -49,6 +49,12 @@ export class UntrackedPins {
     return unreadable === undefined && !wasRefused;
   }
 
+  /** Like `canResolve`, but also true if this client should repeat a failed check of the catalogs. */
+  mustRetry(pool: PoolContext, node: NodeId): boolean {
+    if (this.canResolve(pool, node)) return true;
+    return this.#isUnreadable && pool.implicitCode.catalog.sourceOn(node).requestRetry();
+  }
+
   record(pool: PoolContext, sql: string, analysis: StatementAnalysis): void {
     for (const state of untrackedStateOf(analysis, sql))
       if (!isListed(state, pool)) this.#add({ state });

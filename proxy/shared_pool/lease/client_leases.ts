@@ -379,7 +379,11 @@ export class ClientLeases
     if (session.busy) return;
     // A transaction may have to begin on a server that had no free connection.
     if (session.inTransaction) session.nodesChanged();
-    else this.onResponse();
+    else {
+      for (const lease of this.#leases)
+        if (lease?.isAwaited && !lease.isBusy) this.state.retryUnreadable(lease.node);
+      this.onResponse();
+    }
   }
 
   /** Called when nodes or weights change, or the client is missing a node. */

@@ -225,3 +225,24 @@ test("a client is pinned while catalog queries time out", async () => {
     }),
   );
 });
+
+test("idle clients that a timeout has pinned release their connections to a waiting one", async () => {
+  const database = await createDatabase(enter);
+  await server.sql(`ALTER ROLE app IN DATABASE ${database} SET lock_timeout = 20`);
+  await asApp(database, (first) =>
+    asApp(database, async (second) => {
+      await RawClient.session(server, { user: superuser, database }, async (locker) => {
+        await locker.rows("BEGIN; LOCK pg_policy");
+        for (const client of [first, second]) {
+          await client.rows(statements.call);
+          expect(await pinOf(client)).toBe(UNREADABLE);
+        }
+      });
+      expect(await asApp(database, (third) => settingOf(third, "call"))).toBe("");
+      expect([await settingOf(first, "call"), await settingOf(second, "call")]).toEqual([
+        "mine",
+        "mine",
+      ]);
+    }),
+  );
+});
