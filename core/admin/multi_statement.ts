@@ -22,8 +22,9 @@ export type QueryStringPart = {
 };
 
 /** Longer query strings are not searched for admin commands. */
-const QUERY_LENGTH_MAX = 1024 * 1024;
-const names = /pgpool|pool_/i;
+const QUERY_LENGTH_MAX = 64 * 1024;
+/** A comment may separate SHOW from the name. */
+const names = /pgpool|(?:\bshow|\*\/|[\n\r])[ \t"]*pool_/i;
 
 /** True for SHOW pool_nodes and the like, and for PGPOOL commands. */
 export const isAdminStatement = ({ statement, multiStatement }: StatementAnalysis): boolean =>

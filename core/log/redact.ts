@@ -29,9 +29,19 @@ const IN_CONNECTION_STRING = new RegExp(
 );
 const IN_URL = /(\b[a-z]+:\/\/[^\s:/@']*:)[^\s/']+(?=@)/gi;
 
-/** The same text with every password replaced by asterisks. */
+/** In characters. Redacting takes too long for more. */
+const REDACTED_LENGTH_MAX = 256 * 1024;
+
+/** Ends at a separator, since a part of a URL or verifier would not be recognized. */
+function withoutTail(sql: string): string {
+  const head = sql.slice(0, REDACTED_LENGTH_MAX);
+  return head.slice(0, Math.max(head.lastIndexOf(" "), head.lastIndexOf("'"), 0));
+}
+
+/** The same text with every password replaced by asterisks. A long one that may have any is truncated. */
 export function redactPasswords(sql: string): string {
   if (!MAY_CONTAIN_SECRET.test(sql)) return sql;
+  if (sql.length > REDACTED_LENGTH_MAX) return `${redactPasswords(withoutTail(sql))}...`;
   return redactStatements(sql, 0)
     .replace(PASSWORD_CLAUSE, `$1'${MASK}'`)
     .replace(IN_URL, `$1${MASK}`)

@@ -42,23 +42,27 @@ const firstBytes: ReadonlyMap<string, (byte: number) => boolean> = new Map([
 /** `text` is the result of `decodeText`, and encodes to the same bytes afterwards. With SQL_ASCII it is usually UTF-8. */
 export function escapeFor(text: string, encoding: string): string {
   if (encoding === UTF8 || isAscii(text)) return text;
-  const escaped = encoding === SQL_ASCII ? text : withAllEscaped(text, encoding);
   const index = encodings.indexOf(encoding);
-  if (index < 0) return escaped;
-  return escaped.replace(escapedRuns, `${String.fromCharCode(FIRST_MARK + index)}$&`);
+  const mark = index < 0 ? undefined : FIRST_MARK + index;
+  if (encoding !== SQL_ASCII) return withAllEscaped(text, encoding, mark);
+  return text.replace(escapedRuns, `${String.fromCharCode(FIRST_MARK + index)}$&`);
 }
 
-function withAllEscaped(text: string, encoding: string): string {
+function withAllEscaped(text: string, encoding: string, mark: number | undefined): string {
   const beginsPair = firstBytes.get(encoding);
   const bytes = encodeText(text);
-  const units = Buffer.alloc(2 * bytes.length);
-  let [at, isSecond] = [0, false];
-  for (const byte of bytes) {
-    const isEscaped = isHigh(byte) || (isSecond && mayBeSecondByte(byte));
-    at = units.writeUInt16LE(isEscaped ? escapedByte(byte) : byte, at);
+  // At most every other byte begins a run.
+  const units = new Uint16Array(bytes.length + Math.ceil(bytes.length / 2));
+  let length = 0;
+  for (let at = 0, isSecond = false, wasEscaped = false; at < bytes.length; at++) {
+    const byte = bytes[at] as number;
+    const isEscaped: boolean = isHigh(byte) || (isSecond && mayBeSecondByte(byte));
+    if (isEscaped && !wasEscaped && mark !== undefined) units[length++] = mark;
+    units[length++] = isEscaped ? escapedByte(byte) : byte;
+    wasEscaped = isEscaped;
     isSecond = !isSecond && beginsPair?.(byte) === true;
   }
-  return units.toString("utf16le");
+  return Buffer.from(units.buffer, 0, 2 * length).toString("utf16le");
 }
 
 /** Undoes `escapeFor`. */

@@ -11,6 +11,7 @@ import {
   type ParseOutcome,
   type StatementAnalysis,
 } from "../../core/sql/analysis/analyze.ts";
+import { withWriteTarget } from "../../core/sql/analysis/long_writes.ts";
 import { analyzePreparable, type Preparable } from "../../core/sql/analysis/preparable.ts";
 import type { RewriteContext, Rewriting } from "../../core/sql/rewrite/rewrite.ts";
 import { RewritingPattern, translateEdits } from "../../core/sql/rewrite/rewrite_pattern.ts";
@@ -21,7 +22,9 @@ import {
   type NormalizedQuery,
   normalizeLongQuery,
   normalizeQuery,
+  normalizeUpTo,
 } from "../../core/sql/syntax/normalize.ts";
+import { outlineOf } from "../../core/sql/syntax/outline.ts";
 import { statementsOf } from "../../core/sql/syntax/parse_tree.ts";
 import { lexesSlowly } from "../../core/sql/syntax/slow_lexing.ts";
 import { PatternCache } from "../../core/sql/syntax/text_pattern.ts";
@@ -34,8 +37,12 @@ import { StatementKinds } from "./statement_kinds.ts";
 
 /** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */
 export const TEXT_LENGTH_MAX = 1024 * 1024;
-/** Longest normalized query to parse, in characters: about 10 ms of CPU. */
+/** Longest normalized query to parse, in characters: up to about 60 ms of CPU. */
 const PARSE_LENGTH_MAX = 64 * 1024;
+/** The same before `isLongerThan` has discounted the escapes of other encodings. */
+const ESCAPED_LENGTH_MAX = 2 * PARSE_LENGTH_MAX;
+/** Routing needs the catalog entries of all tables and functions in the caches at once. */
+const NAMES_MAX = 2000;
 /** Longer queries are cached only in normalized form. */
 const CACHED_LENGTH_MAX = 4096;
 
@@ -51,6 +58,10 @@ const ANALYSIS_BYTES = 500;
  */
 const TEXT_GARBAGE = 8;
 const PARSE_GARBAGE = 32;
+
+/** For `work`: the fixed cost of a parse, and how many characters are normalized for the cost of parsing one. */
+const PARSE_OVERHEAD = 50;
+const NORMALIZED_PER_PARSED = 16;
 
 type ParserOptions = {
   /** Where libpg-query.wasm is; by default in the installed package. */
@@ -94,6 +105,7 @@ export class StatementParser {
   readonly #rewritten = new PatternCache<RewrittenText>();
   readonly #admission = new AdmissionFilter();
   #parses = 0;
+  #work = 0;
 
   private constructor(compiled: WebAssembly.Module, grammar: Grammar) {
     this.#compiled = compiled;
@@ -123,11 +135,18 @@ export class StatementParser {
    * normalized query is too long, at one or two seconds per megabyte.
    */
   fullAnalysis(sql: string, standardStrings: boolean): StatementAnalysis {
-    if (sql.length <= PARSE_LENGTH_MAX || isLongerThan(sql, TEXT_LENGTH_MAX))
-      return this.analysis(sql, standardStrings);
+    if (sql.length <= PARSE_LENGTH_MAX) return this.analysis(sql, standardStrings);
     if (!standardStrings && sql.includes("\\")) return analyzeSql(sql, notAnalysed);
     if (sql === this.#lastFull?.sql) return this.#lastFull.analysis;
     const cached = this.analysis(sql);
+    if (isLongerThan(sql, TEXT_LENGTH_MAX)) {
+      this.#lastFull = { sql, analysis: withWriteTarget(cached, sql) };
+      // The text has no size limit, so it must not stay.
+      queueMicrotask(() => {
+        this.#lastFull = undefined;
+      });
+      return this.#lastFull.analysis;
+    }
     const outcome = cached.isAnalysed ? undefined : this.#parse(sql, true, TEXT_LENGTH_MAX);
     if (outcome === undefined) return cached;
     this.#lastFull = { sql, analysis: analyzeSql(sql, outcome) };
@@ -169,10 +188,12 @@ export class StatementParser {
     }
     // The parser reads a C string, which ends here.
     if (sql.includes("\0")) return unreadable;
+    this.#work += sql.length / NORMALIZED_PER_PARSED;
     if (isLongerThan(sql, TEXT_LENGTH_MAX)) return this.#analyzeLong(sql);
     countGarbage(TEXT_GARBAGE * sql.length);
-    const normalized = normalizeQuery(sql);
-    if (isLongerThan(normalized.text, PARSE_LENGTH_MAX)) return this.#analyzeLong(sql);
+    const normalized = normalizeUpTo(sql, ESCAPED_LENGTH_MAX);
+    if (normalized === undefined || isLongerThan(normalized.text, PARSE_LENGTH_MAX))
+      return this.#analyzeLong(sql);
     if (!normalized.shareable) return this.#cache(sql, this.#analyze(sql, normalized));
     const cached = this.#byNormalized.get(normalized.text);
     if (cached === undefined) {
@@ -188,12 +209,10 @@ export class StatementParser {
 
   /** Without its literals and lists of parameters the text may be short. */
   #analyzeLong(sql: string): StatementAnalysis {
-    const normalized = normalizeLongQuery(sql);
-    if (normalized === undefined) return analyzeSql(sql, notAnalysed);
-    const { text, multiStatement } = normalized;
-    if (!normalized.shareable || isLongerThan(text, PARSE_LENGTH_MAX)) {
-      return analyzeSql(sql, { kind: "not_analysed", multiStatement });
-    }
+    const normalized = normalizeLongQuery(sql, ESCAPED_LENGTH_MAX);
+    if (!normalized?.shareable || isLongerThan(normalized.text, PARSE_LENGTH_MAX))
+      return analyzeOutline(sql);
+    const { text } = normalized;
     const analysis = this.#byNormalized.get(text) ?? this.#analyze(text, normalized);
     if (analysis === undefined) return unreadable;
     this.#byNormalized.set(text, analysis);
@@ -210,6 +229,8 @@ export class StatementParser {
     const outcome = this.#parse(text, normalized.multiStatement);
     if (outcome === undefined) return undefined;
     const analysis = analyzeSql(text, outcome);
+    if (analysis.readTables.length + analysis.calledFunctions.length > NAMES_MAX)
+      return analyzeSql(text, notAnalysed);
     this.kinds.add(analysis, text);
     return analysis;
   }
@@ -275,6 +296,7 @@ export class StatementParser {
       return undefined;
     }
     this.#parses++;
+    this.#work += text.length + PARSE_OVERHEAD;
     countGarbage(PARSE_GARBAGE * text.length);
     try {
       return this.#grammar.parse(text);
@@ -311,6 +333,11 @@ export class StatementParser {
     const analysis = this.#byText.weight + this.#byNormalized.weight + this.#admission.bytes;
     const bytes = analysis + this.#rewritings.weight;
     return { texts: this.#byText.size, normalizedQueries: this.#byNormalized.size, bytes };
+  }
+
+  /** The CPU time used so far, in parsed characters. One takes up to a microsecond. */
+  get work(): number {
+    return this.#work;
   }
 
   /** How many statements were parsed. */
@@ -354,6 +381,13 @@ const normalizesTo = (normalized: string) => (other: string) => {
   const { text, shareable } = normalizeQuery(other);
   return shareable && text === normalized;
 };
+
+function analyzeOutline(sql: string): StatementAnalysis {
+  const outline = outlineOf(sql);
+  const outcome = { kind: "not_analysed", multiStatement: outline.statementCount > 1 } as const;
+  const hasOnlyQueries = outline.hasOnlyQueries && outline.hasAllNames;
+  return analyzeSql(sql, hasOnlyQueries ? { ...outcome, queries: outline } : outcome);
+}
 
 const notAnalysed: ParseOutcome = { kind: "not_analysed", multiStatement: true };
 const unreadable = analyzeSql("?", { kind: "error", message: "unreadable" });

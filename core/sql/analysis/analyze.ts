@@ -1,5 +1,6 @@
 /** Builds a `StatementAnalysis` from a parse tree. */
 
+import type { SqlOutline } from "../syntax/outline.ts";
 import {
   emptyNode,
   qualifiedName,
@@ -84,7 +85,12 @@ export type ParseOutcome =
   | { readonly kind: "tree"; readonly tree: unknown }
   | { readonly kind: "error"; readonly message: string }
   /** The text was not parsed, for example because it is too long. It may have any effect. */
-  | { readonly kind: "not_analysed"; readonly multiStatement: boolean };
+  | {
+      readonly kind: "not_analysed";
+      readonly multiStatement: boolean;
+      /** Set if it has only queries and transaction control, which rules out most effects. */
+      readonly queries?: SqlOutline;
+    };
 
 /**
  * `sql` must be the parsed string if the analysis quotes it (PREPARE). Its first byte must match
@@ -108,6 +114,7 @@ export function analyzeSql(sql: string, outcome: ParseOutcome): StatementAnalysi
     };
   }
   if (outcome.kind === "not_analysed") {
+    if (outcome.queries !== undefined) return analyzeQueries(sql, outcome.queries);
     const write = outcome.multiStatement ? undefined : analyzeWritePrefix(sql);
     const analysis = write ?? unparsable("not_analysed", outcome.multiStatement);
     const sets = write === undefined ? maySet(sql) : callsSetConfig(sql);
@@ -125,6 +132,22 @@ export function analyzeSql(sql: string, outcome: ParseOutcome): StatementAnalysi
   const first = statements[0];
   if (first === undefined) return emptyAnalysis(sql);
   return analyzeStatements(sql, first, statements);
+}
+
+function analyzeQueries(sql: string, { statementCount, calls }: SqlOutline): StatementAnalysis {
+  const multiStatement = statementCount > 1;
+  const write = multiStatement ? undefined : analyzeWritePrefix(sql);
+  const takesLock = calls.values().some((name) => mayCreateSessionObjects(name));
+  return {
+    ...(write ?? unparsable("not_analysed", multiStatement)),
+    isAnalysed: false,
+    ddlScope: "nothing",
+    stateLevel: takesLock ? "state" : "nothing",
+    stateFlags: {
+      acquires: takesLock ? stateFlag.other : stateFlag.nothing,
+      releases: stateFlag.nothing,
+    },
+  };
 }
 
 const settingScopeIf = (sets: boolean): NodeSettingScope => (sets ? "session" : "nothing");
@@ -233,7 +256,7 @@ function unparsable(reason: KindReason, multiStatement: boolean): StatementAnaly
 
 const identifier = '("(?:[^"]|"")+"|[\\w$\\x80-\\uffff]+)';
 const writePattern = new RegExp(
-  `^(?:\\s|--\\n|/\\*\\*/)*(insert\\s+into|update|delete\\s+from)\\s+(?:only\\s+)?(?:${identifier}\\s*\\.\\s*)?${identifier}\\s`,
+  `^(?:\\s|--[^\\n\\r]*[\\n\\r]|/\\*(?:[^*/]|/(?!\\*))*\\*/)*(insert\\s+into|update|delete\\s+from)\\s+(?:only\\s+)?(?:${identifier}\\s*\\.\\s*)?${identifier}(?:\\s(?!\\s*\\.)|\\()`,
   "i",
 );
 const writeVerbs = { i: "insert", u: "update", d: "delete" } as const;

@@ -12,7 +12,7 @@ import {
   unwrap,
 } from "../syntax/parse_tree.ts";
 import { analyzedBy, statementOf } from "../syntax/statement.ts";
-import { analyzeCode } from "./code_analysis.ts";
+import { analyzeStatementCode } from "./statement_code.ts";
 
 export type DdlScope = "nothing" | "temporary" | "catalog" | "databases";
 
@@ -123,7 +123,7 @@ function mayRunDdl({ node }: TaggedNode): boolean {
   });
   if (hasLanguage) return true;
   return doBlockCode(node).some((code) => {
-    const { runsDdl, dynamicSql } = analyzeCode(code);
+    const { runsDdl, dynamicSql } = analyzeStatementCode(code);
     return runsDdl || dynamicSql === "fragment" || dynamicSql === "statement";
   });
 }

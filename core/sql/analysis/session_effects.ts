@@ -14,7 +14,6 @@ import {
 } from "../syntax/parse_tree.ts";
 import { statementOf } from "../syntax/statement.ts";
 import { acquiresLock } from "./advisory_locks.ts";
-import { analyzeCode } from "./code_analysis.ts";
 import { destinationOf } from "./destination.ts";
 import { calledInCode, possibleUserFunctions } from "./session_objects.ts";
 import {
@@ -25,6 +24,7 @@ import {
   updatesPgSettings,
 } from "./session_state_flags.ts";
 import { isLocalSet } from "./setting_changes.ts";
+import { analyzeStatementCode } from "./statement_code.ts";
 import { type NodeSettingScope, scanTree, type TreeScan, writingTags } from "./tree_scan.ts";
 import { mentionsRole } from "./unparsed_sql.ts";
 
@@ -129,7 +129,7 @@ export function nodeSettingScopeOf(all: readonly TaggedNode[], scan: TreeScan): 
 }
 
 function setsInCode(code: string): boolean {
-  const { sessionSetting, calls } = analyzeCode(code);
+  const { sessionSetting, calls } = analyzeStatementCode(code);
   return sessionSetting === "likely" || calls.has("set_config");
 }
 
@@ -162,7 +162,7 @@ export function userFunctionsIn({ tag, node }: TaggedNode): readonly FunctionNam
 
 export const doBlockSetsSession = ({ tag, node }: TaggedNode): boolean =>
   tag === "DoStmt" &&
-  doBlockCode(node).some((code) => analyzeCode(code).sessionSetting === "likely");
+  doBlockCode(node).some((code) => analyzeStatementCode(code).sessionSetting === "likely");
 
 export const doBlockMentionsRole = ({ tag, node }: TaggedNode): boolean =>
   tag === "DoStmt" && doBlockCode(node).some(mentionsRole);

@@ -52,20 +52,20 @@ const shareableVerbs: ReadonlySet<string> = new Set([
 const LIST_ITEMS_MAX = 3;
 
 export function normalizeQuery(sql: string): NormalizedQuery {
-  return new QueryNormalizer(sql, false).read();
+  return new QueryNormalizer(sql, false, Infinity).read();
+}
+
+/** Undefined as soon as the result is longer than `lengthMax`. */
+export function normalizeUpTo(sql: string, lengthMax: number): NormalizedQuery | undefined {
+  return new QueryNormalizer(sql, false, lengthMax).readCompletely();
 }
 
 /** Token limit for a long query: about 20 ms of CPU. */
 const TOKENS_MAX = 250_000;
 
-/**
- * Also shortens parameter lists and drops parameter numbers. Undefined if the token limit is
- * reached.
- */
-export function normalizeLongQuery(sql: string): NormalizedQuery | undefined {
-  const reader = new QueryNormalizer(sql, true);
-  const normalized = reader.read();
-  return reader.isComplete ? normalized : undefined;
+/** Also shortens parameter lists and drops parameter numbers. Undefined if a limit is reached. */
+export function normalizeLongQuery(sql: string, lengthMax: number): NormalizedQuery | undefined {
+  return new QueryNormalizer(sql, true, lengthMax).readCompletely();
 }
 
 const TERMINATE_LENGTH = "pg_terminate_backend".length;
@@ -107,6 +107,7 @@ type ConstantList = {
 class QueryNormalizer {
   readonly #sql: string;
   readonly #condenses: boolean;
+  readonly #lengthMax: number;
   #tokensLeft = TOKENS_MAX;
   #out = "";
   /** Everything before this index is in `#out` or left out. */
@@ -124,19 +125,26 @@ class QueryNormalizer {
   /** The last closed list and its repeat count, while at most a comma has followed. */
   #row: { text: string; repeats: number; comma: boolean } | undefined;
 
-  constructor(sql: string, condenses: boolean) {
+  constructor(sql: string, condenses: boolean, lengthMax: number) {
     this.#sql = sql;
     this.#condenses = condenses;
+    this.#lengthMax = lengthMax;
   }
 
-  get isComplete(): boolean {
-    return this.#tokensLeft > 0;
+  get #isWithinLimits(): boolean {
+    return this.#tokensLeft > 0 && this.#out.length <= this.#lengthMax;
+  }
+
+  readCompletely(): NormalizedQuery | undefined {
+    const normalized = this.read();
+    return this.#isWithinLimits ? normalized : undefined;
   }
 
   read(): NormalizedQuery {
     const sql = this.#sql;
-    while (this.#condenses && this.#at < sql.length && --this.#tokensLeft > 0) this.#token();
-    while (this.#at < sql.length && this.isComplete) {
+    for (; this.#condenses && this.#at < sql.length && this.#isWithinLimits; this.#tokensLeft--)
+      this.#token();
+    while (this.#at < sql.length && this.#isWithinLimits) {
       if (this.#statementOpen && this.#list === undefined && this.#row === undefined) this.#skim();
       if (this.#at < sql.length) this.#token();
     }

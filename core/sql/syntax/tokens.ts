@@ -3,6 +3,8 @@
  * default. Needed because the parse tree has no end positions.
  */
 
+import { charKind, kindOf } from "./characters.ts";
+
 type Token = {
   readonly kind: "word" | "quoted" | "string" | "number" | "parameter" | "sign";
   /** Indexes in the text, not in bytes. A string includes its prefix and its continuation lines. */
@@ -14,16 +16,16 @@ const whitespace = /(?:\s|--[^\n\r]*)+/y;
 const word = /[A-Za-z_\u0080-\uffff][\w$\u0080-\uffff]*/y;
 const number = /0[xXoObB][\da-fA-F_]+|(?:\d[\d_]*(?:\.(?!\.)[\d_]*)?|\.\d[\d_]*)(?:[eE][+-]?\d+)?/y;
 const parameter = /\$\d+/y;
-const dollarQuote = /\$(?:[A-Za-z_\u0080-\uffff][\w\u0080-\uffff]*)?\$/y;
-const quotedName = /(?:[uU]&)?"(?:[^"]|"")*"/y;
-const plainString = /(?:[bBxXnN]|[uU]&)?'(?:[^']|'')*'/y;
+export const dollarQuote = /\$(?:[A-Za-z_\u0080-\uffff][\w\u0080-\uffff]*)?\$/y;
+const quotedName = /(?:[uU]&)?"[^"]*(?:""[^"]*)*"/y;
+const plainString = /(?:[bBxXnN]|[uU]&)?'[^']*(?:''[^']*)*'/y;
 const escapeString = /[eE]'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** Without standard_conforming_strings a backslash escapes in these strings too. */
 const anyEscapeString = /[eEnN]?'(?:[^'\\]|''|\\[\s\S])*'/y;
 /** A string continues after whitespace that contains a newline. */
 export const continuation =
   /(?:[^\S\n\r]|--[^\n\r]*(?![^\n\r]))*[\n\r](?:\s|--[^\n\r]*(?![^\n\r]))*(?=')/y;
-const plainRest = /'(?:[^']|'')*'/y;
+const plainRest = /'[^']*(?:''[^']*)*'/y;
 const escapeRest = /'(?:[^'\\]|''|\\[\s\S])*'/y;
 
 export function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined {
@@ -35,6 +37,8 @@ export function matchEnd(pattern: RegExp, sql: string, at: number): number | und
 function skipWhitespace(sql: string, from: number): number {
   let at = from;
   for (;;) {
+    const code = sql.charCodeAt(at);
+    if (code > 0x2f && code < 0x80) return at;
     const after = matchEnd(whitespace, sql, at) ?? at;
     if (!sql.startsWith("/*", after)) return after;
     at = commentEnd(sql, after);
@@ -83,6 +87,12 @@ export function dollarEnd(sql: string, at: number): number | undefined {
 /** `at` must not be whitespace. */
 function tokenAt(sql: string, at: number, standardStrings: boolean): Token {
   const found = (kind: Token["kind"], to: number): Token => ({ kind, from: at, to });
+  // Most tokens need no attempt to match a string.
+  const first = sql.charAt(at);
+  if ("(),;=".includes(first)) return found("sign", at + 1);
+  const isWord =
+    kindOf(sql.charCodeAt(at)) === charKind.letter && !"'&".includes(sql.charAt(at + 1));
+  if (isWord) return found("word", matchEnd(word, sql, at) ?? at + 1);
   const string = stringEnd(sql, at, standardStrings) ?? dollarEnd(sql, at);
   if (string !== undefined) return found("string", string);
   const quoted = matchEnd(quotedName, sql, at);

@@ -63,18 +63,24 @@ interface SessionDeps {
     readonly client: { pause(): void; resume(): void; readonly reportsHangup?: boolean };
     readonly tracker?: CallTracker | undefined;
     readonly leases?: { readonly isWaiting?: boolean } | undefined;
+    later?(task: () => void, afterMs: number): void;
   };
+  readonly router: { readonly parserWork: number };
   readonly requests: MessageReader;
   /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
   message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
   /** The replacement for a complete message, if it needs one. */
   rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined;
   protocolViolation(message: string): true;
+  run(task: () => void): void;
 }
 
 /** Read-ahead limits while a statement waits for a connection. */
 const WATCHED_BYTES_MAX = 32 * 1024;
 const WATCHED_CHUNKS_MAX = 64;
+
+/** After this much `StatementParser.work` on one chunk, other clients get a turn. */
+const TURN_WORK_MAX = 32 * 1024;
 
 type State =
   | "ready"
@@ -230,7 +236,9 @@ export class ClientStream {
     let end = bytes.length;
     let from = this.#forwardBody(bytes);
     let at = from;
+    const workMax = session.router.parserWork + TURN_WORK_MAX;
     while (at < end && this.isReading) {
+      if (session.router.parserWork > workMax && this.#yields(bytes.subarray(at), isOwned)) break;
       const needed = this.#frameSize(bytes, at, end);
       if (needed === 0) break;
       if (needed > end - at) {
@@ -384,6 +392,16 @@ export class ClientStream {
     const isReused = isOwned && 2 * rest.length > rest.buffer.byteLength;
     this.#backlog.unshift(isReused ? rest : copyOfChunk(rest));
     this.#limitBacklog();
+  }
+
+  /** Continues with `rest` in a later turn of the event loop. A statement is not split from its Parse. */
+  #yields(rest: Uint8Array, isOwned: boolean): boolean {
+    const { ports } = this.#session;
+    const hasSql = rest[0] === FRONTEND.Query || rest[0] === FRONTEND.Parse;
+    if (!hasSql || ports.later === undefined) return false;
+    this.#stall(rest, isOwned);
+    ports.later(() => this.#session.run(() => this.resume()), 0);
+    return true;
   }
 
   /** Pauses the client, unless a disconnect must be detected. */

@@ -7,10 +7,12 @@ import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts"
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { InsertLock } from "../../../core/sql/rewrite/insert_lock.ts";
 import type { Rewriting } from "../../../core/sql/rewrite/rewrite.ts";
+import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute, Route } from "../../routing/routes.ts";
 import { needsLookup } from "../handler/internal_responses.ts";
 import { cancelled } from "../protocol/messages.ts";
+import { isTooLong } from "../routing/statement_rewriter.ts";
 import { CurrentColumns } from "./current_columns.ts";
 import { PortalHolders, type Portals } from "./extended/portal_holders.ts";
 import { readsData } from "./node_requests.ts";
@@ -34,7 +36,15 @@ const none: readonly never[] = [];
 const LOOKUPS_MAX = 500;
 const NOT_ANALYZED = "the nodes may differ after a statement that pgpool cannot analyse";
 const NOT_ANALYZED_DETAIL =
-  "It is too long, has over 500 consecutive operator characters or comments, or has a backslash while standard_conforming_strings is off. Timestamps, including column defaults, are evaluated separately on each node.";
+  "It has over 500 consecutive operator characters or comments, or a backslash while standard_conforming_strings is off. Timestamps, including column defaults, are evaluated separately on each node.";
+
+const tooLong = errorResponse({
+  severity: "ERROR",
+  code: "54000",
+  message: "statement is too long to replicate",
+  detail: "It may use the current time or a default that would differ between the nodes.",
+  hint: "Split it into statements of at most one million characters, or use COPY.",
+});
 
 export class Destinations {
   readonly #host: ReplicaGroupHost;
@@ -78,7 +88,12 @@ export class Destinations {
     });
     if (route === undefined)
       return { kind: "replicas", replicas: group.members, why: "replicated" };
-    return route.kind === "unknown" ? route : this.#fromRoute(route);
+    if (route.kind === "unknown") return route;
+    const destination = this.#fromRoute(route);
+    const isReplicated = destination.kind === "replicas" && destination.replicas.length > 1;
+    return isReplicated && !group.failed && router.rewriter.cannotRewrite(analysis, sql)
+      ? yield* this.#fail(tooLong)
+      : destination;
   }
 
   /**
@@ -92,7 +107,7 @@ export class Destinations {
     takesSnapshots = false,
   ): Destination | undefined {
     if (this.#lacksSnapshot && !takesSnapshots && readsData(analysis)) return undefined;
-    if (this.mayNamePortal(analysis)) return undefined;
+    if (this.mayNamePortal(analysis) || isTooLong(sql)) return undefined;
     const route = this.#host.router.decide(analysis, sql, protocol);
     return route.kind === "lookup" ? undefined : this.#fromRoute(route);
   }
@@ -189,7 +204,7 @@ export class Destinations {
       router.rewriter.rewritten.clear();
       return undefined;
     }
-    if (!this.#hasWarned && replicas.length > 1 && router.rewriter.isUnanalyzed(analysis, sql)) {
+    if (!this.#hasWarned && replicas.length > 1 && !analysis.isAnalysed && !isTooLong(sql)) {
       this.#hasWarned = true;
       this.#host.replication.warn(NOT_ANALYZED, NOT_ANALYZED_DETAIL);
     }

@@ -141,23 +141,19 @@ export class ReplicatedQueries {
   /** `originalSql`: the client's SQL, if pgpool has changed it. */
   *query(raw: Uint8Array, originalSql?: string): Script {
     const { router, destinations, names, internalResponses } = this.#session;
-    const isLong = raw.length > BUFFERED_SIZE_MAX;
-    const sql = isLong
-      ? router.decodePrefix(raw, 5, raw.length)
-      : router.decodeSql(raw, 5, raw.length - 1);
+    const sql = router.decodeSql(raw, 5, raw.length - 1);
     if (raw[raw.length - 1] !== 0) {
       this.#session.violation(invalidString);
       return;
     }
     const { batch } = this.#segments;
-    const analyze = () => (isLong ? router.analyzePrefix(sql) : router.analysis(sql));
     const { encoding } = router;
-    if (!batch.isEmpty) yield* batch.runPending({ analysis: analyze(), sql });
+    if (!batch.isEmpty) yield* batch.runPending({ analysis: router.analysis(sql), sql });
     if (this.#session.discarding) return;
     if (router.encoding !== encoding) return yield* this.query(raw, originalSql);
-    const analysis = analyze();
+    const analysis = router.analysis(sql);
     const withCommands =
-      originalSql === undefined && !isLong ? internalResponses.partsOf(sql, analysis) : undefined;
+      originalSql === undefined ? internalResponses.partsOf(sql, analysis) : undefined;
     if (withCommands !== undefined) return yield* this.#respondToParts(withCommands, sql, analysis);
     const parts = this.#split(sql, analysis);
     if (parts.length > 1) return yield* this.#runParts({ sql, analysis }, parts, originalSql);
@@ -171,7 +167,7 @@ export class ReplicatedQueries {
       return;
     }
     const query = this.#queryFor(raw, sql, analysis, destination);
-    this.#session.onSent(analysis, originalSql ?? sql, !isLong);
+    this.#session.onSent(analysis, originalSql ?? sql);
     if (batch.isEmpty && respondEarly(this.#session, query, raw)) return;
     const run = this.run(query);
     const [first] = destination.replicas;

@@ -286,6 +286,10 @@ export class SessionRouter extends SqlDecoder {
     return parser.analysis(sql, this.standardStrings);
   }
 
+  get parserWork(): number {
+    return this.#engine.parser.work;
+  }
+
   /** The analysis that stands for all statements with this one's ID. */
   kindOf(analysis: StatementAnalysis): StatementAnalysis {
     return this.#engine.parser.kinds.kindOf(analysis);

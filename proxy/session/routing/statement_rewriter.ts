@@ -4,6 +4,7 @@
  */
 
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import { mayDiverge } from "../../../core/sql/analysis/long_writes.ts";
 import { READ_AS_WRITTEN } from "../../../core/sql/analysis/read_bits.ts";
 import { needsRewriting } from "../../../core/sql/analysis/replication_analysis.ts";
 import { type InsertLock, insertLockOf } from "../../../core/sql/rewrite/insert_lock.ts";
@@ -23,6 +24,8 @@ import type { RewrittenPrepare } from "../statements/confirmed_statements.ts";
 import type { StatementRegistry } from "../statements/statement_registry.ts";
 
 const none: readonly never[] = [];
+
+export const isTooLong = (sql: string): boolean => isLongerThan(sql, TEXT_LENGTH_MAX);
 
 type RewriterDeps = {
   readonly statements: StatementRegistry;
@@ -54,7 +57,7 @@ export class StatementRewriter {
    */
   rewriting(analysis: StatementAnalysis, sql: string): Rewriting | undefined {
     this.rewritten.clear();
-    if (!needsRewriting(analysis, this.#rewriteContext)) return undefined;
+    if (!needsRewriting(analysis, this.#rewriteContext) || isTooLong(sql)) return undefined;
     const rewriting = this.#deps.parser.rewriting(sql, analysis, this.#rewriteContext);
     for (const { sql } of rewriting === undefined ? [] : analysis.prepares) {
       this.rewritten.set(sql, this.#preparedAs(sql));
@@ -67,10 +70,9 @@ export class StatementRewriter {
     return this.#deps.parser.reloading;
   }
 
-  /** Whether the SQL is sent unchanged although it may need values from the main node. */
-  isUnanalyzed(analysis: StatementAnalysis, sql: string): boolean {
-    if (!analysis.isAnalysed) return true;
-    return isLongerThan(sql, TEXT_LENGTH_MAX) && needsRewriting(analysis, this.#rewriteContext);
+  /** Whether the SQL may need values from the main node, but is too long to rewrite. */
+  cannotRewrite(analysis: StatementAnalysis, sql: string): boolean {
+    return isTooLong(sql) && mayDiverge(analysis, sql, this.#rewriteContext);
   }
 
   readonly #rewriteContext: RewriteContext = {

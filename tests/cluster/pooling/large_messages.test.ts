@@ -84,3 +84,44 @@ test.each([
     await client.terminate();
   }
 });
+
+test("bulk INSERTs leave the pool as it was, and a long pipeline keeps its order", async () => {
+  await using own = new Scope();
+  await server.sql("CREATE UNLOGGED TABLE imports (id int, name text)", "test");
+  const config = { pool_mode: "transaction", default_pool_size: 1 };
+  const pgpool = await Pgpool.create(own, { backends: [server], config });
+  await pgpool.untilServing();
+  const login = { user: "postgres", database: "test" };
+  await RawClient.session(pgpool.tcp, login, (other) =>
+    RawClient.session(pgpool.tcp, login, async (loader) => {
+      const prepared =
+        "SELECT name, prepare_time FROM pg_prepared_statements WHERE statement ~ '^SELECT 42'";
+      other.send(parse("s", "SELECT 42"), bind("s"), execute(), sync);
+      await other.until("Z");
+      const before = await other.rows(prepared);
+      expect(before).toHaveLength(1);
+      // The second is streamed.
+      for (const count of [20_000, 50_000]) {
+        const rows = Array.from({ length: count }, (_, n) => `(-${n}, '${"load; ".repeat(14)}')`);
+        for (const protocol of ["query", "extended"] as const) {
+          const { tags } = await loader[protocol](`INSERT INTO imports VALUES ${rows.join()}`);
+          expect(tags).toEqual([`INSERT 0 ${count}`]);
+          // It would wait if the loader were pinned to the only connection.
+          expect(await other.rows(prepared)).toEqual(before);
+        }
+      }
+      const texts = Array.from(
+        { length: 100 },
+        (_, n) => `SELECT ${n} a${n} WHERE true${" OR true".repeat(500)}`,
+      );
+      loader.send(...texts.map((sql) => frame("Q", cString(sql))));
+      for (const n of texts.keys())
+        expect(gatherResult(await loader.until("Z")).rows).toEqual([[`${n}`]]);
+      loader.send(
+        ...texts.flatMap((sql) => [parse("", `${sql} OR false`), bind(""), execute()]),
+        sync,
+      );
+      expect(gatherResult(await loader.until("Z")).rows).toEqual(texts.map((_, n) => [`${n}`]));
+    }),
+  );
+}, 120_000);

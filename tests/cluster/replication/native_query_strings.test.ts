@@ -220,7 +220,7 @@ stringTest(
 );
 
 stringTest(
-  "a long INSERT with non-uniform rows gets the main node's timestamp, and the log warns of a longer one",
+  "a long INSERT with non-uniform rows gets the main node's timestamp, and a longer one is refused unless it needs none",
   async () => {
     await withReplicas(2, {}, async ({ pgpool, nodes }) => {
       await pgpool.sql(tables);
@@ -234,8 +234,16 @@ stringTest(
       const manyTables = Array.from({ length: 2000 }, (_, n) => `INSERT INTO u${n} VALUES (1)`);
       expect(codesOf(await client.query(manyTables.join(";")))).toEqual(["42P01"]);
       expect(pgpool.log()).not.toContain("cannot analyse");
-      await run(client, insert(80_000));
-      await pgpool.logged(/may differ after a statement that pgpool cannot analyse/);
+      const withTime = (time: string, count: number) =>
+        insert(count)
+          .replace("n)", "n, at)")
+          .replaceAll(/(NULL(?:::int)?)\)/g, `$1, ${time})`);
+      const script = `${"UPDATE one SET v = 2;".repeat(60_000)} SELECT 1`;
+      for (const sql of [insert(80_000), insert(300_000), withTime("now()", 80_000), script])
+        for (const protocol of ["query", "extended"] as const)
+          expect(codesOf(await client[protocol](sql))).toEqual(["54000"]);
+      await run(client, "TRUNCATE t", withTime("'2020-01-01'", 80_000));
+      expect(await valuesOn(nodes, "SELECT count(*) FROM t")).toEqual(["80000", "80000"]);
     });
   },
   120_000,

@@ -51,9 +51,9 @@ describe("StatementParser", () => {
     }
   });
 
-  test("treats a megabyte of SQL as multi-statement without parsing it", () => {
+  test("sends a megabyte of SQL to the primary without parsing it", () => {
     const analysis = parser.analysis(`SELECT ${"1 + ".repeat(300_000)} 1`);
-    expect(analysis).toMatchObject({ destination: "primary", multiStatement: true });
+    expect(analysis).toMatchObject({ destination: "primary", isAnalysed: false });
   });
 
   test("parses a long list of constants in normalized form", () => {

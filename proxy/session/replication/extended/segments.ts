@@ -11,7 +11,6 @@ import { frameOf } from "../../../../core/wire/frame.ts";
 import { readsCopyData } from "../../protocol/effects.ts";
 import { closeOf, describeOf, syncMessage } from "../../protocol/internal_messages.ts";
 import {
-  BUFFERED_SIZE_MAX,
   closeComplete,
   cstringEnd,
   invalidString,
@@ -76,13 +75,10 @@ export class Segments {
     const sqlEnd = cstringEnd(raw, nameEnd + 1, raw.length);
     if (sqlEnd < 0) return session.violation(invalidString);
     const name = text(raw, 5, nameEnd);
-    const isLong = raw.length > BUFFERED_SIZE_MAX;
-    const sql = isLong
-      ? router.decodePrefix(raw, nameEnd + 1, sqlEnd)
-      : router.decodeSql(raw, nameEnd + 1, sqlEnd);
-    const analysis = isLong ? router.analyzePrefix(sql) : router.analysis(sql);
+    const sql = router.decodeSql(raw, nameEnd + 1, sqlEnd);
+    const analysis = router.analysis(sql);
     const { standardStrings, encoding } = router;
-    const isNew = !isLong && !names.statements.isTaken(name);
+    const isNew = !names.statements.isTaken(name);
     if (yield* this.batch.flushBefore(isNew ? { analysis, sql } : undefined)) return;
     // The batched statements may have changed how SQL is decoded.
     if (router.standardStrings !== standardStrings || router.encoding !== encoding)
@@ -92,7 +88,7 @@ export class Segments {
     }
     if (name !== "" && names.isInternal("S", name))
       return yield* this.#reject(alreadyPrepared(name));
-    if (!isLong && analysis.reason === "unparsable") session.ports.recorder.unparsable(sql);
+    if (analysis.reason === "unparsable") session.ports.recorder.unparsable(sql);
     const known = names.statements.parsedNamed(name) ?? this.copies.preparedBySql(name);
     if (known !== undefined) {
       // Such a statement is parsed even in a failed transaction, where a node that lacks the old
