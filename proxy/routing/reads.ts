@@ -118,7 +118,10 @@ function primaryReasonFromSession(
     session.status !== "I" || session.mayHaveDefaults || session.usesTransactionPooling;
   if (hasCharacteristics && showsTransaction(analysis.statement)) return "asks_session";
   if (session.pendingBoundary === "primary_begin") return "read_write_transaction";
-  if (session.status === "I") return session.startsSerializable ? "serializable" : undefined;
+  if (session.status === "I")
+    return session.startsSerializable || session.serializable.isSetAsDefault
+      ? "serializable"
+      : undefined;
   if (session.writing) return "wrote_in_transaction";
   if (session.failed) return "failed_transaction";
   if (!readsOnPrimary(session, view))

@@ -57,6 +57,8 @@ export type LookupRoute = {
   readonly lookups: readonly CatalogLookup[];
   /** For `read_consistency`. "ahead": the session must wait for the primary (`isAhead`). */
   readonly freshness?: FreshnessLookups | FenceStep | "ahead";
+  /** No node can run the statement correctly, so it fails with this ErrorResponse. */
+  readonly rejection?: Uint8Array;
   /** This standby must first join the transaction. */
   readonly lateBegin?: { readonly node: NodeId; readonly sql: string };
 };

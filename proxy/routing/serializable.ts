@@ -1,9 +1,16 @@
 /**
- * Tracks whether the client's transaction may be SERIALIZABLE. In native replication this
- * determines which node commits first.
+ * Tracks whether the client's transaction may be SERIALIZABLE. Standbys cannot run it, and in native
+ * replication it determines which node commits first.
  */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { SettingChange } from "../../core/sql/analysis/tree_scan.ts";
 import { defaultIsolationChange } from "../../core/sql/syntax/statement.ts";
+
+const maySetByCall = ({ name, isCall, isLocal, value = "serializable" }: SettingChange): boolean =>
+  name === "default_transaction_isolation" &&
+  isCall === true &&
+  !isLocal &&
+  value.toLowerCase() === "serializable";
 
 export class Serializable {
   /** A statement set, or a server reported, SERIALIZABLE for the current transaction. */
@@ -18,10 +25,16 @@ export class Serializable {
     return this.#isExplicit || this.#defaultSource !== "nothing";
   }
 
+  /** A standby rejects such a SET, so it would run autocommit reads at another level. */
+  get isSetAsDefault(): boolean {
+    return this.#defaultSource === "set";
+  }
+
   /** `hasBegun`: a transaction was already open. */
-  onSent({ serializes }: StatementAnalysis, hasBegun: boolean): void {
+  onSent({ serializes, settingChanges }: StatementAnalysis, hasBegun: boolean): void {
     this.#isExplicit = serializes === "transaction" || (hasBegun && this.#isExplicit);
-    if (serializes === "default" && this.#defaultSource === "nothing") this.#defaultSource = "set";
+    const setsDefault = serializes === "default" || settingChanges.some(maySetByCall);
+    if (setsDefault && this.#defaultSource === "nothing") this.#defaultSource = "set";
   }
 
   /** The statement has succeeded outside of a transaction, so no rollback can undo it. */

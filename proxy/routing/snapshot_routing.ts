@@ -8,9 +8,10 @@
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { type SnapshotTarget, snapshotTarget } from "../../core/sql/analysis/snapshot_target.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
 import { primaryOf } from "./balance.ts";
 import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
-import type { NodesRoute } from "./routes.ts";
+import type { Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
@@ -43,7 +44,7 @@ export function routeToSnapshot(
   analysis: StatementAnalysis,
   session: RoutingSession,
   { cluster, rules }: RoutingView,
-): NodesRoute | undefined {
+): Route | undefined {
   const node = standbySnapshotNode(session, cluster);
   if (node === undefined) return undefined;
   // The standby rejects this lock. If the primary granted it, the next read would wait for it forever.
@@ -58,8 +59,22 @@ export function routeToSnapshot(
       return rules.routes.pair(primaryOf(cluster), node, "session_setting");
     case "primary":
       return undefined;
+    case "neither":
+      return secondSnapshot;
   }
 }
+
+const secondSnapshot: Route = {
+  kind: "lookup",
+  lookups: [],
+  rejection: errorResponse({
+    severity: "ERROR",
+    code: "0A000",
+    message: "query needs the primary, but the transaction's snapshot is on a standby",
+    detail: "It reads a table and calls a function such as set_config() or pg_advisory_lock().",
+    hint: "Call the function in a separate statement, or begin the transaction without READ ONLY.",
+  }),
+};
 
 function targetOf(analysis: StatementAnalysis, { statements }: RoutingSession): SnapshotTarget {
   const executed = executedBy(analysis);

@@ -1,8 +1,11 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
 import type { StatementAnalysis } from "./analyze.ts";
 
-/** `both`: it changes a setting needed on the primary and on that standby. */
-export type SnapshotTarget = "standby" | "primary" | "both";
+/**
+ * `both`: it changes a setting needed on the primary and on that standby. `neither`: it needs the
+ * primary, but would read tables there with a second snapshot.
+ */
+export type SnapshotTarget = "standby" | "primary" | "both" | "neither";
 
 /** Functions that a standby refuses, or that concern the session on the primary. */
 const primaryOnly: ReadonlySet<string> = new Set([
@@ -14,6 +17,12 @@ const primaryOnly: ReadonlySet<string> = new Set([
 const advisoryLockFunction = /^pg_(?:try_)?advisory_/;
 
 export function snapshotTarget(analysis: StatementAnalysis): SnapshotTarget {
+  const target = targetOfEffects(analysis);
+  const readsUserTable = analysis.readTables.some(({ name }) => !name.startsWith("pg_"));
+  return target !== "standby" && readsUserTable ? "neither" : target;
+}
+
+function targetOfEffects(analysis: StatementAnalysis): SnapshotTarget {
   const {
     calledFunctions: called,
     stateLevel,

@@ -191,7 +191,7 @@ export class FencedReads implements SessionFence {
     const { nodes, ports, responses } = session;
     const link = this.#node === undefined ? undefined : responses.links[this.#node];
     if (!responses.empty) session.waitDrained();
-    else if (step === "reject") ports.soon(() => this.#reject(noPrimary));
+    else if (step === "reject") ports.soon(() => this.#waiting.rejectAndResume(noPrimary));
     else if (link === undefined || this.#steps >= STEPS_MAX) {
       this.#state = "expired";
       ports.soon(() => session.resume());
@@ -247,15 +247,6 @@ export class FencedReads implements SessionFence {
     this.#queries.row(link, replayPositionSql, protocol, onRow, onRow);
   }
 
-  #reject(error: Uint8Array): void {
-    const session = this.#session;
-    const type = session.stream.waitingType;
-    if (session.ended || type === undefined || !session.responses.empty) return;
-    this.#waiting.reject(type, error);
-    session.resume();
-    if (!session.ended && session.responses.empty) session.ports.leases?.inspectNow();
-  }
-
   // ---------------------------------------------------------------- events
 
   onClientData(): void {
@@ -274,7 +265,7 @@ export class FencedReads implements SessionFence {
     if (!this.hasWaited || !this.#session.responses.empty) return;
     this.#steps = 0;
     this.#invalidate();
-    this.#reject(canceled);
+    this.#waiting.rejectAndResume(canceled);
   }
 
   /** The client may know of later commits now. */

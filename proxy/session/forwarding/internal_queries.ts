@@ -57,6 +57,9 @@ export class InternalQueries {
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
+  /** Fails the waiting message. */
+  onRejection: ((error: Uint8Array) => void) | undefined;
+
   constructor(session: SessionContext) {
     this.#session = session;
   }
@@ -111,11 +114,16 @@ export class InternalQueries {
 
   /** Runs the lookups that a routing decision depends on. */
   resolveRoute(
-    { lookups, freshness, lateBegin }: LookupRoute,
+    { lookups, freshness, lateBegin, rejection }: LookupRoute,
     protocol: Protocol,
     mayTakeSnapshot: boolean,
   ): false {
     const { cache, nodes, router, transaction } = this.#session;
+    if (rejection !== undefined) {
+      if (this.#session.responses.empty)
+        this.#session.ports.soon(() => this.onRejection?.(rejection));
+      return this.#session.waitDrained();
+    }
     if (lateBegin !== undefined) {
       const link = nodes.mainOf(nodes.linksOf([lateBegin.node]));
       return this.row(link, lateBegin.sql, protocol, () => transaction.onLateBegin());

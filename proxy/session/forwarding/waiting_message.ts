@@ -19,6 +19,7 @@ export class WaitingMessage {
     this.#session = session;
     this.#extended = extended;
     this.#queries = queries;
+    extended.internalQueries.onRejection = (error) => this.rejectAndResume(error);
   }
 
   /**
@@ -60,6 +61,15 @@ export class WaitingMessage {
     const error = nodes.deferred?.takeCancelled() ?? (mayRefuse ? cancelled : undefined);
     const { waitingType } = stream;
     if (error && waitingType !== undefined && responses.empty) this.reject(waitingType, error);
+  }
+
+  rejectAndResume(error: Uint8Array): void {
+    const session = this.#session;
+    const type = session.stream.waitingType;
+    if (session.ended || type === undefined || !session.responses.empty) return;
+    this.reject(type, error);
+    session.resume();
+    if (!session.ended && session.responses.empty) session.ports.leases?.inspectNow();
   }
 
   /** Fails the waiting message. Returns false for a Sync, which keeps waiting. */

@@ -78,6 +78,33 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       ["SET application_name = 'old'"],
     ));
 
+  test.each([
+    "SET default_transaction_isolation = serializable",
+    "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+    "SELECT set_config('default_transaction_isolation', 'serializable', false)",
+    "BEGIN; SET default_transaction_isolation = 'SERIALIZABLE'; COMMIT",
+  ])("autocommit reads are serializable after %s", (set) =>
+    fixture.session(
+      async (client) => {
+        const level = "SELECT current_setting('transaction_isolation') FROM t";
+        // Repeated statements take the fast path.
+        for (let round = 0; round < 3; round++)
+          for (const [sql, expected] of [
+            [set, "serializable"],
+            ["RESET ALL", "read committed"],
+          ] as const) {
+            await client.rows(sql);
+            for (let repeat = 0; repeat < 25; repeat++)
+              for (const protocol of ["query", "extended"] as const)
+                expect((await client[protocol](level)).rows).toEqual([[expected]]);
+          }
+        expect(await fixture.where(client)).toBe(1);
+      },
+      { user: superuser },
+      pools[mode],
+    ),
+  );
+
   describe.each(Object.entries(variants))("%s", (_name, send) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
@@ -118,9 +145,22 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         await client.rows("COMMIT");
       }));
 
+    test.each([
+      "SELECT i, set_config('app.t', '1', true) FROM t",
+      "SELECT i, set_config('app.t', '1', false) FROM t",
+      "SELECT i, pg_advisory_xact_lock(3) FROM t",
+    ])("%s does not read with a second snapshot", (sql) =>
+      inSnapshot(async (client) => {
+        const { errors, status } = await send(client, [readT, sql]);
+        expect([errors.map(({ C }) => C), status]).toEqual([["0A000"], "E"]);
+        expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
+        expect(await fixture.where(client)).toBeNumber();
+      }),
+    );
+
     test("the transaction fails when the standby alone refuses a setting", () =>
       inSnapshot(async (client) => {
-        const setting = "SELECT set_config('app.t', i::text, true) FROM unlogged";
+        const setting = `SELECT set_config('app.t', (1 / (current_setting('port')::int - ${fixture.nodes[1].port}))::text, true)`;
         const { errors, status } = await send(client, [setting, readT]);
         expect([errors.length, status]).toEqual([1, "E"]);
         expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
