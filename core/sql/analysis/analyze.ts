@@ -134,6 +134,12 @@ export function analyzeSql(sql: string, outcome: ParseOutcome): StatementAnalysi
   return analyzeStatements(sql, first, statements);
 }
 
+/** For unparsed SQL that has only queries. Their functions and triggers may write to any table. */
+export const withoutDdl: Pick<StatementAnalysis, "ddlScope" | "cache"> = {
+  ddlScope: "nothing",
+  cache: { ...unknownCacheAnalysis, changes: { kind: "database", isDdl: false } },
+};
+
 function analyzeQueries(sql: string, { statementCount, calls }: SqlOutline): StatementAnalysis {
   const multiStatement = statementCount > 1;
   const write = multiStatement ? undefined : analyzeWritePrefix(sql);
@@ -141,7 +147,7 @@ function analyzeQueries(sql: string, { statementCount, calls }: SqlOutline): Sta
   return {
     ...(write ?? unparsable("not_analysed", multiStatement)),
     isAnalysed: false,
-    ddlScope: "nothing",
+    ...withoutDdl,
     stateLevel: takesLock ? "state" : "nothing",
     stateFlags: {
       acquires: takesLock ? stateFlag.other : stateFlag.nothing,

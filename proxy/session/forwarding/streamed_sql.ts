@@ -2,7 +2,11 @@
  * Searches a query string that is too long to buffer for DDL and changes of session state, while it streams to the server.
  * The server runs nothing before the last byte, so the analysis is complete before any response.
  */
-import { analyzeSql, type StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import {
+  analyzeSql,
+  type StatementAnalysis,
+  withoutDdl,
+} from "../../../core/sql/analysis/analyze.ts";
 import { hasDoBlock } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { SqlOutline } from "../../../core/sql/syntax/outline.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -56,7 +60,7 @@ export class StreamedSql {
     const isLast = end >= 0;
     const outline = this.#outline.add(isLast ? piece.slice(0, end) : piece, isLast);
     const mayRunDdl = !outline.hasOnlyQueries || outline.isAmbiguous;
-    if (isLast && !mayRunDdl) this.#update({ ddlScope: "nothing" });
+    if (isLast && !mayRunDdl) this.#update(withoutDdl);
     if (isLast || mayRunDdl) this.#outline = undefined;
   }
 

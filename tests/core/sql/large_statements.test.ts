@@ -53,7 +53,7 @@ describe("an unparsed statement", () => {
       changedTables: ["T"],
       ddlScope: "nothing",
       stateLevel: "nothing",
-      cache: parser.analysis("selec").cache,
+      cache: { changes: { kind: "database", isDdl: false } },
     });
   });
 
