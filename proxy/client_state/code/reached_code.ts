@@ -10,7 +10,7 @@ import {
   rowEvents,
   writeEvents,
 } from "../../../core/sql/analysis/code/references.ts";
-import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
+import { analyzeStatementCode } from "../../../core/sql/analysis/statement_code.ts";
 import {
   mayCreateTempFunction,
   mayCreateTempView,
@@ -46,7 +46,7 @@ export class ReachedCode {
       for (const each of analysis.writes) this.#add(each.access, each);
       return;
     }
-    const code = analyzeCode(sql);
+    const code = analyzeStatementCode(sql);
     // The analysis omits the schemas of the calls in a DO block, but includes those in its strings.
     for (const each of isBlock ? analysis.userFunctions : [])
       if (!code.calls.has(each.name)) this.#add("call", each);

@@ -14,7 +14,7 @@ import {
   stateOfSetting,
   type UntrackedState,
 } from "../../../core/sql/analysis/code/untracked_state.ts";
-import { analyzeCode } from "../../../core/sql/analysis/code_analysis.ts";
+import { analyzeStatementCode } from "../../../core/sql/analysis/statement_code.ts";
 import { isTransactionMode, settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { mayCreateTempFunction } from "../../../core/sql/analysis/unparsed_sql.ts";
 import { inHex } from "../../../core/sql/syntax/any_encoding.ts";
@@ -142,7 +142,7 @@ export function untrackedStateOf(analysis: StatementAnalysis, sql: string): Untr
     state === preparedStatement && analysis.prepares.length > 0;
   return [
     ...states,
-    ...analyzeCode(sql)
+    ...analyzeStatementCode(sql)
       .untrackedState.values()
       .filter((each) => !isTracked(each)),
   ];
