@@ -1,7 +1,7 @@
 /** The custom settings that a client's own SQL reads and defines. */
 import type { Setting } from "./code/findings.ts";
-import { analyzeCode } from "./code_analysis.ts";
 import type { StatementAnalysis } from "./statement_analysis.ts";
+import { analyzeStatementCode } from "./statement_code.ts";
 
 export type CustomSettingUse = {
   readonly readsAny: boolean;
@@ -13,9 +13,8 @@ export type CustomSettingUse = {
 
 export const noCustomSettings: CustomSettingUse = { readsAny: false, unguarded: [], defined: [] };
 
-/** Longer statements are bulk data, and would take too long to scan. */
-const SCANNED_LENGTH_MAX = 32 * 1024;
-const mayUseSettings = /current_setting|\b(?:show|do)\b/i;
+const inQuery = /current_setting/i;
+const inOtherStatement = /current_setting|\b(?:show|do)\b/i;
 
 export const mayBeCustom = (name: Setting): boolean => name?.includes(".") !== false;
 
@@ -35,10 +34,11 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const { settingChanges, nodeSettingScope, isAnalysed, statement, multiStatement } = analysis;
   const defined = settingChanges.map(({ name }) => name);
   if (!isAnalysed && nodeSettingScope !== "nothing") defined.push(undefined);
-  const isScanned = sql.length <= SCANNED_LENGTH_MAX && mayUseSettings.test(sql);
-  const code = isScanned ? analyzeCode(sql) : undefined;
+  const isQuery = !multiStatement && (statement.kind === "select" || statement.kind === "write");
+  const isScanned = (isQuery ? inQuery : inOtherStatement).test(sql);
+  const code = isScanned ? analyzeStatementCode(sql) : undefined;
   // The parser does not see the statements of a DO block.
-  if (code?.commands.has("do") && (multiStatement || statement.kind === "other"))
+  if (!isQuery && code?.commands.has("do"))
     defined.push(...code.changedSettings);
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
