@@ -17,6 +17,7 @@ import { usesCatalog } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
+import { ForeignTypes } from "./code/compiled_functions.ts";
 import { ConnectionFit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
@@ -179,6 +180,14 @@ export class ClientState implements PooledState {
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
     this.loneStatement = isAlone ? analysis : undefined;
     this.fit.beforeStatement(analysis, sql);
+  }
+
+  /** Terminates the client, and returns true, if the statement may get another schema's variable types. */
+  refusesStatement(node: NodeId, analysis: StatementAnalysis): boolean {
+    if (!this.connectionOf(node)?.compiledFunctions.conflictsWith(this.pool, node, analysis))
+      return false;
+    this.host.terminate(new ForeignTypes());
+    return true;
   }
 
   recordStatement(

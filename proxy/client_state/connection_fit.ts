@@ -11,7 +11,7 @@ import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/cu
 import type { SessionSettings } from "../backend/session_settings.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
-import { type SearchPath, searchPathAfter, searchPathOf } from "./code/compiled_functions.ts";
+import { pathAfter, pathChangeOf, type SearchPath, searchPathOf } from "./code/search_paths.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { DefinedSettings } from "./settings/defined_settings.ts";
@@ -25,6 +25,7 @@ const UNSCANNED_MAX = 100;
 interface Client {
   readonly pool: PoolContext;
   readonly settings: SessionSettings;
+  readonly loneStatement: StatementAnalysis | undefined;
 }
 
 export class ConnectionFit {
@@ -36,11 +37,11 @@ export class ConnectionFit {
   /** The statement that waits to be sent, and what its SQL does. */
   #next: StatementAnalysis | undefined;
   #nextUse = noCustomSettings;
+  /** Empty unless it changes a setting. */
+  #nextSql = "";
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
   #hasRunInBlock = false;
-  /** Whether a transaction has changed search_path after its first statement. */
-  #changesPathLate = false;
 
   constructor(client: Client) {
     this.#client = client;
@@ -56,6 +57,7 @@ export class ConnectionFit {
     const use = customSettingUseOf(analysis, sql);
     this.#next = analysis;
     this.#nextUse = use;
+    this.#nextSql = analysis.settingChanges.length > 0 ? sql : "";
     if (use === noCustomSettings) return;
     const { customSettings } = this.#client.pool;
     customSettings.areRead ||= use.readsAny;
@@ -67,9 +69,12 @@ export class ConnectionFit {
   // ---------------------------------------------------------------- choosing
 
   of({ backend: { node }, definedSettings, compiledFunctions }: ConnectionState): Fit {
-    const { implicitCode, customSettings } = this.#client.pool;
+    const { pool, loneStatement } = this.#client;
+    const { implicitCode, customSettings, latePaths } = pool;
     const { ambiguousTypes } = implicitCode.catalog.migrations;
-    if (ambiguousTypes && !compiledFunctions.suits(ambiguousTypes, this.#searchPath))
+    // A statement that pins its client may be followed by any other.
+    const late = (loneStatement?.stateLevel ?? "state") === "state" ? latePaths : undefined;
+    if (ambiguousTypes && !compiledFunctions.suits(ambiguousTypes, this.#searchPath, late))
       return "unfit";
     if (this.#rejectsAny(node, definedSettings)) return "unfit";
     for (const name of customSettings.defined.names)
@@ -127,10 +132,10 @@ export class ConnectionFit {
     return unguarded.has(name) || unguarded.has(undefined) || customSettings.unguarded.has(name);
   }
 
-  /** The one with which the next transaction will call functions. */
+  /** The one that the next statement leaves, if that is known before its Bind. */
   get #searchPath(): SearchPath {
-    const path = this.#changesPathLate ? undefined : searchPathOf(this.#client.settings);
-    return this.#next === undefined ? path : searchPathAfter(path, this.#next);
+    const change = this.#next && pathChangeOf(this.#next);
+    return change ? pathAfter(change, this.#nextSql) : searchPathOf(this.#client.settings);
   }
 
   // ---------------------------------------------------------------- recording
@@ -139,7 +144,7 @@ export class ConnectionFit {
     const { settings, pool } = this.#client;
     this.#defined.addSettings(settings);
     for (const name of this.#defined.names) pool.customSettings.defined.add(name);
-    connection.compiledFunctions.onAcquire(searchPathOf(settings));
+    connection.compiledFunctions.onAcquire(searchPathOf(settings), this.#searchPath);
   }
 
   /** Called when a statement is sent for execution. */
@@ -148,10 +153,7 @@ export class ConnectionFit {
     const { node } = connection.backend;
     this.#next = undefined;
     this.#hasRunInBlock ||= analysis.statement.kind === "transaction";
-    if (
-      connection.compiledFunctions.onStatement(implicitCode, node, analysis) === "late_path_change"
-    )
-      this.#changesPathLate = true;
+    connection.compiledFunctions.onStatement(this.#client.pool, node, analysis, sql);
     for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
     this.#recordCode(connection, analysis);

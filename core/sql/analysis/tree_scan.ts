@@ -34,6 +34,9 @@ export type SettingChange = {
   readonly name: string | undefined;
   /** The `n` of `set_config($n, …)`. */
   readonly nameParameter?: number | undefined;
+  /** Likewise for the value, and what a Bind has supplied for it. The latter is read only for search_path. */
+  readonly valueParameter?: number | undefined;
+  readonly boundValue?: string | undefined;
   /** `maybe_reset`: set_config() with NULL, which may never be evaluated. */
   readonly to: "value" | "reset" | "maybe_reset";
   readonly isLocal: boolean;
@@ -304,6 +307,7 @@ function setConfigChange(call: unknown): SettingChange | undefined {
   return {
     name: name.kind === "string" && name.value !== "" ? settingName(name.value) : undefined,
     nameParameter: textParameterOf(first),
+    valueParameter: textParameterOf(value),
     to: flagField(bareConstant(value), "isnull") ? "maybe_reset" : "value",
     isLocal: isLocal !== undefined && flagField(isLocal, "boolval"),
     isCall: true,

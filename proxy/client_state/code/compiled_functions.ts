@@ -1,25 +1,35 @@
-/** What PL/pgSQL has cached on one connection: plans, and variable types that depend on search_path. */
+/**
+ * What PL/pgSQL has cached on one connection: plans, and variable types. It resolves those with the
+ * search_path of a function's first call, and no command makes it do so again.
+ */
+import { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { SessionSettings } from "../../backend/session_settings.ts";
 import type { AmbiguousTypes } from "../../catalog/compiled_facts.ts";
 import type { MigrationMonitor } from "../../catalog/migration_monitor.ts";
 import type { ImplicitCode } from "./implicit_code.ts";
+import {
+  haveSameTypes,
+  type LatePaths,
+  pathAfter,
+  pathChangeOf,
+  type SearchPath,
+} from "./search_paths.ts";
 
-/** Undefined if it is unknown. */
-export type SearchPath = string | undefined;
+type Pool = { readonly implicitCode: ImplicitCode; readonly latePaths: LatePaths };
 
 export class CompiledFunctions {
   /** Undefined before the first client. */
   #planVersion: number | undefined;
   /** The ambiguous types that were known when a statement first may have run any function. */
   #knownTypes: AmbiguousTypes | "none" | undefined;
-  /** Whether a statement may have run a function with such types. */
-  #hasTypes = false;
-  /** That of the first such statement, and until then the current one. */
-  #searchPath: SearchPath;
-  /** Whether the current client has run anything but transaction control. */
-  #hasRun = false;
+  /** The first statement that may have run a function with such types. */
+  #firstCall: { readonly path: SearchPath } | undefined;
+  /** Whether that preceded the current acquire. */
+  #isInherited = false;
+  /** The current search_path, and the one for which this connection was chosen. */
+  #path: SearchPath;
+  #chosenPath: SearchPath;
 
   /** Called on acquire. Returns whether DISCARD PLANS must run first. */
   takeOutdatedPlans({ planVersion }: MigrationMonitor): boolean {
@@ -33,50 +43,56 @@ export class CompiledFunctions {
     this.#planVersion = -1;
   }
 
-  /** Whether a call with this search_path would compile the same types. */
-  suits(types: AmbiguousTypes, searchPath: SearchPath): boolean {
+  /** Whether calls with `path`, if it is known, and with the `late` ones would compile the same types. */
+  suits(types: AmbiguousTypes, path: SearchPath, late: LatePaths | undefined): boolean {
+    const first = this.#firstCall;
     if ((this.#knownTypes ?? types) !== types) return false;
-    if (!this.#hasTypes) return true;
-    if (this.#searchPath === undefined || searchPath === undefined) return false;
-    return types.keyOf(this.#searchPath) === types.keyOf(searchPath);
+    if (first === undefined) return true;
+    if (late?.haveTypesOf(types, first.path) === false) return false;
+    return haveSameTypes(types, first.path, path ?? first.path);
   }
 
-  onAcquire(searchPath: SearchPath): void {
-    this.#hasRun = false;
-    if (!this.#hasTypes) this.#searchPath = searchPath;
+  onAcquire(path: SearchPath, chosenPath: SearchPath): void {
+    this.#isInherited = this.#firstCall !== undefined;
+    this.#path = path;
+    this.#chosenPath = chosenPath;
   }
 
-  /** A late change of search_path is one that the choice of this connection could not consider. */
-  onStatement(
-    code: ImplicitCode,
-    node: NodeId,
-    analysis: StatementAnalysis,
-  ): "late_path_change" | undefined {
-    const { catalog } = code;
-    const { ambiguousTypes } = catalog.migrations;
-    if (this.#knownTypes === undefined && code.runsFunction(node, analysis))
-      this.#knownTypes = ambiguousTypes ?? "none";
-    if (ambiguousTypes === undefined) return undefined;
-    const isLate = this.#hasRun && analysis.settingChanges.some(maySetPath);
-    this.#hasRun ||= analysis.statement.kind !== "transaction";
-    if (!this.#hasTypes) {
-      this.#searchPath = searchPathAfter(this.#searchPath, analysis);
-      this.#hasTypes = ambiguousTypes.mayReach(catalog.sourceOn(node).model, analysis);
-    }
-    return isLate ? "late_path_change" : undefined;
+  /** Called before a statement is sent. If true, it must be refused, and later choices will avoid that. */
+  conflictsWith(pool: Pool, node: NodeId, analysis: StatementAnalysis): boolean {
+    const { catalog } = pool.implicitCode;
+    const types = catalog.migrations.ambiguousTypes;
+    if (types === undefined || !this.#isInherited) return false;
+    if (haveSameTypes(types, this.#firstCall?.path, this.#path)) return false;
+    if (this.#path === this.#chosenPath && this.#path !== undefined) return false;
+    if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return false;
+    pool.latePaths.add(this.#path);
+    return true;
+  }
+
+  onStatement(pool: Pool, node: NodeId, analysis: StatementAnalysis, sql: string): void {
+    const { implicitCode, latePaths } = pool;
+    const { catalog } = implicitCode;
+    const types = catalog.migrations.ambiguousTypes;
+    if (this.#knownTypes === undefined && implicitCode.runsFunction(node, analysis))
+      this.#knownTypes = types ?? "none";
+    if (types === undefined) return;
+    const change = pathChangeOf(analysis);
+    if (change !== undefined) this.#path = pathAfter(change, sql);
+    if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return;
+    this.#firstCall ??= { path: this.#path };
+    if (this.#path === undefined || this.#path !== this.#chosenPath) latePaths.add(this.#path);
   }
 }
 
-export const searchPathOf = ({ values }: SessionSettings): string =>
-  values.get("search_path") ?? "public";
+export class ForeignTypes extends PgpoolError {
+  override readonly sqlstate = "40001";
+  override readonly severity = "FATAL";
 
-const maySetPath = ({ name }: { readonly name: string | undefined }): boolean =>
-  name === undefined || name === "search_path";
-
-export function searchPathAfter(
-  path: SearchPath,
-  { settingChanges }: StatementAnalysis,
-): SearchPath {
-  const change = settingChanges.findLast(maySetPath);
-  return change === undefined ? path : change.value;
+  constructor() {
+    super("terminating connection because a function was compiled for another search_path", {
+      detail: "The transaction changed search_path after pgpool had chosen its server connection.",
+      hint: "Connect again and repeat the transaction. pgpool now allows for such changes.",
+    });
+  }
 }

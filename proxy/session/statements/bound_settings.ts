@@ -7,6 +7,7 @@ import { int16 } from "./parameters.ts";
 
 /** A parameter of type `name` is truncated to this length. */
 const NAME_LENGTH_MAX = 63;
+const TEXT_LENGTH_MAX = 1000;
 /** These characters are the same in every client encoding, in text and binary format. */
 const plainName = /^[\w.]+$/;
 
@@ -15,35 +16,43 @@ export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnal
   statement.kind === "select" &&
   settingChanges.some(({ nameParameter, isLocal }) => nameParameter !== undefined && !isLocal);
 
-/** Also for local settings, whose names decide whether prepared statements stay usable. */
+/** Also for local settings, whose names decide whether prepared statements stay usable, and for a bound search_path. */
 export const hasSettingNameParameter = ({
   statement,
   settingChanges,
 }: StatementAnalysis): boolean =>
   statement.kind === "select" &&
-  settingChanges.some(({ nameParameter }) => nameParameter !== undefined);
+  settingChanges.some(
+    ({ name, nameParameter, valueParameter }) =>
+      nameParameter !== undefined || (name === "search_path" && valueParameter !== undefined),
+  );
 
 /** `values` is the Bind from its format codes on, and may be incomplete. */
 export function withBoundSettingNames(
   analysis: StatementAnalysis,
   values: Uint8Array,
 ): StatementAnalysis {
-  const settingChanges = analysis.settingChanges.map((change) =>
-    change.nameParameter === undefined
-      ? change
-      : { ...change, name: boundName(values, change.nameParameter) },
-  );
+  const settingChanges = analysis.settingChanges.map((change) => {
+    const { nameParameter, valueParameter } = change;
+    const name = nameParameter === undefined ? change.name : boundName(values, nameParameter);
+    const isPath = name === "search_path" && valueParameter !== undefined;
+    return { ...change, name, boundValue: isPath ? boundText(values, valueParameter) : undefined };
+  });
   return { ...analysis, settingChanges };
 }
 
 function boundName(values: Uint8Array, parameter: number): string | undefined {
+  const name = boundText(values, parameter) ?? "";
+  return name.length <= NAME_LENGTH_MAX && plainName.test(name) ? settingName(name) : undefined;
+}
+
+function boundText(values: Uint8Array, parameter: number): string | undefined {
   const countAt = 2 + 2 * int16(values, 0);
   if (parameter > int16(values, countAt)) return undefined;
   let at = countAt + 2;
   for (let n = 1; n < parameter; n++) at += 4 + Math.max(0, int32(values, at));
   const length = int32(values, at);
   const end = at + 4 + length;
-  if (length <= 0 || length > NAME_LENGTH_MAX || end > values.length) return undefined;
-  const name = latin1Text(values, at + 4, end);
-  return plainName.test(name) ? settingName(name) : undefined;
+  if (length < 0 || length > TEXT_LENGTH_MAX || end > values.length) return undefined;
+  return latin1Text(values, at + 4, end);
 }

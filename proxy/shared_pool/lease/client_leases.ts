@@ -247,6 +247,9 @@ export class ClientLeases
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
     this.state.beforeStatement(analysis, sql, isAlone);
+    for (const lease of this.#leases)
+      if (lease?.server !== undefined && this.state.refusesStatement(lease.node, analysis))
+        return "wait";
     const { readsCurrval, multiStatement, statement } = analysis;
     if (!readsCurrval && !multiStatement && !isBegin(statement)) return undefined;
     const { id, inSegment, status, queue } = this.host.session.primaryLink;

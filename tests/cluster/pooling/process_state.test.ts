@@ -178,7 +178,6 @@ describe("a function that tenants share has the caller's types", () => {
       ["SET search_path = ?, public"],
       ["BEGIN", "SET LOCAL search_path = ?, public"],
       ["BEGIN", "SELECT set_config('search_path', '?, public', true)"],
-      ["BEGIN", "SELECT 1", "SET LOCAL search_path = ?, public"],
     ])
       await session(async (client) => {
         for (const [name, expected] of [...tenants, ...tenants]) {
@@ -190,6 +189,30 @@ describe("a function that tenants share has the caller's types", () => {
           expect([form, await outcomeOf(client, statements)]).toEqual([form, expected]);
         }
       });
+  });
+
+  test("if search_path changes late, a transaction is refused only once", async () => {
+    const tenants = Object.entries(prices).slice(0, 2);
+    const { run, session } = await databaseWith(`${tenants.map(tenantSql).join(";")}; ${price}`);
+    const late = (name: string) =>
+      session(async (client) => {
+        await outcomeOf(client, ["SET search_path = a, public", "BEGIN", "SELECT 1"]);
+        await client.extended("SELECT set_config('search_path', $1, true)", [`${name}, public`]);
+        client.send(frame("Q", cString("SELECT price(); COMMIT")));
+        const { errors, rows } = gatherResult(await client.until("D", "E"));
+        return errors[0]?.C ?? rows[0]?.[0];
+      });
+    const outcomes = [];
+    for (let n = 0; n < 4; n++) {
+      expect(await run("SET search_path = a, public", "SELECT price()")).toBe(prices.a);
+      outcomes.push(await late("b"));
+    }
+    expect(outcomes).toEqual([
+      expect.stringMatching(/^(40001|15.4)$/),
+      prices.b,
+      prices.b,
+      prices.b,
+    ]);
   });
 
   test("for a tenant that is created after the first call", async () => {
