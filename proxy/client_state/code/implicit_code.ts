@@ -173,7 +173,8 @@ export class ImplicitCode {
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */
   callsSql(node: NodeId, { userFunctions }: StatementAnalysis): boolean {
     const { isolation: facts } = this.catalog.sourceOn(node);
-    return userFunctions.some(({ name }) => facts?.kindOf(name) !== "computes");
+    for (const { name } of userFunctions) if (facts?.kindOf(name) !== "computes") return true;
+    return false;
   }
 
   /**

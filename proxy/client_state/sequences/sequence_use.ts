@@ -4,6 +4,7 @@
  */
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { Reference } from "../../../core/sql/analysis/code/references.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { CurrvalUsage } from "./currval_usage.ts";
 
@@ -117,47 +118,27 @@ export class SequenceUse {
   }
 
   #mayCallNextval(analysis: StatementAnalysis, sql: string): boolean {
-    if (!isUpdateOrDelete(analysis)) return mayCallNextval(analysis);
     const { implicitCode } = this.#pool;
-    return namesSequenceValue(analysis, sql) || implicitCode.mayRunCode(this.#node, analysis);
+    if (mayCallNextvalItself(analysis, sql) || implicitCode.callsSql(this.#node, analysis))
+      return true;
+    return analysis.writes.length > 0 && implicitCode.mayRunCode(this.#node, analysis);
   }
 }
 
-const isUpdateOrDelete = (analysis: StatementAnalysis): boolean =>
-  analysis.isAnalysed &&
-  !analysis.multiStatement &&
-  analysis.userFunctions.length === 0 &&
-  (analysis.counter === "update" || analysis.counter === "delete");
+const sequenceFreeKinds: ReadonlySet<string> = new Set(["deallocate", "discard", "empty"]);
+const cache = new WeakMap<StatementAnalysis, boolean>();
 
-const namingStatements = new WeakMap<StatementAnalysis, boolean>();
-
-/** The INSERT may be in a WITH clause. */
-function namesSequenceValue(analysis: StatementAnalysis, sql: string): boolean {
-  let isNamed = namingStatements.get(analysis);
-  if (isNamed === undefined) {
-    isNamed = /\b(?:nextval|setval|default|insert|merge)\b/i.test(sql);
-    namingStatements.set(analysis, isNamed);
+function mayCallNextvalItself(analysis: StatementAnalysis, sql: string): boolean {
+  const { usedTables, writes, statement, multiStatement, isAnalysed } = analysis;
+  if (!isAnalysed) return true;
+  // PDO deallocates a statement between its INSERT and lastval().
+  if (usedTables === undefined) return multiStatement || !sequenceFreeKinds.has(statement.kind);
+  let mayCall = cache.get(analysis);
+  if (mayCall === undefined) {
+    mayCall = writes.some(isInsert) || /\b(?:nextval|setval|default)\b/i.test(sql);
+    cache.set(analysis, mayCall);
   }
-  return isNamed;
+  return mayCall;
 }
 
-const sequenceFreeKinds: ReadonlySet<string> = new Set([
-  "deallocate",
-  "set",
-  "show",
-  "transaction",
-]);
-
-/**
- * Whether the statement may advance a sequence. In a catalog read, which DBD::Pg sends before
- * currval(), only nextval() and setval() count.
- */
-function mayCallNextval(analysis: StatementAnalysis): boolean {
-  const { calledFunctions, changedTables, multiStatement, readTables, userFunctions, statement } =
-    analysis;
-  if (multiStatement) return true;
-  if (statement.kind !== "select") return !sequenceFreeKinds.has(statement.kind);
-  const readsCatalog = readTables.some(({ schema }) => schema === "pg_catalog");
-  if (changedTables.length > 0 || (userFunctions.length > 0 && !readsCatalog)) return true;
-  return calledFunctions.some(({ name }) => name === "nextval" || name === "setval");
-}
+const isInsert = ({ access }: Reference): boolean => access === "insert";
