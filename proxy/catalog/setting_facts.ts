@@ -1,73 +1,87 @@
 /** Which custom settings stored code reads, and which it defines by assigning a value. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { mayBeCustom } from "../../core/sql/analysis/custom_settings.ts";
-import { type CodeEffects, callersOfNodes } from "./code_effects.ts";
-import type { CodeGraph, CodeUnit } from "./code_graph.ts";
+import { type CodeEffects, callersOfNodes, effectsOfChanges } from "./code_effects.ts";
+import type { CodeGraph, CodeNode, CodeUnit } from "./code_graph.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";
 import { effectOfStatement } from "./statement_reach.ts";
-
-/** A custom setting that a statement may define. */
-export type Definition = {
-  readonly name: SettingName;
-  /** Whether the statement may read it first. */
-  readonly isRead: boolean;
-};
-
-type Callers = {
-  readonly name: SettingName;
-  readonly setters: CodeEffects;
-  readonly readers: CodeEffects;
-};
 
 const none: readonly never[] = [];
 
 export class SettingFacts {
+  readonly #graph: CodeGraph;
   /** Whether any code reads a custom setting. */
   readonly areRead: boolean;
-  /** Those for which some code can tell an undefined setting from an empty one. */
-  readonly unguarded: ReadonlySet<SettingName>;
   /** Whether a view or policy defines one. */
   readonly areDefinedByReads: boolean;
-  readonly #callers: readonly Callers[];
-  readonly #definitions = new WeakMap<StatementAnalysis, readonly Definition[]>();
+  /** The code that can tell an undefined setting from an empty one. */
+  readonly #readers: ReadonlyMap<SettingName, readonly CodeNode[]>;
+  /** What reaches that code. Derived on demand, since it may include every table. */
+  readonly #readerCallers = new Map<SettingName, CodeEffects>();
+  readonly #setterCallers: readonly (readonly [SettingName, CodeEffects])[];
+  readonly #definitions = new WeakMap<StatementAnalysis, readonly SettingName[]>();
 
   constructor(graph: CodeGraph) {
-    // Extensions compute the names of built-in settings, and of their own.
-    const namesOf = ({ node }: CodeUnit, names: readonly SettingName[]) =>
-      names.filter((name) => (name === undefined ? !graph.isInExtension(node) : mayBeCustom(name)));
-    const readBy = (unit: CodeUnit) => namesOf(unit, unit.properties.unguardedSettings);
-    const setBy = (unit: CodeUnit) =>
-      namesOf(unit, [...unit.properties.changedSettings, ...setClausesOf(unit)]);
-    const callersOf = (namesIn: typeof readBy, name: SettingName) =>
-      callersOfNodes(
-        graph,
-        graph.units.flatMap((unit) => (namesIn(unit).includes(name) ? unit.node : none)),
-      );
-    const { units } = graph;
-    this.areRead = units.some((unit) => namesOf(unit, unit.properties.readSettings).length > 0);
-    this.unguarded = new Set(units.flatMap(readBy));
-    this.#callers = [...new Set(units.flatMap(setBy))].slice(0, SETTINGS_MAX).map((name) => ({
-      name,
-      setters: callersOf(setBy, name),
-      readers: callersOf(readBy, name),
-    }));
-    this.areDefinedByReads = this.#callers.some(({ setters }) => setters.reads.worst !== undefined);
+    const setters = nodesByName(graph, ({ changedSettings, setClauses = none }) => [
+      ...changedSettings,
+      ...setClauses,
+    ]);
+    this.#graph = graph;
+    this.areRead = nodesByName(graph, ({ readSettings }) => readSettings).size > 0;
+    this.#readers = nodesByName(graph, ({ unguardedSettings }) => unguardedSettings);
+    this.#setterCallers = [...setters]
+      .slice(0, SETTINGS_MAX)
+      .map(([name, nodes]) => [name, callersOfNodes(graph, nodes)]);
+    this.areDefinedByReads = this.#setterCallers.some(([, { reads }]) => reads.worst !== undefined);
   }
 
-  /** Those of the code that the statement may reach. */
-  definitionsBy(analysis: StatementAnalysis): readonly Definition[] {
-    if (this.#callers.length === 0) return none;
-    return this.#definitions.get(analysis) ?? this.#findDefinitions(analysis);
+  /** Whether any code can tell that this setting is defined. */
+  isUnguarded(name: SettingName): boolean {
+    const readers = this.#readers;
+    return name === undefined ? readers.size > 0 : readers.has(name) || readers.has(undefined);
   }
 
-  #findDefinitions(analysis: StatementAnalysis): readonly Definition[] {
-    const reaches = (code: CodeEffects) => effectOfStatement(code, analysis) !== undefined;
-    const definitions = this.#callers
-      .filter(({ setters }) => reaches(setters))
-      .map(({ name, readers }) => ({ name, isRead: reaches(readers) }));
-    this.#definitions.set(analysis, definitions);
-    return definitions;
+  /** Whether the statement may reach such code. */
+  isReadBy(analysis: StatementAnalysis, name: SettingName): boolean {
+    if (!this.isUnguarded(name)) return false;
+    const callers = this.#readerCallers.get(name) ?? this.#findReaderCallers(name);
+    return effectOfStatement(callers, analysis) !== undefined;
+  }
+
+  #findReaderCallers(name: SettingName): CodeEffects {
+    const nodes = [...this.#readers].flatMap(([read, nodes]) =>
+      read === name || read === undefined || name === undefined ? nodes : none,
+    );
+    const callers = effectsOfChanges(this.#graph, nodes);
+    this.#readerCallers.set(name, callers);
+    return callers;
+  }
+
+  /** The settings that the statement may define through code. */
+  definedBy(analysis: StatementAnalysis): readonly SettingName[] {
+    if (this.#setterCallers.length === 0) return none;
+    return this.#definitions.get(analysis) ?? this.#findDefined(analysis);
+  }
+
+  #findDefined(analysis: StatementAnalysis): readonly SettingName[] {
+    const names = this.#setterCallers
+      .filter(([, callers]) => effectOfStatement(callers, analysis) !== undefined)
+      .map(([name]) => name);
+    this.#definitions.set(analysis, names);
+    return names;
   }
 }
 
-const setClausesOf = ({ properties }: CodeUnit): readonly string[] => properties.setClauses ?? none;
+function nodesByName(
+  graph: CodeGraph,
+  namesIn: (properties: CodeUnit["properties"]) => readonly SettingName[],
+): ReadonlyMap<SettingName, readonly CodeNode[]> {
+  const uses = graph.units.flatMap(({ node, properties }) =>
+    namesIn(properties)
+      // Extensions compute the names of built-in settings, and of their own.
+      .filter((name) => (name === undefined ? !graph.isInExtension(node) : mayBeCustom(name)))
+      .map((name) => ({ name, node })),
+  );
+  const groups = [...Map.groupBy(uses, ({ name }) => name)];
+  return new Map(groups.map(([name, group]) => [name, group.map(({ node }) => node)]));
+}

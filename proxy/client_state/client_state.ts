@@ -17,7 +17,6 @@ import { usesCatalog } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
 import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
-import { ForeignTypes } from "./code/compiled_functions.ts";
 import { ConnectionFit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
@@ -97,8 +96,6 @@ export class ClientState implements PooledState {
   #pendingInspection: Promise<void> | undefined;
   readonly localSettings = new LocalSettings();
   readonly fit = new ConnectionFit(this);
-  /** The statement that waits to be sent, if it is the only one of its request and in no block. */
-  loneStatement: StatementAnalysis | undefined;
   readonly statements = new ClientStatements(this);
   /** Created lazily, since most clients have no session state. */
   #tracker: SessionStateTracker | undefined;
@@ -176,18 +173,21 @@ export class ClientState implements PooledState {
     return this.connectionOf(node)?.driftAffectsParsing === true;
   }
 
-  /** Called before a connection is acquired. `isAlone`: no other statement shares its transaction. */
-  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
-    this.loneStatement = isAlone ? analysis : undefined;
-    this.fit.beforeStatement(analysis, sql);
+  /** See `ConnectionFit.beforeStatement`. */
+  beforeStatement(
+    analysis: StatementAnalysis,
+    sql: string,
+    isAlone: boolean,
+    isFastPath: boolean,
+  ): void {
+    this.fit.beforeStatement(analysis, sql, isAlone, isFastPath);
   }
 
-  /** Terminates the client, and returns true, if the statement may get another schema's variable types. */
-  refusesStatement(node: NodeId, analysis: StatementAnalysis): boolean {
-    if (!this.connectionOf(node)?.compiledFunctions.conflictsWith(this.pool, node, analysis))
-      return false;
-    this.host.terminate(new ForeignTypes());
-    return true;
+  /** Terminates the client, and returns true, if that statement would see another client's state. */
+  refusesStatement(connection: ConnectionState): boolean {
+    const error = this.mode === "session" ? undefined : this.fit.refusalOn(connection);
+    if (error !== undefined) this.host.terminate(error);
+    return error !== undefined;
   }
 
   recordStatement(
@@ -197,7 +197,6 @@ export class ClientState implements PooledState {
     analysis: StatementAnalysis,
   ): void {
     if (label === "Bind") return;
-    this.loneStatement = undefined;
     if (this.deferredInspection && analysis.destination === "either" && !this.retains(node))
       this.deferredInspection.requestStandbyRead();
     const lease = this.#connections.leaseOf(node);

@@ -2,30 +2,35 @@
  * Decides which connections can serve one client. A server process keeps two things that no command
  * resets: the custom settings that were ever defined, and the variable types of compiled functions.
  *
- * A transaction cannot change its connection, so the decision covers everything that the client may
- * run. Only its first statement is known.
+ * A transaction cannot change its connection, and only its first statement is known. If the rest
+ * differs from all that the pool has seen, so that the choice proves wrong, the client is refused.
  */
+import { PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/custom_settings.ts";
-import type { SessionSettings } from "../backend/session_settings.ts";
+import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
+import { customNamesOf, type SessionSettings } from "../backend/session_settings.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
+import type { SettingFacts } from "../catalog/setting_facts.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
 import { pathAfter, pathChangeOf, type SearchPath, searchPathOf } from "./code/search_paths.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { DefinedSettings } from "./settings/defined_settings.ts";
+import { type Opening, openingOf } from "./settings/setting_forecast.ts";
 
 /** `defines`: the client would define a setting there, which makes it unfit for some others. */
 export type Fit = "good" | "defines" | "unfit";
 
 /** Bounds the memory of one long transaction. */
 const UNSCANNED_MAX = 100;
+/** A client with more transaction blocks can afford to use up one connection per setting. */
+const NEW_CLIENT_BLOCKS = 20;
 
 interface Client {
   readonly pool: PoolContext;
   readonly settings: SessionSettings;
-  readonly loneStatement: StatementAnalysis | undefined;
 }
 
 export class ConnectionFit {
@@ -39,9 +44,13 @@ export class ConnectionFit {
   #nextUse = noCustomSettings;
   /** Empty unless it changes a setting. */
   #nextSql = "";
+  #isAlone = false;
+  #isFastPath = false;
+  /** The first statement since the last acquire, other than BEGIN. */
+  #first: StatementAnalysis | undefined;
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
-  #hasRunInBlock = false;
+  #blockCount = 0;
 
   constructor(client: Client) {
     this.#client = client;
@@ -52,12 +61,22 @@ export class ConnectionFit {
     this.#readsAll = from.#readsAll;
   }
 
-  /** Called before a connection is acquired for the statement. */
-  beforeStatement(analysis: StatementAnalysis, sql: string): void {
+  /**
+   * Called before a connection is acquired. `isAlone`: the statement is the only one of its request,
+   * outside a transaction block. `isFastPath`: no later statement of its transaction could be refused.
+   */
+  beforeStatement(
+    analysis: StatementAnalysis,
+    sql: string,
+    isAlone: boolean,
+    isFastPath: boolean,
+  ): void {
     const use = customSettingUseOf(analysis, sql);
     this.#next = analysis;
     this.#nextUse = use;
     this.#nextSql = analysis.settingChanges.length > 0 ? sql : "";
+    this.#isAlone = isAlone;
+    this.#isFastPath = isFastPath;
     if (use === noCustomSettings) return;
     const { customSettings } = this.#client.pool;
     customSettings.areRead ||= use.readsAny;
@@ -66,23 +85,29 @@ export class ConnectionFit {
       else customSettings.unguarded.add(name);
   }
 
+  /** The next statement, if nothing else will run on the connection that it acquires. */
+  get wholeTransaction(): StatementAnalysis | undefined {
+    const next = this.#next;
+    if (next === undefined || !this.#isAlone || next.multiStatement) return undefined;
+    const { kind } = next.statement;
+    // A statement that pins its client may be followed by any other.
+    return (kind === "select" || kind === "write") && next.stateLevel === "nothing"
+      ? next
+      : undefined;
+  }
+
   // ---------------------------------------------------------------- choosing
 
   of({ backend: { node }, definedSettings, compiledFunctions }: ConnectionState): Fit {
-    const { pool, loneStatement } = this.#client;
-    const { implicitCode, customSettings, latePaths } = pool;
-    const { ambiguousTypes } = implicitCode.catalog.migrations;
-    // A statement that pins its client may be followed by any other.
-    const late = (loneStatement?.stateLevel ?? "state") === "state" ? latePaths : undefined;
-    if (ambiguousTypes && !compiledFunctions.suits(ambiguousTypes, this.#searchPath, late))
-      return "unfit";
+    const { implicitCode, customSettings, latePaths } = this.#client.pool;
+    const { ambiguousTypes: types } = implicitCode.catalog.migrations;
+    if (types !== undefined) {
+      const late = this.wholeTransaction === undefined ? latePaths : undefined;
+      if (!compiledFunctions.suits(types, this.#searchPath, late)) return "unfit";
+    }
     if (this.#rejectsAny(node, definedSettings)) return "unfit";
     for (const name of customSettings.defined.names)
-      if (
-        !definedSettings.has(name) &&
-        this.#hasDefined(node, name) &&
-        this.#isUnguarded(node, name)
-      )
+      if (!definedSettings.has(name) && this.#isUnguarded(node, name) && this.#accepts(node, name))
         return "defines";
     return "good";
   }
@@ -92,34 +117,47 @@ export class ConnectionFit {
     return this.#rejectsAny(node, this.#client.pool.customSettings.defined);
   }
 
-  /**
-   * Whether the choice should wait for the statement after BEGIN. A new client often defines its
-   * settings there, and then needs no connection that lacks them.
-   */
+  /** Whether the choice should wait for the statement after BEGIN. */
   awaitsFirstStatement(node: NodeId): boolean {
-    const { ambiguousTypes } = this.#client.pool.implicitCode.catalog.migrations;
-    return (
-      ambiguousTypes !== undefined || (!this.#hasRunInBlock && this.needsUndefinedSetting(node))
-    );
+    if (this.#client.pool.implicitCode.catalog.migrations.ambiguousTypes !== undefined) return true;
+    return this.#blockCount < NEW_CLIENT_BLOCKS && this.needsUndefinedSetting(node);
   }
 
   #rejectsAny(node: NodeId, { names }: DefinedSettings): boolean {
     for (const name of names)
-      if (!this.#hasDefined(node, name) && this.#isUnguarded(node, name)) return true;
+      if (!this.#accepts(node, name) && this.#isUnguarded(node, name)) return true;
     return false;
   }
 
-  /** Includes what the next statement defines without reading it. */
-  #hasDefined(node: NodeId, name: SettingName): boolean {
-    const { settings, pool } = this.#client;
-    if (this.#defined.has(name) || settings.values.has(name ?? "")) return true;
-    const [next, { defined, unguarded }] = [this.#next, this.#nextUse];
-    if (next === undefined || unguarded.includes(name)) return false;
-    if (defined.includes(name)) return true;
-    const facts = pool.implicitCode.catalog.sourceOn(node).isolation?.customSettings;
-    for (const each of facts?.definitionsBy(next) ?? [])
-      if (each.name === name || each.name === undefined) return !each.isRead;
-    return false;
+  /** Whether the client has defined the setting, or will do so before it reads it. */
+  #accepts(node: NodeId, name: SettingName): boolean {
+    if (this.#hasDefined(name)) return true;
+    const next = this.#next;
+    if (next === undefined || this.#nextReads(node, name)) return false;
+    if (this.#nextUse.defined.includes(name)) return true;
+    const byCode = this.#factsOn(node)?.definedBy(next);
+    if (byCode?.includes(name) || byCode?.includes(undefined)) return true;
+    const opening = this.#nextOpening;
+    return (
+      opening !== undefined && this.#client.pool.customSettings.forecast.definesFirst(opening, name)
+    );
+  }
+
+  #hasDefined(name: SettingName): boolean {
+    return this.#defined.has(name) || this.#client.settings.values.has(name ?? "");
+  }
+
+  #nextReads(node: NodeId, name: SettingName): boolean {
+    if (this.#nextUse.unguarded.includes(name)) return true;
+    return this.#next !== undefined && this.#factsOn(node)?.isReadBy(this.#next, name) === true;
+  }
+
+  /** Undefined if the forecast does not apply. */
+  get #nextOpening(): Opening | undefined {
+    const next = this.#next;
+    if (next === undefined || this.#isFastPath || this.#readsAll) return undefined;
+    if (this.#blockCount >= NEW_CLIENT_BLOCKS || isBegin(next.statement)) return undefined;
+    return this.#isAlone ? undefined : openingOf(next);
   }
 
   /** Whether any SQL or stored code may tell that the setting is defined. */
@@ -127,9 +165,13 @@ export class ConnectionFit {
     const { implicitCode, customSettings } = this.#client.pool;
     const { isolation, changes } = implicitCode.catalog.sourceOn(node);
     if (this.#readsAll || isolation === undefined || changes !== "none") return true;
-    const { unguarded } = isolation.customSettings;
-    if (name === undefined) return unguarded.size + customSettings.unguarded.names.length > 0;
-    return unguarded.has(name) || unguarded.has(undefined) || customSettings.unguarded.has(name);
+    const { unguarded } = customSettings;
+    const isInSql = name === undefined ? unguarded.names.length > 0 : unguarded.has(name);
+    return isInSql || isolation.customSettings.isUnguarded(name);
+  }
+
+  #factsOn(node: NodeId): SettingFacts | undefined {
+    return this.#client.pool.implicitCode.catalog.sourceOn(node).isolation?.customSettings;
   }
 
   /** The one that the next statement leaves, if that is known before its Bind. */
@@ -138,47 +180,105 @@ export class ConnectionFit {
     return change ? pathAfter(change, this.#nextSql) : searchPathOf(this.#client.settings);
   }
 
+  // ---------------------------------------------------------------- refusing
+
+  /** The error for the next statement, if it would see another client's state on the acquired connection. */
+  refusalOn(connection: ConnectionState): PgpoolError | undefined {
+    const { backend, compiledFunctions, definedSettings, expectedOpening: opening } = connection;
+    const { pool } = this.#client;
+    const next = this.#next;
+    if (next === undefined) return undefined;
+    if (compiledFunctions.conflictsWith(pool, backend.node, next))
+      return new UnfitConnection("A function there was compiled for another search_path.");
+    for (const name of definedSettings.names) {
+      if (this.#hasDefined(name)) continue;
+      // Without a forecast, only a migration can have added the code. It must not end pinned clients.
+      const isRead =
+        opening === undefined
+          ? name !== undefined && this.#nextUse.unguarded.includes(name)
+          : this.#nextReads(backend.node, name);
+      if (!isRead) continue;
+      if (opening !== undefined) pool.customSettings.forecast.onReadUndefined(opening, name);
+      const setting = name === undefined ? "a custom setting" : `"${name}"`;
+      return new UnfitConnection(
+        `The statement may read ${setting}, which another client has defined there.`,
+      );
+    }
+    return undefined;
+  }
+
   // ---------------------------------------------------------------- recording
 
   onAcquire(connection: ConnectionState): void {
     const { settings, pool } = this.#client;
+    this.#first = undefined;
     this.#defined.addSettings(settings);
     for (const name of this.#defined.names) pool.customSettings.defined.add(name);
     connection.compiledFunctions.onAcquire(searchPathOf(settings), this.#searchPath);
+    connection.expectedOpening = this.#forecastFor(connection);
+  }
+
+  /** The opening, if the connection has a setting that only the forecast makes acceptable. */
+  #forecastFor({ backend, definedSettings }: ConnectionState): Opening | undefined {
+    for (const name of definedSettings.names)
+      if (!this.#hasDefined(name) && this.#isUnguarded(backend.node, name))
+        return this.#nextOpening;
+    return undefined;
   }
 
   /** Called when a statement is sent for execution. */
   record(connection: ConnectionState, analysis: StatementAnalysis, sql: string): void {
-    const { implicitCode } = this.#client.pool;
+    const { pool } = this.#client;
     const { node } = connection.backend;
+    const { defined, unguarded } = customSettingUseOf(analysis, sql);
+    if (isBegin(analysis.statement)) this.#blockCount++;
+    else this.#first ??= this.#next ?? analysis;
     this.#next = undefined;
-    this.#hasRunInBlock ||= analysis.statement.kind === "transaction";
-    connection.compiledFunctions.onStatement(this.#client.pool, node, analysis, sql);
-    for (const name of customSettingUseOf(analysis, sql).defined) this.#define(connection, name);
+    connection.compiledFunctions.onStatement(pool, node, analysis, sql);
+    for (const name of pool.customSettings.defined.names) {
+      if (this.#first === undefined || this.#hasDefined(name)) continue;
+      if (unguarded.includes(name) || this.#factsOn(node)?.isReadBy(analysis, name))
+        pool.customSettings.forecast.onReadUndefined(openingOf(this.#first), name);
+    }
+    for (const name of defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
     this.#recordCode(connection, analysis);
-    if (implicitCode.catalog.sourceOn(node).changes === "none") return;
+    if (pool.implicitCode.catalog.sourceOn(node).changes === "none") return;
     this.#unscanned ??= [];
     if (this.#unscanned.length < UNSCANNED_MAX) this.#unscanned.push(analysis);
   }
 
   #recordCode(connection: ConnectionState, analysis: StatementAnalysis): void {
-    const { isolation } = this.#client.pool.implicitCode.catalog.sourceOn(connection.backend.node);
-    if (isolation === undefined) return;
-    for (const { name } of isolation.customSettings.definitionsBy(analysis))
-      this.#define(connection, name);
+    const facts = this.#factsOn(connection.backend.node);
+    if (facts !== undefined)
+      for (const name of facts.definedBy(analysis)) this.#define(connection, name);
   }
 
   /** Called after an inspection, which has updated the model if new code defines a setting. */
   onInspected(connection: ConnectionState): void {
     for (const analysis of this.#unscanned ?? []) this.#recordCode(connection, analysis);
     this.#unscanned = undefined;
-    this.#defined.addSettings(connection.settings);
+    for (const name of customNamesOf(connection.settings.values)) this.#define(connection, name);
   }
 
   #define({ definedSettings }: ConnectionState, name: SettingName): void {
+    const { defined, forecast } = this.#client.pool.customSettings;
+    if (this.#first !== undefined && !this.#defined.has(name))
+      forecast.onDefined(openingOf(this.#first), name);
     this.#defined.add(name);
     definedSettings.add(name);
-    this.#client.pool.customSettings.defined.add(name);
+    defined.add(name);
+  }
+}
+
+class UnfitConnection extends PgpoolError {
+  override readonly sqlstate = "40001";
+  override readonly severity = "FATAL";
+
+  constructor(detail: string) {
+    super("terminating connection because its server connection has another client's state", {
+      detail,
+      hint: "Connect again and repeat the transaction. It will get another server connection.",
+    });
   }
 }

@@ -110,7 +110,7 @@ export class ConnectionSetup {
     const isFinal = pendingInspection === undefined;
     const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
     this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
-    if (!this.#sequences.onAcquire(connection, isOtherClient, this.#client.loneStatement)) return;
+    if (!this.#sequences.onAcquire(connection, isOtherClient, fit.wholeTransaction)) return;
     this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
     pool.isolation.record("reset", forHandover);
   }

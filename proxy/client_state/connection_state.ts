@@ -44,6 +44,7 @@ import {
   parseNamedState,
 } from "./settings/named_changes.ts";
 import { PipelinedSetup } from "./settings/pipelined_setup.ts";
+import type { Opening } from "./settings/setting_forecast.ts";
 import { SettingsCache } from "./settings/settings_cache.ts";
 
 /** Older servers report a parameter as soon as it changes, which `DeferredReports` would delay. */
@@ -73,6 +74,8 @@ export class ConnectionState {
   readonly codeUse = new CodeUse();
   readonly compiledFunctions = new CompiledFunctions();
   readonly definedSettings = new DefinedSettings();
+  /** Set if the current client got it on the forecast that it defines those settings before it reads them. */
+  expectedOpening: Opening | undefined;
   readonly ddl: DdlTracker;
   sequenceState: SequenceState = "none";
   hasProbeStatement = false;

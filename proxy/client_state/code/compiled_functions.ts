@@ -2,7 +2,6 @@
  * What PL/pgSQL has cached on one connection: plans, and variable types. It resolves those with the
  * search_path of a function's first call, and no command makes it do so again.
  */
-import { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { AmbiguousTypes } from "../../catalog/compiled_facts.ts";
@@ -82,17 +81,5 @@ export class CompiledFunctions {
     if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return;
     this.#firstCall ??= { path: this.#path };
     if (this.#path === undefined || this.#path !== this.#chosenPath) latePaths.add(this.#path);
-  }
-}
-
-export class ForeignTypes extends PgpoolError {
-  override readonly sqlstate = "40001";
-  override readonly severity = "FATAL";
-
-  constructor() {
-    super("terminating connection because a function was compiled for another search_path", {
-      detail: "The transaction changed search_path after pgpool had chosen its server connection.",
-      hint: "Connect again and repeat the transaction. pgpool now allows for such changes.",
-    });
   }
 }

@@ -61,10 +61,7 @@ export class SequenceUse {
   #mayCallSoon(isOtherClient: boolean, lone: StatementAnalysis | undefined): boolean {
     const { implicitCode } = this.#pool;
     if (implicitCode.sparesSequences(this.#node)) return isOtherClient && this.#usage.isActive;
-    const kind = lone?.multiStatement === false ? lone.statement.kind : undefined;
-    if (lone === undefined || (kind !== "select" && kind !== "write")) return true;
-    // A client that becomes pinned would keep the connection for its later transactions.
-    if (lone.readsCurrval || lone.stateLevel !== "nothing") return true;
+    if (lone === undefined || lone.readsCurrval) return true;
     return !implicitCode.isKnownStateless(this.#node, lone) || this.#usage.takeTrial();
   }
 

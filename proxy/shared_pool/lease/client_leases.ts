@@ -246,9 +246,9 @@ export class ClientLeases
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
-    this.state.beforeStatement(analysis, sql, isAlone);
+    this.state.beforeStatement(analysis, sql, isAlone, false);
     for (const lease of this.#leases)
-      if (lease?.server !== undefined && this.state.refusesStatement(lease.node, analysis))
+      if (lease?.server && !lease.isBusy && this.state.refusesStatement(lease.server.state))
         return "wait";
     const { readsCurrval, multiStatement, statement } = analysis;
     if (!readsCurrval && !multiStatement && !isBegin(statement)) return undefined;

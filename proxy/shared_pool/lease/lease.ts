@@ -158,7 +158,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): void {
-    this.#owner.state.beforeStatement(analysis, sql, isAlone);
+    this.#owner.state.beforeStatement(analysis, sql, isAlone, true);
   }
 
   fitOf(connection: ConnectionState): Fit {

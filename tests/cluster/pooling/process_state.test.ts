@@ -107,15 +107,42 @@ describe("a custom setting that the client never made is undefined", () => {
     }
   });
 
-  test("new clients that begin by making it share a connection", async () => {
+  test("a transaction that breaks the pattern of its first statement is refused once", async () => {
+    const { run, session, scanned } = await databaseWith(schema);
+    await scanned();
+    const opening = ["BEGIN", "SET LOCAL app.tenant = 1"];
+    const anonymous = () =>
+      session(async (client) => {
+        client.send(...[...opening, write].map((sql) => frame("Q", cString(sql))));
+        const { errors, rows } = gatherResult(await client.until("D", "E"));
+        return errors[0]?.C ?? rows[0]?.[0];
+      });
+    const outcomes = [];
+    for (let round = 0; round < 3; round++) {
+      for (let n = 0; n < 8; n++)
+        await run(...opening, "SET LOCAL app.author = 'ann'", write, "COMMIT");
+      outcomes.push(await anonymous());
+    }
+    expect(outcomes.filter((each) => each !== "40001" && each !== null)).toEqual([]);
+    expect(outcomes.filter((each) => each === null).length).toBeGreaterThan(1);
+  });
+
+  test("new clients that make it before they read it share a connection", async () => {
     const { run, scanned } = await databaseWith(schema);
     await scanned();
-    for (const first of ["SET LOCAL app.author = 'ann'", "SELECT sign_in()"]) {
+    const set = "SET LOCAL app.author = 'ann'";
+    for (const start of [
+      ["BEGIN", set],
+      ["BEGIN", "SELECT sign_in()"],
+      ["BEGIN", "SET LOCAL app.tenant = 1", set],
+      ["BEGIN", "SELECT FROM audit", set],
+      ["BEGIN", "SELECT 1", "COMMIT", "BEGIN", set],
+    ]) {
       const pids = new Set();
-      for (let n = 0; n < 12; n++)
-        pids.add(await run("BEGIN", first, `${write} || inet_client_port()`, "COMMIT"));
+      for (let n = 0; n < 30; n++)
+        pids.add(await run(...start, `${write} || inet_client_port()`, "COMMIT"));
       // On a busy machine, a deferred BEGIN can time out.
-      expect(pids.size).toBeLessThan(6);
+      expect([start, pids.size < 15]).toEqual([start, true]);
     }
   });
 
