@@ -105,7 +105,8 @@ export class ConnectionFit {
       const late = this.wholeTransaction === undefined ? latePaths : undefined;
       if (!compiledFunctions.suits(types, this.#searchPath, late)) return "unfit";
     }
-    if (this.#rejectsAny(node, definedSettings)) return "unfit";
+    if (this.#rejectsAny(node, definedSettings) && !this.#readsNone(node, definedSettings))
+      return "unfit";
     for (const name of customSettings.defined.names)
       if (!definedSettings.has(name) && this.#isUnguarded(node, name) && this.#accepts(node, name))
         return "defines";
@@ -127,6 +128,16 @@ export class ConnectionFit {
     for (const name of names)
       if (!this.#accepts(node, name) && this.#isUnguarded(node, name)) return true;
     return false;
+  }
+
+  /** Whether the whole transaction is known, and cannot read any of these that the client lacks. */
+  #readsNone(node: NodeId, { names }: DefinedSettings): boolean {
+    const whole = this.wholeTransaction;
+    if (whole === undefined || this.#nextUse.unguarded.length > 0) return false;
+    if (!this.#client.pool.implicitCode.isKnownStateless(node, whole)) return false;
+    for (const name of names)
+      if (!this.#hasDefined(name) && this.#nextReads(node, name)) return false;
+    return true;
   }
 
   /** Whether the client has defined the setting, or will do so before it reads it. */
@@ -231,9 +242,10 @@ export class ConnectionFit {
     const { pool } = this.#client;
     const { node } = connection.backend;
     const { defined, unguarded } = customSettingUseOf(analysis, sql);
+    // A deferred BEGIN is sent when the statement after it is already waiting.
     if (isBegin(analysis.statement)) this.#blockCount++;
     else this.#first ??= this.#next ?? analysis;
-    this.#next = undefined;
+    if (this.#first !== undefined || this.#next === analysis) this.#next = undefined;
     connection.compiledFunctions.onStatement(pool, node, analysis, sql);
     for (const name of pool.customSettings.defined.names) {
       if (this.#first === undefined || this.#hasDefined(name)) continue;

@@ -76,6 +76,11 @@ export class ConnectionSetup {
     return mode === "transaction" && fit.awaitsFirstStatement(this.#node);
   }
 
+  /** Whether the acquired connection lacks the choice or setup that this statement needs. */
+  mustAcquireAgain(connection: ConnectionState, analysis: StatementAnalysis): boolean {
+    return this.#sequences.needsDiscard(connection, analysis) || this.fitOf(connection) === "unfit";
+  }
+
   /** Called on acquire. `start` or `run` must follow. */
   plan(connection: ConnectionState, isOtherClient: boolean): void {
     const mustCheck = this.#client.pool.implicitCode.catalog.onAcquire(this.#node);
@@ -244,9 +249,9 @@ export class ConnectionSetup {
     return this.#sequences.usesCurrval;
   }
 
-  /** Whether the acquired connection needs DISCARD SEQUENCES before a call, or before a block that may have one. */
-  hasForeignSequenceState(connection: ConnectionState, isCall: boolean): boolean {
-    return this.#sequences.hasForeignState(connection, isCall);
+  /** Whether the statement, or code that it runs, may call currval() or lastval(). */
+  readsCurrval(analysis: StatementAnalysis): boolean {
+    return this.#sequences.isCall(analysis);
   }
 
   /** Called when a statement is sent for execution. Says whether to reserve the connection for currval(). */

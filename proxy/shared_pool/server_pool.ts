@@ -27,8 +27,8 @@ const STALLED_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
-/** How long a waiter expects the release of a suitable connection. About the time to open one. */
-const PATIENCE_MS = 10;
+/** How long others may pass a waiter that no idle connection suits. This limits the rate of replacements. */
+const PATIENCE_MS = 50;
 
 /** A lease that needs a connection. */
 export interface Borrower extends GatedBorrower, Chooser {
@@ -397,12 +397,21 @@ export class ServerPool {
    */
   #serveUnsuited(): void {
     let unserved = 0;
-    for (const borrower of this.#waiting.leading(OVERTAKERS_MAX)) {
+    const leading = this.#waiting.leading(OVERTAKERS_MAX);
+    const mayServeOther = () =>
+      leading.some(
+        (each) => this.#waiting.sinceOf(each) !== undefined && this.#bestIndex(each) >= 0,
+      );
+    for (const borrower of leading) {
       if (this.#idle.length === 0) return;
       if (this.#waiting.sinceOf(borrower) === undefined) continue;
       if (this.#tryGrant(borrower, this.#bestIndex(borrower))) continue;
       const isCovered = ++unserved <= this.#opening || (this.hasRoom && this.refusal === undefined);
-      if (isCovered || (this.#isPatient(borrower) && this.#hasLeasedFor(borrower))) continue;
+      if (
+        isCovered ||
+        (this.#isPatient(borrower) && (this.#hasLeasedFor(borrower) || mayServeOther()))
+      )
+        continue;
       if (!this.#tryGrant(borrower, lastSuitableIndex(this.#idle, borrower, Infinity)))
         this.drop(this.#idle[0] as ServerConnection);
     }

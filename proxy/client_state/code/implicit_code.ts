@@ -166,8 +166,7 @@ export class ImplicitCode {
    */
   sparesSequences(node: NodeId): boolean {
     const { isolation: facts, wasRefused } = this.catalog.sourceOn(node);
-    if (facts === undefined) return wasRefused;
-    return facts.hasCachedSequences && facts.currvalCallers === undefined;
+    return facts?.hasCachedSequences ?? wasRefused;
   }
 
   /** Whether the statement calls a function that runs SQL, or one that was not scanned. */

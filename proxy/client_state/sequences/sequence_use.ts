@@ -5,6 +5,7 @@
 import type { NodeId } from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { Reference } from "../../../core/sql/analysis/code/references.ts";
+import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import type { PoolContext } from "../pool_context.ts";
 import type { CurrvalUsage } from "./currval_usage.ts";
 
@@ -37,8 +38,15 @@ export class SequenceUse {
     return !this.usesCurrval && !this.#mayHaveCalledNextval;
   }
 
-  hasForeignState({ sequenceState }: Connection, isCall: boolean): boolean {
+  isCall(analysis: StatementAnalysis): boolean {
+    return analysis.readsCurrval || this.#pool.implicitCode.readsCurrval(this.#node, analysis);
+  }
+
+  /** Whether the acquired connection needs DISCARD SEQUENCES before a call, or a block that may have one. */
+  needsDiscard({ sequenceState }: Connection, analysis: StatementAnalysis): boolean {
+    const isCall = this.isCall(analysis);
     if (isCall && this.#hasNoState) return true;
+    if (!isCall && !analysis.multiStatement && !isBegin(analysis.statement)) return false;
     return sequenceState === "foreign" && !this.#pool.implicitCode.sparesSequences(this.#node);
   }
 
@@ -71,15 +79,14 @@ export class SequenceUse {
     sql: string,
     connection: Connection | undefined,
   ): "reserve" | "end" | undefined {
-    const { implicitCode } = this.#pool;
-    if (implicitCode.readsCurrval(this.#node, analysis)) this.beforeCurrval();
+    const hadNoState = this.#hasNoState;
     if (connection !== undefined && this.#mayCallNextval(analysis, sql)) {
       this.#mayHaveCalledNextval = true;
       if (connection.sequenceState === "none") connection.sequenceState = "own";
     }
-    if (analysis.readsCurrval) {
+    if (this.isCall(analysis)) {
       // In a transaction block it is too late to discard, but later calls can be protected.
-      if (connection !== undefined && this.#hasNoState) this.#countCall();
+      if (connection !== undefined && hadNoState) this.#countCall();
       this.#insertTable = undefined;
       return "end";
     }

@@ -9,7 +9,6 @@ import { isLive, type NodeId, primaryOrMain } from "../../../core/base/state.ts"
 import { standbyView } from "../../../core/cluster/servers/standby_target.ts";
 import type { PoolMode } from "../../../core/config/pool_modes.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { isBegin } from "../../../core/sql/analysis/transaction_end.ts";
 import type { StartupRequest } from "../../auth/startup.ts";
 import type { Backend } from "../../backend/backend.ts";
 import type { ClientConnections, ClientState } from "../../client_state/client_state.ts";
@@ -247,23 +246,30 @@ export class ClientLeases
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
     this.state.beforeStatement(analysis, sql, isAlone, false);
-    for (const lease of this.#leases)
-      if (lease?.server && !lease.isBusy && this.state.refusesStatement(lease.server.state))
-        return "wait";
-    const { readsCurrval, multiStatement, statement } = analysis;
-    if (!readsCurrval && !multiStatement && !isBegin(statement)) return undefined;
-    const { id, inSegment, status, queue } = this.host.session.primaryLink;
-    const lease = this.#leases[id];
-    // Sequence state is discarded on acquire, so release the connection first.
-    const connection = lease?.connection;
-    const isForeign = connection && lease.setup.hasForeignSequenceState(connection, readsCurrval);
-    if (isForeign && status === IDLE && !inSegment && !lease.isPinned) {
-      if (queue.size > 0) return "wait";
-      this.inspectNow();
+    for (const lease of this.#leases) {
+      if (lease?.server === undefined || lease.isBusy) continue;
+      const { state: connection } = lease.server;
+      // A pipelined statement follows on the connection that was chosen and set up for another.
+      const link = lease.setup.mustAcquireAgain(connection, analysis) && this.#idleLinkOf(lease);
+      if (link && link.queue.size > 0) return "wait";
+      if (link) this.inspectNow();
+      else if (this.state.refusesStatement(connection)) return "wait";
     }
     // A connection that is still acquired may hold the client's own sequence state.
-    if (readsCurrval && lease?.server === undefined) lease?.affinity.beforeCurrval();
+    const primary = this.#leases[this.host.session.primaryLink.id];
+    if (primary?.server === undefined && primary?.setup.readsCurrval(analysis))
+      primary.affinity.beforeCurrval();
     return undefined;
+  }
+
+  /** Defined if the connection can be released once its pending responses have arrived. */
+  #idleLinkOf({ node, isPinned }: Lease): NodeLink | undefined {
+    const { session } = this.host;
+    const link = session.currentLinks()[node];
+    if (link === undefined || isPinned || this.retains(node)) return undefined;
+    const isIdle =
+      link.status === IDLE && !link.inSegment && session.router.transaction.status === "I";
+    return isIdle ? link : undefined;
   }
 
   discardSequenceValues(): void {

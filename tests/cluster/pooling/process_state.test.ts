@@ -146,6 +146,20 @@ describe("a custom setting that the client never made is undefined", () => {
     }
   });
 
+  test("only a statement that can read it needs another connection, also in a pipeline", async () => {
+    const { run, session, scanned } = await databaseWith(schema);
+    await scanned();
+    for (let round = 0; round < 5; round++) {
+      await run("SET app.author = 'ann'", "SELECT FROM audit");
+      await session(async (job) => {
+        const pipeline = ["SELECT count(*) FROM audit", write];
+        job.send(...pipeline.map((sql) => frame("Q", cString(sql))));
+        await job.until("Z");
+        expect(gatherResult(await job.until("Z")).rows).toEqual([[null]]);
+      });
+    }
+  });
+
   test("code that cannot tell the difference needs no other connection", async () => {
     const { run, scanned } = await databaseWith(`CREATE TABLE audit (
         a text DEFAULT nullif(current_setting('app.author', true), ''),
@@ -349,7 +363,8 @@ describe("currval() and lastval() return the client's own value or an error", ()
   });
 
   test("cached values are not wasted while nothing calls them", async () => {
-    const { run, scanned } = await databaseWith(schema(1000));
+    const unused = "CREATE FUNCTION last_note() RETURNS bigint RETURN currval('notes_id_seq')";
+    const { run, scanned } = await databaseWith(`${schema(1000)}; ${unused}`);
     await scanned();
     for (let n = 0; n < 10; n++) await run(order);
     expect(Number(await run(order))).toBeLessThan(4000);
