@@ -1,15 +1,16 @@
 /**
- * Decides which connections can serve one client. A server process keeps two things that no command
- * resets: the custom settings that were ever defined, and the variable types of compiled functions.
+ * Decides which connections can serve one client. A server process keeps three things that no command
+ * resets: the custom settings that were ever defined, the variable types of compiled functions, and its ID.
  *
  * A transaction cannot change its connection, and only its first statement is known. If the rest
  * differs from all that the pool has seen, so that the choice proves wrong, the client is refused.
  */
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/custom_settings.ts";
 import { isBegin } from "../../core/sql/analysis/transaction_end.ts";
+import { returnsPid } from "../../core/sql/rewrite/own_pid.ts";
 import { customNamesOf, type SessionSettings } from "../backend/session_settings.ts";
 import type { SettingName } from "../catalog/code_properties.ts";
 import type { SettingFacts } from "../catalog/setting_facts.ts";
@@ -27,6 +28,10 @@ export type Fit = "good" | "defines" | "unfit";
 const UNSCANNED_MAX = 100;
 /** A client with more transaction blocks can afford to use up one connection per setting. */
 const NEW_CLIENT_BLOCKS = 20;
+
+const PID_SQL_LENGTH_MAX = 4096;
+
+const isBackendPid = ({ name }: FunctionName): boolean => name === "pg_backend_pid";
 
 interface Client {
   readonly pool: PoolContext;
@@ -51,6 +56,8 @@ export class ConnectionFit {
   /** Statements that may have run code which the model lacks. */
   #unscanned: StatementAnalysis[] | undefined;
   #blockCount = 0;
+  /** Defined once it has selected a real process ID. A connection must not keep the client alive. */
+  #identity: object | undefined;
 
   constructor(client: Client) {
     this.#client = client;
@@ -85,6 +92,10 @@ export class ConnectionFit {
       else customSettings.unguarded.add(name);
   }
 
+  get holdsPid(): boolean {
+    return this.#identity !== undefined;
+  }
+
   /** The next statement, if nothing else will run on the connection that it acquires. */
   get wholeTransaction(): StatementAnalysis | undefined {
     const next = this.#next;
@@ -98,7 +109,8 @@ export class ConnectionFit {
 
   // ---------------------------------------------------------------- choosing
 
-  of({ backend: { node }, definedSettings, compiledFunctions }: ConnectionState): Fit {
+  of({ backend: { node }, definedSettings, compiledFunctions, pidHolder }: ConnectionState): Fit {
+    if (pidHolder !== undefined && pidHolder !== this.#identity) return "unfit";
     const { implicitCode, customSettings, latePaths } = this.#client.pool;
     const { ambiguousTypes: types } = implicitCode.catalog.migrations;
     if (types !== undefined) {
@@ -254,6 +266,14 @@ export class ConnectionFit {
     }
     for (const name of defined) this.#define(connection, name);
     if (!usesCatalog(analysis)) return;
+    if (
+      analysis.userFunctions.some(isBackendPid) &&
+      sql.length <= PID_SQL_LENGTH_MAX &&
+      returnsPid(sql)
+    ) {
+      this.#identity ??= {};
+      connection.pidHolder = this.#identity;
+    }
     this.#recordCode(connection, analysis);
     if (pool.implicitCode.catalog.sourceOn(node).changes === "none") return;
     this.#unscanned ??= [];

@@ -56,7 +56,8 @@ export class ConnectionSetup {
 
   /** Whether the client's last connection is better than any other. */
   get prefersLastConnection(): boolean {
-    return this.#sequences.usesCurrval || needsOwnPlans(this.#client.pool);
+    const { fit, pool } = this.#client;
+    return this.#sequences.usesCurrval || fit.holdsPid || needsOwnPlans(pool);
   }
 
   /** A session-mode client gets any connection, since each would need a new one otherwise. */

@@ -76,6 +76,8 @@ export class ConnectionState {
   readonly definedSettings = new DefinedSettings();
   /** Set if the current client got it on the forecast that it defines those settings before it reads them. */
   expectedOpening: Opening | undefined;
+  /** The client that has selected the real process ID. It may signal that process at any time. */
+  pidHolder: object | undefined;
   readonly ddl: DdlTracker;
   sequenceState: SequenceState = "none";
   hasProbeStatement = false;

@@ -261,9 +261,20 @@ export class Session implements HandledSession {
     return error !== undefined;
   }
 
+  get standardStrings(): boolean {
+    return this.router.standardStrings;
+  }
+
+  /** Whether the client is in a transaction block, or pinned. */
+  get keepsProcess(): boolean {
+    return (
+      this.router.transaction.status !== "I" || this.ports.leases?.state.stateLevel === "state"
+    );
+  }
+
   rewrite(bytes: Uint8Array, at: number, end: number): Uint8Array | undefined {
     const { ports, router } = this;
-    const rewritten = ports.ownPid?.rewrite(bytes, at, end, router.standardStrings);
+    const rewritten = ports.ownPid?.rewrite(bytes, at, end, this);
     if (rewritten !== undefined || ports.needsWarnings !== true) return rewritten;
     return keepingWarnings(bytes.subarray(at, end), router);
   }

@@ -29,6 +29,9 @@ export function returningPid(
   return replaced(text, calls, () => replacement);
 }
 
+/** Whether `returningPid` would change the statement. */
+export const returnsPid = (sql: string): boolean => returningPid(sql, 0, true) !== undefined;
+
 /** Makes `pid = ID` and `pid <> ID` on pg_locks and the like compare with the server process. */
 export function comparingPid(
   sql: string,

@@ -8,6 +8,14 @@ const MESSAGE_SIZE_MAX = 4096;
 const [P, I, D] = Buffer.from("pid");
 const LOWERCASE_BIT = 0x20;
 
+const mayKeepProcess = /advisory_lock|^\s*(?:begin|start)\b/i;
+
+interface PidSession {
+  readonly standardStrings: boolean;
+  /** It is in a transaction block, or pinned. */
+  readonly keepsProcess: boolean;
+}
+
 export class OwnPid {
   readonly #pid: number;
   /** Comparisons of other clients stay unchanged, so that they can share prepared statements. */
@@ -17,18 +25,18 @@ export class OwnPid {
     this.#pid = pid;
   }
 
-  /** Undefined if the message needs no change. */
-  rewrite(
-    bytes: Uint8Array,
-    at: number,
-    end: number,
-    standardStrings: boolean,
-  ): Uint8Array | undefined {
+  /**
+   * Undefined if the message needs no change. A client that keeps its server process for now gets
+   * the real ID, which other sessions can look up.
+   */
+  rewrite(bytes: Uint8Array, at: number, end: number, session: PidSession): Uint8Array | undefined {
     const hasSql = bytes[at] === FRONTEND.Query || bytes[at] === FRONTEND.Parse;
     if (!hasSql || end - at > MESSAGE_SIZE_MAX || !containsPid(bytes, at, end)) return undefined;
     return withRewrittenSql(bytes.subarray(at, end), (sql) => {
       if (!mayUseOwnPid(sql)) return undefined;
-      const returning = returningPid(sql, this.#pid, standardStrings);
+      const { standardStrings, keepsProcess } = session;
+      const isReal = keepsProcess || mayKeepProcess.test(sql);
+      const returning = isReal ? undefined : returningPid(sql, this.#pid, standardStrings);
       this.#isKnownToClient ||= returning !== undefined;
       return (
         returning ??

@@ -188,10 +188,24 @@ describe.each([
     expect(codes(await result(saver))).toEqual(["57014"]);
   });
 
+  test("an ID from a transaction block is real, and never names another client", async () => {
+    const [saver, other] = [await connect(), await connect()];
+    await saver.rows("BEGIN; LOCK payments IN ACCESS SHARE MODE");
+    const [[pid] = []] = (await saver.query("SELECT pg_backend_pid()")).rows;
+    const holders = "SELECT pid FROM pg_locks WHERE relation = 'payments'::regclass";
+    expect(await primary.value(holders)).toBe(`${pid}`);
+    await saver.rows("COMMIT");
+    await start(other);
+    const sleeper = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    expect(await primary.value(sleeper)).not.toBe(`${pid}`);
+    await primary.sql(`SELECT pg_cancel_backend(pid) FROM (${sleeper}) AS sleeper`);
+    expect(codes(await result(other))).toEqual(["57014"]);
+  });
+
   test("a client finds its own process by its saved ID", async () => {
     const client = await connect();
-    const [[, pid] = []] = (await client.query("SELECT pg_advisory_lock(7), pg_backend_pid()"))
-      .rows;
+    const [[pid] = []] = (await client.query("SELECT pg_backend_pid()")).rows;
+    await client.rows("SELECT pg_advisory_lock(7)");
     const count = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid";
     for (let i = 0; i < 10; i++) {
       expect((await client.query(`${count} = pg_backend_pid()`)).rows).toEqual([["1"]]);
