@@ -144,10 +144,16 @@ export function nodesOf(catalogs: Catalogs, reference: Reference): readonly Code
   if (access !== "call")
     return catalogs.relationsNamed(reference).map((each) => relationNode(access, each));
   if (name === DDL) return [`call:${DDL}`];
-  return catalogs
-    .functionsNamed(reference)
+  const found = catalogs.functionsNamed(reference);
+  // The packages of orafce have names such as register(), but are rarely in search_path.
+  const isHidden = reference.schema === undefined && found.some(isUsersOwn);
+  return found
+    .filter((each) => !isHidden || !("language" in each) || each.extension !== "orafce")
     .map((each): CodeNode => ("language" in each ? nodeOf(each) : builtinNode(each.name)));
 }
+
+const isUsersOwn = (each: StoredFunction | BuiltinFunction): boolean =>
+  "language" in each && each.extension === null;
 
 /** Functions of extensions come last, so that a cause names the user's own code first. */
 export function graphOf(

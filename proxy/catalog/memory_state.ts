@@ -10,12 +10,13 @@ import type { Volatility } from "./trusted_functions.ts";
 /** By extension: all such functions. orafce's put_line(), for one, stores nothing before enable(). */
 const statefulFunctions: ReadonlyMap<string, readonly string[]> = new Map([
   ["hypopg", ["hypopg_create_index", "hypopg_hide_index"]],
+  ["isn", ["isn_weak"]],
   [
     "orafce",
     [
       ...["enable", "serveroutput", "pack_message", "receive_message", "register", "setsubst"],
       ...["initialize", "seed", "default_holidays", "include_start", "use_easter"],
-      ...["use_great_friday", "set_nonbizday", "unset_nonbizday"],
+      ...["use_great_friday", "set_nonbizday", "unset_nonbizday", "set_nls_sort"],
     ],
   ],
   ["pg_variables", ["pgv_set", "pgv_insert", "pgv_set_int", "pgv_set_text", "pgv_set_jsonb"]],
@@ -50,7 +51,7 @@ export function keepsMemoryState(declared: Declared, source: string): boolean {
   const listed = statefulFunctions.get(extension);
   if (listed !== undefined) return listed.includes(name);
   // Such a function is called only for its side effect.
-  return returnsVoid && volatility === "v" && !sharedStateExtensions.has(extension);
+  return returnsVoid && volatility !== "s" && !sharedStateExtensions.has(extension);
 }
 
 /** Whether the function is only presumed to keep state. That does not hold for an extension's internal ones. */
@@ -61,6 +62,6 @@ const listOf = (names: Iterable<string>): string => [...names].map(literal).join
 
 /** An SQL condition on a row of pg_proc: `keepsMemoryState` may be true. */
 export const mayKeepMemoryState = `(probin IS NOT NULL AND (proname IN (${listOf([...statefulFunctions.values()].flat())})
-    OR prorettype = 'void'::regtype AND provolatile = 'v'
+    OR prorettype = 'void'::regtype AND provolatile <> 's'
       AND concat(${extensionOf("pg_proc", "pg_proc.oid")}) NOT IN (${listOf(sharedStateExtensions)}))
   OR strpos(prosrc, 'GD[') > 0 OR strpos(prosrc, '_SHARED{') > 0)`;

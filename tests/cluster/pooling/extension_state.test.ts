@@ -7,7 +7,7 @@ const test = await testNeeding("postgresql-15-orafce", "postgresql-15-hypopg");
 const servers = oneConnection({ default_pool_size: 2 });
 
 const schema = `CREATE EXTENSION orafce; CREATE EXTENSION hypopg; CREATE EXTENSION "uuid-ossp";
-  CREATE TABLE t (id int);
+  CREATE TABLE t (id int); CREATE FUNCTION register(int) RETURNS int RETURN 1;
   CREATE PROCEDURE debug_on() LANGUAGE plpgsql AS $$BEGIN PERFORM dbms_output.enable(); END$$;
   CREATE FUNCTION work() RETURNS void LANGUAGE plpgsql AS $$BEGIN PERFORM dbms_output.put_line('secret'); END$$;
   CREATE FUNCTION remember(bool) RETURNS void LANGUAGE c AS 'orafce', 'dbms_output_serveroutput';
@@ -42,6 +42,7 @@ for (const [statement, read, found] of [
     "SELECT max(1) AS found FROM hypopg()",
     "1",
   ],
+  ["SELECT oracle.set_nls_sort('C')", "SELECT NULL AS found", null],
 ] as const)
   test(`only its client sees the state of ${statement}`, () =>
     withClients(async (client, other) => {
@@ -55,7 +56,9 @@ for (const [statement, read, found] of [
 
 test("an unknown C function pins only if it has no result", () =>
   withClients(async (client) => {
-    await client.rows("SELECT new_id(), work(), dbms_random.value(), uuid_generate_v4()");
+    await client.rows(
+      "SELECT new_id(), work(), register(1), dbms_random.value(), uuid_generate_v4()",
+    );
     expect(await pinsOf(client)).toEqual([]);
     await client.rows("SELECT remember(true)");
     expect(await pinsOf(client)).toEqual(["extension state in function public.remember"]);
