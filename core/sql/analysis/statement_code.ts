@@ -15,6 +15,9 @@ const beforeBody = /\b(?:do|as|plpgsql)\s*$/i;
 /** Other statements have no code in their strings. */
 const hasCode = /\b(?:do|function|procedure)\b/i;
 
+/** A script may have thousands, each with its own name. */
+const savepointCommand = /^\s*(?:savepoint|release|rollback\s+to)\s/i;
+
 /** A statement is scanned several times in a row. */
 let last: { readonly sql: string; readonly code: ReturnType<typeof analyzeCode> } | undefined;
 
@@ -39,8 +42,10 @@ function otherStatements(sql: string, isTopLevel: boolean): ReadonlySet<string> 
     if (kind === "other" && length <= CODE_LENGTH_MAX) {
       const text = sql.slice(from, end);
       const statement = isTopLevel && text.length > CODE_LENGTH_MAX ? shortened(text) : text;
-      if (!others.has(statement)) length += statement.length;
-      others.add(statement);
+      if (!others.has(statement) && !savepointCommand.test(statement)) {
+        length += statement.length;
+        others.add(statement);
+      }
     }
     from = end + 1;
   }).add(sql, true);
