@@ -10,6 +10,7 @@ export type StatementClass = "query" | "control" | "other";
 
 const queryVerbs = new Set(["select", "with", "values", "insert", "update", "delete", "merge"]);
 const controlVerbs = new Set(["begin", "start", "commit", "end", "rollback"]);
+const savepointVerbs = new Set(["savepoint", "release"]);
 /** A query with one of these words may change the session. */
 const stateWords = new Set(["set_config", "pg_settings", "setseed"]);
 
@@ -98,7 +99,9 @@ export class SqlOutline {
       this.#followsEscapeString = true;
       return to;
     }
-    this.#onName(this.#nameAt(sql, from, to));
+    // A script may have a savepoint for each row.
+    const isSavepoint = this.#statement === "other" && savepointVerbs.has(this.#name);
+    this.#onName(isSavepoint ? sql.slice(from, to).toLowerCase() : this.#nameAt(sql, from, to));
     return to;
   }
 

@@ -116,3 +116,11 @@ test("a long statement with a password is truncated for the log", () => {
   expect(redacted).not.toMatch(/top|secret/);
   expect(redacted.length).toBeLessThan(300_000);
 });
+
+test("the savepoints of a long script are not unknown code", () => {
+  const row = (_: unknown, n: number) =>
+    `SAVEPOINT s${n}; INSERT INTO t VALUES (${n}); RELEASE s${n}`;
+  expect(
+    analyzeStatementCode(Array.from({ length: 6000 }, row).join(";")).untrackedState.size,
+  ).toBe(0);
+});
