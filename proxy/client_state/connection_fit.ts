@@ -92,6 +92,11 @@ export class ConnectionFit {
       else customSettings.unguarded.add(name);
   }
 
+  /** If false, the last connection was chosen for the statement that waits. */
+  get hasRun(): boolean {
+    return this.#first !== undefined;
+  }
+
   get holdsPid(): boolean {
     return this.#identity !== undefined;
   }

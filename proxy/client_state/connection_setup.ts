@@ -79,7 +79,8 @@ export class ConnectionSetup {
 
   /** Whether the acquired connection lacks the choice or setup that this statement needs. */
   mustAcquireAgain(connection: ConnectionState, analysis: StatementAnalysis): boolean {
-    return this.#sequences.needsDiscard(connection, analysis) || this.fitOf(connection) === "unfit";
+    if (this.#sequences.needsDiscard(connection, analysis)) return true;
+    return this.#client.fit.hasRun && this.fitOf(connection) === "unfit";
   }
 
   /** Called on acquire. `start` or `run` must follow. */

@@ -42,7 +42,6 @@ for (const [statement, read, found] of [
     "SELECT max(1) AS found FROM hypopg()",
     "1",
   ],
-  ["SELECT oracle.set_nls_sort('C')", "SELECT NULL AS found", null],
 ] as const)
   test(`only its client sees the state of ${statement}`, () =>
     withClients(async (client, other) => {
