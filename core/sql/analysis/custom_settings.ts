@@ -38,8 +38,7 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const isScanned = (isQuery ? inQuery : inOtherStatement).test(sql);
   const code = isScanned ? analyzeStatementCode(sql) : undefined;
   // The parser does not see the statements of a DO block.
-  if (!isQuery && code?.commands.has("do"))
-    defined.push(...code.changedSettings);
+  if (!isQuery && code?.commands.has("do")) defined.push(...code.changedSettings);
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
     unguarded: [...(code?.unguardedSettings ?? [])],
