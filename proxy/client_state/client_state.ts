@@ -183,11 +183,9 @@ export class ClientState implements PooledState {
     this.fit.beforeStatement(analysis, sql, isAlone, isFastPath);
   }
 
-  /** Terminates the client, and returns true, if that statement would see another client's state. */
-  refusesStatement(connection: ConnectionState): boolean {
-    const error = this.mode === "session" ? undefined : this.fit.refusalOn(connection);
-    if (error !== undefined) this.host.terminate(error);
-    return error !== undefined;
+  /** Defined if that statement would see another client's state on the connection. */
+  refusalOn(connection: ConnectionState): PgpoolError | undefined {
+    return this.mode === "session" ? undefined : this.fit.refusalOn(connection);
   }
 
   recordStatement(

@@ -220,7 +220,7 @@ export class ConnectionFit {
       return new UnfitConnection("A function there was compiled for another search_path.");
     for (const name of definedSettings.names) {
       if (this.#hasDefined(name)) continue;
-      // Without a forecast, only a migration can have added the code. It must not end pinned clients.
+      // Otherwise only a migration can have added the code. It must not disconnect pinned clients.
       const isRead =
         opening === undefined
           ? name !== undefined && this.#nextUse.unguarded.includes(name)
@@ -242,15 +242,21 @@ export class ConnectionFit {
     this.#first = undefined;
     this.#defined.addSettings(settings);
     for (const name of this.#defined.names) pool.customSettings.defined.add(name);
-    connection.compiledFunctions.onAcquire(searchPathOf(settings), this.#searchPath);
-    connection.expectedOpening = this.#forecastFor(connection);
+    const isUnfit =
+      pool.implicitCode.catalog.migrations.ambiguousTypes !== undefined &&
+      this.of(connection) === "unfit";
+    connection.compiledFunctions.onAcquire(
+      searchPathOf(settings),
+      isUnfit ? undefined : this.#searchPath,
+    );
+    connection.expectedOpening = this.#expectationFor(connection);
   }
 
-  /** The opening, if the connection has a setting that only the forecast makes acceptable. */
-  #forecastFor({ backend, definedSettings }: ConnectionState): Opening | undefined {
+  /** Defined if the connection has a setting that the client must not read yet. */
+  #expectationFor({ backend, definedSettings }: ConnectionState): Opening | undefined {
     for (const name of definedSettings.names)
       if (!this.#hasDefined(name) && this.#isUnguarded(backend.node, name))
-        return this.#nextOpening;
+        return this.#nextOpening ?? "";
     return undefined;
   }
 
@@ -315,7 +321,7 @@ class UnfitConnection extends PgpoolError {
   constructor(detail: string) {
     super("terminating connection because its server connection has another client's state", {
       detail,
-      hint: "Connect again and repeat the transaction. It will get another server connection.",
+      hint: "Connect again and repeat the transaction. If this persists, check that the server accepts new connections.",
     });
   }
 }

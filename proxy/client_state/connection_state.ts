@@ -74,7 +74,7 @@ export class ConnectionState {
   readonly codeUse = new CodeUse();
   readonly compiledFunctions = new CompiledFunctions();
   readonly definedSettings = new DefinedSettings();
-  /** Set if the current client got it on the forecast that it defines those settings before it reads them. */
+  /** Set if the current client must not read some of those yet. Empty if no forecast said that it would not. */
   expectedOpening: Opening | undefined;
   /** The client that has selected the real process ID. It may signal that process at any time. */
   pidHolder: object | undefined;

@@ -58,12 +58,15 @@ export class ServerConnection {
     return this.loginInfo?.migrations?.mustClose(this.backend) === true;
   }
 
-  /** It is also unfit if it predates a migration, and the borrower's client does not. */
+  /** False if it predates a migration, and the borrower's client does not. */
+  mayServe({ connectedAt }: Requester): boolean {
+    const migrations = this.loginInfo?.migrations;
+    if (migrations === undefined || connectedAt === undefined) return true;
+    return migrations.mayServe(this.backend, connectedAt);
+  }
+
   fitFor(borrower: Requester): Fit {
-    const { connectedAt } = borrower;
-    if (connectedAt === undefined) return "good";
-    if (this.loginInfo?.migrations?.mayServe(this.backend, connectedAt) === false) return "unfit";
-    return borrower.fitOf?.(this.state) ?? "good";
+    return this.mayServe(borrower) ? (borrower.fitOf?.(this.state) ?? "good") : "unfit";
   }
 
   /** Prevents reuse: the pool closes the connection on release. Cannot be undone. */

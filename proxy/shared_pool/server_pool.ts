@@ -172,6 +172,8 @@ export class ServerPool {
   /** Incremented by `recycle`, to invalidate connections that are still being opened. */
   #generation = 0;
   #hasOpenFailed = false;
+  /** Whether a connection was closed to make room during the current `refusal`. */
+  #hasMadeRoom = false;
   #probedAt = Number.NEGATIVE_INFINITY;
   /** The connection that was opened last; it may be closed by now. */
   newest: ServerConnection | undefined;
@@ -406,15 +408,39 @@ export class ServerPool {
       if (this.#idle.length === 0) return;
       if (this.#waiting.sinceOf(borrower) === undefined) continue;
       if (this.#tryGrant(borrower, this.#bestIndex(borrower))) continue;
-      const isCovered = ++unserved <= this.#opening || (this.hasRoom && this.refusal === undefined);
-      if (
-        isCovered ||
-        (this.#isPatient(borrower) && (this.#hasLeasedFor(borrower) || mayServeOther()))
-      )
+      if (++unserved <= this.#opening) continue;
+      if (this.#isRefused) this.#serveWithoutOpening(borrower);
+      else if (this.hasRoom) continue;
+      else if (this.#isPatient(borrower) && (this.#hasLeasedFor(borrower) || mayServeOther()))
         continue;
-      if (!this.#tryGrant(borrower, lastSuitableIndex(this.#idle, borrower, Infinity)))
-        this.drop(this.#idle[0] as ServerConnection);
+      else if (!this.#tryGrantKept(borrower)) this.#replaceIdle();
     }
+  }
+
+  /** Also grants a connection that is kept for others. */
+  #tryGrantKept(borrower: Borrower): boolean {
+    return this.#tryGrant(borrower, lastSuitableIndex(this.#idle, borrower, Infinity));
+  }
+
+  /** The server may refuse the new connection, so few are at stake at a time, and never the last one. */
+  #replaceIdle(): void {
+    const server = this.#idle[0] as ServerConnection;
+    if (this.#opening >= this.#deps.limits().size / 4) return;
+    if (this.#all.size > 1 || this.#deps.caps?.reachedLimit(this) !== undefined) this.drop(server);
+    else if (!this.isOpening) this.open(server);
+  }
+
+  /** The server refuses new connections. On an unfit one, only statements that could tell fail. */
+  #serveWithoutOpening(borrower: Borrower): void {
+    const { refusal, now } = this;
+    if (this.#tryGrantKept(borrower)) return;
+    const at = this.#idle.findLastIndex((server) => server.mayServe(borrower));
+    const isFull = refusal !== undefined && isTooManyConnections(refusal.error);
+    // One attempt to make room. Another application may take it.
+    if (at < 0 || (isFull && !this.#hasMadeRoom && this.#all.size > 1)) {
+      this.#hasMadeRoom = true;
+      this.drop(this.#idle[0] as ServerConnection);
+    } else if (!isFull || now - refusal.since >= STALLED_MS) this.#tryGrant(borrower, at);
   }
 
   /** Waiters run out of patience one at a time, so that a long queue does not replace all connections. */
@@ -577,13 +603,15 @@ export class ServerPool {
     return !this.#hasOpenFailed || this.probe();
   }
 
-  /** Opens a connection regardless of limits. */
-  open(): void {
+  /** Opens a connection regardless of limits. If that succeeds, `replaced` is closed. */
+  open(replaced?: ServerConnection): void {
     this.#opening++;
     this.#onResize();
     const generation = this.#generation;
     this.#deps.open().then(
       (server) => {
+        // While this one still counts, closing the other opens no further one.
+        if (replaced !== undefined) this.#expire((each) => each === replaced);
         this.#opening--;
         const isNeeded = this.#waiting.size > 0 || this.#deps.isServing();
         if (!isNeeded || generation !== this.#generation) server.backend.close();
@@ -603,7 +631,7 @@ export class ServerPool {
     if (server.backend.isRetired) server.backend.close();
     if (!server.backend.closed) {
       this.refusal = undefined;
-      this.#isRefused = this.#hasOpenFailed = false;
+      this.#isRefused = this.#hasOpenFailed = this.#hasMadeRoom = false;
       this.newest = server;
       this.#addIdle(server);
     }
@@ -622,7 +650,7 @@ export class ServerPool {
   }
 
   /**
-   * Waiters stay queued if other connections are in use or a full server may free one. Otherwise
+   * Waiters stay queued if the pool has other connections or a full server may free one. Otherwise
    * they are rejected.
    */
   #onOpenFailed(error: Error): void {
@@ -633,9 +661,9 @@ export class ServerPool {
     const shouldFailFast =
       now - since >= FULL_MS && !this.isServed && !this.isOpening && this.#deps.isStandby();
     const isReachable = error instanceof AuthenticationFailed;
-    const expectsRelease = this.leasedCount > this.listenConnections.size;
+    const hasOthers = this.#all.size > this.listenConnections.size;
     this.#isRefused =
-      isReachable && (expectsRelease || (isTooManyConnections(error) && !shouldFailFast));
+      isReachable && (hasOthers || (isTooManyConnections(error) && !shouldFailFast));
     if (this.#isRefused) {
       this.serve();
       return;

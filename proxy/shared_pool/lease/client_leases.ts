@@ -12,6 +12,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { StartupRequest } from "../../auth/startup.ts";
 import type { Backend } from "../../backend/backend.ts";
 import type { ClientConnections, ClientState } from "../../client_state/client_state.ts";
+import type { ConnectionState } from "../../client_state/connection_state.ts";
 import type { PoolLoad, PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { PooledConnections } from "../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../session/protocol/pending_response.ts";
@@ -253,13 +254,22 @@ export class ClientLeases
       const link = lease.setup.mustAcquireAgain(connection, analysis) && this.#idleLinkOf(lease);
       if (link && link.queue.size > 0) return "wait";
       if (link) this.inspectNow();
-      else if (this.state.refusesStatement(connection)) return "wait";
+      else if (this.#refuses(lease, connection)) return "wait";
     }
     // A connection that is still acquired may hold the client's own sequence state.
     const primary = this.#leases[this.host.session.primaryLink.id];
     if (primary?.server === undefined && primary?.setup.readsCurrval(analysis))
       primary.affinity.beforeCurrval();
     return undefined;
+  }
+
+  #refuses(lease: Lease, connection: ConnectionState): boolean {
+    const error = this.state.refusalOn(connection);
+    if (error === undefined) return false;
+    // The pool may be unable to replace the connection.
+    if (this.#idleLinkOf(lease)?.queue.size === 0) this.inspectNow();
+    this.host.terminate(error);
+    return true;
   }
 
   /** Defined if the connection can be released once its pending responses have arrived. */
@@ -335,7 +345,9 @@ export class ClientLeases
       const { server } = lease;
       if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
-      if (server !== undefined && session.connectionAcquired(lease)) return;
+      // Only the general path can refuse a statement on a connection that was the last resort.
+      const isFit = lease.pool.refusal === undefined || server?.fitFor(lease) !== "unfit";
+      if (server !== undefined && isFit && session.connectionAcquired(lease)) return;
       session.nodesChanged();
       this.#releaseIfIdle(); // the route may have changed
     } catch (error) {

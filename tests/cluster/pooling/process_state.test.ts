@@ -53,7 +53,7 @@ async function databaseWith(schema: string) {
         return (await work()) === before;
       });
     });
-  return { direct, session, run, scanned };
+  return { direct, session, run, scanned, database: login.database };
 }
 
 async function outcomeOf(client: RawClient, statements: readonly string[]) {
@@ -158,6 +158,26 @@ describe("a custom setting that the client never made is undefined", () => {
         expect(gatherResult(await job.until("Z")).rows).toEqual([[null]]);
       });
     }
+  });
+
+  test("while the server refuses logins, only a statement that reads it fails", async () => {
+    const { session, scanned, direct, database } = await databaseWith(schema);
+    await scanned();
+    await session((web) =>
+      session(async (job) => {
+        await web.rows("BEGIN");
+        // Any other connection may lack the setting.
+        await direct(`SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
+          WHERE datname = current_database() AND state = 'idle'`);
+        await web.rows("SET LOCAL app.author = 'ann'; COMMIT");
+        await primary.sql(`ALTER DATABASE ${database} ALLOW_CONNECTIONS false`);
+        expect(await outcomeOf(job, ["BEGIN", "SELECT 1", "COMMIT"])).toBe("1");
+        job.send(frame("Q", cString(write)));
+        const { errors, rows } = gatherResult(await job.until("D", "E"));
+        expect(["40001", null]).toContain(errors[0]?.C ?? rows[0]?.[0] ?? null);
+        expect(await outcomeOf(web, [write])).toBe("");
+      }),
+    );
   });
 
   test("code that cannot tell the difference needs no other connection", async () => {

@@ -113,6 +113,54 @@ test("a poll neither enlarges the pool nor changes which connection is next", as
   expect(new Client().ask(pool).server === only).toBe(true);
 });
 
+/** Fills the pool with idle connections, and returns a client that none of them fits. */
+async function unfitClientOf({ pool }: Fixture, count: number) {
+  const clients = Array.from({ length: count }, () => new Client().ask(pool));
+  await settle();
+  const unfit = clients.map(({ server }) => server as ServerConnection);
+  for (const server of unfit) pool.release(server);
+  const fitOf = (state: object) => (unfit.some((each) => each.state === state) ? "unfit" : "good");
+  return { unfit, client: Object.assign(new Client(), { connectedAt: 0, fitOf }) };
+}
+
+test.each([1, 4])("a pool of %d replaces one connection that does not fit", async (size) => {
+  const fixture = new Fixture({ size });
+  const { client, unfit } = await unfitClientOf(fixture, size);
+  client.ask(fixture.pool);
+  await settle();
+  expect(unfit).not.toContain(client.server);
+  expect([client.server !== undefined, fixture.pool.size, fixture.opened]).toEqual([
+    true,
+    size,
+    size + 1,
+  ]);
+});
+
+test.each([
+  ["28P01", 1, 1],
+  ["28P01", 4, 3],
+  ["53300", 1, 1],
+  ["53300", 4, 2],
+])("after error %s, a pool of %d keeps %d connections and uses them", async (code, size, kept) => {
+  const fixture = new Fixture({ size });
+  const { pool } = fixture;
+  const { client, unfit } = await unfitClientOf(fixture, size);
+  fixture.fails = new BackendRefused(
+    "",
+    "",
+    errorResponse({ severity: "FATAL", code, message: "" }),
+  );
+  client.ask(pool);
+  for (let second = 0; second < 4; second++) {
+    await settle();
+    fixture.now += 1000;
+    pool.tick();
+  }
+  await settle();
+  expect([client.error, pool.size]).toEqual([undefined, kept]);
+  expect(unfit).toContain(client.server as ServerConnection);
+});
+
 test("the pool respects its size and serves clients in FIFO order", async () => {
   const { pool } = new Fixture();
   const clients = [1, 2, 3, 4].map(() => new Client().ask(pool));
