@@ -39,20 +39,29 @@ function readSetting(found: Findings, name: Setting, isGuarded: boolean): void {
 }
 
 const guardFunctions = wordSet("nullif coalesce");
+const conditionStarts = wordSet("if elsif when where");
 const typesWithoutEmptyValue = wordSet("int integer bigint smallint int4 int8 uuid boolean bool");
 
 /**
  * Whether the call of current_setting() at `at` has the same outcome for an undefined and an empty
- * setting: NULLIF or COALESCE makes them equal, or both are an error.
+ * setting: NULLIF or COALESCE makes them equal, both fail a test for a value, or both are an error.
  */
 function isGuardedRead(code: CodeTokens, at: number): boolean {
   const close = code.close(at + 1);
   const isMissingOk = code.word(close - 1) === "true";
   if (code.find(argumentEnds, at + 2) === close)
     return code.word(close + 1) === "::" && typesWithoutEmptyValue.has(code.word(close + 2));
-  const open = code.word(at - 1) === "." ? at - 3 : at - 1;
-  const isGuard = code.word(open) === "(" && guardFunctions.has(code.word(open - 1));
-  return isMissingOk && isGuard && code.word(close + 1) === "," && code.string(close + 2) === "";
+  if (!isMissingOk) return false;
+  const before = code.word(at - 1) === "." ? at - 3 : at - 1;
+  if (code.word(before) === "(" && guardFunctions.has(code.word(before - 1)))
+    return code.word(close + 1) === "," && code.string(close + 2) === "";
+  if (code.word(close + 1) === "is") {
+    const from = code.word(close + 2) === "not" ? close + 4 : close + 3;
+    return code.word(from - 1) === "distinct" && Boolean(code.string(from + 1));
+  }
+  // Under NOT, false would differ from NULL.
+  const isCondition = conditionStarts.has(code.word(before));
+  return isCondition && code.word(close + 1) === "=" && Boolean(code.string(close + 2));
 }
 
 const argumentEnds = wordSet(", )");

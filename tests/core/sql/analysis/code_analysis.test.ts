@@ -102,3 +102,24 @@ test.each([
 ])("'%s' is not a date or time", (text) =>
   expect(analyzeCode(`RETURN '${text}'`).hasDateLiteral).toBe(false),
 );
+
+test.each([
+  ["RETURN ?", true],
+  ["RETURN coalesce(?, 'system')", true],
+  ["IF ? IS NULL THEN", true],
+  ["IF ? = '' THEN", true],
+  ["IF NOT ? = 'on' THEN", true],
+  ["RETURN ?::int", true],
+  ["RETURN current_setting('a.b')", true],
+  ["RETURN nullif(current_setting('a.b'), '')", true],
+  ["SHOW a.b", true],
+  ["RETURN nullif(?, '')", false],
+  ["RETURN coalesce(pg_catalog.?, '')", false],
+  ["IF ? = 'on' THEN", false],
+  ["RETURN ? IS DISTINCT FROM 'on'", false],
+  ["RETURN current_setting('a.b')::uuid", false],
+  ["RETURN current_setting('work_mem')", false],
+])("%s can tell an undefined setting from an empty one: %p", (source, expected) => {
+  const { unguardedSettings } = analyzeCode(source.replace("?", "current_setting('a.b', true)"));
+  expect([...unguardedSettings]).toEqual(expected ? ["a.b"] : []);
+});
