@@ -154,7 +154,8 @@ export class DatabaseCatalog {
     for (const [index, source] of this.#byNode.entries()) {
       const node = index as NodeId;
       if (pools === undefined || source === undefined || this.#checks.has(node)) continue;
-      const mustPoll = () => wasRefused || !isPollable(source) || isHeld(node);
+      // The check of a large database takes too long for a statement to wait for it after each pause.
+      const mustPoll = () => wasRefused || source.isLarge || !isPollable(source) || isHeld(node);
       const query = source.schedule.tick(now, mustPoll)
         ? sharingSnapshot((sql) => pools.query(node, sql))
         : undefined;
