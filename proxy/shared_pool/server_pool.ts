@@ -159,6 +159,8 @@ export class ServerPool {
   /** Waiters that are not statements, such as logins and background scans. */
   waitingInternalCount = 0;
   #opening = 0;
+  /** Whether one of those will replace the pool's only connection. */
+  #isReplacing = false;
   /** Dedicated login connections that count toward the limits. */
   #logins = 0;
   /**
@@ -608,22 +610,28 @@ export class ServerPool {
     this.#opening++;
     this.#onResize();
     const generation = this.#generation;
+    this.#isReplacing ||= replaced !== undefined;
     this.#deps.open().then(
       (server) => {
         // While this one still counts, closing the other opens no further one.
         if (replaced !== undefined) this.#expire((each) => each === replaced);
-        this.#opening--;
+        this.#endOpening(replaced);
         const isNeeded = this.#waiting.size > 0 || this.#deps.isServing();
         if (!isNeeded || generation !== this.#generation) server.backend.close();
         this.add(server);
         if (server.backend.closed) this.#deps.caps?.admit(this);
       },
       (error: Error) => {
-        this.#opening--;
+        this.#endOpening(replaced);
         this.#onResize();
         this.#onOpenFailed(error);
       },
     );
+  }
+
+  #endOpening(replaced: ServerConnection | undefined): void {
+    this.#opening--;
+    if (replaced !== undefined) this.#isReplacing = false;
   }
 
   /** Adds a new connection, which the server may already have closed. */
@@ -771,7 +779,8 @@ export class ServerPool {
   /** A deadlock or a reload has left more connections than the pool may have. */
   get #isOversized(): boolean {
     const { size, reserve, stallReserve } = this.#deps.limits();
-    return this.size > size + reserve + (this.#stalls.isClosed ? stallReserve : 0);
+    const replacing = Number(this.#isReplacing);
+    return this.size - replacing > size + reserve + (this.#stalls.isClosed ? stallReserve : 0);
   }
 
   /**
