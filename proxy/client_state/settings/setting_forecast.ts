@@ -9,7 +9,8 @@ import type { SettingName } from "../../catalog/code_properties.ts";
 /** Statements that assign different values have different analyses, so their names are the key. */
 export type Opening = StatementAnalysis | string;
 
-const OBSERVATIONS_MIN = 3;
+/** A series of settings rarely varies. What follows a query may depend on its result. */
+const OBSERVATIONS_MIN = { afterSetting: 3, afterQuery: 100 };
 const OPENINGS_MAX = 5000;
 
 export const openingOf = (analysis: StatementAnalysis): Opening =>
@@ -26,7 +27,9 @@ export class SettingForecast {
   readonly #counts = new Map<Opening, Map<SettingName, number>>();
 
   definesFirst(opening: Opening, name: SettingName): boolean {
-    return (this.#counts.get(opening)?.get(name) ?? 0) >= OBSERVATIONS_MIN;
+    const isSetting = typeof opening === "string" || opening.settingChanges.length > 0;
+    const count = this.#counts.get(opening)?.get(name) ?? 0;
+    return count >= OBSERVATIONS_MIN[isSetting ? "afterSetting" : "afterQuery"];
   }
 
   onDefined(opening: Opening, name: SettingName): void {

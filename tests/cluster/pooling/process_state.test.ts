@@ -135,7 +135,6 @@ describe("a custom setting that the client never made is undefined", () => {
       ["BEGIN", set],
       ["BEGIN", "SELECT sign_in()"],
       ["BEGIN", "SET LOCAL app.tenant = 1", set],
-      ["BEGIN", "SELECT FROM audit", set],
       ["BEGIN", "SELECT 1", "COMMIT", "BEGIN", set],
     ]) {
       const pids = new Set();
