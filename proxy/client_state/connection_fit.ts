@@ -15,7 +15,8 @@ import { customNamesOf, type SessionSettings } from "../backend/session_settings
 import type { SettingName } from "../catalog/code_properties.ts";
 import type { SettingFacts } from "../catalog/setting_facts.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
-import { pathAfter, pathChangeOf, type SearchPath, searchPathOf } from "./code/search_paths.ts";
+import type { NextPath } from "./code/compiled_functions.ts";
+import { pathAfter, pathChangeOf, searchPathOf } from "./code/search_paths.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import type { PoolContext } from "./pool_context.ts";
 import { DefinedSettings } from "./settings/defined_settings.ts";
@@ -32,6 +33,11 @@ const NEW_CLIENT_BLOCKS = 20;
 const PID_SQL_LENGTH_MAX = 4096;
 
 const isBackendPid = ({ name }: FunctionName): boolean => name === "pg_backend_pid";
+
+/** The next statement may be a BEGIN, or a set_config() whose name is bound later. */
+const hidesPath = (next: StatementAnalysis): boolean =>
+  (isBegin(next.statement) && !next.multiStatement) ||
+  next.settingChanges.some(({ name }) => name === undefined);
 
 interface Client {
   readonly pool: PoolContext;
@@ -116,12 +122,9 @@ export class ConnectionFit {
 
   of({ backend: { node }, definedSettings, compiledFunctions, pidHolder }: ConnectionState): Fit {
     if (pidHolder !== undefined && pidHolder !== this.#identity) return "unfit";
-    const { implicitCode, customSettings, latePaths } = this.#client.pool;
+    const { implicitCode, customSettings, usedPaths } = this.#client.pool;
     const { ambiguousTypes: types } = implicitCode.catalog.migrations;
-    if (types !== undefined) {
-      const late = this.wholeTransaction === undefined ? latePaths : undefined;
-      if (!compiledFunctions.suits(types, this.#searchPath, late)) return "unfit";
-    }
+    if (types && !compiledFunctions.suits(types, usedPaths, this.#nextPath)) return "unfit";
     if (this.#rejectsAny(node, definedSettings) && !this.#readsNone(node, definedSettings))
       return "unfit";
     for (const name of customSettings.defined.names)
@@ -202,10 +205,12 @@ export class ConnectionFit {
     return this.#client.pool.implicitCode.catalog.sourceOn(node).isolation?.customSettings;
   }
 
-  /** The one that the next statement leaves, if that is known before its Bind. */
-  get #searchPath(): SearchPath {
-    const change = this.#next && pathChangeOf(this.#next);
-    return change ? pathAfter(change, this.#nextSql) : searchPathOf(this.#client.settings);
+  get #nextPath(): NextPath {
+    const next = this.#next;
+    const change = next && pathChangeOf(next);
+    const path = change ? pathAfter(change, this.#nextSql) : searchPathOf(this.#client.settings);
+    const isBlind = next === undefined || path === undefined || hidesPath(next);
+    return { path, isBlind, isWhole: this.wholeTransaction !== undefined };
   }
 
   // ---------------------------------------------------------------- refusing
@@ -242,13 +247,7 @@ export class ConnectionFit {
     this.#first = undefined;
     this.#defined.addSettings(settings);
     for (const name of this.#defined.names) pool.customSettings.defined.add(name);
-    const isUnfit =
-      pool.implicitCode.catalog.migrations.ambiguousTypes !== undefined &&
-      this.of(connection) === "unfit";
-    connection.compiledFunctions.onAcquire(
-      searchPathOf(settings),
-      isUnfit ? undefined : this.#searchPath,
-    );
+    connection.compiledFunctions.onAcquire(searchPathOf(settings));
     connection.expectedOpening = this.#expectationFor(connection);
   }
 
@@ -265,11 +264,12 @@ export class ConnectionFit {
     const { pool } = this.#client;
     const { node } = connection.backend;
     const { defined, unguarded } = customSettingUseOf(analysis, sql);
+    const isFirst = this.#first === undefined;
     // A deferred BEGIN is sent when the statement after it is already waiting.
     if (isBegin(analysis.statement)) this.#blockCount++;
     else this.#first ??= this.#next ?? analysis;
     if (this.#first !== undefined || this.#next === analysis) this.#next = undefined;
-    connection.compiledFunctions.onStatement(pool, node, analysis, sql);
+    connection.compiledFunctions.onStatement(pool, node, analysis, sql, isFirst);
     for (const name of pool.customSettings.defined.names) {
       if (this.#first === undefined || this.#hasDefined(name)) continue;
       if (unguarded.includes(name) || this.#factsOn(node)?.isReadBy(analysis, name))

@@ -6,7 +6,7 @@ import type { StatementTable } from "../session/statements/statement_table.ts";
 import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { CheckQueue } from "./auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
-import type { LatePaths } from "./code/search_paths.ts";
+import type { UsedPaths } from "./code/search_paths.ts";
 import type { CurrvalUsage } from "./sequences/currval_usage.ts";
 import type { CustomSettingUsage } from "./settings/custom_setting_usage.ts";
 import type { SettingsCache } from "./settings/settings_cache.ts";
@@ -31,6 +31,6 @@ export interface PoolContext {
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
   readonly customSettings: CustomSettingUsage;
-  readonly latePaths: LatePaths;
+  readonly usedPaths: UsedPaths;
   nodeOf(node: NodeId): NodeContext;
 }

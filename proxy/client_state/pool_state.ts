@@ -18,7 +18,7 @@ import { StatementTable } from "../session/statements/statement_table.ts";
 import { CheckQueue, type CheckQueueDeps } from "./auto_prepare/check_queue.ts";
 import { type ClientConnections, ClientState } from "./client_state.ts";
 import { ImplicitCode } from "./code/implicit_code.ts";
-import { LatePaths } from "./code/search_paths.ts";
+import { UsedPaths } from "./code/search_paths.ts";
 import { ConnectionState } from "./connection_state.ts";
 import { inspect } from "./inspection/full_inspection.ts";
 import { namesInCode } from "./inspection/session_state.ts";
@@ -68,7 +68,7 @@ export class PoolState {
       isolation,
       implicitCode,
       customSettings: new CustomSettingUsage(),
-      latePaths: new LatePaths(),
+      usedPaths: new UsedPaths(),
       nodeOf: (node) => this.#nodeOf(node),
     };
   }

@@ -9,13 +9,23 @@ import type { MigrationMonitor } from "../../catalog/migration_monitor.ts";
 import type { ImplicitCode } from "./implicit_code.ts";
 import {
   haveSameTypes,
-  type LatePaths,
   pathAfter,
   pathChangeOf,
   type SearchPath,
+  type UsedPaths,
 } from "./search_paths.ts";
 
-type Pool = { readonly implicitCode: ImplicitCode; readonly latePaths: LatePaths };
+type Pool = { readonly implicitCode: ImplicitCode; readonly usedPaths: UsedPaths };
+
+/** What is known about the next transaction's search_path. */
+export type NextPath = {
+  /** That of the session, or the one that the first statement sets. */
+  readonly path: SearchPath;
+  /** The first statement, or the value that it sets, is not known yet. */
+  readonly isBlind: boolean;
+  /** No other statement follows. */
+  readonly isWhole: boolean;
+};
 
 export class CompiledFunctions {
   /** Undefined before the first client. */
@@ -26,9 +36,9 @@ export class CompiledFunctions {
   #firstCall: { readonly path: SearchPath } | undefined;
   /** Whether that preceded the current acquire. */
   #isInherited = false;
-  /** The current search_path, and the one for which this connection was chosen. */
+  /** The current search_path, and when a statement has set it since the acquire. */
   #path: SearchPath;
-  #chosenPath: SearchPath;
+  #setBy: keyof UsedPaths | undefined;
 
   /** Called on acquire. Returns whether DISCARD PLANS must run first. */
   takeOutdatedPlans({ planVersion }: MigrationMonitor): boolean {
@@ -42,19 +52,20 @@ export class CompiledFunctions {
     this.#planVersion = -1;
   }
 
-  /** Whether calls with `path`, if it is known, and with the `late` ones would compile the same types. */
-  suits(types: AmbiguousTypes, path: SearchPath, late: LatePaths | undefined): boolean {
+  /** Whether the next transaction would compile the same types. */
+  suits(types: AmbiguousTypes, used: UsedPaths, { path, isBlind, isWhole }: NextPath): boolean {
     const first = this.#firstCall;
     if ((this.#knownTypes ?? types) !== types) return false;
     if (first === undefined) return true;
-    if (late?.haveTypesOf(types, first.path) === false) return false;
+    if (!isWhole && !used.late.haveTypesOf(types, first.path)) return false;
+    if (isBlind && !used.early.haveTypesOf(types, first.path)) return false;
     return haveSameTypes(types, first.path, path ?? first.path);
   }
 
-  onAcquire(path: SearchPath, chosenPath: SearchPath): void {
+  onAcquire(path: SearchPath): void {
     this.#isInherited = this.#firstCall !== undefined;
     this.#path = path;
-    this.#chosenPath = chosenPath;
+    this.#setBy = undefined;
   }
 
   /** Called before a statement is sent. If true, it must be refused, and later choices will avoid that. */
@@ -62,24 +73,39 @@ export class CompiledFunctions {
     const { catalog } = pool.implicitCode;
     const types = catalog.migrations.ambiguousTypes;
     if (types === undefined || !this.#isInherited) return false;
-    if (haveSameTypes(types, this.#firstCall?.path, this.#path)) return false;
-    if (this.#path === this.#chosenPath && this.#path !== undefined) return false;
+    // A statement that sets the path has had its connection chosen for it.
+    if (haveSameTypes(types, this.#firstCall?.path, this.#path) || pathChangeOf(analysis))
+      return false;
     if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return false;
-    pool.latePaths.add(this.#path);
+    this.#recordPath(pool);
     return true;
   }
 
-  onStatement(pool: Pool, node: NodeId, analysis: StatementAnalysis, sql: string): void {
-    const { implicitCode, latePaths } = pool;
+  /** `isFirst`: no statement but BEGIN has run since the acquire. */
+  onStatement(
+    pool: Pool,
+    node: NodeId,
+    analysis: StatementAnalysis,
+    sql: string,
+    isFirst: boolean,
+  ): void {
+    const { implicitCode } = pool;
     const { catalog } = implicitCode;
     const types = catalog.migrations.ambiguousTypes;
     if (this.#knownTypes === undefined && implicitCode.runsFunction(node, analysis))
       this.#knownTypes = types ?? "none";
     if (types === undefined) return;
     const change = pathChangeOf(analysis);
-    if (change !== undefined) this.#path = pathAfter(change, sql);
+    if (change !== undefined) {
+      this.#path = pathAfter(change, sql);
+      this.#setBy = isFirst ? "early" : "late";
+    }
     if (!types.mayReach(catalog.sourceOn(node).model, analysis)) return;
     this.#firstCall ??= { path: this.#path };
-    if (this.#path === undefined || this.#path !== this.#chosenPath) latePaths.add(this.#path);
+    this.#recordPath(pool);
+  }
+
+  #recordPath({ usedPaths }: Pool): void {
+    if (this.#setBy !== undefined) usedPaths[this.#setBy].add(this.#path);
   }
 }

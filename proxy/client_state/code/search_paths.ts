@@ -32,11 +32,15 @@ export function pathAfter(change: SettingChange, sql: string): SearchPath {
 export const haveSameTypes = (types: AmbiguousTypes, a: SearchPath, b: SearchPath): boolean =>
   a !== undefined && b !== undefined && types.keyOf(a) === types.keyOf(b);
 
-/**
- * The paths with which a pool's clients have called functions, and which they set only after their
- * connection was chosen. Any transaction block may do so again.
- */
-export class LatePaths {
+/** The paths with which a pool's clients have called functions, after setting them in that transaction. */
+export class UsedPaths {
+  /** Set by the first statement. They matter if a connection is chosen before its value is known. */
+  readonly early = new PathSet();
+  /** Set by a later one. Any transaction block may do so again. */
+  readonly late = new PathSet();
+}
+
+export class PathSet {
   readonly #paths = new Set<SearchPath>();
   /** A path with the types of all, for `#types`. */
   #common: SearchPath;
