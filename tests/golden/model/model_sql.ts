@@ -66,7 +66,7 @@ export type Plan = {
     | "execute"
     | "deallocate"
     | "discard_all"
-    | "discard_plans"
+    | "discard_cache"
     | "copy_in"
     | "copy_out"
     | "declare"
@@ -118,7 +118,7 @@ const grammar: readonly Row[] = [
   ["execute", /^EXECUTE (\w+)$/],
   ["deallocate", /^DEALLOCATE (\w+)$/],
   ["discard_all", /^DISCARD ALL$/],
-  ["discard_plans", /^DISCARD PLANS$/],
+  ["discard_cache", /^DISCARD (PLANS|SEQUENCES)$/],
   ["copy_in", /^COPY t FROM STDIN$/],
   ["copy_out", /^COPY t TO STDOUT$/],
   ["declare", /^DECLARE (\w+) CURSOR FOR SELECT generate_series\(1, (\d+)\)$/],
@@ -435,8 +435,8 @@ export class SqlSession {
         return this.#cursor(plan, word);
       case "cursors":
         return one(this.portals.has(word) ? "1" : "0");
-      case "discard_plans":
-        return done("DISCARD PLANS");
+      case "discard_cache":
+        return done(`DISCARD ${word}`);
       case "listen":
         this.#write("LISTEN");
         this.#listening.add(word);

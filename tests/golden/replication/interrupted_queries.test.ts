@@ -63,14 +63,23 @@ test.each([
   [1, "CEe", 0],
   [4, "CCCCEe", 1],
 ])(
-  "both nodes stop after %d statements of a query string that is too long to be parsed",
+  "both nodes stop after %d statements of a query string that is not parsed",
   (at, response, rows) => {
     const cluster = new Cluster();
     cluster.main.server.failAfter(at, errorOf("55P03"));
-    const received = cluster.respond(`Q ${block};${" ".repeat(BUFFERED_SIZE_MAX)}${block}`);
+    const slowToLex = `INSERT INTO t VALUES (CAST(${"+".repeat(1000)}1 AS int))`;
+    const received = cluster.respond(`Q ${block}; BEGIN; ${slowToLex}; COMMIT`);
     expect([received, cluster.rows]).toEqual([response, [rows, rows]]);
+    expect(cluster.fixture.noted.join()).toContain("pgpool cannot analyse");
   },
 );
+
+test("no node runs a script that is too long to be parsed", () => {
+  const cluster = new Cluster();
+  const received = cluster.respond(`Q ${block};${" ".repeat(BUFFERED_SIZE_MAX)}${block}`);
+  expect([received, cluster.rows]).toEqual(["Ei", [0, 0]]);
+  expect(Buffer.from(cluster.fixture.seen).toString()).toContain("54000");
+});
 
 test.each([
   ";SELECT ';' -- ;\n;; COMMIT ",
