@@ -71,7 +71,8 @@ const secondSnapshot: Route = {
     severity: "ERROR",
     code: "0A000",
     message: "query needs the primary, but the transaction's snapshot is on a standby",
-    detail: "It reads a table and calls a function such as set_config() or pg_advisory_lock().",
+    detail:
+      "It reads a table and calls a function such as set_config(), pg_advisory_lock() or txid_current().",
     hint: "Call the function in a separate statement, or begin the transaction without READ ONLY.",
   }),
 };

@@ -1,5 +1,6 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
 import type { StatementAnalysis } from "./analyze.ts";
+import { primaryFunctions, showsServerState } from "./builtin_functions.ts";
 
 /**
  * `both`: it changes a setting needed on the primary and on that standby. `neither`: it needs the
@@ -13,14 +14,25 @@ const primaryOnly: ReadonlySet<string> = new Set([
   ...["pg_current_wal_lsn", "pg_current_wal_insert_lsn", "pg_current_wal_flush_lsn"],
 ]);
 
+/** Normally routed to the primary, but the server that has the snapshot can answer them too. */
+const transactionInfoFunctions: ReadonlySet<string> = new Set([
+  ...["pg_is_in_recovery", "pg_current_snapshot", "txid_current_snapshot"],
+  ...["pg_current_xact_id_if_assigned", "txid_current_if_assigned"],
+]);
+
 /** Other clients take their advisory locks on the primary. */
 const advisoryLockFunction = /^pg_(?:try_)?advisory_/;
 
 export function snapshotTarget(analysis: StatementAnalysis): SnapshotTarget {
-  const target = targetOfEffects(analysis);
-  const readsUserTable = analysis.readTables.some(({ name }) => !name.startsWith("pg_"));
-  return target !== "standby" && readsUserTable ? "neither" : target;
+  const { readTables, calledFunctions, needsPrimary } = analysis;
+  if (readTables.every(({ name }) => name.startsWith("pg_")))
+    return needsPrimary ? "primary" : targetOfEffects(analysis);
+  if (calledFunctions.some(({ name }) => isWrongOnStandby(name))) return "neither";
+  return targetOfEffects(analysis) === "standby" ? "standby" : "neither";
 }
+
+const isWrongOnStandby = (name: string): boolean =>
+  showsServerState(name) || (primaryFunctions.has(name) && !transactionInfoFunctions.has(name));
 
 function targetOfEffects(analysis: StatementAnalysis): SnapshotTarget {
   const {
@@ -31,8 +43,7 @@ function targetOfEffects(analysis: StatementAnalysis): SnapshotTarget {
     readTables,
     userFunctions,
   } = analysis;
-  if (analysis.needsPrimary || called.some(({ name }) => advisoryLockFunction.test(name)))
-    return "primary";
+  if (called.some(({ name }) => advisoryLockFunction.test(name))) return "primary";
   const callsPrimaryOnly = called.some(({ name }) => primaryOnly.has(name));
   if (stateLevel === "state")
     return nodeSettingScope === "nothing" || multiStatement || callsPrimaryOnly

@@ -4,6 +4,7 @@ import {
   cString,
   frame,
   gatherResult,
+  mustRun,
   type Pgpool,
   type QueryResult,
   type RawClient,
@@ -20,6 +21,7 @@ const objects = [
   "ALTER TABLE orders ENABLE ROW LEVEL SECURITY",
   "CREATE POLICY own ON orders USING (tenant = current_setting('app.tenant'))",
   "CREATE ROLE web; GRANT SELECT ON ALL TABLES IN SCHEMA public TO web",
+  "CREATE TABLE events (i int)",
 ];
 
 let scope: Scope;
@@ -105,6 +107,17 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
     ),
   );
 
+  test("pg_dump writes the same dump as on the primary", async () => {
+    const [primary] = fixture.nodes;
+    if (primary.install.kind === "container") throw new Error("pg_dump is not installed");
+    const pgDump = `${primary.install.bin}/pg_dump`;
+    const dump = async (port: number) => {
+      const sql = await mustRun([pgDump, `postgres://${superuser}@127.0.0.1:${port}/test`]);
+      return sql.replace(/^\\(?:un)?restrict .*$/gm, ""); // the key is random
+    };
+    expect(await dump(pools[mode].port)).toBe(await dump(primary.port));
+  });
+
   describe.each(Object.entries(variants))("%s", (_name, send) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
@@ -146,6 +159,26 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       }));
 
     test.each([
+      "pg_is_in_recovery()",
+      "pg_current_snapshot()",
+      "txid_current_snapshot()",
+      "txid_current_if_assigned()",
+      "current_setting('transaction_read_only')",
+    ])("a query with %s reads the transaction's snapshot", (call) =>
+      inSnapshot(async (client) => {
+        const count = (await client.query("SELECT count(*) FROM events")).rows[0]?.[0];
+        await fixture.nodes[0].sql("INSERT INTO events VALUES (1)");
+        const sql = `SELECT count(*), inet_server_port(), ${call} FROM events`;
+        const { rows, errors } = await send(client, [readT, sql]);
+        expect([errors, rows.at(-1)?.slice(0, 2)]).toEqual([[], onStandby(String(count))]);
+        await client.rows("COMMIT");
+      }),
+    );
+
+    test.each([
+      "SELECT i, txid_current() FROM t",
+      "SELECT i, pg_stat_get_live_tuples(tableoid) FROM t",
+      "SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t",
       "SELECT i, set_config('app.t', '1', true) FROM t",
       "SELECT i, set_config('app.t', '1', false) FROM t",
       "SELECT i, pg_advisory_xact_lock(3) FROM t",
