@@ -404,7 +404,17 @@ export class ClientState implements PooledState {
 
   /** Adopts the changes that the client has made on a connection. */
   mergeSettings(change: ConnectionChange): void {
-    this.#settings = mergeSettings(this.#settings, this.#startup.settings, change);
+    this.#adoptSettings(mergeSettings(this.#settings, this.#startup.settings, change));
+  }
+
+  #adoptSettings(settings: SessionSettings): void {
+    const isolation = settings.values.get(ISOLATION);
+    const hasChanged = isolation !== this.#settings.values.get(ISOLATION);
+    this.#settings = settings;
+    if (!hasChanged) return;
+    const { router } = this.host.session;
+    router.session.serializable.isInSettings = isolation === "serializable";
+    router.stateless.invalidate(); // cached routes depend on the isolation level
   }
 
   get setsIsolation(): boolean {
@@ -441,7 +451,7 @@ export class ClientState implements PooledState {
     if (!isReset && pool.hasIdleWith(this.#settings) && !pool.hasIdleWith(after.settings))
       return undefined;
     const reports = changedParameters(this.#reported.frames, after.reported.frames);
-    this.#settings = after.settings;
+    this.#adoptSettings(after.settings);
     this.#reported = after.reported;
     return reports;
   }

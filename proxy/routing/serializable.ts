@@ -20,14 +20,16 @@ export class Serializable {
    * explain it.
    */
   #defaultSource: "nothing" | "set" | "server" = "nothing";
+  /** The client's inspected settings have a SERIALIZABLE default, which a function may have set. */
+  isInSettings = false;
 
   get isPossible(): boolean {
-    return this.#isExplicit || this.#defaultSource !== "nothing";
+    return this.#isExplicit || this.isInSettings || this.#defaultSource !== "nothing";
   }
 
   /** A standby rejects such a SET, so it would run autocommit reads at another level. */
   get isSetAsDefault(): boolean {
-    return this.#defaultSource === "set";
+    return this.isInSettings || this.#defaultSource === "set";
   }
 
   /** `hasBegun`: a transaction was already open. */

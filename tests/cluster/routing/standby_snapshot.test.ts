@@ -22,6 +22,8 @@ const objects = [
   "CREATE POLICY own ON orders USING (tenant = current_setting('app.tenant'))",
   "CREATE ROLE web; GRANT SELECT ON ALL TABLES IN SCHEMA public TO web",
   "CREATE TABLE events (i int)",
+  `CREATE FUNCTION serialize() RETURNS void LANGUAGE plpgsql
+     AS $$ BEGIN SET default_transaction_isolation = serializable; END $$`,
 ];
 
 let scope: Scope;
@@ -85,6 +87,8 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
     "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
     "SELECT set_config('default_transaction_isolation', 'serializable', false)",
     "BEGIN; SET default_transaction_isolation = 'SERIALIZABLE'; COMMIT",
+    "SELECT serialize()",
+    "DO 'BEGIN PERFORM serialize(); END'",
   ])("autocommit reads are serializable after %s", (set) =>
     fixture.session(
       async (client) => {
@@ -106,6 +110,19 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       pools[mode],
     ),
   );
+
+  test("a read that is pipelined after a function's SERIALIZABLE default is serializable", () =>
+    fixture.session(
+      async (client) => {
+        const level = "SELECT current_setting('transaction_isolation') FROM t";
+        for (let repeat = 0; repeat < 25; repeat++) await client.extended(level);
+        client.send(run("SELECT serialize()"), sync, run(level), sync);
+        await client.until("Z");
+        expect(gatherResult(await client.until("Z")).rows).toEqual([["serializable"]]);
+      },
+      { user: superuser },
+      pools[mode],
+    ));
 
   test("pg_dump writes the same dump as on the primary", async () => {
     const [primary] = fixture.nodes;
