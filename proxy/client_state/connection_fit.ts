@@ -179,6 +179,7 @@ export class ConnectionFit {
   }
 
   #nextReads(node: NodeId, name: SettingName): boolean {
+    if (this.#nextUse.definedFirst.includes(name)) return false;
     if (this.#nextUse.unguarded.includes(name)) return true;
     return this.#next !== undefined && this.#factsOn(node)?.isReadBy(this.#next, name) === true;
   }
@@ -225,12 +226,9 @@ export class ConnectionFit {
       return new UnfitConnection("A function there was compiled for another search_path.");
     for (const name of definedSettings.names) {
       if (this.#hasDefined(name)) continue;
-      // Otherwise only a migration can have added the code. It must not disconnect pinned clients.
-      const isRead =
-        opening === undefined
-          ? name !== undefined && this.#nextUse.unguarded.includes(name)
-          : this.#nextReads(backend.node, name);
-      if (!isRead) continue;
+      // Code that a migration has added since the acquire must not disconnect pinned clients.
+      const isInSql = name !== undefined && this.#nextUse.unguarded.includes(name);
+      if ((opening === undefined && !isInSql) || !this.#nextReads(backend.node, name)) continue;
       if (opening !== undefined) pool.customSettings.forecast.onReadUndefined(opening, name);
       const setting = name === undefined ? "a custom setting" : `"${name}"`;
       return new UnfitConnection(
@@ -263,7 +261,7 @@ export class ConnectionFit {
   record(connection: ConnectionState, analysis: StatementAnalysis, sql: string): void {
     const { pool } = this.#client;
     const { node } = connection.backend;
-    const { defined, unguarded } = customSettingUseOf(analysis, sql);
+    const { defined, definedFirst, unguarded } = customSettingUseOf(analysis, sql);
     const isFirst = this.#first === undefined;
     // A deferred BEGIN is sent when the statement after it is already waiting.
     if (isBegin(analysis.statement)) this.#blockCount++;
@@ -271,7 +269,8 @@ export class ConnectionFit {
     if (this.#first !== undefined || this.#next === analysis) this.#next = undefined;
     connection.compiledFunctions.onStatement(pool, node, analysis, sql, isFirst);
     for (const name of pool.customSettings.defined.names) {
-      if (this.#first === undefined || this.#hasDefined(name)) continue;
+      if (this.#first === undefined || this.#hasDefined(name) || definedFirst.includes(name))
+        continue;
       if (unguarded.includes(name) || this.#factsOn(node)?.isReadBy(analysis, name))
         pool.customSettings.forecast.onReadUndefined(openingOf(this.#first), name);
     }

@@ -9,10 +9,19 @@ export type CustomSettingUse = {
   readonly unguarded: readonly Setting[];
   /** Any assignment defines a setting, even RESET or one that is rolled back. */
   readonly defined: readonly Setting[];
+  /** Those that a multi-statement query defines before it uses a table or reads a setting. */
+  readonly definedFirst: readonly Setting[];
 };
 
-export const noCustomSettings: CustomSettingUse = { readsAny: false, unguarded: [], defined: [] };
+export const noCustomSettings: CustomSettingUse = {
+  readsAny: false,
+  unguarded: [],
+  defined: [],
+  definedFirst: [],
+};
 
+const PROLOGUE_LENGTH_MAX = 8192;
+const mayRead = /\b(?:from|into|update|table|call|do|show|current_setting)\b/;
 const inQuery = /current_setting/i;
 const inOtherStatement = /current_setting|\b(?:show|do)\b/i;
 
@@ -30,6 +39,13 @@ export function customSettingUseOf(analysis: StatementAnalysis, sql: string): Cu
   return use;
 }
 
+/** The complete statements before the first that may read a setting, in lowercase. */
+function prologueOf(sql: string): string {
+  const start = sql.slice(0, PROLOGUE_LENGTH_MAX).toLowerCase();
+  const end = mayRead.exec(start)?.index ?? start.length;
+  return start.slice(0, start.lastIndexOf(";", end) + 1);
+}
+
 function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const { settingChanges, nodeSettingScope, isAnalysed, statement, multiStatement } = analysis;
   const defined = settingChanges.map(({ name }) => name);
@@ -39,10 +55,12 @@ function findUse(analysis: StatementAnalysis, sql: string): CustomSettingUse {
   const code = isScanned ? analyzeStatementCode(sql) : undefined;
   // The parser does not see the statements of a DO block.
   if (!isQuery && code?.commands.has("do")) defined.push(...code.changedSettings);
+  const prologue = multiStatement && defined.length > 0 ? prologueOf(sql) : "";
   const use = {
     readsAny: [...(code?.readSettings ?? [])].some((name) => name?.includes(".")),
     unguarded: [...(code?.unguardedSettings ?? [])],
     defined: defined.filter(mayBeCustom),
+    definedFirst: defined.filter((name) => name !== undefined && prologue.includes(name)),
   };
   return use.readsAny || use.unguarded.length + use.defined.length > 0 ? use : noCustomSettings;
 }

@@ -134,6 +134,7 @@ describe("a custom setting that the client never made is undefined", () => {
     for (const start of [
       ["BEGIN", set],
       ["BEGIN", "SELECT sign_in()"],
+      [`BEGIN; ${set}; ${write}`],
       ["BEGIN", "SET LOCAL app.tenant = 1", set],
       ["BEGIN", "SELECT 1", "COMMIT", "BEGIN", set],
     ]) {
