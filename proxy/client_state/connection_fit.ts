@@ -6,6 +6,7 @@
  * differs from all that the pool has seen, so that the choice proves wrong, the client is refused.
  */
 import { PgpoolError } from "../../core/base/errors.ts";
+import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { FunctionName, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { customSettingUseOf, noCustomSettings } from "../../core/sql/analysis/custom_settings.ts";
@@ -42,6 +43,7 @@ const hidesPath = (next: StatementAnalysis): boolean =>
 interface Client {
   readonly pool: PoolContext;
   readonly settings: SessionSettings;
+  readonly host: { readonly log: Pick<Log, "write"> };
 }
 
 export class ConnectionFit {
@@ -303,13 +305,24 @@ export class ConnectionFit {
     for (const name of customNamesOf(connection.settings.values)) this.#define(connection, name);
   }
 
-  #define({ definedSettings }: ConnectionState, name: SettingName): void {
-    const { defined, forecast } = this.#client.pool.customSettings;
-    if (this.#first !== undefined && !this.#defined.has(name))
+  #define({ backend, definedSettings }: ConnectionState, name: SettingName): void {
+    const { customSettings, engine } = this.#client.pool;
+    const { defined, forecast } = customSettings;
+    if (this.#first !== undefined && !this.#defined.has(name)) {
       forecast.onDefined(openingOf(this.#first), name);
+      const isUsedUp = !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
+      if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);
+    }
     this.#defined.add(name);
     definedSettings.add(name);
     defined.add(name);
+  }
+
+  #logChurn(name = "app.name"): void {
+    this.#client.host.log.write("LOG", "custom settings cause many new server connections", {
+      detail: `New clients need a connection on which "${name}" is undefined, and then define it.`,
+      hint: `Make it in the first statement of a transaction, or read it as nullif(current_setting('${name}', true), '').`,
+    });
   }
 }
 
