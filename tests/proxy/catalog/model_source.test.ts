@@ -132,6 +132,13 @@ test("after a client's check has failed, its statement is inspected and polls re
   expect([source.changes, await pass(2, false)]).toEqual(["unknown", ["version", "version"]]);
 });
 
+test("no statement waits for the check of a large database after a short pause", async () => {
+  const { pass, run } = await scanned({ size: 5000 });
+  await pass(1);
+  await pass(3, false);
+  expect(await run()).toEqual([]);
+});
+
 test("a large database is polled less often", async () => {
   const { source, pass } = await scanned({ size: 50_000 });
   expect(await pass(10)).toEqual(["version", "version"]);
