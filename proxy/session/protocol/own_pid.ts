@@ -8,7 +8,8 @@ const MESSAGE_SIZE_MAX = 4096;
 const [P, I, D] = Buffer.from("pid");
 const LOWERCASE_BIT = 0x20;
 
-const mayKeepProcess = /advisory_lock|^\s*(?:begin|start)\b/i;
+/** The statement may keep its process, or send a notification that has the real ID. */
+const needsRealPid = /advisory_lock|pg_notify|^\s*(?:begin|start)\b/i;
 
 interface PidSession {
   readonly standardStrings: boolean;
@@ -35,7 +36,7 @@ export class OwnPid {
     return withRewrittenSql(bytes.subarray(at, end), (sql) => {
       if (!mayUseOwnPid(sql)) return undefined;
       const { standardStrings, keepsProcess } = session;
-      const isReal = keepsProcess || mayKeepProcess.test(sql);
+      const isReal = keepsProcess || needsRealPid.test(sql);
       const returning = isReal ? undefined : returningPid(sql, this.#pid, standardStrings);
       this.#isKnownToClient ||= returning !== undefined;
       return (
