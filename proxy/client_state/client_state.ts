@@ -207,8 +207,9 @@ export class ClientState implements PooledState {
     const hasCalls = analysis.userFunctions.length > 0;
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
-    if (runsNow && connection !== undefined) {
-      this.#recordCodeUse(node, connection, analysis);
+    if (label !== "Parse" && connection !== undefined) {
+      if (runsNow) this.#recordCodeUse(node, connection, analysis);
+      // Includes PREPARE: the connection was chosen for its SQL, which EXECUTE does not show.
       if (this.mode !== "session") this.fit.record(connection, analysis, sql);
     }
     if (effect.kind !== "nothing" || analysis.settingChanges.length + analysis.prepares.length > 0)

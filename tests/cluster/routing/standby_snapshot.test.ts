@@ -135,6 +135,20 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
     expect(await dump(pools[mode].port)).toBe(await dump(primary.port));
   });
 
+  test("successive clients make a custom setting with EXECUTE", async () => {
+    for (let clients = 0; clients < 5; clients++) {
+      await inSnapshot(async (client) => {
+        for (const sql of [asTenant, "COMMIT"]) await client.rows(sql);
+      });
+      await inSnapshot(
+        async (client) => {
+          for (const sql of ["EXECUTE s", "COMMIT"]) await client.rows(sql);
+        },
+        [`PREPARE s AS ${asTenant}`],
+      );
+    }
+  });
+
   describe.each(Object.entries(variants))("%s", (_name, send) => {
     test("row security follows set_config()", () =>
       inSnapshot(async (client) => {
