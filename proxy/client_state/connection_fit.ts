@@ -177,7 +177,9 @@ export class ConnectionFit {
   }
 
   #hasDefined(name: SettingName): boolean {
-    return this.#defined.has(name) || this.#client.settings.values.has(name ?? "");
+    const { pool, settings } = this.#client;
+    if (this.#defined.has(name) || settings.values.has(name ?? "")) return true;
+    return pool.customSettings.predefined.includes(name);
   }
 
   #nextReads(node: NodeId, name: SettingName): boolean {
@@ -308,7 +310,8 @@ export class ConnectionFit {
   #define({ backend, definedSettings }: ConnectionState, name: SettingName): void {
     const { customSettings, engine } = this.#client.pool;
     const { defined, forecast } = customSettings;
-    if (this.#first !== undefined && !this.#defined.has(name)) {
+    const isNew = !this.#defined.has(name) && !customSettings.predefined.includes(name);
+    if (this.#first !== undefined && isNew) {
       forecast.onDefined(openingOf(this.#first), name);
       const isUsedUp = !definedSettings.has(name) && this.#isUnguarded(backend.node, name);
       if (isUsedUp && customSettings.onConnectionUsedUp(engine.steadyClock())) this.#logChurn(name);

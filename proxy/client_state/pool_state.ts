@@ -89,6 +89,11 @@ export class PoolState {
     return new ConnectionState(backend, this.#nodeOf(backend.node).settings);
   }
 
+  /** Must precede any use of a new connection. */
+  onOpened(backend: Backend): Promise<void> {
+    return this.#context.customSettings.readPredefined(backend);
+  }
+
   /** Called once a second. */
   tick(): void {
     for (const node of this.#nodes) node?.currvalUsage.tick(this.#context.engine.steadyClock());

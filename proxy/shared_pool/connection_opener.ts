@@ -117,6 +117,7 @@ export class ConnectionOpener {
         engine.steadyClock(),
         this.#pools.state.createConnection(backend),
       );
+      await this.#pools.state.onOpened(backend);
       if (this.#login.pool.connectQuery !== "") await this.#runConnectQuery(server);
       return server;
     } catch (error) {

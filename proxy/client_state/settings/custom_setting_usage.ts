@@ -1,4 +1,10 @@
 /** How the clients of one pool use custom settings. */
+import { isCustomName } from "../../../core/base/setting_names.ts";
+import type { Backend } from "../../backend/backend.ts";
+import { queryRows } from "../../backend/backend_query.ts";
+import { QUERY_TIMEOUT_MS, rowUnlessRefused } from "../../backend/internal_query.ts";
+import { literal, SET_READ_COMMITTED } from "../../backend/internal_sql.ts";
+import type { SettingName } from "../../catalog/code_properties.ts";
 import { DefinedSettings } from "./defined_settings.ts";
 import { SettingForecast } from "./setting_forecast.ts";
 
@@ -13,9 +19,24 @@ export class CustomSettingUsage {
   /** Those that any client has defined, also through stored code. */
   readonly defined = new DefinedSettings();
   readonly forecast = new SettingForecast();
+  /** Those that a new connection has anyway, as after ALTER DATABASE … SET. */
+  predefined: readonly SettingName[] = [];
   #usedUpCount = 0;
   #countedSince = Number.NEGATIVE_INFINITY;
   #isReported = false;
+
+  /** Updates `predefined` from a connection that has run nothing yet. */
+  async readPredefined(backend: Backend): Promise<void> {
+    const names = this.defined.names.filter(isCustomName);
+    if (names.length === 0) return;
+    const tests = names.map(
+      (name) => `pg_catalog.current_setting(${literal(name)}, true) IS NOT NULL`,
+    );
+    const sql = `${SET_READ_COMMITTED}; SELECT ${tests.join(", ")}`;
+    // An extension may hide a setting from this user.
+    const row = await rowUnlessRefused(queryRows(backend, sql, QUERY_TIMEOUT_MS));
+    this.predefined = names.filter((_, at) => row?.[at] === "t");
+  }
 
   /** A new client has defined a setting on a connection that lacked it. Returns true once, if that is frequent. */
   onConnectionUsedUp(now: number): boolean {

@@ -180,6 +180,24 @@ describe("a custom setting that the client never made is undefined", () => {
     );
   });
 
+  test("a setting with a default needs no other connection", async () => {
+    const { run, scanned, direct, database } = await databaseWith(schema);
+    await direct(`ALTER DATABASE ${database} SET app.author = 'system'`);
+    await scanned();
+    const ports = new Set();
+    for (let n = 0; n < 12; n++)
+      ports.add(
+        await run(
+          "BEGIN",
+          "SELECT 1",
+          "SET LOCAL app.author = 'ann'",
+          "SELECT inet_client_port()",
+          "COMMIT",
+        ),
+      );
+    expect([ports.size < 5, await run(write)]).toEqual([true, "system"]);
+  });
+
   test("code that cannot tell the difference needs no other connection", async () => {
     const { run, scanned } = await databaseWith(`CREATE TABLE audit (
         a text DEFAULT nullif(current_setting('app.author', true), ''),
