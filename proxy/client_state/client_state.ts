@@ -209,8 +209,7 @@ export class ClientState implements PooledState {
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);
     if (label !== "Parse" && connection !== undefined) {
       if (runsNow) this.#recordCodeUse(node, connection, analysis);
-      // Includes PREPARE: the connection was chosen for its SQL, which EXECUTE does not show.
-      if (this.mode !== "session") this.fit.record(connection, analysis, sql);
+      if (this.mode !== "session") this.#recordProcessState(node, connection, analysis, sql);
     }
     if (effect.kind !== "nothing" || analysis.settingChanges.length + analysis.prepares.length > 0)
       this.#ensureTracker();
@@ -218,6 +217,22 @@ export class ClientState implements PooledState {
     const hasUntracked = this.localSettings.hasChanges || this.#tracker?.isDirty === true;
     if (connection !== undefined)
       recordPlannedStatement(this.pool, connection, analysis, hasUntracked);
+  }
+
+  #recordProcessState(
+    node: NodeId,
+    connection: ConnectionState,
+    analysis: StatementAnalysis,
+    sql: string,
+  ): void {
+    // Includes PREPARE, since the connection was chosen for its SQL.
+    this.fit.record(connection, analysis, sql);
+    if (analysis.executed.length === 0) return;
+    // EXECUTE may run on another connection than its PREPARE.
+    for (const executed of this.host.session.router.executedBy(analysis)) {
+      this.#recordCodeUse(node, connection, executed.analysis);
+      this.fit.record(connection, executed.analysis, executed.sql);
+    }
   }
 
   #recordCodeUse(node: NodeId, connection: ConnectionState, analysis: StatementAnalysis): void {

@@ -286,6 +286,14 @@ export class SessionRouter extends SqlDecoder {
     return parser.analysis(sql, this.standardStrings);
   }
 
+  /** The prepared statements that a query runs with EXECUTE. */
+  executedBy({ executed }: StatementAnalysis): { analysis: StatementAnalysis; sql: string }[] {
+    return executed.flatMap((name) => {
+      const { sql } = this.statements.bySql(name) ?? this.statements.parsedNamed(name) ?? {};
+      return sql === undefined ? [] : { analysis: this.analysis(sql), sql };
+    });
+  }
+
   get parserWork(): number {
     return this.#engine.parser.work;
   }

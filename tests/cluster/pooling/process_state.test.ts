@@ -94,6 +94,23 @@ describe("a custom setting that the client never made is undefined", () => {
     }
   });
 
+  test.each(["SELECT set_config('app.author', 'ann', true)", "SELECT sign_in()"])(
+    "after EXECUTE of %s on a connection that did not run its PREPARE",
+    async (sql) => {
+      const { session, scanned } = await databaseWith(schema);
+      await scanned();
+      await session(async (writer) => {
+        await writer.rows(`PREPARE s AS ${sql}`);
+        await session(async (holder) => {
+          // Occupies the connection of the PREPARE.
+          await outcomeOf(holder, ["BEGIN", "SET LOCAL app.author = 'bob'"]);
+          await writer.rows("EXECUTE s");
+          expect(await session((reader) => outcomeOf(reader, [write]))).toBeNull();
+        });
+      });
+    },
+  );
+
   test("in the client's own SQL, and where it is an error", async () => {
     const { run, scanned } = await databaseWith(schema);
     await scanned();
@@ -268,6 +285,16 @@ describe("a function that tenants share has the caller's types", () => {
           expect([form, await outcomeOf(client, statements)]).toEqual([form, expected]);
         }
       });
+  });
+
+  test("when EXECUTE calls it", async () => {
+    const tenants = Object.entries(prices);
+    const { session } = await databaseWith(`${tenants.map(tenantSql).join(";")}; ${price}`);
+    await session(async (client) => {
+      await client.rows("PREPARE s AS SELECT public.price()");
+      for (const [name, expected] of [...tenants, ...tenants])
+        expect(await outcomeOf(client, [`SET search_path = ${name}`, "EXECUTE s"])).toBe(expected);
+    });
   });
 
   test("if search_path changes late, a transaction is refused only once", async () => {
