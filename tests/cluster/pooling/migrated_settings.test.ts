@@ -491,6 +491,13 @@ test(
         const lagging = nodes.find((node) => node.port === Number(port)) as Postgres;
         await lagging.sql("SELECT pg_wal_replay_pause()");
         await primary.sql("CREATE TABLE t ()");
+        // A read while both standbys lag would move the session to the primary.
+        await eventually(async () => {
+          const behind = (await pgpool.show("pool_nodes")).filter(
+            ({ replication_delay }) => replication_delay !== "0",
+          );
+          return behind.map(({ port }) => port).join() === String(lagging.port);
+        });
         const isOther = (port: number) => port !== primary.port && port !== lagging.port;
         expect(await readOn(client, isOther)).toMatchObject({ current_user: "pg_monitor" });
       });
