@@ -61,9 +61,11 @@ test("reads return to a standby that accepts what set_config() and code have set
           client,
           "SELECT set_config('default_transaction_isolation', 'serializable', false)",
         );
-        await untilOn(client, standby, "4");
+        // A standby cannot run a read at that level.
+        expect((await send(client, read))[0]).toBe(String(primary.port));
         expect((await send(client, "BEGIN", read))[0]).toBe(String(primary.port));
         await send(client, "COMMIT", "RESET default_transaction_isolation");
+        await untilOn(client, standby, "4");
 
         await standby.sql("SELECT pg_wal_replay_pause()");
         await eventually(
