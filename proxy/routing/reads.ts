@@ -92,9 +92,10 @@ export function routeByCatalog(
   session: RoutingSession,
   view: RoutingView,
 ): Route | undefined {
+  const reason = primaryReasonFromCatalog(analysis, sql, session, view);
+  // Checked last, since a fact can expire at any moment.
   const lookups = missingLookups(analysis, session, view);
   if (lookups !== undefined) return { kind: "lookup", lookups };
-  const reason = primaryReasonFromCatalog(analysis, sql, session, view);
   return reason && view.rules.routes.one(primaryOf(view.cluster), reason);
 }
 
@@ -129,7 +130,7 @@ function primaryReasonFromSession(
   return session.isolation === "serializable" ? "serializable" : "one_snapshot";
 }
 
-/** Checked in Pgpool-II's order. All lookups must be complete. */
+/** Checked in Pgpool-II's order. The result counts only if no lookup is missing. */
 function primaryReasonFromCatalog(
   analysis: StatementAnalysis,
   sql: string,

@@ -222,6 +222,16 @@ describe("catalog lookups", () => {
     });
   }
 
+  test.each([1, 2, 3])("a fact that expires after %d uses never causes a wrong route", (uses) => {
+    let left = uses;
+    const catalog: CatalogLookups = {
+      ...known,
+      relation: (name) => (left-- > 0 ? known.relation(name) : undefined),
+    };
+    const route = decide("SELECT * FROM tunlog", { catalog });
+    expect(["lookup", "unlogged_table"]).toContain(route.kind === "nodes" ? route.why : route.kind);
+  });
+
   test("never more than a row has columns for", () => {
     const tables = Array.from({ length: 2000 }, (_, i) => `t${i}`).join(", ");
     const route = decide(`SELECT 1 FROM ${tables}`, { catalog: unknown });
