@@ -1,6 +1,6 @@
 /** Which custom settings stored code reads, and which it defines by assigning a value. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { mayBeCustom } from "../../core/sql/analysis/custom_settings.ts";
+import { mayBeCustom } from "../../core/sql/analysis/code/findings.ts";
 import { type CodeEffects, callersOfNodes, effectsOfChanges } from "./code_effects.ts";
 import type { CodeGraph, CodeNode, CodeUnit } from "./code_graph.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";

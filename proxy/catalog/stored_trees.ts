@@ -2,6 +2,7 @@
  * Analyzes the stored parse trees of views, expressions and SQL-standard function bodies. pg_depend
  * omits built-in functions, but their OIDs are stable across versions.
  */
+import { mayBeCustom } from "../../core/sql/analysis/code/findings.ts";
 import { stateOfCall, stateOfSetting } from "../../core/sql/analysis/code/untracked_state.ts";
 import { parserSettings } from "../../core/sql/analysis/code_analysis.ts";
 import {
@@ -89,7 +90,7 @@ export function analyzeTree(tree: string): CodeProperties {
   const unguardedSettings = currentSetting
     .flatMap((each) => argumentsOfCalls(withoutGuardedReads(tree), each))
     .map(nameIn)
-    .filter((name) => name?.includes(".") !== false);
+    .filter(mayBeCustom);
   if (has(role) || has(privileges)) readSettings.push("role");
   if (has([PG_SETTINGS])) readSettings.push(undefined);
   if (has([PG_SETTINGS]) && has([":commandType 2 "])) sessionSettings.push(undefined); // UPDATE

@@ -1,5 +1,5 @@
 /** The custom settings that a client's own SQL reads and defines. */
-import type { Setting } from "./code/findings.ts";
+import { mayBeCustom, type Setting } from "./code/findings.ts";
 import type { StatementAnalysis } from "./statement_analysis.ts";
 import { analyzeStatementCode } from "./statement_code.ts";
 
@@ -24,8 +24,6 @@ const PROLOGUE_LENGTH_MAX = 8192;
 const mayRead = /\b(?:from|into|update|table|call|do|show|current_setting)\b/;
 const inQuery = /current_setting/i;
 const inOtherStatement = /current_setting|\b(?:show|do)\b/i;
-
-export const mayBeCustom = (name: Setting): boolean => name?.includes(".") !== false;
 
 /** Statements that share an analysis have the same setting names. */
 const cache = new WeakMap<StatementAnalysis, CustomSettingUse>();

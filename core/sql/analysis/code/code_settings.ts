@@ -1,6 +1,6 @@
 /** Finds the settings that code reads and changes. */
 import { type CodeTokens, wordSet } from "../../syntax/code_tokens.ts";
-import type { Findings, Setting } from "./findings.ts";
+import { type Findings, mayBeCustom, type Setting } from "./findings.ts";
 import { isComputed } from "./templates.ts";
 import { stateOfSetting } from "./untracked_state.ts";
 
@@ -35,7 +35,7 @@ export function changeSetting(found: Findings, name: Setting, isLocal: boolean):
 
 function readSetting(found: Findings, name: Setting, isGuarded: boolean): void {
   found.readSettings.add(name);
-  if (!isGuarded && name?.includes(".") !== false) found.unguardedSettings.add(name);
+  if (!isGuarded && mayBeCustom(name)) found.unguardedSettings.add(name);
 }
 
 const guardFunctions = wordSet("nullif coalesce");

@@ -17,6 +17,8 @@ const dynamicSqlOrder: readonly DynamicSql[] = ["none", "names", "fragment", "st
 /** A setting's name in lowercase, or undefined if it is computed or stands for all settings. */
 export type Setting = string | undefined;
 
+export const mayBeCustom = (name: Setting): boolean => name?.includes(".") !== false;
+
 export class Findings {
   /** Changes a setting beyond the transaction. */
   sessionSetting: Likelihood = "no";
