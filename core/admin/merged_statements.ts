@@ -39,8 +39,8 @@ function sumOf(a: StatementView, b: StatementView): StatementView {
 /** Workers have no common order of calls, so the one with more unprepared calls decides. */
 function prepareReasonOf(a: StatementView, b: StatementView): StatementView["prepareReason"] {
   // Each worker counts repetitions itself, so one may lag behind the verdict of another.
-  if (a.prepareReason === "not_repeated") return b.prepareReason;
-  if (b.prepareReason === "not_repeated") return a.prepareReason;
+  if (a.prepareReason === "not_repeated") return b.prepareReason ?? a.prepareReason;
+  if (b.prepareReason === "not_repeated") return a.prepareReason ?? b.prepareReason;
   const [more, fewer] = a.calls - a.preparedCalls >= b.calls - b.preparedCalls ? [a, b] : [b, a];
   return more.prepareReason ?? fewer.prepareReason;
 }

@@ -92,8 +92,6 @@ class Entry {
     if (outcome === "prepared" || outcome === "prepared_by_client") this.preparedCalls++;
     else if (outcome === "cache_full") this.cacheFullCalls++;
     if (outcome !== "prepared") this.prepareReason = outcome;
-    // Every prepared statement starts with this reason.
-    else if (this.prepareReason === "not_repeated") this.prepareReason = undefined;
   }
 }
 

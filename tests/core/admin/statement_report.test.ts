@@ -31,7 +31,7 @@ test("workers are merged by statement, user and database", () => {
 });
 
 test.each<[Partial<StatementView>, Partial<StatementView>, string | null]>([
-  [{ preparedCalls: 6 }, { prepareReason: "not_repeated" }, null],
+  [{ preparedCalls: 6 }, { prepareReason: "not_repeated" }, "not_repeated"],
   [{ prepareReason: "not_repeated" }, { prepareReason: "not_repeated" }, "not_repeated"],
   [{ prepareReason: "plan_not_bounded" }, { prepareReason: "not_repeated" }, "plan_not_bounded"],
   [{ preparedCalls: 2 }, { preparedCalls: 7, prepareReason: "pipelined" }, "pipelined"],

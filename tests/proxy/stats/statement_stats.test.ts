@@ -90,7 +90,7 @@ test("evicts rare entries and keeps a frequent one until the reset", () => {
 
 test.each<[(PrepareOutcome | undefined)[], number, number, string | undefined]>([
   [["not_repeated", "not_repeated"], 0, 0, "not_repeated"],
-  [["not_repeated", "prepared", "prepared"], 2, 0, undefined],
+  [["not_repeated", "prepared", "prepared"], 2, 0, "not_repeated"],
   [["prepared", "session_state", "prepared"], 2, 0, "session_state"],
   [["cache_full", "plan_not_bounded", undefined], 0, 1, "plan_not_bounded"],
   [["prepared_by_client"], 1, 0, "prepared_by_client"],
