@@ -21,7 +21,6 @@ export interface BackgroundQueries {
   piggyback(
     link: NodeLink,
     sql: string,
-    end: number,
     onResult: (values: readonly (string | null)[] | undefined) => void,
   ): void;
   markLeftover(link: NodeLink): void;
@@ -82,24 +81,20 @@ export class PostCommitQueries {
     return links.includes(primaryLink) && !primaryLink.lost;
   }
 
-  /**
-   * Returns false if no check is needed now. `end` is the end offset of the client's message in its
-   * chunk.
-   */
-  checkOrphans(end: number): boolean {
+  /** Returns false if no check is needed now. */
+  checkOrphans(): boolean {
     const { primaryLink, router } = this.#session;
     const pids = primaryLink.id === router.primary ? this.#cache.orphans() : undefined;
     if (pids === undefined) return false;
     this.#orphanCheckLink = primaryLink;
-    this.#queries.piggyback(primaryLink, cacheSql([{ kind: "processes", pids }]), end, (values) => {
+    this.#queries.piggyback(primaryLink, cacheSql([{ kind: "processes", pids }]), (values) => {
       this.#orphanCheckLink = undefined;
       this.#cache.onOrphansExited(exitedProcesses(pids, values?.[0]));
     });
     return true;
   }
 
-  /** `end` is the end offset of the client's message in its chunk. */
-  queryWalPosition(end: number): void {
+  queryWalPosition(): void {
     const { primaryLink } = this.#session;
     this.#cache.standbys.recordCommitQuery();
     const query: PositionQuery = {
@@ -109,7 +104,7 @@ export class PostCommitQueries {
       position: undefined,
     };
     this.#positionQuery = query;
-    this.#queries.piggyback(primaryLink, positionSql, end, (values) => {
+    this.#queries.piggyback(primaryLink, positionSql, (values) => {
       query.position = values?.[0] ?? null;
     });
   }

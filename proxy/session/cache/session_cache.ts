@@ -419,17 +419,17 @@ export class SessionCache {
   }
 
   /**
-   * Called after a message that may commit was sent to `links`; `end` is its end offset in the
-   * chunk. A check for orphaned writers takes priority, leaving the WAL position to the next read.
+   * Called after a message that may commit was sent to `links`. A check for orphaned writers takes
+   * priority, leaving the WAL position to the next read.
    */
-  queryWalPosition(links: readonly NodeLink[], end: number): void {
+  queryWalPosition(links: readonly NodeLink[]): void {
     const lookups = this.#postCommit;
-    if (!lookups.mayFollow(links) || lookups.checkOrphans(end)) return;
+    if (!lookups.mayFollow(links) || lookups.checkOrphans()) return;
     // Catalog reads after DDL write WAL (hint bits, pruning) that an idle primary is slow to flush,
     // so no standby would reach a position sampled later.
     const isDue = this.#cache.standbys.isOutdated || includesDdl(this.#changes.uncommitted);
     const isUseful = this.freshness !== undefined && isDue;
-    if (isUseful && this.#hasStandby()) lookups.queryWalPosition(end);
+    if (isUseful && this.#hasStandby()) lookups.queryWalPosition();
   }
 
   #hasStandby(): boolean {

@@ -202,13 +202,12 @@ export class InternalQueries {
   }
 
   /**
-   * Sends a query in the same write as the client message that ends at `end`. Nothing waits for the
-   * response. Call `markLeftover` after an error.
+   * Sends a query in the same write as the client's last message. Nothing waits for the response.
+   * Call `markLeftover` after an error.
    */
   piggyback(
     link: NodeLink,
     sql: string,
-    end: number,
     onResult: (values: readonly (string | null)[] | undefined) => void,
   ): void {
     const { observer, responses, out } = this.#session;
@@ -219,7 +218,7 @@ export class InternalQueries {
       if (kind === "Execute")
         pending.collect = (row) => onResult(this.#session.router.decodeRow(row));
     }
-    out.substitute([link], Buffer.concat([runInternal(sql), syncMessage]), end);
+    out.append(link, Buffer.concat([runInternal(sql), syncMessage]));
   }
 
   /** A failed internal statement may still be prepared on this node. */

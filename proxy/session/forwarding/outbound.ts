@@ -159,7 +159,13 @@ export class Outbound {
     this.#write(link, bytes);
   }
 
-  flush(): void {
+  /** Like `send`, but in one write with the bytes already forwarded to this node. */
+  append(link: NodeLink, bytes: Uint8Array): void {
+    if (this.#link === link && this.#to === this.#chunk.length) this.flush(bytes);
+    else this.substitute(link.asList, bytes, this.#to);
+  }
+
+  flush(appended?: Uint8Array): void {
     const link = this.#link;
     if (link === undefined) return;
     this.#link = undefined;
@@ -167,15 +173,15 @@ export class Outbound {
     const bytes = whole ? this.#chunk : this.#chunk.subarray(this.#from, this.#to);
     const before = this.#before;
     if (before === undefined) {
-      this.#writeRequest(link, bytes);
+      this.#writeRequest(link, bytes, appended);
       return;
     }
     this.#before = undefined;
-    before.push(bytes);
+    before.push(bytes, appended ?? noChunk);
     this.#write(link, Buffer.concat(before));
   }
 
-  #writeRequest(link: NodeLink, bytes: Uint8Array): void {
+  #writeRequest(link: NodeLink, bytes: Uint8Array, appended: Uint8Array | undefined): void {
     const { ports, router } = this.#client;
     let start = ports.statements?.auto && this.requestStartOn(link);
     let request = bytes;
@@ -186,7 +192,7 @@ export class Outbound {
       request = bytes.subarray(beginSize);
     }
     if (autoPrepare(ports, link, request, start)) router.statements.parsed("")?.evictFrom(link);
-    this.#write(link, request);
+    this.#write(link, appended === undefined ? request : Buffer.concat([request, appended]));
   }
 
   #write(link: NodeLink, bytes: Uint8Array): void {

@@ -322,7 +322,7 @@ export class SimpleQueries {
     this.#send(targets, main, route.otherNodesSql, at, end);
     restoreParameters(session, names.statements.settingRunBy(analysis), targets, "query");
     session.copyIn.expect(pending, analysis, targets);
-    if (isComplete && !session.copyIn.mayRead) cache?.queryWalPosition(targets, end);
+    if (isComplete && !session.copyIn.mayRead) cache?.queryWalPosition(targets);
     if (mayDropNames(analysis)) nodes.blockNext();
     session.nodeTransactions.requestSent();
     return true;
