@@ -1,4 +1,8 @@
-/** Compares bytes without native code, which costs more for the few bytes of a message. */
+/** Compares ranges of bytes without allocating. */
+
+/** Up to this many bytes, a loop is faster than a native call. */
+const LOOP_SIZE_MAX = 128;
+const { compare } = Buffer.prototype;
 
 export const areEqual = (left: Uint8Array, right: Uint8Array): boolean =>
   left.length === right.length && areEqualAt(left, 0, right, 0, left.length);
@@ -17,6 +21,8 @@ export function areEqualAt(
 ): boolean {
   const end = leftAt + count;
   if (end > left.length || rightAt + count > right.length) return false;
+  if (count > LOOP_SIZE_MAX)
+    return compare.call(left, right, rightAt, rightAt + count, leftAt, end) === 0;
   let l = leftAt;
   let r = rightAt;
   // Unrolling halves the time, as the compiler merges bounds checks.

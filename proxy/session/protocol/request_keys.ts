@@ -1,4 +1,5 @@
 /** Hash keys for the request cache. Lookups must also compare the bytes. */
+import { crc32 } from "node:zlib";
 import { isWord } from "../../../core/sql/syntax/characters.ts";
 import { DIGITS_MAX, isDigit } from "../../../core/sql/syntax/text_pattern.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -7,6 +8,8 @@ import { int32 } from "./server_frames.ts";
 const QUOTE = 0x27;
 const POINT = 0x2e;
 const HEADER_SIZE = 5;
+/** Up to this many bytes, a loop is faster than a native call. */
+const LOOP_SIZE_MAX = 256;
 
 /**
  * A hash shared by all requests of one `RequestPattern`. Covers the name in a Bind, a whole Parse,
@@ -23,6 +26,7 @@ export function requestKey(bytes: Uint8Array): number {
 }
 
 export function keyOfBytes(bytes: Uint8Array, from: number, to: number): number {
+  if (to - from > LOOP_SIZE_MAX) return crc32(bytes.subarray(from, to)) | 0;
   let key = 0;
   let at = from;
   for (; at + 4 <= to; at += 4) key = mix(key, int32(bytes, at));

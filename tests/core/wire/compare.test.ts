@@ -4,12 +4,12 @@ import { areEqual, areEqualAt, hasAt } from "../../../core/wire/compare.ts";
 const counted = (length: number) => Uint8Array.from({ length }, (_, at) => at);
 
 test("a difference is found at each position, and only within the range", () => {
-  for (let count = 0; count <= 25; count++) {
-    for (let changed = 0; changed < 30; changed++) {
-      const other = counted(30);
+  for (let count = 0; count <= 135; count++) {
+    for (let changed = 0; changed < 140; changed++) {
+      const other = counted(140);
       other[changed] = 0xff;
       const isOutside = changed < 3 || changed >= 3 + count;
-      expect(areEqualAt(counted(30).subarray(1), 2, other, 3, count)).toBe(isOutside);
+      expect(areEqualAt(counted(140).subarray(1), 2, other, 3, count)).toBe(isOutside);
     }
   }
 });

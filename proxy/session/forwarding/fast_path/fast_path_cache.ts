@@ -17,8 +17,8 @@ import type { Prepared } from "../../statements/statements.ts";
 import { BindRenamer, RequestPattern } from "./request_pattern.ts";
 import { TransactionBoundary } from "./transaction_boundary.ts";
 
-/** Maximum size of a cached request, in bytes. */
-export const CACHED_REQUEST_SIZE_MAX = 4096;
+/** Maximum size of a cached request, in bytes. ORMs list every column of every joined table. */
+export const CACHED_REQUEST_SIZE_MAX = 32 * 1024;
 /**
  * Maximum patterns per key. In a query with a line comment, for example, string literals change the
  * pattern but not the key.

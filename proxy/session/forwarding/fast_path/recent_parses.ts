@@ -5,9 +5,10 @@
 import { hasAt } from "../../../../core/wire/compare.ts";
 import { keyOfBytes } from "../../protocol/request_keys.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import { CACHED_REQUEST_SIZE_MAX } from "./fast_path_cache.ts";
 
 const COUNT_MAX = 16;
+/** Each client has its own copies. Longer messages are found in the shared `FastPathCache`. */
+const SIZE_MAX = 4096;
 
 export class RecentParses {
   /** Created lazily. */
@@ -18,7 +19,7 @@ export class RecentParses {
   #oldest = 0;
 
   find(bytes: Uint8Array, from: number, to: number): Prepared | undefined {
-    if (this.#keys === undefined || to - from > CACHED_REQUEST_SIZE_MAX) return undefined;
+    if (this.#keys === undefined || to - from > SIZE_MAX) return undefined;
     const at = this.#keys.indexOf(keyOfBytes(bytes, from, to));
     const statement = at < 0 ? undefined : this.#statements?.[at];
     const isEqual =
@@ -29,7 +30,7 @@ export class RecentParses {
   /** The statement replaces one with the same key, which nearly always has the same message. */
   add(statement: Prepared): void {
     const { message } = statement;
-    if (message.length > CACHED_REQUEST_SIZE_MAX) return;
+    if (message.length > SIZE_MAX) return;
     const key = keyOfBytes(message, 0, message.length);
     if (this.#statements === undefined || this.#keys === undefined) {
       this.#statements = [statement];

@@ -57,7 +57,8 @@ describe("a similar Query matches", () => {
     ["SELECT now()", "SELECT now(", false],
     ["SELECT 'é'", "SELECT 'ü'", true],
     ["SELECT é", "SELECT é", false], // in which encoding?
-    [`SELECT '${"x".repeat(5000)}'`, `SELECT '${"x".repeat(5000)}'`, false], // comparing it takes longer
+    [`SELECT ${"a, ".repeat(5000)}1`, `SELECT ${"a, ".repeat(5000)}23`, true],
+    [`SELECT '${"x".repeat(40_000)}'`, `SELECT '${"x".repeat(40_000)}'`, false], // comparing it takes longer
   ])("after %s: %s: %p", (before, sql, isKnown) => {
     expect(withQuery(before).find(query(sql)) !== undefined).toBe(isKnown);
   });
