@@ -26,7 +26,11 @@ export const prepareOutcomes = {
   not_repeated: "It has not repeated often enough, or its plan is being checked.",
   session_state:
     "The client has a custom setting, or its transaction may have changed settings, temporary objects or the schema.",
-  pipelined: "It was sent together with other statements, or in parts.",
+  pipelined: "It arrived together with other messages, in parts, or with a named portal.",
+  not_sent_alone: "pgpool sent it together with an internal query, or to several servers.",
+  rejected:
+    "It failed before it could be prepared: in an aborted transaction, or while it waited for a connection.",
+  cached: "The query cache answered it. This reason does not replace another.",
   cache_full: "max_prepared_statements is reached.",
   disabled: "auto_prepare is off, or the client uses session pooling.",
 } as const;

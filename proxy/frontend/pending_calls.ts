@@ -52,6 +52,8 @@ export class Call implements CompletedCall {
   isContinuation = false;
   /** It binds or executes a named statement. */
   isNamed = false;
+  /** It arrived as one complete request, while no other was open. */
+  isAlone = false;
   prepareOutcome: PrepareOutcome | undefined;
   servedBy: CompletedCall["servedBy"];
   node: NodeId | undefined;
@@ -133,6 +135,11 @@ export class PendingCalls {
     return this.#head;
   }
 
+  /** Whether every request has ended with a ReadyForQuery. */
+  get isIdle(): boolean {
+    return this.#head === undefined && this.#executed === undefined;
+  }
+
   /** The execution whose response comes next, after those of its Parse, Bind and Describe. */
   get running(): Call | undefined {
     let call = this.#head;
@@ -146,7 +153,9 @@ export class PendingCalls {
   // ---------------------------------------------------------------- requests
 
   addRepeated(request: FastPathCall): Call {
+    const { isIdle } = this;
     const call = this.#push(REQUEST, request);
+    call.isAlone = isIdle;
     call.isNamed = request.named !== undefined && request.named.name !== "";
     if (request.parse !== undefined) this.#unnamed = request;
     this.#executed = undefined;

@@ -7,12 +7,14 @@ import type { NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { RouteReason } from "../../core/routing/reasons.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { BACKEND } from "../../core/wire/codes.ts";
+import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import { MessageTap, type TapListener } from "../../core/wire/message_tap.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { CallTracker, RepeatedRequest, RepeatedRoute } from "../session/handler/ports.ts";
 import { beginsTransaction } from "../session/protocol/effects.ts";
+import { LARGE_MESSAGE_SIZE } from "../session/protocol/messages.ts";
 import { type ByteSink, IDLE } from "../session/protocol/pending_response.ts";
+import { statementRequestAt } from "../session/protocol/statement_request.ts";
 import type { SessionRouter } from "../session/routing/router.ts";
 import type { Session } from "../session/session.ts";
 import { isPreparable, ownerKey } from "../stats/statement_stats.ts";
@@ -47,6 +49,12 @@ const responseListener: TapListener<PendingCalls> = {
   },
 };
 
+/** `call` is the first pending one. A Query is joined if it arrives in several chunks. */
+const isOnlyRequest = (call: Call, chunk: Uint8Array): boolean =>
+  call.type === FRONTEND.Query
+    ? call.next === undefined
+    : chunk[0] === FRONTEND.Parse && statementRequestAt(chunk, 0)?.end === chunk.length;
+
 export class StatementTracker implements CallTracker, CallListener, ByteSink {
   readonly #client: TrackedClient;
   readonly #engine: EngineServices;
@@ -72,7 +80,11 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
   // ---------------------------------------------------------------- requests and routes
 
   fromClient(chunk: Uint8Array): void {
-    this.#requests.push(this.#calls, chunk);
+    const calls = this.#calls;
+    const { isIdle } = calls;
+    this.#requests.push(calls, chunk);
+    const call = isIdle ? calls.running : undefined;
+    if (call !== undefined) call.isAlone = isOnlyRequest(call, chunk);
   }
 
   onFastPath(request: RepeatedRequest, route?: RepeatedRoute): void {
@@ -198,13 +210,17 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
   }
 
   /** For a call that did not reach the statement cache. */
-  #defaultOutcome(call: Call, analysis: StatementAnalysis): PrepareOutcome | undefined {
-    if (call.servedBy === "cache") return undefined;
+  #defaultOutcome(call: Call, analysis: StatementAnalysis): PrepareOutcome {
+    if (call.servedBy === "cache") return "cached";
     // Transaction control has no plan to reuse.
     if (call.isNamed && analysis.statement.kind !== "transaction") return "prepared_by_client";
     if (!this.#engine.config.auto_prepare || this.#client.request.pool.mode === "session")
       return "disabled";
-    return isPreparable(analysis) ? "pipelined" : "unsupported";
+    if (!analysis.isAnalysed) return "too_long";
+    if (!isPreparable(analysis)) return "unsupported";
+    if (call.sql.length > LARGE_MESSAGE_SIZE) return "too_long";
+    if (!call.isAlone) return "pipelined";
+    return call.hasFailed ? "rejected" : "not_sent_alone";
   }
 
   #log(calls: readonly Call[], elapsedMs: number, waitMs: number): void {

@@ -27,7 +27,6 @@ export type CompletedCall = {
   readonly isContinuation: boolean;
   /** A Parse, Bind or Describe without an Execute. It adds a call only if it fails. */
   readonly prepares: boolean;
-  /** Undefined for a query cache hit. */
   readonly prepareOutcome: PrepareOutcome | undefined;
   readonly servedBy: "primary" | "standby" | "cache" | undefined;
   readonly reason: RouteReason | undefined;
@@ -91,7 +90,8 @@ class Entry {
   #addOutcome(outcome: PrepareOutcome): void {
     if (outcome === "prepared" || outcome === "prepared_by_client") this.preparedCalls++;
     else if (outcome === "cache_full") this.cacheFullCalls++;
-    if (outcome !== "prepared") this.prepareReason = outcome;
+    if (outcome === "cached") this.prepareReason ??= outcome;
+    else if (outcome !== "prepared") this.prepareReason = outcome;
   }
 }
 

@@ -258,3 +258,42 @@ test("a write is prepared although the query for its WAL position follows it", a
   }
   await client.terminate();
 });
+
+test("only a statement that the client pipelined has the prepare reason pipelined", async () => {
+  await using own = new Scope();
+  const pool = { default_pool_size: 1, query_wait_timeout: 1 };
+  const { pgpool, report } = await start(own, [primary], {
+    ...transaction,
+    ...pool,
+    auto_prepare: true,
+  });
+  const [client, waiter] = [await connect(pgpool.tcp), await connect(pgpool.tcp)];
+  const read = (alias: string) => `SELECT n FROM items ${alias}`;
+  await request(client, statement(read("x_first")), statement(read("x_second")), sync);
+  client.send(statement(read("x_flushed")), flush);
+  await client.until("C");
+  await request(client, statement(read("x_unsynced")), sync);
+  await run(client, `${read("x_streamed")} WHERE n::text = '${"x".repeat(2_000_000)}'`);
+  await run(client, "BEGIN", "DELETE FROM writes");
+  await waiter.query(read("x_timed_out"));
+  await client.query("SELECT 1 / 0");
+  await client.query(read("x_aborted"));
+  await client.extended(read("x_aborted_unnamed"));
+  await run(client, "ROLLBACK");
+  const reasons = (await report()).statements.map((row) => [
+    /x_\w+/.exec(row.query)?.[0],
+    row.prepare_reason,
+  ]);
+  expect(Object.fromEntries(reasons)).toMatchObject({
+    ...{
+      x_first: "pipelined",
+      x_second: "pipelined",
+      x_flushed: "pipelined",
+      x_unsynced: "pipelined",
+    },
+    ...{ x_timed_out: "rejected", x_aborted: "rejected", x_aborted_unnamed: "rejected" },
+    x_streamed: "too_long",
+  });
+  await client.terminate();
+  await waiter.terminate();
+});

@@ -93,6 +93,8 @@ test.each<[(PrepareOutcome | undefined)[], number, number, string | undefined]>(
   [["not_repeated", "prepared", "prepared"], 2, 0, "not_repeated"],
   [["prepared", "session_state", "prepared"], 2, 0, "session_state"],
   [["cache_full", "plan_not_bounded", undefined], 0, 1, "plan_not_bounded"],
+  [["prepared", "cached"], 1, 0, "cached"],
+  [["cached", "pipelined", "cached"], 0, 0, "pipelined"],
   [["prepared_by_client"], 1, 0, "prepared_by_client"],
 ])("counts the outcomes %j", (outcomes, preparedCalls, cacheFullCalls, prepareReason) => {
   const [stats, sql] = [new StatementStats(), "TABLE t"];
