@@ -15,7 +15,8 @@ const statementReasons = {
     "It has an enum label or an object name as a constant, omits a column of a domain, or its table has a composite column.",
   literal_required: "A parameter could change the meaning of one of its literals.",
   search_path: "A new table in an earlier schema of search_path could hide one of its tables.",
-  plan_not_bounded: "Its generic plan could read many rows for some values.",
+  plan_not_bounded: "Its generic plan could be much slower than a custom plan for some values.",
+  slower: "It ran much slower prepared than unprepared.",
   check_failed: "The server did not prepare or explain it without an error or a notice.",
 } as const;
 
@@ -23,15 +24,15 @@ export const prepareOutcomes = {
   prepared: "It runs as a shared prepared statement.",
   prepared_by_client: "The client executes it as its own named statement.",
   ...statementReasons,
-  not_repeated: "It has not repeated often enough, or its plan is being checked.",
+  not_repeated: "It has not repeated often enough, or its plan is being checked or timed.",
   session_state:
-    "The client has a custom setting, or its transaction may have changed settings, temporary objects or the schema.",
+    "Its transaction may have changed temporary objects, the schema, or a setting that affects the meaning of SQL.",
   pipelined: "It arrived together with other messages, in parts, or with a named portal.",
   not_sent_alone: "pgpool sent it together with an internal query, or to several servers.",
   rejected:
     "It failed before it could be prepared: in an aborted transaction, or while it waited for a connection.",
   cached: "The query cache answered it. This reason does not replace another.",
-  cache_full: "max_prepared_statements is reached.",
+  cache_full: "max_prepared_statements is reached, and the other statements are more frequent.",
   disabled: "auto_prepare is off, or the client uses session pooling.",
 } as const;
 

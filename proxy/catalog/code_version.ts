@@ -136,7 +136,7 @@ export type CodeVersion = WithSnapshot & {
 };
 
 /** All transactions before this one had ended. In 32 bits, like the xmin of a row. */
-const xminOf = ({ snapshot }: CodeVersion): number | undefined =>
+export const xminOf = ({ snapshot }: CodeVersion): number | undefined =>
   snapshot === null ? undefined : Number.parseInt(snapshot, 10) % 2 ** 32;
 
 /** Whether the first version is known to be from an older snapshot. Transaction IDs wrap around. */

@@ -24,6 +24,7 @@ import {
   readChanges,
   readPrivileges,
   readVersion,
+  xminOf,
 } from "./code_version.ts";
 import { type DatabaseModel, readModel } from "./database_model.ts";
 import { type IsolationFacts, isolationFactsOf } from "./isolation_facts.ts";
@@ -135,6 +136,12 @@ export class ModelSource {
     return this.model === undefined && this.hasUntrackedState
       ? ifPersistent(this.#refusal)
       : undefined;
+  }
+
+  /** The model includes the changes of all transactions before this one. */
+  get verifiedBefore(): number | undefined {
+    const version = this.#deps.dialect.hasTransactionIds ? this.#version : undefined;
+    return version && xminOf(version);
   }
 
   get isLarge(): boolean {

@@ -3,7 +3,7 @@
  * and the values of date and time literals, and either can depend on a setting.
  */
 import type { IsolationCause, IsolationReason } from "../../core/admin/isolation.ts";
-import { type Causes, type CodeGraph, type CodeUnit, nodeOf } from "./code_graph.ts";
+import { type Causes, type CodeGraph, type CodeNode, type CodeUnit, nodeOf } from "./code_graph.ts";
 import type { SettingName } from "./code_properties.ts";
 import { type SettingClasses, settingClass, settingClassOf } from "./setting_classes.ts";
 import type { StoredFunction } from "./stored_functions.ts";
@@ -44,8 +44,6 @@ function settingRiskOf(graph: CodeGraph, own: readonly StoredFunction[]): PlanRi
     (name) => isIn(name, settingClass.tenant) || !isIn(name, settingClass.all),
   );
   if (ofTenant !== undefined) return perClient(ofTenant);
-  const ofChanged = dateSettingChange(graph, own);
-  if (ofChanged !== undefined) return perClient(ofChanged);
 
   const changed = new Set(
     [
@@ -71,51 +69,50 @@ function settingRiskOf(graph: CodeGraph, own: readonly StoredFunction[]): PlanRi
   };
 }
 
-/** Finds code that may change a date setting for a plan, which no inspection would notice. */
-function dateSettingChange(
+/**
+ * The functions whose plans or results may embed a date setting that other code changes, which no
+ * inspection would notice.
+ */
+export function dateDependentFunctions(
   graph: CodeGraph,
-  own: readonly StoredFunction[],
-): IsolationCause | undefined {
-  const inExtensions = new Set(graph.functions.filter((each) => each.extension).map(nodeOf));
+): readonly (readonly [CodeNode, IsolationCause])[] {
+  const own = graph.functions.filter(({ extension }) => !extension);
   const changing = (matches: (name: SettingName) => boolean) =>
     graph.units.find(
-      ({ node, properties }) => !inExtensions.has(node) && properties.changedSettings.some(matches),
+      ({ node, properties }) =>
+        !graph.isInExtension(node) && properties.changedSettings.some(matches),
     );
   const isFormat = (name: SettingName) => name !== undefined && isIn(name, settingClass.format);
+  const exposed = own.filter(({ hasDateLiteral, isFoldable }) => hasDateLiteral || isFoldable);
+  const withCause = (functions: readonly StoredFunction[], reason: IsolationReason) =>
+    functions.map((each) => [nodeOf(each), { reason, function: each.label }] as const);
 
-  // The literal may also be in a client's prepared statement.
   const byName = changing(isFormat);
-  if (byName !== undefined) return { reason: "parser_setting", ...byName.location };
-  if (changing((name) => name === undefined)) {
-    const literal = own.find(({ hasDateLiteral }) => hasDateLiteral);
-    if (literal !== undefined) return { reason: "date_literal", function: literal.label };
-    const usingDates = new Set(
-      own
-        .filter(({ code }) => [...code.calls].some((name) => dateFunctions.test(name)))
-        .map(nodeOf),
-    );
-    const foldable = own.filter(({ isFoldable }) => isFoldable);
-    const folded = causeIn(
-      foldable,
-      callersOf(graph, ({ node }) => usingDates.has(node)),
-      "immutable_reads_setting",
-    );
-    if (folded !== undefined) return folded;
-  }
+  if (byName !== undefined)
+    return exposed.map((each) => [nodeOf(each), { reason: "parser_setting", ...byName.location }]);
 
   // A SET clause affects only the functions that its function calls.
   const withClause = own.filter(({ setClauses }) => setClauses.some(isFormat));
-  const exposed = new Set(
-    own
-      .filter((each) => (each.hasDateLiteral || each.isFoldable) && !withClause.includes(each))
-      .map(nodeOf),
+  const unfixed = exposed.filter((each) => !withClause.includes(each));
+  const unfixedNodes = new Set(unfixed.map(nodeOf));
+  const callers =
+    withClause.length > 0 ? callersOf(graph, ({ node }) => unfixedNodes.has(node)) : new Map();
+  const ofClause = causeIn(withClause, callers, "parser_setting");
+  if (ofClause !== undefined) return unfixed.map((each) => [nodeOf(each), ofClause]);
+
+  if (changing((name) => name === undefined) === undefined) return [];
+  const usingDates = new Set(
+    own.filter(({ code }) => [...code.calls].some((name) => dateFunctions.test(name))).map(nodeOf),
   );
-  if (withClause.length === 0) return undefined;
-  return causeIn(
-    withClause,
-    callersOf(graph, ({ node }) => exposed.has(node)),
-    "parser_setting",
-  );
+  const dateCallers = callersOf(graph, ({ node }) => usingDates.has(node));
+  const folded = own.filter((each) => each.isFoldable && dateCallers.has(nodeOf(each)));
+  return [
+    ...withCause(folded, "immutable_reads_setting"),
+    ...withCause(
+      own.filter(({ hasDateLiteral }) => hasDateLiteral),
+      "date_literal",
+    ),
+  ];
 }
 
 const isIn = (name: SettingName, classes: SettingClasses): boolean =>

@@ -60,12 +60,11 @@ export const mayChangeSession = (tree: string): string =>
   containsAny(tree, [SET_CONFIG, ...untrackedPrefixes]);
 
 /** What a tree has. A default with a `column_reference` is a generated column. */
-export type TreeTrait = "current_query" | "limit" | "column_reference";
+export type TreeTrait = "current_query" | "column_reference";
 
 /** An SQL expression: an array of `TreeTrait`s. `kind` must be a column with the `CodeKind`. */
 export const traitsOfTree = (tree: string): string => `array_remove(ARRAY[
   CASE WHEN ${containsAny(tree, [call(817)])} THEN 'current_query' END,
-  CASE WHEN ${containsAny(tree, [":limitCount {", ":limitOffset {"])} THEN 'limit' END,
   CASE WHEN kind = 'default' AND ${containsAny(tree, ["{VAR "])} THEN 'column_reference' END], NULL)`;
 
 /** An SQL condition: `analyzeTree` may find something. Much quicker than a regular expression. */

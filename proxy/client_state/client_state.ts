@@ -16,7 +16,7 @@ import { unscanned } from "../catalog/code_effects.ts";
 import { usesCatalog } from "../catalog/statement_reach.ts";
 import type { NodeStatementLabel, PooledState, Restoration } from "../session/handler/ports.ts";
 import type { Session } from "../session/session.ts";
-import type { GuardingLease, OutcomeTracker } from "./auto_prepare/auto_preparer.ts";
+import type { GuardingLease, OutcomeTracker } from "./auto_prepare/preparing_client.ts";
 import { ConnectionFit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
 import { DeferredInspection } from "./inspection/deferred_inspection.ts";
@@ -32,6 +32,8 @@ import { type ConnectionChange, mergeSettings } from "./settings/merge_settings.
 import type { NamedChanges } from "./settings/named_changes.ts";
 import { restorationAfter, type StartupState } from "./settings/restored_settings.ts";
 import { isCacheableSet } from "./settings/set_cache.ts";
+
+export type { ResponseObserver } from "./auto_prepare/execution_timer.ts";
 
 export interface ClientHost {
   readonly log: Log;
@@ -203,7 +205,7 @@ export class ClientState implements PooledState {
     if (label !== "Parse" && mayDeallocateAll(analysis)) connection?.onDeallocateAll();
     const runsNow =
       label !== "Parse" && (analysis.prepares.length === 0 || analysis.multiStatement);
-    if (runsNow) this.localSettings.record(node, analysis);
+    if (runsNow) this.localSettings.record(node, analysis, sql);
     const hasCalls = analysis.userFunctions.length > 0;
     const inspectsCalls = hasCalls && (this.isPinned(node) || createsInTemp(this.#settings));
     const effect = sessionEffectOf(this.pool, node, label, analysis, inspectsCalls);

@@ -14,7 +14,7 @@ import { unscanned } from "../catalog/code_effects.ts";
 import type { ClientState } from "./client_state.ts";
 import type { Fit } from "./connection_fit.ts";
 import type { ConnectionState } from "./connection_state.ts";
-import { mustDiscardPlans, needsOwnPlans } from "./plans/plan_isolation.ts";
+import { needsOwnPlans, planDiscardOf } from "./plans/plan_isolation.ts";
 import { SequenceUse } from "./sequences/sequence_use.ts";
 import { type PipelinedSetup, withFirstRequestEnded } from "./settings/pipelined_setup.ts";
 
@@ -33,6 +33,8 @@ export interface SetupObserver {
   onDrain(): void;
 }
 
+const DISCARD_PLANS = "DISCARD PLANS";
+
 export class ConnectionSetup {
   readonly #client: ClientState;
   readonly #node: NodeId;
@@ -41,6 +43,8 @@ export class ConnectionSetup {
   #pipelined: PipelinedSetup | undefined;
   /** Statements that remove the previous client's state. */
   #discards = noDiscards;
+  /** The one of them that stands in for DISCARD PLANS, unless it fails. */
+  #functionCheck: string | undefined;
   /** Defined if `run` must check the catalogs, on which the discards depend. */
   #unplanned: { readonly isOtherClient: boolean } | undefined;
   /** Whether the client sent a cancel request since the setup began, or one must be ignored. */
@@ -115,8 +119,9 @@ export class ConnectionSetup {
     )
       pool.isolation.record("reset", forHandover);
     const isFinal = pendingInspection === undefined;
-    const mustDiscard = mustDiscardPlans(pool, connection, settings, isFinal, isOtherClient);
-    this.#discards = mustDiscard ? ["DISCARD PLANS"] : noDiscards;
+    const discard = planDiscardOf(pool, connection, settings, isFinal, isOtherClient);
+    this.#functionCheck = typeof discard === "boolean" ? undefined : discard.check;
+    this.#discards = discard ? [this.#functionCheck ?? DISCARD_PLANS] : noDiscards;
     if (!this.#sequences.onAcquire(connection, isOtherClient, fit.wholeTransaction)) return;
     this.#discards = ["DISCARD SEQUENCES", ...this.#discards];
     pool.isolation.record("reset", forHandover);
@@ -151,12 +156,23 @@ export class ConnectionSetup {
   async run(connection: ConnectionState): Promise<void> {
     const client = this.#client;
     if (this.#unplanned) await this.#checkAndPlan(connection, this.#unplanned.isOtherClient);
-    if (this.#discards.length > 0) await connection.run(this.#discards);
+    if (this.#discards.length > 0) await this.#runDiscards(connection);
     while (client.pendingInspection !== undefined) await client.pendingInspection;
     const { settings } = client;
     if (!connection.hasSettings(settings)) await connection.clearShortTimeout();
     await connection.applySettings(settings);
     await client.deferredInspection?.checkLostState(connection);
+  }
+
+  async #runDiscards(connection: ConnectionState): Promise<void> {
+    try {
+      await connection.run(this.#discards);
+    } catch (error) {
+      if (this.#functionCheck === undefined) throw error;
+      this.#client.pool.functionCheck.onFailure();
+      const discards = this.#discards.filter((each) => each !== this.#functionCheck);
+      await connection.run([...discards, DISCARD_PLANS]);
+    }
   }
 
   // ---------------------------------------------------------------- pipelined setup

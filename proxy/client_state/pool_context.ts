@@ -7,6 +7,7 @@ import type { IsolationStats } from "../stats/isolation_stats.ts";
 import type { CheckQueue } from "./auto_prepare/check_queue.ts";
 import type { ImplicitCode } from "./code/implicit_code.ts";
 import type { UsedPaths } from "./code/search_paths.ts";
+import type { FunctionCheck } from "./plans/function_check.ts";
 import type { CurrvalUsage } from "./sequences/currval_usage.ts";
 import type { CustomSettingUsage } from "./settings/custom_setting_usage.ts";
 import type { SettingsCache } from "./settings/settings_cache.ts";
@@ -28,6 +29,7 @@ export interface PoolContext {
   readonly statements: StatementTable;
   readonly queryShapes: QueryShapes;
   readonly planChecks: CheckQueue;
+  readonly functionCheck: FunctionCheck;
   readonly isolation: IsolationStats;
   readonly implicitCode: ImplicitCode;
   readonly customSettings: CustomSettingUsage;

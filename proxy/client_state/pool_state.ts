@@ -22,6 +22,7 @@ import { UsedPaths } from "./code/search_paths.ts";
 import { ConnectionState } from "./connection_state.ts";
 import { inspect } from "./inspection/full_inspection.ts";
 import { namesInCode } from "./inspection/session_state.ts";
+import { FunctionCheck } from "./plans/function_check.ts";
 import type { NodeContext, PoolContext } from "./pool_context.ts";
 import { CurrvalUsage } from "./sequences/currval_usage.ts";
 import { CustomSettingUsage } from "./settings/custom_setting_usage.ts";
@@ -65,6 +66,7 @@ export class PoolState {
         clock,
         withConnection,
       }),
+      functionCheck: new FunctionCheck(implicitCode.catalog, clock),
       isolation,
       implicitCode,
       customSettings: new CustomSettingUsage(),

@@ -1,20 +1,24 @@
-/** Parses the conditions that EXPLAIN VERBOSE prints, which parenthesize every operation. */
+/** Parses the conditions that EXPLAIN prints, which parenthesize every operation. */
 import { tokensOf } from "../syntax/tokens.ts";
 
 /** A token, or the contents of parentheses or brackets. */
 type Term = string | Terms;
 type Terms = readonly Term[];
 
-/** One operand of a top-level AND. `key` is a column or expression, as `normalizeKey` returns it. */
+/** One operand of a top-level AND. */
 export type Condition = {
+  /** The left operand, without qualifiers and casts. In an Index Cond, that is the index key. */
   readonly key: string;
-  /** The key without its cast, as in `(code)::text` for a varchar column. */
-  readonly uncastKey: string;
-} & (
-  | { readonly kind: "equal"; readonly values: number }
-  /** `= ANY ($1)`, with any number of values. */
-  | { readonly kind: "array_parameter" | "null" | "range" | "other" }
-);
+  readonly isOnColumn: boolean;
+  /** Includes `= ANY` and `IS NULL`. */
+  readonly isEquality: boolean;
+  /** The parameter in `column = $1`. For a list, its first one. */
+  readonly parameter: { readonly number: number; readonly isArray: boolean } | undefined;
+  /** Whether the planner would use a value that can differ between executions. */
+  readonly isVariable: boolean;
+  /** The qualified columns that it refers to, without their qualifiers. */
+  readonly columns: readonly string[];
+};
 
 function parseTerms(text: string): Terms {
   const parents: Term[][] = [];
@@ -33,13 +37,19 @@ function parseTerms(text: string): Terms {
 }
 
 const isGroup = (term: Term | undefined): term is Terms => typeof term === "object";
-const isOperator = (term: Term | undefined): boolean =>
-  typeof term === "string" && /^[-+*/<>=~!@#%^&|`?]$/.test(term);
+const matches = (term: Term | undefined, pattern: RegExp): term is string =>
+  typeof term === "string" && pattern.test(term);
+const isOperator = (term: Term | undefined): boolean => matches(term, /^[-+*/<>=~!@#%^&|`?]$/);
+const parameterName = /^\$\d/;
+/** EXPLAIN prints keywords in uppercase, and quotes names that have such letters. */
+const identifier = /^[a-z_"]/;
 
 const unwrap = (terms: Terms): Terms =>
   terms.length === 1 && isGroup(terms[0]) ? unwrap(terms[0]) : terms;
 const uncast = (terms: Terms): Terms =>
   terms[1] === "::" ? uncast(unwrap(terms.slice(0, 1))) : terms;
+const unqualified = (terms: Terms): Terms =>
+  terms.filter((term, at) => term !== "." && terms[at + 1] !== ".");
 
 function split(terms: Terms, separator: string): readonly Terms[] {
   const parts: Term[][] = [[]];
@@ -53,79 +63,67 @@ function split(terms: Terms, separator: string): readonly Terms[] {
 const conjuncts = (terms: Terms): readonly Terms[] =>
   terms.includes("AND") ? split(terms, "AND").map(unwrap).flatMap(conjuncts) : [terms];
 
-/** Omits qualifiers and quotes, which differ between EXPLAIN and the catalogs. */
-const keyOf = (terms: Terms): string =>
-  terms
-    .filter((term, at) => term !== "." && terms[at + 1] !== ".")
-    .map((term) => (isGroup(term) ? `(${keyOf(term)})` : unquote(term)))
-    .join(" ");
-
 const unquote = (token: string): string =>
   token.startsWith('"') ? token.slice(1, -1).replaceAll('""', '"') : token;
 
-/** Converts the result of pg_get_indexdef for one column. A plain column becomes its name. */
-export const normalizeKey = (definition: string): string => keyOf(unwrap(parseTerms(definition)));
+const keyOf = (terms: Terms): string =>
+  unqualified(terms)
+    .map((term) => (isGroup(term) ? `(${keyOf(term)})` : unquote(term)))
+    .join(" ");
 
-const keysOf = (terms: Terms) => ({ key: keyOf(unwrap(terms)), uncastKey: keyOf(uncast(terms)) });
-
-function comparisonOf(terms: Terms) {
-  const from = terms.findIndex(isOperator);
-  if (from < 0) return undefined;
-  let to = from;
-  while (isOperator(terms[to])) to++;
-  const operator = terms.slice(from, to).join("");
-  return { left: terms.slice(0, from), operator, right: terms.slice(to) };
-}
-
-function equality(left: Terms, right: Terms): Condition {
-  const keys = keysOf(left);
-  if (right[0] === "ALL") return { ...keys, kind: "other" };
-  if (right[0] !== "ANY") return { ...keys, kind: "equal", values: 1 };
-  const [array, elements] = uncast(unwrap(right.slice(1)));
-  if (array === "ARRAY" && isGroup(elements) && elements[0] !== "SubPlan")
-    return { ...keys, kind: "equal", values: split(elements, ",").length };
-  if (typeof array !== "string") return { ...keys, kind: "other" };
-  if (array.startsWith("'")) return { ...keys, kind: "equal", values: array.split(",").length };
-  return { ...keys, kind: array.startsWith("$") ? "array_parameter" : "other" };
-}
-
-function indexCondition(terms: Terms): Condition {
-  const comparison = comparisonOf(terms);
-  if (comparison === undefined) {
-    const [operand = terms, test] = split(terms, "IS");
-    const kind = test === undefined ? "other" : test[0] === "NOT" ? "range" : "null";
-    return { ...keysOf(operand), kind };
-  }
-  const { left, operator, right } = comparison;
-  if (operator === "=") return equality(left, right);
-  // A row comparison, as in keyset pagination, starts the scan at its first column.
-  const [first = left] = left[0] === "ROW" ? split(unwrap(left.slice(1)), ",") : [];
-  const isRange = /^[<>]=?$/.test(operator) && right[0] !== "ANY";
-  return { ...keysOf(first), kind: isRange ? "range" : "other" };
-}
-
-/** In an Index Cond, the index key is always the left operand. */
-export const indexConditions = (text: string | undefined): readonly Condition[] =>
-  text === undefined ? [] : conjuncts(unwrap(parseTerms(text))).map(indexCondition);
-
-/** Whether the expression can differ between the rows of `alias`. */
-const variesByRow = (terms: Terms, alias: string): boolean =>
+/** The planner evaluates STABLE functions, such as now() and current_setting(), for its estimates. */
+const isVariable = (terms: Terms): boolean =>
   terms.some((term, at) =>
     isGroup(term)
-      ? variesByRow(term, alias)
-      : term === "SubPlan" || (terms[at + 1] === "." && unquote(term) === alias),
+      ? isVariable(term)
+      : /^(?:\$\d|CURRENT_|LOCALTIME|SESSION_USER$|USER$)/.test(term) ||
+        (identifier.test(term) && terms[at - 1] !== "::" && hasNoColumn(terms[at + 1])),
   );
 
-/** The equality conditions of a Filter on the table `alias`. Other conditions are omitted. */
-export function filterConditions(text: string | undefined, alias: string): readonly Condition[] {
-  return conjuncts(unwrap(parseTerms(text ?? ""))).flatMap((terms) => {
-    const comparison = comparisonOf(terms);
-    if (comparison?.operator !== "=") return [];
-    const { left, right } = comparison;
-    const [key, value] = variesByRow(left, alias) ? [left, right] : [right, left];
-    if (!variesByRow(key, alias) || variesByRow(value, alias)) return [];
-    const condition = equality(key, value);
-    // Other casts, such as timestamp to date, map many values to one.
-    return key.at(-1) === "text" ? condition : { ...condition, uncastKey: condition.key };
+const hasNoColumn = (term: Term | undefined): boolean =>
+  isGroup(term) && columnsIn(term).length === 0;
+
+const columnsIn = (terms: Terms): readonly string[] =>
+  terms.flatMap((term, at) => {
+    if (isGroup(term)) return columnsIn(term);
+    return terms[at - 1] === "." && terms[at - 3] !== "::" ? unquote(term) : [];
   });
+
+function parameterOf(operand: Terms): Condition["parameter"] {
+  const isAny = operand[0] === "ANY";
+  const [first, elements] = uncast(unwrap(operand.slice(isAny ? 1 : 0)));
+  if (first === "ARRAY" && isGroup(elements))
+    return split(elements, ",").map(parameterOf).find(Boolean);
+  const isParameter = matches(first, parameterName) && elements === undefined;
+  return isParameter ? { number: Number(first.slice(1)), isArray: isAny } : undefined;
 }
+
+function conditionOf(terms: Terms): Condition {
+  const from = terms.findIndex((term) => isOperator(term) || term === "IS");
+  const to = terms.findIndex((term, at) => at > from && !isOperator(term));
+  const sides = from < 0 ? [terms, []] : [terms.slice(0, from), terms.slice(to)];
+  const [left = [], right = []] = parameterOf(sides[0] ?? []) ? sides.toReversed() : sides;
+  const operator = terms.slice(from, to).join("");
+  const key = unqualified(uncast(unwrap(left)));
+  const isOnColumn = key.length === 1 && matches(key[0], identifier);
+  const isEquality =
+    operator === "IS" ? right[0] === "NULL" : operator === "=" && right[0] !== "ALL";
+  return {
+    key: keyOf(key),
+    isOnColumn,
+    isEquality,
+    parameter: isOnColumn && isEquality ? parameterOf(right) : undefined,
+    isVariable: isVariable(terms),
+    columns: columnsIn(terms),
+  };
+}
+
+/** `isVariable` and `columns` require EXPLAIN VERBOSE. */
+export const conditionsOf = (text: string | undefined): readonly Condition[] =>
+  text === undefined ? [] : conjuncts(unwrap(parseTerms(text))).map(conditionOf);
+
+/** The names in the keys and the predicate of an index, as pg_get_indexdef prints it. */
+export const namesInIndex = (definition: string): readonly string[] =>
+  (parseTerms(definition).filter(isGroup) as readonly unknown[])
+    .flat(Number.POSITIVE_INFINITY)
+    .map((token) => unquote(String(token)));

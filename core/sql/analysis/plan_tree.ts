@@ -1,4 +1,4 @@
-/** Reads the output of EXPLAIN (FORMAT JSON, VERBOSE). */
+/** Reads the output of EXPLAIN (FORMAT JSON). Only VERBOSE adds the schemas. */
 import { createHash } from "node:crypto";
 import { qualifiedName, type RelationName } from "../syntax/parse_tree.ts";
 
@@ -7,22 +7,17 @@ export type PlanNode = {
   readonly "Parent Relationship"?: string;
   readonly "Subplan Name"?: string;
   readonly "Subplans Removed"?: number;
-  readonly "Plan Rows"?: number;
+  readonly "Total Cost"?: number;
   readonly Operation?: string;
   readonly Strategy?: string;
-  readonly "Grouping Sets"?: unknown;
   readonly Schema?: string;
   readonly "Relation Name"?: string;
   readonly Alias?: string;
-  readonly "CTE Name"?: string;
   readonly "Index Name"?: string;
   readonly "Index Cond"?: string;
   readonly Filter?: string;
   readonly "Join Type"?: string;
-  readonly "Inner Unique"?: boolean;
   readonly "Join Filter"?: string;
-  readonly "Hash Cond"?: string;
-  readonly "Merge Cond"?: string;
   readonly Plans?: readonly PlanNode[];
 };
 
@@ -55,7 +50,7 @@ export const scannedTables = (plan: PlanNode): readonly RelationName[] =>
 const shapeOf = (node: PlanNode): unknown => [
   node["Node Type"],
   node["Join Type"] ?? node.Strategy,
-  relationOfNode(node)?.key,
+  node["Relation Name"],
   node["Index Name"],
   node.Plans?.map(shapeOf),
 ];

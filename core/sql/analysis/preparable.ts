@@ -47,8 +47,10 @@ export type Preparable = {
   readonly guard: string | undefined;
   /** UTF-8 byte offsets of the constants and parameters where a literal may become a parameter. */
   readonly valuePositions: ReadonlySet<number>;
-  /** Whether every parameter is in such a position. */
-  readonly hasOnlyValueParameters: boolean;
+  /** The highest number of a parameter in another position, or 0. Later ones may stand for literals. */
+  readonly lastNonValueParameter: number;
+  /** The parameters that are a LIMIT or an OFFSET. */
+  readonly limitParameters: readonly number[];
   /** Whether it modifies or locks rows. */
   readonly isWrite: boolean;
   readonly assignments: readonly Assignment[];
@@ -94,9 +96,23 @@ export function analyzePreparable(
   const guard = guardOf(statement, clauses, tables, declaredTypes);
   if (guard !== undefined && !isAscii(guard)) return "unsupported";
   const valuePositions = valuePositionsOf(clauses);
-  const hasOnlyValueParameters = parameters.every((position) => valuePositions.has(position));
+  const numberOf = (parameter: TreeNode) => numberField(parameter, "number");
+  const lastNonValueParameter = parameters
+    .filter((each) => !valuePositions.has(numberField(each, "location")))
+    .reduce((last, each) => Math.max(last, numberOf(each)), 0);
+  const limitParameters = clauses
+    .flatMap(({ kind, expression }) => (kind === "limit" ? findNodes(expression, "ParamRef") : []))
+    .map(numberOf);
   const assignments = isWrite ? assignmentsOf(statement) : [];
-  return { tables, guard, valuePositions, hasOnlyValueParameters, isWrite, assignments };
+  return {
+    tables,
+    guard,
+    valuePositions,
+    lastNonValueParameter,
+    limitParameters,
+    isWrite,
+    assignments,
+  };
 }
 
 function scan(statement: TaggedNode) {
@@ -107,12 +123,12 @@ function scan(statement: TaggedNode) {
     namesObject: false,
     isWrite: false,
   };
-  const parameters: number[] = [];
+  const parameters: TreeNode[] = [];
   visitNodes({ [statement.tag]: statement.node }, (tag, node) => {
     // `RelationName` has no database name.
     if (unsupportedNodes.has(tag) || "catalogname" in node) found.isSupported = false;
     else if (tag === "A_Expr") found.operators++;
-    else if (tag === "ParamRef") parameters.push(numberField(node, "location"));
+    else if (tag === "ParamRef") parameters.push(node);
     else if (writeTags.has(tag)) found.isWrite = true;
     else if (tag === "TypeCast") found.namesObject ||= isUntrackedObjectName(node);
     else if (tag === "FuncCall") found.callsUserFunction ||= !isBuiltinFunction(functionOf(node));

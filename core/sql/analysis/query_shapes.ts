@@ -1,17 +1,21 @@
 /**
- * Learns which literals of repeated simple queries vary, and replaces those with parameters.
+ * Learns which literals of repeated statements vary, and replaces those with parameters.
  *
  * A shape is a hash of a query without its literals. After a collision the wrong literals may be
- * replaced, so the caller must check the resulting statement with `hasOnlyValueParameters`.
+ * replaced, so the caller must check the resulting statement with `lastNonValueParameter`.
  */
 
 import type { NotPreparable } from "../../base/prepare_outcomes.ts";
 import { decodeText } from "../../wire/text.ts";
 import { hashBytes, LiteralScanner, QUOTE, TEXT_START } from "../syntax/literals.ts";
-import { type Parameterized, Parameterizer } from "../syntax/parameterize.ts";
+import { type Parameterized, Parameterizer, type Request } from "../syntax/parameterize.ts";
 import type { Preparable } from "./preparable.ts";
 
-export type { Parameterized };
+export type Converted = Parameterized & {
+  /** The number of the client's own parameters. */
+  readonly ownParameters: number;
+  readonly replacesLiterals: boolean;
+};
 
 type Shape = {
   /** Per literal, a hash of its value in the query that created the shape. */
@@ -28,6 +32,7 @@ const GENERATION_BYTES_MAX = 1536 * 1024;
 const SHAPE_BYTES = 256;
 const LITERAL_BYTES = 16;
 const LETTER_X = 0x78;
+const noLiterals: readonly number[] = [];
 
 export class QueryShapes {
   readonly #analyze: (sql: string) => Preparable | NotPreparable;
@@ -42,11 +47,13 @@ export class QueryShapes {
     this.#analyze = analyze;
   }
 
-  /** `query` is a complete Query message. It is converted from the third query of its shape on. */
-  parameterize(query: Uint8Array): Parameterized | NotPreparable | "not_repeated" {
+  /** A request with literals is converted from the third one of its shape on. */
+  parameterize(request: Request): Converted | NotPreparable | "not_repeated" {
+    const query = request.text;
     const literals = this.#literals;
     const refusal = literals.scan(query);
     if (refusal !== undefined) return refusal;
+    if (literals.count === 0) return this.#convert(request, noLiterals);
     const shape = this.#find(literals.shape);
     if (shape?.valueHashes.length !== literals.count) {
       if (this.#seen.add(literals.shape)) this.#store(literals.shape, this.#newShape(query));
@@ -60,7 +67,15 @@ export class QueryShapes {
     }
     if (shape.state !== "analyzed" && shape.state !== "new") return shape.state;
     this.#learnVarying(shape, query);
-    return this.#parameterizer.convert(query, literals, shape.varying);
+    return this.#convert(request, shape.varying);
+  }
+
+  #convert(request: Request, replaced: readonly number[]): Converted | "unsupported" {
+    const form = this.#parameterizer.convert(request, this.#literals, replaced);
+    if (form === undefined) return "unsupported";
+    const { parse, values } = form;
+    const ownParameters = this.#literals.parameters;
+    return { parse, values, ownParameters, replacesLiterals: replaced.length > 0 };
   }
 
   #find(hash: number): Shape | undefined {

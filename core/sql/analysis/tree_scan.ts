@@ -34,7 +34,7 @@ export type SettingChange = {
   readonly name: string | undefined;
   /** The `n` of `set_config($n, …)`. */
   readonly nameParameter?: number | undefined;
-  /** Likewise for the value, and what a Bind has supplied for it. The latter is read only for search_path. */
+  /** Likewise for the value, and what a Bind has supplied for it. */
   readonly valueParameter?: number | undefined;
   readonly boundValue?: string | undefined;
   /** `maybe_reset`: set_config() with NULL, which may never be evaluated. */

@@ -1,5 +1,5 @@
 /**
- * Finds the literals of a Query message. Every simple query is scanned, so this works on bytes and
+ * Finds the literals of a Query or Parse message. Every request is scanned, so this works on bytes and
  * allocates nothing. It assumes standard_conforming_strings, and UTF-8 or ASCII.
  */
 
@@ -57,6 +57,8 @@ export class LiteralScanner {
   /** A hash of the text without the values of its literals. */
   shape = 0;
   count = 0;
+  /** The highest parameter number, or 0. */
+  parameters = 0;
   readonly #bounds = new Int32Array(2 * LITERALS_MAX);
 
   /** The offset of a literal's opening quote, sign or first digit. */
@@ -79,6 +81,7 @@ export class LiteralScanner {
 
     let hash = 1;
     let count = 0;
+    let parameters = 0;
     let at = TEXT_START;
     for (;;) {
       let byte = byteAt(query, at);
@@ -103,6 +106,7 @@ export class LiteralScanner {
       if (start === NONE) {
         const next = skipSpecial(query, at);
         if (next === NONE) return "unsupported";
+        if (byte === DOLLAR) parameters = Math.max(parameters, integerAt(query, at + 1, next));
         hash = hashBytes(hash, query, at, next);
         at = next;
         continue;
@@ -117,6 +121,7 @@ export class LiteralScanner {
     }
     this.shape = hash;
     this.count = count;
+    this.parameters = parameters;
     return undefined;
   }
 }
@@ -169,7 +174,7 @@ function skipSpecial(query: Uint8Array, at: number): number {
     case 0:
       return NONE;
     case DOLLAR:
-      return isIn(wordBytes, query, at - 1) ? at + 1 : NONE;
+      return isIn(wordBytes, query, at - 1) ? at + 1 : parameterEnd(query, at);
     case SEMICOLON:
       return skipBlanks(query, at + 1) === query.length - 1 ? query.length - 1 : NONE;
     default:
@@ -234,6 +239,18 @@ function numberEnd(query: Uint8Array, start: number): number {
     if (isDigit(byteAt(query, digits))) at = skipDigits(query, digits);
   }
   return isIn(wordBytes, query, at) || query[at] === DOT ? NONE : at;
+}
+
+/** NONE for a dollar quote. */
+function parameterEnd(query: Uint8Array, start: number): number {
+  const end = skipDigits(query, start + 1);
+  return end === start + 1 || isIn(wordBytes, query, end) ? NONE : end;
+}
+
+function integerAt(query: Uint8Array, start: number, end: number): number {
+  let value = 0;
+  for (let at = start; at < end; at++) value = 10 * value + byteAt(query, at) - 0x30;
+  return value;
 }
 
 function skipDigits(query: Uint8Array, start: number): number {

@@ -1,62 +1,33 @@
 /** Decides which of a client's requests use a shared plan under `auto_prepare`. */
 
-import { isAscii } from "node:buffer";
 import type { PrepareOutcome } from "../../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../../core/base/state.ts";
-import type { Parameterized } from "../../../core/sql/analysis/query_shapes.ts";
+import type { Converted } from "../../../core/sql/analysis/query_shapes.ts";
+import { TEXT_START } from "../../../core/sql/syntax/literals.ts";
+import { type Request, requestOfQuery } from "../../../core/sql/syntax/parameterize.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
-import { UTF8 } from "../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import {
-  hasCustomSettings,
-  parseKeyOf,
-  type SessionSettings,
-} from "../../backend/session_settings.ts";
+import { parseKeyOf } from "../../backend/session_settings.ts";
 import { closeOf, syncMessage } from "../../session/protocol/internal_messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
-import { endOfFrame, int32 } from "../../session/protocol/server_frames.ts";
+import { endOfFrame } from "../../session/protocol/server_frames.ts";
 import { statementRequestAt } from "../../session/protocol/statement_request.ts";
-import type { Session } from "../../session/session.ts";
 import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan } from "../../session/statements/plan_approval.ts";
-import type { AutoPreparing, RequestStart } from "../../session/statements/statement_sharing.ts";
+import type {
+  AutoPreparing,
+  BoundStatement,
+  RequestStart,
+} from "../../session/statements/statement_sharing.ts";
 import { STORED_SIZE_MAX, type StatementEntry } from "../../session/statements/statement_table.ts";
-import type { ConnectionState } from "../connection_state.ts";
-import { needsOwnPlans } from "../plans/plan_isolation.ts";
-import type { PoolContext } from "../pool_context.ts";
-import type { LocalSettings } from "../settings/local_settings.ts";
 import { exceedsLimit } from "./bound_values.ts";
+import { ExecutionTimer } from "./execution_timer.ts";
 import { substitutionFor, type Use } from "./guarded_copy.ts";
-import { GuardedRequest, type GuardedTransport } from "./guarded_request.ts";
-
-/** Records outcomes for the statement statistics. */
-export interface OutcomeTracker {
-  onPrepareOutcome(outcome: PrepareOutcome): void;
-  onUnnamedParseOutcome(outcome: PrepareOutcome): void;
-}
-
-export interface PreparingClient {
-  readonly pool: PoolContext;
-  readonly settings: SessionSettings;
-  readonly localSettings: LocalSettings;
-  readonly host: {
-    readonly session: Pick<Session, "router">;
-    readonly tracker?: OutcomeTracker | undefined;
-  };
-  /** Whether the client may have temporary objects, or settings that its parse key lacks. */
-  mayParseDifferently(node: NodeId): boolean;
-  leaseOf(node: NodeId): GuardingLease | undefined;
-}
-
-export interface GuardingLease extends GuardedTransport {
-  readonly connection: ConnectionState | undefined;
-  /** Whether the connection is acquired and passes the session's messages unchanged. */
-  readonly canGuard: boolean;
-  /** Applies to the next messages that the session sends. */
-  guard(request: GuardedRequest): void;
-}
+import { GuardedRequest } from "./guarded_request.ts";
+import { nameSettings, PlanVerdicts } from "./plan_verdicts.ts";
+import type { PreparingClient } from "./preparing_client.ts";
 
 /** A retry needs a copy of the request, and planning is a small part of a larger one. */
 const REQUEST_SIZE_MAX = 64 * 1024;
@@ -69,16 +40,18 @@ const executeAlone = concatenated([execute, syncMessage]);
 /** A Query drops its portal, whose snapshot would otherwise hold back VACUUM. */
 const executeInBlock = concatenated([execute, closeOf("", "P"), syncMessage]);
 
-/** Combines two Bind bodies: one has values and no result formats, the other the reverse. */
-const withResultFormats = (values: Uint8Array, formats: Uint8Array): Uint8Array =>
-  concatenated([values.subarray(0, -2), formats.subarray(4)]);
-
 export class AutoPreparer implements AutoPreparing {
   readonly #client: PreparingClient;
+  readonly #verdicts: PlanVerdicts;
+  /** The statement of the last Parse that was sent without its Bind. */
+  #unbound: StatementEntry | undefined;
 
   constructor(client: PreparingClient) {
     this.#client = client;
+    this.#verdicts = new PlanVerdicts(client);
   }
+
+  // ---------------------------------------------------------------- whole requests
 
   prepareRequest(link: NodeLink, request: Uint8Array, start: RequestStart): boolean {
     const isQuery = request[0] === FRONTEND.Query;
@@ -97,23 +70,10 @@ export class AutoPreparer implements AutoPreparing {
     start: RequestStart,
   ): PrepareOutcome | undefined {
     if (endOfFrame(query, 0) !== query.length) return undefined;
-    const form = this.#parameterize(query);
+    const form = this.#parameterize(requestOfQuery(query));
     if (typeof form === "string") return form;
-    const entry = this.#entryOf(link, form.parse);
-    if (typeof entry === "string") return entry;
-    const plan = this.#use(link, entry);
-    if (typeof plan === "string") return plan;
-    if (!plan.acceptsLiterals) return "literal_required";
-    if (exceedsLimit(form.values, plan.valueLimits)) return "too_long";
-    const isInBlock = start !== "idle";
-    return this.#guard(link, entry, plan, start, {
-      kind: "query",
-      replacedSize: query.length,
-      isInBlock,
-      replacesLiterals: true,
-      bind: entry.shared.bindOf(form.values),
-      execution: isInBlock ? executeInBlock : executeAlone,
-    });
+    const execution = start === "idle" ? executeAlone : executeInBlock;
+    return this.#prepare(link, form, start, query.length, execution);
   }
 
   #prepareUnnamed(
@@ -125,51 +85,86 @@ export class AutoPreparer implements AutoPreparing {
     if (messages?.end !== request.length) return undefined;
     if (request.length > REQUEST_SIZE_MAX) return "too_long";
     const { bindAt, valuesAt, bindEnd } = messages;
+    const countAt = request.indexOf(0, HEADER_SIZE + 1) + 1;
+    if (countAt + 2 + 4 * int16(request, countAt) !== bindAt) return "unsupported";
     const values = request.subarray(valuesAt, bindEnd);
-    // Rails, for one, sends literals in a Parse. Without its name and types, that ends like a Query.
-    const hasNoValues = int16(request, bindAt - 2) === 0 && int32(values, 0) === 0;
-    const form = hasNoValues ? this.#parameterize(request.subarray(1, bindAt - 2)) : "unsupported";
-    const converted = typeof form === "string" ? undefined : form;
-    if (typeof form === "string" && form !== "unsupported") return form;
-    const entry = this.#entryOf(link, converted?.parse ?? request.subarray(0, bindAt));
-    if (typeof entry === "string") return entry;
-    const plan = this.#use(link, entry);
-    if (typeof plan === "string") return plan;
-    if (converted !== undefined && !plan.acceptsLiterals) return "literal_required";
-    if (exceedsLimit(converted?.values ?? values, plan.valueLimits)) return "too_long";
-    return this.#guard(link, entry, plan, start, {
-      kind: "unnamed",
-      replacedSize: bindEnd,
-      isInBlock: start !== "idle",
-      replacesLiterals: converted !== undefined,
-      bind: entry.shared.bindOf(converted ? withResultFormats(converted.values, values) : values),
-    });
+    const types = request.subarray(countAt + 2, bindAt);
+    // Without its name, a Parse begins like a Query.
+    let form = this.#parameterize({ text: request.subarray(1, countAt), types, values });
+    if (form === "unsupported" || form === "too_long") {
+      const parse = request.subarray(0, bindAt);
+      form = { parse, values, ownParameters: 0, replacesLiterals: false };
+    }
+    return typeof form === "string" ? form : this.#prepare(link, form, start, bindEnd, undefined);
   }
 
-  #parameterize(query: Uint8Array): Parameterized | PrepareOutcome {
+  #parameterize(request: Request): Converted | PrepareOutcome {
     const { pool, host } = this.#client;
-    const isLexable = host.session.router.standardStrings && this.#isLexable(query, query.length);
-    return isLexable ? pool.queryShapes.parameterize(query) : "unsupported";
+    const isLexable =
+      host.session.router.standardStrings && this.#verdicts.isLexable(request.text, TEXT_START);
+    return isLexable ? pool.queryShapes.parameterize(request) : "unsupported";
   }
+
+  /** `execution` is given for a Query. */
+  #prepare(
+    link: NodeLink,
+    { parse, values, ownParameters, replacesLiterals }: Converted,
+    start: RequestStart,
+    replacedSize: number,
+    execution: Uint8Array | undefined,
+  ): PrepareOutcome {
+    const { id } = link;
+    const entry = this.#entryOf(id, parse, this.#parseKeyOn(id));
+    if (typeof entry === "string") return entry;
+    const plan = this.#verdicts.use(id, entry, values);
+    if (plan === "not_repeated") this.#time(id, entry, undefined, start);
+    if (typeof plan === "string") return plan;
+    if (replacesLiterals && ownParameters < plan.lastNonLiteral) return "literal_required";
+    if (exceedsLimit(values, plan.valueLimits)) return "too_long";
+    const bind = entry.shared.bindOf(values);
+    const isInBlock = start !== "idle";
+    const use: Use = execution
+      ? { kind: "query", replacedSize, isInBlock, changesLog: true, bind, execution }
+      : { kind: "unnamed", replacedSize, isInBlock, changesLog: replacesLiterals, bind };
+    const outcome = this.#guard(link, entry, plan, start, use);
+    if (outcome === "prepared") this.#time(id, entry, bind.subarray(-values.length), start);
+    return outcome;
+  }
+
+  /** The settings that give a statement its meaning. Undefined if a local one has an unknown value. */
+  #parseKeyOn(node: NodeId): string | undefined {
+    const { settings, localSettings } = this.#client;
+    const key = parseKeyOf(settings);
+    if (!localSettings.affectsNamesOn(node)) return key;
+    const { values } = localSettings;
+    const local = nameSettings.map((name) => (values.has(name) ? values.get(name) : null));
+    return local.includes(undefined) ? undefined : key + JSON.stringify(local);
+  }
+
+  /** For a statement that the client expects to be planned each time. */
+  #entryOf(
+    node: NodeId,
+    parse: Uint8Array,
+    parseKey: string | undefined,
+  ): StatementEntry | PrepareOutcome {
+    if (parse.length > STORED_SIZE_MAX) return "too_long";
+    const obstacle = this.#verdicts.obstacleOn(node);
+    if (obstacle !== undefined || parseKey === undefined) return obstacle ?? "session_state";
+    return this.#client.pool.statements.repeated(parse, parseKey) ?? "not_repeated";
+  }
+
+  // ---------------------------------------------------------------- a Parse without its Bind
 
   guardUnnamedParse(
     link: NodeLink,
     parse: Uint8Array,
     start: RequestStart | undefined,
   ): StatementEntry | undefined {
-    const entry = this.#entryOf(link, parse);
+    this.#unbound = undefined;
+    const entry = this.#entryOf(link.id, parse, parseKeyOf(this.#client.settings));
     const outcome = typeof entry === "string" ? entry : this.#guardParse(link, entry, start);
     this.#client.host.tracker?.onUnnamedParseOutcome(outcome);
     return outcome === "prepared" && typeof entry !== "string" ? entry : undefined;
-  }
-
-  /** For a statement that the client expects to be planned each time. */
-  #entryOf({ id }: NodeLink, parse: Uint8Array): StatementEntry | PrepareOutcome {
-    const { pool, settings, localSettings } = this.#client;
-    if (parse.length > STORED_SIZE_MAX) return "too_long";
-    // A function that is wrongly declared IMMUTABLE could embed a tenant in the plan.
-    if (hasCustomSettings(settings) || localSettings.isChangedOn(id)) return "session_state";
-    return pool.statements.repeated(parse, parseKeyOf(settings)) ?? "not_repeated";
   }
 
   guardParse(link: NodeLink, entry: StatementEntry, start: RequestStart | undefined): boolean {
@@ -181,68 +176,58 @@ export class AutoPreparer implements AutoPreparing {
     entry: StatementEntry,
     start: RequestStart | undefined,
   ): PrepareOutcome {
-    const plan = this.#use(link, entry);
-    if (typeof plan === "string") return plan;
-    if (start === undefined || entry.parse === undefined) return "pipelined";
-    const { shared } = entry;
-    const replacedSize = shared.messagesOf(entry.parse).length + shared.describe.length;
-    const isInBlock = start !== "idle";
-    return this.#guard(link, entry, plan, start, {
-      kind: "parse",
-      replacedSize,
-      isInBlock,
-      replacesLiterals: false,
-    });
-  }
-
-  isApproved({ id }: NodeLink, { approval }: StatementEntry): boolean {
-    if (this.#obstacleOn(id) !== undefined) return false;
-    const now = this.#client.pool.engine.steadyClock();
-    return typeof approval.verdictAt(this.#generation, now) !== "string";
-  }
-
-  /** Counts a use of the entry, which may start a check of its plan. */
-  #use({ id }: NodeLink, entry: StatementEntry): ApprovedPlan | PrepareOutcome {
-    const { pool, settings } = this.#client;
-    const { parse, approval } = entry;
+    const { shared, parse } = entry;
     if (parse === undefined) return "too_long";
-    const obstacle = this.#obstacleOn(id);
-    if (obstacle !== undefined) return obstacle;
-    const generation = this.#generation;
-    const now = pool.engine.steadyClock();
-    if (approval.beginCheck(generation, now)) {
-      if (this.#isLexable(parse, parse.indexOf(0, HEADER_SIZE + 1)))
-        pool.planChecks.add({ entry, parse, node: id, settings, generation });
-      else approval.endCheck("unsupported", generation, now);
-    }
-    return approval.verdictAt(generation, now);
+    const plan = this.#obstacleToCopyOn(link.id) ?? this.#verdicts.use(link.id, entry);
+    this.#unbound = plan === "not_repeated" || typeof plan !== "string" ? entry : undefined;
+    if (typeof plan === "string") return plan;
+    if (start === undefined) return "pipelined";
+    const replacedSize = shared.messagesOf(parse).length + shared.describe.length;
+    const use = { replacedSize, isInBlock: start !== "idle", changesLog: false };
+    return this.#guard(link, entry, plan, start, { kind: "parse", ...use });
   }
 
-  /** Why the statement may mean something else for this client than it did in the check. */
-  #obstacleOn(node: NodeId): PrepareOutcome | undefined {
-    const client = this.#client;
-    if (needsOwnPlans(client.pool)) return "user_function";
-    const isPrivate =
-      client.host.session.router.catalog.ranDdl ||
-      client.localSettings.affectsNamesOn(node) ||
-      client.mayParseDifferently(node);
-    return isPrivate ? "session_state" : undefined;
+  /** The session finds a statement's copies by its session-level settings. */
+  #obstacleToCopyOn(node: NodeId): PrepareOutcome | undefined {
+    const hasLocalNames = this.#client.localSettings.affectsNamesOn(node);
+    return this.#verdicts.obstacleOn(node) ?? (hasLocalNames ? "session_state" : undefined);
   }
 
-  get #generation(): number {
-    return this.#client.host.session.router.catalog.generation;
+  isApproved({ id }: NodeLink, entry: StatementEntry): boolean {
+    if (this.#obstacleToCopyOn(id) !== undefined || entry.slowdown.isComparing) return false;
+    const plan = this.#verdicts.verdictOn(id, entry, this.#verdicts.now());
+    // No guard precedes this execution.
+    return typeof plan !== "string" && plan.functionGuard === undefined;
   }
 
-  /** In some encodings, a byte of a character can look like a digit or a backslash. */
-  #isLexable(message: Uint8Array, end: number): boolean {
-    const { encoding } = this.#client.host.session.router;
-    return encoding === UTF8 || isAscii(message.subarray(HEADER_SIZE, end));
+  onBind({ id }: NodeLink, statement: BoundStatement, values: Uint8Array): void {
+    const entry = this.#unbound;
+    this.#unbound = undefined;
+    if (entry === undefined || (statement.name !== "" && statement.entry !== entry)) return;
+    const isPrepared = statement.shared === entry.shared;
+    this.#time(id, entry, isPrepared ? new Uint8Array(values) : undefined, undefined);
+  }
+
+  // ---------------------------------------------------------------- sending
+
+  /** `values` are given if the execution uses the shared plan. */
+  #time(
+    node: NodeId,
+    entry: StatementEntry,
+    values: Uint8Array | undefined,
+    start: RequestStart | undefined,
+  ): void {
+    const lease = this.#client.leaseOf(node);
+    // A wait for a connection says nothing about the plan.
+    if (lease?.connection === undefined) return;
+    const followsBeginQuery = start === "after_begin_query";
+    lease.observe(new ExecutionTimer(this.#verdicts, node, entry, values, followsBeginQuery));
   }
 
   #guard(
     link: NodeLink,
     entry: StatementEntry,
-    { guard, access, fingerprint }: ApprovedPlan,
+    { guard, functionGuard, access, fingerprint }: ApprovedPlan,
     start: RequestStart,
     use: Use,
   ): PrepareOutcome {
@@ -250,20 +235,24 @@ export class AutoPreparer implements AutoPreparing {
     const lease = this.#client.leaseOf(link.id);
     const cache = lease?.canGuard === true ? lease.connection?.statements : undefined;
     if (cache === undefined || entry.parse === undefined) return "pipelined";
+    const now = this.#verdicts.now();
     const settings = pool.planChecks.serverSettings.checkOf(
       { node: link.id, cache },
       this.#client.settings,
       fingerprint,
-      pool.engine.steadyClock(),
+      now,
     );
-    if (use.replacesLiterals && settings.expected.logs[access]) return "audited";
+    if (use.changesLog && settings.expected.logs[access]) return "audited";
     if (use.kind === "parse") entry.onGuardedParse(link.id, settings.expected.text);
-    entry.onGeneration(this.#generation + pool.implicitCode.catalog.versionChanges);
+    entry.onGeneration(this.#verdicts.generation + pool.implicitCode.catalog.versionChanges);
+    guard?.statement.countUse(now);
+    functionGuard?.statement.countUse(now);
     const substitution = substitutionFor(
       {
         entry,
         parse: entry.parse,
         guard,
+        functionGuard,
         node: link.id,
         cache,
         settings,

@@ -1,8 +1,9 @@
 /** The catalog queries of the plan check. They run with pg_catalog first in search_path. */
 import type { TypedColumn } from "../../../core/sql/analysis/embedded_types.ts";
-import { normalizeKey } from "../../../core/sql/analysis/plan_conditions.ts";
-import type { TableFacts } from "../../../core/sql/analysis/plan_scans.ts";
+import type { IndexFacts } from "../../../core/sql/analysis/plan_choices.ts";
+import { namesInIndex } from "../../../core/sql/analysis/plan_conditions.ts";
 import { type ColumnType, limitedTypes } from "../../../core/sql/analysis/value_limits.ts";
+import type { RelationName } from "../../../core/sql/syntax/parse_tree.ts";
 import { FIRST_USER_OID } from "../../catalog/catalog_filters.ts";
 
 /** $1 is a JSON array of keys. Each row has one of them, and its value as JSON. */
@@ -14,44 +15,62 @@ export type FactsQuery<Value> = {
 
 const KEYS = "json_array_elements_text($1::json) AS keys (key)";
 
-/** The key is a JSON array of the schema and the name. OFFSET 0 forces an index lookup per key. */
-export const tableFacts: FactsQuery<TableFacts> = {
-  lifetimeMs: 2000,
+/** The key of a table, or of one of its columns. */
+export const keyOfTable = ({ schema, name }: RelationName, ...column: string[]): string =>
+  JSON.stringify([schema, name, ...column]);
+
+/** OFFSET 0 forces an index lookup per key. */
+const TABLES = `${KEYS}, LATERAL (
+  SELECT oid, relpages, reltoastrelid FROM pg_class
+  WHERE relname = (key::json ->> 1)::name
+    AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = (key::json ->> 0)::name)
+  OFFSET 0) c`;
+
+/** Includes TOAST and uncommitted rows. Omits locked tables, for which pg_relation_size() would wait. */
+export const TABLE_SIZES_SQL = `
+  SELECT key, (pg_relation_size(c.oid) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0)) / 8192, relpages
+  FROM ${TABLES}
+  WHERE c.oid <> ALL (ARRAY(
+    SELECT relation FROM pg_locks
+    WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))`;
+
+export const tableIndexes: FactsQuery<readonly IndexFacts[]> = {
+  lifetimeMs: 10_000,
   sql: `
-    SELECT key, json_build_object(
-      'pages', pg_relation_size(c.oid) / current_setting('block_size')::int,
-      'analyzedPages', c.relpages,
-      'analyzedRows', c.reltuples,
-      'indexes', ARRAY(
-        SELECT json_build_object(
-          'name', ic.relname,
-          'method', (SELECT amname FROM pg_am WHERE oid = ic.relam),
-          'isUnique', i.indisunique AND i.indisvalid,
-          'isPartial', i.indpred IS NOT NULL,
-          'keys', ARRAY(
-            SELECT pg_get_indexdef(i.indexrelid, n, false)
-            FROM generate_series(1, i.indnkeyatts) n))
-        FROM pg_index i, LATERAL (
-          SELECT relname, relam FROM pg_class WHERE oid = i.indexrelid OFFSET 0) ic
-        WHERE i.indrelid = c.oid),
-      'columns', ARRAY(
-        SELECT json_build_object(
-          'name', attname,
-          'nullFraction', null_frac,
-          'distinct', n_distinct,
-          'topFrequency', coalesce(most_common_freqs[1], 0))
-        FROM pg_stats
-        WHERE schemaname = (key::json ->> 0)::name AND tablename = c.relname AND NOT inherited))
-    FROM ${KEYS}, LATERAL (
-      SELECT oid, relname, relpages, reltuples FROM pg_class
-      WHERE relname = (key::json ->> 1)::name
-        AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = (key::json ->> 0)::name)
-      OFFSET 0) c`,
+    SELECT key, to_json(ARRAY(
+      SELECT json_build_object(
+        'name', (SELECT relname FROM pg_class WHERE oid = indexrelid),
+        'uniqueKeys', CASE WHEN indisunique THEN indnkeyatts ELSE 0 END,
+        'definition', pg_get_indexdef(indexrelid))
+      FROM pg_index WHERE indrelid = c.oid AND indisvalid))
+    FROM ${TABLES}`,
   parse(json) {
-    const table: TableFacts = JSON.parse(json);
-    const indexes = table.indexes.map((each) => ({ ...each, keys: each.keys.map(normalizeKey) }));
-    return { ...table, indexes };
+    const indexes: readonly (IndexFacts & { definition: string })[] = JSON.parse(json);
+    return indexes.map(({ name, uniqueKeys, definition }) => {
+      return { name, uniqueKeys, names: namesInIndex(definition) };
+    });
   },
+};
+
+/** The most common value of a column, alone and as an array. Null if pg_stats shows none. */
+export const commonValues: FactsQuery<{ readonly value: string; readonly array: string } | null> = {
+  lifetimeMs: 10_000,
+  sql: `
+    SELECT key, coalesce((
+      SELECT json_build_object('value', common[1], 'array', common[1:1]::text)
+      FROM pg_stats, CAST(most_common_vals::text AS text[]) AS common
+      WHERE schemaname = (key::json ->> 0)::name AND tablename = (key::json ->> 1)::name
+        AND attname = (key::json ->> 2)::name AND NOT inherited AND common[1] IS NOT NULL), 'null')
+    FROM ${KEYS}`,
+  parse: JSON.parse,
+};
+
+/** A type's name for a cast. The key is its OID. */
+export const typeNames: FactsQuery<string> = {
+  lifetimeMs: 60_000,
+  sql: `SELECT key, to_json(format_type(key::oid, -1)) FROM ${KEYS}`,
+  parse: JSON.parse,
 };
 
 /** The key is the relation's OID. */

@@ -5,6 +5,7 @@ import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Preparable } from "../../../core/sql/analysis/preparable.ts";
 import { HEADER_SIZE } from "../../../core/wire/frame.ts";
+import { encodeText } from "../../../core/wire/text.ts";
 import type { Backend } from "../../backend/backend.ts";
 import type { SessionSettings } from "../../backend/session_settings.ts";
 import { catalogQueryOn } from "../../catalog/backend_read.ts";
@@ -17,7 +18,10 @@ import { int16 } from "../../session/statements/parameters.ts";
 import type { ApprovedPlan, Guard } from "../../session/statements/plan_approval.ts";
 import type { StatementEntry, StatementTable } from "../../session/statements/statement_table.ts";
 import { PlanChecker } from "./plan_check.ts";
+import type { Sample } from "./plan_comparison.ts";
+import { run } from "./savepoint.ts";
 import { ServerSettings } from "./server_settings.ts";
+import type { SizeState } from "./table_sizes.ts";
 
 export type DueCheck = {
   readonly entry: StatementEntry;
@@ -25,6 +29,7 @@ export type DueCheck = {
   /** Where and how the statement last ran. Standbys have the primary's indexes and statistics. */
   readonly node: NodeId;
   readonly settings: SessionSettings;
+  readonly sample: Sample;
   readonly generation: number;
 };
 
@@ -45,6 +50,7 @@ const QUEUE_SIZE_MAX = 1000;
 const CATALOG_TIMEOUT_MS = 10_000;
 /** Checks per acquire. A server that is out of CPU has a long wait for each. */
 const BATCH_SIZE_MAX = 16;
+const SLOW_CHECK_INTERVAL_MS = 1000;
 
 export class CheckQueue {
   readonly serverSettings = new ServerSettings();
@@ -53,6 +59,8 @@ export class CheckQueue {
   readonly #queue = new Set<DueCheck>();
   #generation = -1;
   #isRunning = false;
+  #isPolling = false;
+  #slowCheckAt = Number.NEGATIVE_INFINITY;
 
   constructor(deps: CheckQueueDeps) {
     this.#deps = deps;
@@ -60,12 +68,35 @@ export class CheckQueue {
   }
 
   add(check: DueCheck): void {
-    if (this.#queue.size >= QUEUE_SIZE_MAX) {
-      check.entry.approval.abandonCheck();
-      return;
-    }
+    if (this.#queue.size >= QUEUE_SIZE_MAX) return;
+    const now = this.#deps.clock();
+    check.entry.approval.beginCheck(now, check.sample.isSlow);
+    if (check.sample.isSlow) this.#slowCheckAt = now;
     this.#queue.add(check);
     if (!this.#isRunning) void this.#run();
+  }
+
+  /** A busy server makes every statement slow at times, and must not get a check for each. */
+  acceptsSlow(now: number): boolean {
+    return now - this.#slowCheckAt >= SLOW_CHECK_INTERVAL_MS;
+  }
+
+  /** Whether the plan's tables still have about the sizes that they had in its check. Starts a due poll. */
+  sizesOf(plan: ApprovedPlan, node: NodeId, settings: SessionSettings, now: number): SizeState {
+    const { tableSizes } = this.#checker;
+    const state = tableSizes.stateOf(plan, now);
+    if (!this.#isPolling && tableSizes.takePoll(now)) void this.#pollSizes(node, settings);
+    return state;
+  }
+
+  async #pollSizes(node: NodeId, settings: SessionSettings): Promise<void> {
+    this.#isPolling = true;
+    await undefined; // the client's request goes first
+    // Clients report a lost or full server.
+    await this.#deps
+      .withConnection(node, settings, (backend) => this.#checker.pollSizes(backend))
+      .catch(() => {});
+    this.#isPolling = false;
   }
 
   /** A table has changed on the server. */
@@ -111,32 +142,27 @@ export class CheckQueue {
   async #check(backend: Backend, check: DueCheck): Promise<ApprovedPlan | NotPreparable> {
     const analysis = this.analyze(check.parse);
     if (typeof analysis === "string") return analysis;
-    const { entry, parse, generation } = check;
+    const { entry, parse, node, sample, generation } = check;
     if (generation !== this.#generation) this.#checker.clear();
     this.#generation = generation;
-    const model = await this.#deps.catalog
-      .sourceOn(backend.node)
+    const source = this.#deps.catalog.sourceOn(backend.node);
+    const model = await source
       .load(catalogQueryOn(backend, CATALOG_TIMEOUT_MS))
       .catch((error: unknown) => {
         if (!(error instanceof BackendRefused)) throw error;
       });
     if (model === undefined) return "check_failed";
-    const access = analysis.isWrite ? "write" : "read";
-    const { tables, assignments } = analysis;
-    const request = { parse, tables, access, assignments, model } as const;
+    const { verifiedBefore } = source;
+    const request = { parse, analysis, sample, model, verifiedBefore };
     const verdict = await this.#checker.check(backend, request);
-    if (verdict.kind === "refused") return verdict.reason;
-    this.serverSettings.record(check.node, check.settings, verdict.fingerprint);
-    const hasParameters = int16(parse, parse.indexOf(0, HEADER_SIZE + 1) + 1) > 0;
-    return {
-      access,
-      fingerprint: verdict.fingerprint,
-      guard: analysis.guard === undefined ? undefined : this.#guardOf(analysis.guard, entry),
-      acceptsLiterals: analysis.hasOnlyValueParameters && !(hasParameters && verdict.needsLiterals),
-      valueLimits: verdict.valueLimits,
-      plan: verdict.plan,
-      dependsOnSize: verdict.dependsOnSize,
-    };
+    if (typeof verdict === "string") return verdict;
+    this.serverSettings.record(node, check.settings, verdict.fingerprint);
+    const { functionGuardSql, ...plan } = verdict;
+    const guard = analysis.guard === undefined ? undefined : this.#guardOf(analysis.guard, entry);
+    if (functionGuardSql === undefined) return { ...plan, guard, functionGuard: undefined };
+    const functionGuard = this.#guardOf(functionGuardSql, entry);
+    const execution = run(functionGuard.statement.name, [encodeText(`${verifiedBefore}`)]).messages;
+    return { ...plan, guard, functionGuard: { ...functionGuard, node, execution } };
   }
 
   /** Statements share equal guards, but no client's statement with that text replaces one. */
@@ -146,8 +172,18 @@ export class CheckQueue {
   }
 
   #end(check: DueCheck, verdict: ApprovedPlan | NotPreparable): void {
-    const { entry, generation } = check;
+    const { entry, generation, sample } = check;
+    const now = this.#deps.clock();
     this.#queue.delete(check);
-    if (entry.approval.endCheck(verdict, generation, this.#deps.clock())) entry.shared.expire();
+    // The execution may have been slow because of a lock, which also fails the check.
+    if (sample.isSlow && verdict === "check_failed") entry.approval.abandonCheck();
+    else if (entry.approval.endCheck(verdict, generation, now)) entry.shared.expire();
+    if (sample.isSlow && verdict === "plan_not_bounded") suspend(entry, verdict, now);
   }
+}
+
+/** An execution has shown that the shared plan harms. */
+export function suspend(entry: StatementEntry, reason: NotPreparable, now: number): void {
+  entry.approval.suspend(reason, now);
+  entry.shared.expire();
 }

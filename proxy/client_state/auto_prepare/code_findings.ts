@@ -4,45 +4,67 @@ import type { AttachedCode, Oid, Relation } from "../../catalog/objects.ts";
 import type { StoredFunction } from "../../catalog/stored_functions.ts";
 
 /**
- * The planner may evaluate or inline a `foldable_function`. `trigger` includes foreign key actions
- * and partitions, which may lead to the triggers of other tables.
+ * The plan may keep the result of a `foldable_function`. `tenant` is code that may depend on who runs
+ * it. `trigger` includes foreign key actions and partitions, which may lead to the triggers of other
+ * tables.
  */
 export type CodeFinding =
   | "foldable_function"
   | "user_function"
+  | "tenant"
   | "current_query"
-  | "limit"
   | "trigger";
+
+export type PlannedCode = {
+  readonly findings: ReadonlySet<CodeFinding>;
+  /** The user's functions that the plan calls or inlines. */
+  readonly functions: readonly Oid[];
+};
 
 export type Access = { readonly isWrite: boolean; readonly usesDefaults: boolean };
 
 /** What the views, rules, policies and defaults of these relations contain, and of those that they use. */
-export function codeFindingsOf(
+export function plannedCodeOf(
   model: DatabaseModel,
   oids: readonly Oid[],
   access: Access,
-): ReadonlySet<CodeFinding> {
+): PlannedCode {
   const findings = new Set<CodeFinding>();
+  const functions = new Set<StoredFunction>();
   const reached = new Set(model.relationsOf({ relations: oids }));
+
+  const addCode = (code: AttachedCode): void => {
+    if (code.traits.includes("current_query")) findings.add("current_query");
+    if (code.kind.endsWith("policy") || code.properties?.readSettings.length)
+      findings.add("tenant");
+    model.functionsOf(code).filter(isStored).forEach(addFunction);
+    for (const each of model.relationsOf(code)) reached.add(each);
+  };
+  const addFunction = (called: StoredFunction): void => {
+    if (called.isCompiled || functions.has(called)) return;
+    functions.add(called);
+    findings.add("user_function").add("tenant");
+    if (mayLeaveConstant(called)) findings.add("foldable_function");
+    if (!isInlinable(called)) return;
+    model.codeOfFunction(called).forEach(addCode);
+    for (const reference of called.references) {
+      if (reference.access === "call")
+        model.functionsNamed(reference).filter(isStored).forEach(addFunction);
+      else for (const each of model.relationsNamed(reference)) reached.add(each);
+    }
+  };
+
   // The loop includes relations that are added meanwhile.
   for (const relation of reached) {
     const attached = model.codeOfRelation(relation);
     const hasTrigger = attached.some(({ kind }) => kind === "trigger");
     if (access.isWrite && (hasTrigger || factsOf(model).writesOthers.has(relation.oid)))
       findings.add("trigger");
-    const planned = attached.filter((each) => isPlanned(each, relation, access));
+    attached.filter((each) => isPlanned(each, relation, access)).forEach(addCode);
     // `embedsType` finds the domain defaults of tables, but not of columns that a view hides.
-    if (access.usesDefaults && relation.kind === "v") planned.push(...factsOf(model).domainCode);
-    for (const code of planned) {
-      if (code.traits.includes("current_query")) findings.add("current_query");
-      if (code.traits.includes("limit")) findings.add("limit");
-      for (const each of model.functionsOf(code).filter(isStored))
-        if (!each.isCompiled)
-          findings.add(isFoldable(each) ? "foldable_function" : "user_function");
-      for (const each of model.relationsOf(code)) reached.add(each);
-    }
+    if (access.usesDefaults && relation.kind === "v") factsOf(model).domainCode.forEach(addCode);
   }
-  return findings;
+  return { findings, functions: [...functions].map(({ oid }) => oid) };
 }
 
 /** Whether the code becomes part of the statement's plan. The executor computes generated columns. */
@@ -52,9 +74,13 @@ function isPlanned({ kind, traits }: AttachedCode, relation: Relation, access: A
   return kind.endsWith("policy") && relation.hasRowSecurity;
 }
 
-const isFoldable = (each: StoredFunction): boolean =>
+const isInlinable = (each: StoredFunction): boolean =>
+  each.language === "sql" && !each.isSecurityDefiner && each.setClauses.length === 0;
+
+/** The planner parses an inlined body, and checks the privilege for its call. */
+const mayLeaveConstant = (each: StoredFunction): boolean =>
   each.volatility === "i" ||
-  (each.language === "sql" && !each.isSecurityDefiner && each.setClauses.length === 0);
+  (isInlinable(each) && (each.code.hasRelativeTime || each.hasDateLiteral || each.isRestricted));
 
 /** Whether any user function may read the text of the query. */
 export const readsQueryText = (model: DatabaseModel): boolean => factsOf(model).readsQueryText;

@@ -1,11 +1,19 @@
-/** Caches the results of one catalog query by key. */
+/** Caches the results of catalog queries by key. */
 import { GenerationalCache } from "../../util/generational_cache.ts";
-import type { FactsQuery } from "./catalog_facts.ts";
+import {
+  commonValues,
+  type FactsQuery,
+  intervalTypes,
+  limitedColumns,
+  tableIndexes,
+  typedColumns,
+  typeNames,
+} from "./catalog_facts.ts";
 import type { PlanTransaction } from "./plan_transaction.ts";
 
 const ENTRIES_MAX = 1000;
 
-export class FactsCache<Value> {
+class FactsCache<Value> {
   readonly #query: FactsQuery<Value>;
   readonly #clock: () => number;
   readonly #entries = new GenerationalCache<{ readonly value: Value; readonly expiresAt: number }>({
@@ -40,3 +48,13 @@ export class FactsCache<Value> {
     return values;
   }
 }
+
+export const createFactsCaches = (clock: () => number) => ({
+  indexes: new FactsCache(tableIndexes, clock),
+  commonValues: new FactsCache(commonValues, clock),
+  typeNames: new FactsCache(typeNames, clock),
+  columns: new FactsCache(typedColumns, clock),
+  limitedColumns: new FactsCache(limitedColumns, clock),
+  intervalTypes: new FactsCache(intervalTypes, clock),
+});
+export type FactsCaches = ReturnType<typeof createFactsCaches>;

@@ -16,20 +16,26 @@ import {
 } from "../../session/protocol/messages.ts";
 import { concatenated } from "../../session/protocol/partial_frame.ts";
 import { fieldOf } from "../../session/protocol/server_frames.ts";
-import type { Guard } from "../../session/statements/plan_approval.ts";
+import type { FunctionGuard, Guard } from "../../session/statements/plan_approval.ts";
 import type { SharedStatement } from "../../session/statements/shared_statements.ts";
 import type { StatementCache, StatementCopy } from "../../session/statements/statement_cache.ts";
 import type { StatementEntry } from "../../session/statements/statement_table.ts";
 import type { Substitution } from "./guarded_request.ts";
-import { prepareSavepoint, releaseSavepoint, type Step, setSavepoint } from "./savepoint.ts";
+import {
+  prepareSavepoint,
+  RUN_RESPONSES,
+  releaseSavepoint,
+  type Step,
+  setSavepoint,
+} from "./savepoint.ts";
 import { prepareSettingsCheck, type SettingsCheck } from "./server_settings.ts";
 
 /** What the client has sent, and what takes its place. */
 export type Use = {
   readonly replacedSize: number;
   readonly isInBlock: boolean;
-  /** Whether parameters take the place of literals. */
-  readonly replacesLiterals: boolean;
+  /** Whether the server would log other text, or another kind of message. */
+  readonly changesLog: boolean;
 } & (
   | /** The session's Close, Parse and Describe of the shared statement. */
   { readonly kind: "parse" }
@@ -43,6 +49,7 @@ export type Target = {
   readonly entry: StatementEntry;
   readonly parse: Uint8Array;
   readonly guard: Guard | undefined;
+  readonly functionGuard: FunctionGuard | undefined;
   readonly node: NodeId;
   readonly cache: StatementCache;
   readonly settings: SettingsCheck;
@@ -59,21 +66,31 @@ const closedAndParsed = concatenated([closeComplete, parseComplete]);
 const parsedAndBound = concatenated([parseComplete, bindComplete]);
 const noBytes: Uint8Array = new Uint8Array();
 
-/** Undefined if the connection has no room for the statement and its guard. */
+/** Undefined if the connection has no room for the statement and its guards. */
 export function substitutionFor(target: Target, use: Use): Substitution | undefined {
-  const { entry, guard, node, cache, settings, limit } = target;
+  const { entry, guard, functionGuard, node, cache, settings, limit } = target;
+  const hasFunctionGuard =
+    !functionGuard || currentCopy(cache, functionGuard.statement) !== undefined;
   const guardCopy = guard && currentCopy(cache, guard.statement);
   const copy = currentCopy(cache, entry.shared);
   const isCached =
     copy?.fingerprint === settings.expected.text && entry.wouldInfer(node, copy, guardCopy);
-  if (!isCached && !cache.admits(guard ? [entry.shared, guard.statement] : [entry.shared], limit))
-    return undefined;
-  return new GuardedCopy(target, use, isCached ? copy : undefined, guardCopy);
+  if (!isCached || !hasFunctionGuard) {
+    const guards = [guard, functionGuard].flatMap((each) => each?.statement ?? []);
+    if (!cache.admits([entry.shared, ...guards], limit)) return undefined;
+  }
+  return new GuardedCopy(target, use, isCached ? copy : undefined, guardCopy, !hasFunctionGuard);
 }
 
 function currentCopy(cache: StatementCache, statement: SharedStatement): StatementCopy | undefined {
   const copy = cache.find(statement);
   return copy?.version === statement.version ? copy : undefined;
+}
+
+function reprepare(cache: StatementCache, statement: SharedStatement): StatementCopy {
+  const copy = cache.reprepare(statement);
+  copy.isAutomatic = true;
+  return copy;
 }
 
 class GuardedCopy implements Substitution {
@@ -88,6 +105,7 @@ class GuardedCopy implements Substitution {
   readonly #isDescribed: boolean;
   readonly #guardCopy: StatementCopy | undefined;
   readonly #preparesGuard: boolean;
+  readonly #preparesFunctionGuard: boolean;
   /** Positions in the response. The statement's description precedes them. */
   readonly #settingsAt: number;
   readonly #bindAt: number;
@@ -100,19 +118,23 @@ class GuardedCopy implements Substitution {
     use: Use,
     copy: StatementCopy | undefined,
     guardCopy: StatementCopy | undefined,
+    preparesFunctionGuard: boolean,
   ) {
-    const { entry, guard, cache, settings } = target;
+    const { entry, guard, functionGuard, cache, settings } = target;
     this.#target = target;
     this.#use = use;
     this.replacedSize = use.replacedSize;
     this.#preparesGuard = guard !== undefined && guardCopy === undefined;
-    this.#guardCopy = guardCopy ?? (guard && cache.reprepare(guard.statement));
+    this.#guardCopy = guardCopy ?? (guard && reprepare(cache, guard.statement));
+    this.#preparesFunctionGuard = preparesFunctionGuard;
+    if (functionGuard && preparesFunctionGuard) reprepare(cache, functionGuard.statement);
     this.#isDescribed = copy === undefined || use.kind === "parse";
-    if (this.#isDescribed) cache.reprepare(entry.shared).fingerprint = settings.expected.text;
+    if (this.#isDescribed) reprepare(cache, entry.shared).fingerprint = settings.expected.text;
 
     if (use.isInBlock && !cache.hasSavepoint) this.#addStep(prepareSavepoint);
     if (use.isInBlock) this.#addStep(setSavepoint);
     this.retryableAfter = this.responses;
+    if (copy === undefined || preparesFunctionGuard) this.#addEvictions();
     if (copy === undefined) this.#addParse();
     if (this.#isDescribed) this.#add(entry.shared.describe, 2);
     this.#settingsAt = this.responses;
@@ -127,6 +149,11 @@ class GuardedCopy implements Substitution {
     if (guard !== undefined && this.#preparesGuard)
       this.#add(guard.statement.messagesOf(guard.parse), 2);
     if (guard !== undefined) this.#add(guard.statement.describe, 2);
+    if (functionGuard !== undefined) {
+      if (preparesFunctionGuard)
+        this.#add(functionGuard.statement.messagesOf(functionGuard.parse), 2);
+      this.#add(functionGuard.execution, RUN_RESPONSES);
+    }
     this.#releaseAt = this.responses;
     if (use.isInBlock) this.#addStep(releaseSavepoint);
     if (use.kind === "query") this.#pieces.push(use.execution);
@@ -142,12 +169,16 @@ class GuardedCopy implements Substitution {
     this.#add(messages, responses);
   }
 
-  #addParse(): void {
-    const { entry, parse, cache, limit, onClosed } = this.#target;
+  #addEvictions(): void {
+    const { cache, limit, onClosed } = this.#target;
     for (const evicted of cache.evict(limit)) {
       onClosed(evicted);
       this.#add(closeOf(evicted.name), 1);
     }
+  }
+
+  #addParse(): void {
+    const { entry, parse, onClosed } = this.#target;
     onClosed(entry.shared);
     this.#add(entry.shared.messagesOf(parse), 2);
   }
@@ -177,7 +208,7 @@ class GuardedCopy implements Substitution {
   }
 
   onFailure(position: number, error: Uint8Array, isRetried: boolean): Uint8Array {
-    const { entry, guard, cache, settings } = this.#target;
+    const { entry, guard, functionGuard, cache, settings } = this.#target;
     this.#endParses(false);
     if (position >= this.#settingsAt && position < this.#bindAt) {
       // Unless the settings have changed, the statement itself may be missing.
@@ -195,6 +226,7 @@ class GuardedCopy implements Substitution {
         entry.approval.revoke();
         entry.shared.expire();
         guard?.statement.expire();
+        functionGuard?.statement.expire();
         this.#target.onTableChanged();
       }
     }
@@ -205,7 +237,9 @@ class GuardedCopy implements Substitution {
 
   /** The session reports the outcome of its own Parse. */
   #endParses(isSuccess: boolean): void {
-    const { entry, guard, cache } = this.#target;
+    const { entry, guard, functionGuard, cache } = this.#target;
+    if (functionGuard && this.#preparesFunctionGuard)
+      cache.parsed(functionGuard.statement, isSuccess);
     if (guard !== undefined && this.#preparesGuard) cache.parsed(guard.statement, isSuccess);
     if (this.#isDescribed && this.#use.kind !== "parse") cache.parsed(entry.shared, isSuccess);
   }

@@ -1,4 +1,4 @@
-/** The server requests of one plan check. They run in a read-only transaction that is rolled back. */
+/** The server requests of one plan check or poll. They run in a read-only transaction that is rolled back. */
 import type { RelationName } from "../../../core/sql/syntax/parse_tree.ts";
 import { quoteName } from "../../../core/sql/syntax/quoting.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
@@ -64,10 +64,21 @@ const RESOLVE = `
 const quoteRelation = ({ schema, name }: RelationName): string =>
   schema === undefined ? quoteName(name) : `${quoteName(schema)}.${quoteName(name)}`;
 
-/** Call `prepare`, `explain` and `queryCatalog` in this order, and always `end`. */
+/** Keeps the settings of a catalog query from later plans. */
+const savepoint = pipelined("SAVEPOINT pgpool_catalog");
+const rollbackToSavepoint = pipelined("ROLLBACK TO pgpool_catalog");
+
+/** NULL leaves a generic plan as it is. EXECUTE keeps the SQL out of pg_stat_statements. */
+function explain(options: string, parameterCount: number): Uint8Array {
+  const values = parameterCount === 0 ? "" : `(${Array(parameterCount).fill("NULL")})`;
+  return pipelined(`EXPLAIN (${options}) EXECUTE ${STATEMENT}${values}`);
+}
+
+/** `end` must follow any other call. */
 export class PlanTransaction {
   readonly #backend: Backend;
-  #hasCatalogSettings = false;
+  /** Sent before the first request. */
+  #opening = [begin, checkSettings];
   /** The server sent a notice or a warning. */
   hasNotice = false;
 
@@ -79,11 +90,9 @@ export class PlanTransaction {
   async prepare(parse: ParseMessage, tables: readonly RelationName[]) {
     const names = JSON.stringify([...new Set(tables.map(quoteRelation))]);
     const { results, parameterTypes } = await this.#send([
-      begin,
-      checkSettings,
       encodeFrontend({ ...parse, statement: STATEMENT }),
       describe,
-      ...(this.#usesUtf8 ? [] : [useUtf8]),
+      ...this.#toUtf8,
       readFingerprint,
       pipelined(RESOLVE, [names]),
     ]);
@@ -99,32 +108,48 @@ export class PlanTransaction {
     return { parameterTypes, relations, fingerprint };
   }
 
-  /** Returns the generic plan as JSON. */
+  /** Returns the generic plan of the prepared statement as JSON. */
   async explain(parameterCount: number): Promise<string> {
-    const values = parameterCount === 0 ? "" : `(${Array(parameterCount).fill("NULL")})`;
-    const sql = `EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE ${STATEMENT}${values}`;
-    const { results } = await this.#send([pipelined(sql)]);
+    const { results } = await this.#send([explain("FORMAT JSON, VERBOSE", parameterCount)]);
     return results[0]?.[0]?.[0] ?? "";
   }
 
+  /** Returns the plans of these variants of the statement, which they replace. */
+  async explainVariants(
+    variants: readonly string[],
+    parameterTypes: readonly number[],
+  ): Promise<readonly string[]> {
+    if (variants.length === 0) return [];
+    const { results } = await this.#send(
+      variants.flatMap((sql) => [
+        close,
+        encodeFrontend({ kind: "Parse", statement: STATEMENT, sql, parameterTypes }),
+        explain("FORMAT JSON", parameterTypes.length),
+      ]),
+    );
+    return results.map((rows) => rows[0]?.[0] ?? "");
+  }
+
   async queryCatalog(sql: string, value: string) {
-    const settings = this.#hasCatalogSettings ? [] : [catalogSettings];
-    this.#hasCatalogSettings = true;
-    const { results } = await this.#send([...settings, pipelined(sql, [value])]);
-    return results.at(-1) ?? [];
+    const query = [savepoint, catalogSettings, pipelined(sql, [value]), rollbackToSavepoint];
+    const { results } = await this.#send([...this.#toUtf8, ...query]);
+    return results.at(-2) ?? [];
   }
 
   async end(): Promise<void> {
     await this.#send([close, rollback]);
   }
 
-  get #usesUtf8(): boolean {
+  get #toUtf8(): readonly Uint8Array[] {
     const status = this.#backend.parameters.get("client_encoding");
-    return status !== undefined && Buffer.from(status).toString("latin1").endsWith("\0UTF8\0");
+    const isUtf8 = status && Buffer.from(status).toString("latin1").endsWith("\0UTF8\0");
+    return isUtf8 ? [] : [useUtf8];
   }
 
   async #send(messages: readonly Uint8Array[]) {
-    const response = await queryPipeline(this.#backend, messages, RESPONSE_TIMEOUT_MS);
+    const request = [...this.#opening, ...messages];
+    this.#opening = [];
+    const response = await queryPipeline(this.#backend, request, RESPONSE_TIMEOUT_MS);
     this.hasNotice ||= response.hasNotice;
     return response;
   }

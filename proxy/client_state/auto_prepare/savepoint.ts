@@ -20,6 +20,8 @@ const RELEASE = "pgpool_release";
 /** Messages, and the number of messages in their success response. */
 export type Step = { readonly messages: Uint8Array; readonly responses: number };
 
+export const RUN_RESPONSES = 3;
+
 /** Executes a prepared statement that returns no rows. */
 export const run = (statement: string, parameters: readonly Uint8Array[] = []): Step => ({
   messages: concatenated([
@@ -34,7 +36,7 @@ export const run = (statement: string, parameters: readonly Uint8Array[] = []): 
     encodeFrontend({ kind: "Execute", portal: NAME, rowsMax: 0 }),
     closeOf(NAME, "P"),
   ]),
-  responses: 3,
+  responses: RUN_RESPONSES,
 });
 
 export const prepareSavepoint: Step = {

@@ -19,7 +19,7 @@ import type { ModelSource } from "../../catalog/model_source.ts";
 import type { PlanRisk } from "../../catalog/plan_risk.ts";
 import { settingClass } from "../../catalog/setting_classes.ts";
 import { effectOfStatement, isDoBlock, usesCatalog } from "../../catalog/statement_reach.ts";
-import { hasRelativeTimeCode } from "../plans/relative_time.ts";
+import { hasPrivatePlans } from "../plans/private_plans.ts";
 import { PendingDdl } from "./pending_ddl.ts";
 
 export interface ImplicitCodeDeps {
@@ -68,7 +68,7 @@ export class ImplicitCode {
     for (const server of this.catalog.sources) {
       const { isolation: facts, changes } = server;
       if (facts && mustRecordReads(facts)) return true;
-      if (hasRelativeTimeCode(server.model)) return true;
+      if (hasPrivatePlans(server.model)) return true;
       if (changes === "none") continue;
       if ((typeof changes === "string" || affectsReads(changes)) && server.isInUse) return true;
     }
@@ -226,17 +226,9 @@ export class ImplicitCode {
     const culprit = cause.function === undefined ? cause.via : `function ${cause.function}`;
     if (culprit === this.#loggedRisk) return;
     this.#loggedRisk = culprit;
-    const isImmutable = cause.reason === "immutable_reads_setting";
-    const problem = isImmutable
-      ? "is declared IMMUTABLE but depends on a setting or the role"
-      : cause.reason === "date_literal"
-        ? "has a date or time literal, and stored code changes a setting whose name is computed"
-        : "changes a setting that affects literals, such as TimeZone";
     log.write("LOG", `cached plans in database "${database}" may embed settings`, {
-      detail: `The ${culprit} ${problem}. pgpool runs DISCARD PLANS when a connection changes clients.`,
-      hint: isImmutable
-        ? "Declare the function STABLE."
-        : "Use AT TIME ZONE or an explicit format instead of changing the setting.",
+      detail: `The ${culprit} is declared IMMUTABLE but depends on a setting or the role. pgpool runs DISCARD PLANS when a connection changes clients.`,
+      hint: "Declare the function STABLE.",
     });
   }
 

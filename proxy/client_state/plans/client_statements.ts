@@ -8,7 +8,8 @@ import type { SharedStatement } from "../../session/statements/shared_statements
 import type { StatementCopy } from "../../session/statements/statement_cache.ts";
 import type { StatementSharing } from "../../session/statements/statement_sharing.ts";
 import type { StatementEntry } from "../../session/statements/statement_table.ts";
-import { AutoPreparer, type PreparingClient } from "../auto_prepare/auto_preparer.ts";
+import { AutoPreparer } from "../auto_prepare/auto_preparer.ts";
+import type { PreparingClient } from "../auto_prepare/preparing_client.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import { hasPlansOfOtherRole } from "./plan_isolation.ts";
 

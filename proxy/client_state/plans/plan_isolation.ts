@@ -12,7 +12,7 @@ import {
 import { isDoBlock } from "../../catalog/statement_reach.ts";
 import type { ConnectionState } from "../connection_state.ts";
 import type { PoolContext } from "../pool_context.ts";
-import { relativeTimeCauseOf } from "./relative_time.ts";
+import { privatePlanCauseOf } from "./private_plans.ts";
 
 const migration: IsolationCause = { reason: "utility_statement" };
 const sessionTenants: IsolationCause = { reason: "session_tenant" };
@@ -21,24 +21,36 @@ const sessionTenants: IsolationCause = { reason: "session_tenant" };
 export const needsOwnPlans = ({ implicitCode }: PoolContext): boolean =>
   implicitCode.perClientRisk !== undefined;
 
-/**
- * Records an acquire, and returns whether DISCARD PLANS must run first. `isFinal` is false while an
- * inspection may still change the client's settings.
- */
-export function mustDiscardPlans(
+/** Whether DISCARD PLANS must run. With a `check`, it must only if that query fails. */
+export type PlanDiscard = boolean | { readonly check: string };
+
+/** Records an acquire. `isFinal` is false while an inspection may still change the client's settings. */
+export function planDiscardOf(
   pool: PoolContext,
-  { planOrigin, compiledFunctions, backend }: ConnectionState,
+  { planOrigin, compiledFunctions, backend, statements }: ConnectionState,
   settings: SessionSettings,
   isFinal: boolean,
   isOtherClient: boolean,
-): boolean {
+): PlanDiscard {
   const known = isFinal ? settings : undefined;
   planOrigin.onAcquire(known, isOtherClient);
   let cause = planOrigin.isShared
-    ? (causeOfDiscard(pool, backend.node, planOrigin.varied) ?? planOrigin.relativeTime)
+    ? (causeOfDiscard(pool, backend.node, planOrigin.varied) ?? planOrigin.privateCause)
     : undefined;
   if (compiledFunctions.takeOutdatedPlans(pool.implicitCode.catalog.migrations))
     cause ??= migration;
+  // The scan can miss an IMMUTABLE function that was just created directly on the server. Local
+  // tenants do not count: a client's own plan that embeds one is wrong on a direct connection too.
+  const hasOtherTenants =
+    planOrigin.isShared && (planOrigin.varied & settingClass.sessionTenant) !== 0;
+  if (cause === undefined && hasOtherTenants) {
+    const check = statements.size > 0 ? pool.functionCheck.sqlOn(backend.node) : undefined;
+    if (check !== undefined) {
+      planOrigin.onFunctionsVerified();
+      return { check };
+    }
+    cause = sessionTenants;
+  }
   if (cause === undefined) return false;
   planOrigin.restart(known);
   pool.isolation.record("plan_discard", cause);
@@ -52,10 +64,7 @@ function causeOfDiscard(
 ): IsolationCause | undefined {
   const risk = implicitCode.planRiskOn(node);
   if (risk.isPerClient || (varied & risk.settings) !== 0) return risk.cause;
-  if ((varied & settingClass.role) !== 0 && risk.roleCause !== undefined) return risk.roleCause;
-  // The scan can miss an IMMUTABLE function that was just created directly on the server. Local
-  // tenants do not count: a plan that embeds one is wrong on a direct connection too.
-  return (varied & settingClass.sessionTenant) === 0 ? undefined : sessionTenants;
+  return (varied & settingClass.role) === 0 ? undefined : risk.roleCause;
 }
 
 /** Whether the client has changed its role since acquiring a connection with other clients' plans. */
@@ -74,7 +83,7 @@ export function recordPlannedStatement(
   analysis: StatementAnalysis,
   hasUntracked: boolean,
 ): void {
-  planOrigin.relativeTime ??= relativeTimeCauseOf(
+  planOrigin.privateCause ??= privatePlanCauseOf(
     implicitCode.catalog.sourceOn(backend.node).model,
     analysis,
   );

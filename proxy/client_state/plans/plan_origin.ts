@@ -16,8 +16,8 @@ export class PlanOrigin {
   /** Undefined if no client has used the connection, or its settings were unknown. */
   #settings: SessionSettings | undefined;
   #varied: SettingClasses = settingClass.none;
-  /** Set if a plan may contain the time at which it was made. */
-  relativeTime: IsolationCause | undefined;
+  /** Set if a plan may contain the time at which it was made, or a setting that pgpool cannot see. */
+  privateCause: IsolationCause | undefined;
 
   /** Whether it may have another client's plans. A client keeps its own, as on a direct connection. */
   get isShared(): boolean {
@@ -43,7 +43,7 @@ export class PlanOrigin {
   /** The connection has no plans, and now serves a client with these settings. */
   restart(settings: SessionSettings | undefined): void {
     this.#clients = "one";
-    this.relativeTime = undefined;
+    this.privateCause = undefined;
     this.#settings = settings;
     this.#varied = settings === undefined ? settingClass.all : settingClass.none;
   }
@@ -57,6 +57,11 @@ export class PlanOrigin {
 
   onSettingChange(classes: SettingClasses = settingClass.all): void {
     this.#varied |= classes;
+  }
+
+  /** No function can have embedded a session's tenant in the plans so far. */
+  onFunctionsVerified(): void {
+    this.#varied &= ~settingClass.sessionTenant;
   }
 
   /** The requested DISCARD PLANS may not have run. */

@@ -20,7 +20,7 @@ import { cstringEnd, invalidString, text } from "../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../protocol/pending_response.ts";
 import { isStatementAt } from "../protocol/statement_request.ts";
 import { isAllowedWhenAborted, mayCommitInternally } from "../protocol/transaction_ends.ts";
-import { hasSettingNameParameter, withBoundSettingNames } from "../statements/bound_settings.ts";
+import { hasSettingParameter, withBoundSettings } from "../statements/bound_settings.ts";
 import { ClientNames } from "../statements/client_names.ts";
 import { alreadyOpen } from "../statements/internal_statements.ts";
 import { parameterCountError } from "../statements/parameters.ts";
@@ -206,10 +206,11 @@ export class Extended {
     session.nodes.whenSent(links, (link) =>
       session.ports.recorder.sent(link, "Bind", statement.sql, statement.analysis, reason),
     );
-    if (hasSettingNameParameter(analysis))
-      bound.boundAnalysis = withBoundSettingNames(analysis, bytes.subarray(nameEnd + 1, end));
+    if (hasSettingParameter(analysis))
+      bound.boundAnalysis = withBoundSettings(analysis, bytes.subarray(nameEnd + 1, end));
     this.stateless.bound();
     session.responses.expect("Bind", main, links, bound);
+    session.ports.statements?.auto?.onBind(main, statement, bytes.subarray(nameEnd + 1, end));
     if (statement.shared === undefined) session.out.forwardAll(links, at, end);
     else {
       countBind(session, statement, main);

@@ -1,4 +1,4 @@
-/** Resolves the setting name in `set_config($1, …)` from a Bind, so that it need not pin the client. */
+/** Resolves the arguments of `set_config($1, $2, …)` from a Bind. An unknown name would pin the client. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { latin1Text } from "../protocol/messages.ts";
@@ -7,7 +7,7 @@ import { int16 } from "./parameters.ts";
 
 /** A parameter of type `name` is truncated to this length. */
 const NAME_LENGTH_MAX = 63;
-const TEXT_LENGTH_MAX = 1000;
+const TEXT_LENGTH_MAX = 8192;
 /** These characters are the same in every client encoding, in text and binary format. */
 const plainName = /^[\w.]+$/;
 
@@ -16,27 +16,23 @@ export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnal
   statement.kind === "select" &&
   settingChanges.some(({ nameParameter, isLocal }) => nameParameter !== undefined && !isLocal);
 
-/** Also for local settings, whose names decide whether prepared statements stay usable, and for a bound search_path. */
-export const hasSettingNameParameter = ({
-  statement,
-  settingChanges,
-}: StatementAnalysis): boolean =>
+/** Also for local settings, which decide whether prepared statements stay usable, and how they are planned. */
+export const hasSettingParameter = ({ statement, settingChanges }: StatementAnalysis): boolean =>
   statement.kind === "select" &&
   settingChanges.some(
-    ({ name, nameParameter, valueParameter }) =>
-      nameParameter !== undefined || (name === "search_path" && valueParameter !== undefined),
+    ({ nameParameter, valueParameter }) => (nameParameter ?? valueParameter) !== undefined,
   );
 
 /** `values` is the Bind from its format codes on, and may be incomplete. */
-export function withBoundSettingNames(
+export function withBoundSettings(
   analysis: StatementAnalysis,
   values: Uint8Array,
 ): StatementAnalysis {
   const settingChanges = analysis.settingChanges.map((change) => {
     const { nameParameter, valueParameter } = change;
     const name = nameParameter === undefined ? change.name : boundName(values, nameParameter);
-    const isPath = name === "search_path" && valueParameter !== undefined;
-    return { ...change, name, boundValue: isPath ? boundText(values, valueParameter) : undefined };
+    const boundValue = valueParameter === undefined ? undefined : boundText(values, valueParameter);
+    return { ...change, name, boundValue };
   });
   return { ...analysis, settingChanges };
 }

@@ -8,6 +8,8 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { closeOf, describeOf } from "../protocol/internal_messages.ts";
 
+const USE_HALF_LIFE_MS = 60_000;
+
 /** A server-side statement name. Has no SQL text, so that connections do not retain any. */
 export class SharedStatement {
   readonly name: string;
@@ -15,6 +17,11 @@ export class SharedStatement {
   readonly settings: string;
   /** Set if this name serves only first executions: the statement that later ones use. */
   readonly successor: SharedStatement | undefined;
+  /**
+   * The binary logarithm of its automatic uses, each weighted by how recent it is. The weight of a
+   * new use grows with time, so that values can be compared without aging them.
+   */
+  frequency = Number.NEGATIVE_INFINITY;
   #version = 0;
   #describe: Uint8Array | undefined;
 
@@ -32,6 +39,11 @@ export class SharedStatement {
   /** Outdates the existing copies for clients that start to use the statement from now on. */
   expire(): void {
     this.#version++;
+  }
+
+  countUse(now: number): void {
+    const weight = now / USE_HALF_LIFE_MS;
+    this.frequency = weight + Math.log2(1 + 2 ** (this.frequency - weight));
   }
 
   /** Close followed by `parse`, which works whether or not the statement exists. */

@@ -10,6 +10,8 @@ export class StatementCopy implements StatementUsage {
   binds = 0;
   /** The server settings under which `auto_prepare` prepared it. */
   fingerprint: string | undefined;
+  /** Whether `auto_prepare` prepared it, so that no client has asked for it. */
+  isAutomatic = false;
   /** False while the Parse is pending, and when the statement may have changed or may not exist. */
   isUsable = false;
   /** Undefined until the statement is described there. */
@@ -27,6 +29,8 @@ export class StatementCopy implements StatementUsage {
 
 /** A statement is cold after this many uses of others per slot. */
 const COLD_USES_PER_SLOT = 50;
+/** A statement replaces one that has less than half of its uses. */
+const FREQUENCY_MARGIN = 1;
 
 export class StatementCache {
   readonly #all = new Map<SharedStatement, StatementCopy>();
@@ -34,6 +38,8 @@ export class StatementCache {
   #useCount = 0;
   /** No statement becomes cold before this use. */
   #warmUntil = 0;
+  /** Until then, no statement is replaced for one that does not exceed this frequency. */
+  #frequencyMin = 0;
   /** Whether the connection has the SAVEPOINT and RELEASE of guarded requests. */
   hasSavepoint = false;
   /** Whether it has their check of server settings. */
@@ -78,21 +84,31 @@ export class StatementCache {
   }
 
   /**
-   * Whether these statements fit without evicting one that is still in use. If an application has
-   * more than fit, replacing them all the time would cost more than not preparing the rest.
+   * Whether these statements fit, in place of cold or much less frequent ones. The first one's
+   * frequency counts. If an application has more than fit, replacing them all the time would cost
+   * more than not preparing the rest.
    */
   admits(statements: readonly SharedStatement[], limit: number): boolean {
     let missing = this.#all.size - limit;
     for (const statement of statements) if (!this.#all.has(statement)) missing++;
     if (missing <= 0) return true;
-    if (++this.#useCount < this.#warmUntil) return false;
+    const frequencyMax = (statements[0]?.frequency ?? 0) - FREQUENCY_MARGIN;
+    if (++this.#useCount < this.#warmUntil && frequencyMax <= this.#frequencyMin) return false;
     const coldAfter = COLD_USES_PER_SLOT * limit;
-    for (const [statement, copy] of this.#all) {
+    const automatic: [SharedStatement, StatementCopy][] = [];
+    for (const each of this.#all) {
+      const [statement, copy] = each;
       const isCold = this.#useCount - this.#rankOf(statement, copy) > coldAfter;
-      if ((isCold || this.#isRedundant(statement)) && --missing === 0) return true;
+      if (isCold || this.#isRedundant(statement)) missing--;
+      else if (copy.isAutomatic && !statements.includes(statement)) automatic.push(each);
+      if (missing === 0) return true;
     }
+    automatic.sort(([a], [b]) => a.frequency - b.frequency);
+    this.#frequencyMin = automatic[missing - 1]?.[0].frequency ?? Number.POSITIVE_INFINITY;
     this.#warmUntil = this.#useCount + limit;
-    return false;
+    if (frequencyMax <= this.#frequencyMin) return false;
+    for (const [, copy] of automatic.slice(0, missing)) copy.lastUse = Number.NEGATIVE_INFINITY;
+    return true;
   }
 
   /** Never the last statement used, which is about to be prepared. */

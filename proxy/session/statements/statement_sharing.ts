@@ -44,6 +44,12 @@ export interface StatementSharing {
   readonly auto?: AutoPreparing | undefined;
 }
 
+export interface BoundStatement {
+  readonly name: string;
+  readonly entry: StatementEntry | undefined;
+  readonly shared: SharedStatement | undefined;
+}
+
 /** The session sends its usual messages after these calls, and sees the usual responses. */
 export interface AutoPreparing {
   /**
@@ -62,6 +68,8 @@ export interface AutoPreparing {
     parse: Uint8Array,
     start: RequestStart | undefined,
   ): StatementEntry | undefined;
+  /** Call before sending a Bind. `values` is its body from the format codes on. */
+  onBind(link: NodeLink, statement: BoundStatement, values: Uint8Array): void;
   /** Whether even a first execution may get the generic plan. */
   isApproved(link: NodeLink, entry: StatementEntry): boolean;
 }

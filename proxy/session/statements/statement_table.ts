@@ -14,6 +14,7 @@ import { keyOfBytes } from "../protocol/request_keys.ts";
 import { type Columns, columnsIn, parametersIn } from "./columns.ts";
 import { PlanApproval } from "./plan_approval.ts";
 import { renamed, SharedStatement, type StatementUsage } from "./shared_statements.ts";
+import { SlowdownDetector } from "./slowdown_detector.ts";
 
 /** A statement Describe response, and what it fixes for the statement's lifetime. */
 export type StatementType = {
@@ -42,6 +43,7 @@ export class StatementEntry {
   /** A Parse of the unnamed statement. Undefined if it is so long that only its clients store it. */
   readonly parse: Uint8Array | undefined;
   readonly approval = new PlanApproval();
+  readonly slowdown = new SlowdownDetector();
   /** Undefined until analyzed. */
   reliesOnConstantFolding: boolean | undefined;
   #sql: string | undefined;
@@ -120,7 +122,7 @@ export class StatementEntry {
 
 /** In bytes. Longer statements are neither stored nor prepared automatically. */
 export const STORED_SIZE_MAX = 32 * 1024;
-const TABLE_BYTES_MAX = 8 * 1024 * 1024;
+const TABLE_BYTES_MAX = 32 * 1024 * 1024;
 const ENTRY_BYTES = 1024;
 /** Until this many executions, an unnamed statement costs only a counter. */
 const REPEATS_MIN = 3;

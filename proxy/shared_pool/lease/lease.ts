@@ -20,6 +20,7 @@ import type {
   ClientLease,
   ClientState,
   RequestGuard,
+  ResponseObserver,
 } from "../../client_state/client_state.ts";
 import {
   ConnectionSetup,
@@ -93,6 +94,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
   #guarded: RequestGuard | undefined;
+  #observer: ResponseObserver | undefined;
   /** Data buffered until a connection is acquired. */
   #unsent: Uint8Array[] | undefined;
   #paused = false;
@@ -391,7 +393,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   /** Detaches and returns the connection. */
   #detachServer(): ServerConnection | undefined {
     const { server } = this;
-    this.server = this.#guarded = undefined;
+    this.server = this.#guarded = this.#observer = undefined;
     if (server === undefined) return undefined;
     if (!this.setup.onRelease(server.state)) this.#onSetupIncomplete(server);
     return server;
@@ -436,6 +438,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   #forward(chunk: Uint8Array): void {
+    if (this.#observer?.onResponse(chunk) === true) this.#observer = undefined;
     this.server?.state.onResponse(chunk);
     this.handler.onData(chunk);
     this.#owner.onResponse(this);
@@ -474,6 +477,10 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.#guarded = request;
   }
 
+  observe(observer: ResponseObserver): void {
+    this.#observer = observer;
+  }
+
   send(bytes: Uint8Array): boolean {
     return this.#guarded === undefined ? this.transmit(bytes) : this.#guarded.send(bytes);
   }
@@ -507,7 +514,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   abandon(): void {
     const { server } = this;
     if (server === undefined || this.isBusy) return;
-    this.server = this.#guarded = undefined;
+    this.server = this.#guarded = this.#observer = undefined;
     this.setup.abandon();
     this.pool.abandon(server);
   }
@@ -535,7 +542,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
       this.resume();
       return;
     }
-    this.server = this.#guarded = undefined;
+    this.server = this.#guarded = this.#observer = undefined;
     this.setup.abandon();
     const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
     if (link?.busy && !link.lost) this.pool.abandon(server, disconnect);

@@ -2,7 +2,6 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import { nodeId } from "../../../core/base/state.ts";
-import { qualifiedName } from "../../../core/sql/syntax/parse_tree.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { openBackend } from "../../../proxy/backend/backend_login.ts";
@@ -11,20 +10,26 @@ import { catalogQueryOn } from "../../../proxy/catalog/backend_read.ts";
 import { runRead } from "../../../proxy/catalog/catalog_read.ts";
 import { type DatabaseModel, readModel } from "../../../proxy/catalog/database_model.ts";
 import {
+  type CheckedPlan,
   PlanChecker,
-  type PlanVerdict,
 } from "../../../proxy/client_state/auto_prepare/plan_check.ts";
+import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
 import { Postgres, Scope } from "../harness/harness.ts";
+import { bind } from "../harness/messages.ts";
 import { cases, schema } from "./plan_check_cases.ts";
 
 const scope = new Scope();
 const servers = new Map<string, Postgres>();
 let primary: Postgres;
+let parser: StatementParser;
+let verifiedBefore: number;
 
 beforeAll(async () => {
   primary = await Postgres.create(scope, { settings: { autovacuum: "off" } });
   for (const sql of schema) await primary.sql(sql);
+  parser = await StatementParser.load();
+  verifiedBefore = Number(await primary.value("SELECT txid_current()"));
   servers.set("primary", primary).set("standby", await primary.createStandby());
 }, 120_000);
 afterAll(() => scope.close());
@@ -44,20 +49,21 @@ async function connect(server = primary, settings: Readonly<Record<string, strin
 
 let model: DatabaseModel | undefined;
 
-async function check(backend: Backend, sql: string, checker = new PlanChecker(() => 0)) {
+type Options = { checker?: PlanChecker; values?: readonly string[]; isSlow?: boolean };
+
+async function check(backend: Backend, sql: string, options: Options = {}) {
+  const { checker = new PlanChecker(() => 0), values, isSlow = false } = options;
   model ??= await runRead(readModel(), catalogQueryOn(backend, 10_000));
-  const names = sql.matchAll(/\b(?:FROM|JOIN|INTO|UPDATE) (?:(\w+)\.)?(?:(\w+)|"(\w+)")/g);
-  const tables = [...names].map(([, schema, name, quoted = ""]) =>
-    qualifiedName(schema, name ?? quoted),
-  );
+  const analysis = parser.preparable(sql, []);
+  if (typeof analysis === "string") return analysis;
   const parse = encodeFrontend({ kind: "Parse", statement: "", sql, parameterTypes: [] });
-  return await checker.check(backend, { parse, tables, access: "read", assignments: [], model });
+  const sample = { values: values && bind("", values).subarray(7), isSlow };
+  return await checker.check(backend, { parse, analysis, sample, model, verifiedBefore });
 }
 
-function summary(verdict: PlanVerdict): string {
-  if (verdict.kind === "refused") return verdict.reason;
-  if (verdict.needsLiterals) return "needs_literals";
-  return verdict.dependsOnSize ? "small" : "bounded";
+function summary(verdict: Awaited<ReturnType<typeof check>>): string {
+  if (typeof verdict === "string") return verdict;
+  return verdict.functionGuardSql === undefined ? "approved" : "guarded";
 }
 
 const outcome = async (...args: Parameters<typeof check>) => summary(await check(...args));
@@ -77,7 +83,7 @@ describe.each(["primary", "standby"])("on a %s", (role) => {
     const before = await sessionState(backend);
     const wrong: string[] = [];
     for (const sql of statements) {
-      const actual = await outcome(backend, sql, checker);
+      const actual = await outcome(backend, sql, { checker });
       if (actual !== expected) wrong.push(`${actual}: ${sql}`);
     }
     expect(wrong).toEqual([]);
@@ -96,11 +102,8 @@ describe.each(["primary", "standby"])("on a %s", (role) => {
     });
     const before = [await sessionState(backend), backend.parameterStatuses];
     await queryRows(backend, "SET default_transaction_isolation = serializable");
-    // The escape is the LATIN1 byte of the "é" in the column's name.
-    expect(await outcome(backend, 'UPDATE "Accents" SET n = 1 WHERE "cl\udce9" = $1')).toBe(
-      "bounded",
-    );
-    expect(await outcome(backend, "SELECT * FROM orders WHERE owner = $1")).toBe("bounded");
+    expect(await outcome(backend, 'UPDATE "Accents" SET n = $1')).toBe("approved");
+    expect(await outcome(backend, "SELECT * FROM orders WHERE owner = $1")).toBe("approved");
     await queryRows(backend, "RESET default_transaction_isolation");
     expect([await sessionState(backend), backend.parameterStatuses]).toEqual(before);
   });
@@ -108,7 +111,7 @@ describe.each(["primary", "standby"])("on a %s", (role) => {
 
 test("the statement is not executed", async () => {
   using backend = await connect();
-  expect(await outcome(backend, "INSERT INTO notes (body) VALUES ('x')")).toBe("bounded");
+  expect(await outcome(backend, "INSERT INTO notes (body) VALUES ('x')")).toBe("approved");
   expect(await primary.value("SELECT is_called FROM notes_id_seq")).toBe("f");
 });
 
@@ -118,8 +121,8 @@ test("an unqualified table must be in the first existing schema", async () => {
     return await outcome(backend, `SELECT * FROM ${table} WHERE id = $1`);
   };
   expect(await outcomeWith("shadow, public", "users")).toBe("search_path");
-  expect(await outcomeWith("shadow, public", "public.users")).toBe("bounded");
-  expect(await outcomeWith("missing, pg_catalog, public, shadow", "users")).toBe("bounded");
+  expect(await outcomeWith("shadow, public", "public.users")).toBe("approved");
+  expect(await outcomeWith("missing, pg_catalog, public, shadow", "users")).toBe("approved");
 });
 
 test("a temporary table is unsupported, also if it hides another", async () => {
@@ -135,52 +138,82 @@ test("a locked table fails the check instead of blocking it", async () => {
   await queryRows(migration, "BEGIN; LOCK users");
   expect(await outcome(backend, sql)).toBe("check_failed");
   await queryRows(migration, "ROLLBACK");
-  expect(await outcome(backend, sql)).toBe("bounded");
+  expect(await outcome(backend, sql)).toBe("approved");
 });
 
-test("a table's growth is noticed without ANALYZE once its facts expire", async () => {
+test("a sampled execution can show what no statistic does", async () => {
   using backend = await connect();
+  const sql = "SELECT * FROM orders o JOIN users u ON u.id = o.owner WHERE o.id = ANY ($1)";
+  const list = (length: number) => [`{${Array.from({ length }, (_, i) => i)}}`];
+  expect(await outcome(backend, sql, { values: list(5), isSlow: true })).toBe("approved");
+  expect(await outcome(backend, sql, { values: list(9000), isSlow: true })).toBe(
+    "plan_not_bounded",
+  );
+});
+
+test("a sampled value stays text", async () => {
+  using backend = await connect();
+  const sql = "SELECT * FROM orders WHERE owner = $1 AND created::text <> $2";
+  expect(await outcome(backend, sql, { values: ["1", "'); --\\ $1 é"] })).toBe("approved");
+});
+
+test.each([
+  ["INSERT INTO periods (plain) VALUES ($1)", 1],
+  ["INSERT INTO periods (list) VALUES ($1)", 1],
+  ["INSERT INTO periods (domain) VALUES ($1)", 1],
+  ["INSERT INTO periods (domains) VALUES ($1)", 1],
+  ["INSERT INTO logged (n) VALUES ($1)", Number.POSITIVE_INFINITY],
+  ["SELECT * FROM users WHERE id = $2 LIMIT $1", 1],
+  ["SELECT * FROM users WHERE id = $1", 0],
+])("in %s, literals may follow parameter %d", async (sql, lastNonLiteral) => {
+  using backend = await connect();
+  expect(await check(backend, sql)).toMatchObject({ lastNonLiteral });
+});
+
+test("an approval ends when a table has grown or shrunk, and lapses while it is locked", async () => {
+  using backend = await connect();
+  using other = await connect();
   let now = 0;
   const checker = new PlanChecker(() => now);
   const sql = "SELECT * FROM growing WHERE n = $1";
   await queryRows(backend, "CREATE TABLE growing AS SELECT 1 AS n; ANALYZE growing");
-  expect(await outcome(backend, sql, checker)).toBe("small");
-  await queryRows(backend, "INSERT INTO growing SELECT generate_series(1, 5000)");
-  expect(await outcome(backend, sql, checker)).toBe("small");
-  now += 5000;
-  expect(await outcome(backend, sql, checker)).toBe("plan_not_bounded");
-});
+  const approve = async (text = sql) => (await check(backend, text, { checker })) as CheckedPlan;
+  const stateAfter = async (change: string, ...plans: CheckedPlan[]) => {
+    await queryRows(other, change);
+    now += 11_000;
+    for (const plan of plans) expect(checker.tableSizes.stateOf(plan, now)).toBe("unknown");
+    await checker.pollSizes(backend);
+    return plans.map((plan) => checker.tableSizes.stateOf(plan, now));
+  };
+  const [small, unrelated] = [await approve(), await approve("SELECT * FROM users WHERE id = $1")];
+  expect(await stateAfter("INSERT INTO growing VALUES (2)", small)).toEqual(["same"]);
+  expect(await stateAfter("BEGIN; LOCK growing", small, unrelated)).toEqual(["unknown", "same"]);
+  const load = "ROLLBACK; BEGIN; INSERT INTO growing SELECT generate_series(3, 9000)";
+  expect(await stateAfter(load, small)).toEqual(["changed"]);
+  expect(await outcome(backend, sql, { checker })).toBe("plan_not_bounded");
 
-test("a new index changes the plan's key", async () => {
-  using backend = await connect();
-  const checker = new PlanChecker(() => 0);
-  const sql = "SELECT * FROM indexed WHERE n = $1";
-  await queryRows(backend, "CREATE TABLE indexed AS SELECT 1 AS n");
-  const before = await check(backend, sql, checker);
-  expect(await check(backend, sql, checker)).toEqual(before);
-  await queryRows(
-    backend,
-    "INSERT INTO indexed SELECT generate_series(2, 5000); CREATE UNIQUE INDEX ON indexed (n)",
-  );
+  await queryRows(other, "CREATE UNIQUE INDEX ON growing (n); COMMIT");
   checker.clear();
-  const after = await check(backend, sql, checker);
-  expect([before, after].map(summary)).toEqual(["small", "bounded"]);
-  expect({ ...after, dependsOnSize: true }).not.toEqual(before);
+  const large = await approve();
+  expect(large.plan).not.toBe(small.plan);
+  expect(await stateAfter("TRUNCATE growing", large)).toEqual(["changed"]);
 });
 
 test("a trigger needs literals only if some function mentions current_query", async () => {
   using backend = await connect();
   const sql = "UPDATE audited SET n = $1 WHERE id = $2";
-  expect(await outcome(backend, sql)).toBe("bounded");
+  const needsLiterals = async (text: string) =>
+    ((await check(backend, text)) as CheckedPlan).lastNonLiteral > 0;
+  expect(await needsLiterals(sql)).toBe(false);
   await queryRows(
     backend,
     "CREATE FUNCTION audit() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN CURRENT_QUERY(); END'",
   );
   model = undefined;
   try {
-    expect(await outcome(backend, sql)).toBe("needs_literals");
-    expect(await outcome(backend, "SELECT * FROM audited WHERE id = $1")).toBe("bounded");
-    expect(await outcome(backend, "INSERT INTO notes (body) VALUES ($1)")).toBe("bounded");
+    expect(await needsLiterals(sql)).toBe(true);
+    expect(await needsLiterals("SELECT * FROM audited WHERE id = $1")).toBe(false);
+    expect(await needsLiterals("INSERT INTO notes (body) VALUES ($1)")).toBe(false);
   } finally {
     await queryRows(backend, "DROP FUNCTION audit");
   }

@@ -59,8 +59,6 @@ export const schema = [
   CREATE FUNCTION mislabeled() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
   CREATE FUNCTION inlined() RETURNS int STABLE LANGUAGE sql AS 'SELECT 1';
   CREATE FUNCTION counter() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
-  CREATE FUNCTION noisy() RETURNS int IMMUTABLE LANGUAGE plpgsql
-    AS $$BEGIN RAISE NOTICE 'planned'; RETURN 1; END$$;
   CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
   CREATE DOMAIN folded_int AS int DEFAULT mislabeled();
   CREATE DOMAIN days AS interval day;
@@ -70,7 +68,23 @@ export const schema = [
   CREATE TABLE folded_domain (id int, n folded_int);
   CREATE TABLE folded_policy (id int PRIMARY KEY);
   ALTER TABLE folded_policy ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-  CREATE POLICY own ON folded_policy USING (id > inlined());
+  CREATE FUNCTION wrapper() RETURNS int STABLE LANGUAGE sql AS 'SELECT mislabeled()';
+  CREATE POLICY own ON folded_policy USING (id > wrapper());
+  CREATE TABLE inlined_policy (id int PRIMARY KEY);
+  ALTER TABLE inlined_policy ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+  CREATE POLICY own ON inlined_policy USING (id > inlined());
+  CREATE FUNCTION today() RETURNS date STABLE LANGUAGE sql AS $$SELECT 'today'::date$$;
+  CREATE VIEW dated_view AS SELECT id, today() FROM users;
+  CREATE FUNCTION estimated() RETURNS int STABLE LANGUAGE plpgsql
+    AS $$BEGIN RAISE NOTICE 'planned'; RETURN 1; END$$;
+  CREATE VIEW noisy_view AS SELECT * FROM users WHERE tenant = estimated();
+  CREATE TABLE documents AS
+    SELECT n AS id, CASE WHEN n <= 700 THEN 0 ELSE n / 4 END AS project, 'note ' || n AS body
+    FROM generate_series(1, 20000) n;
+  ALTER TABLE documents ADD PRIMARY KEY (id);
+  CREATE INDEX ON documents (project);
+  CREATE INDEX ON documents (length(body));
+  CREATE INDEX ON documents USING gin (to_tsvector('simple', body));
   CREATE VIEW folded_view AS SELECT id, mislabeled() FROM users;
   CREATE VIEW nested_view AS SELECT * FROM folded_view;
   CREATE TABLE audited (
@@ -82,7 +96,7 @@ export const schema = [
   CREATE TABLE periods (plain interval day, list interval[], domain days DEFAULT '1', domains days[]);
   CREATE TABLE ruled (n int);
   CREATE RULE copy AS ON INSERT TO ruled DO ALSO INSERT INTO logged VALUES (NEW.n)`,
-  "VACUUM ANALYZE tenants, users, orders, members, events, secured, parts",
+  "VACUUM ANALYZE tenants, users, orders, members, events, secured, parts, documents",
   `SET ROLE app;
   CREATE TABLE unanalyzed AS SELECT n AS id, n AS owner FROM generate_series(1, 10000) n;
   ALTER TABLE unanalyzed ADD PRIMARY KEY (id);
@@ -95,7 +109,7 @@ export const schema = [
 
 /** Statements by their expected outcome. */
 export const cases: Readonly<Record<string, readonly string[]>> = {
-  bounded: [
+  approved: [
     "SELECT u.id AS c0, u.email, u.tenant FROM users u WHERE u.id = $1 LIMIT 1",
     "SELECT o.id, o.total FROM orders o WHERE o.owner = $1 ORDER BY o.created DESC LIMIT 20",
     `SELECT o.id, o.total, u.email, t.name FROM orders o JOIN users u ON u.id = o.owner
@@ -130,61 +144,60 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM events WHERE state = 'new' ORDER BY id LIMIT 5",
     "SELECT * FROM order_owners WHERE id = $1",
     "SELECT * FROM visible_keys WHERE id = $1",
-    "SELECT * FROM secured WHERE id = $1",
     "SELECT * FROM unanalyzed WHERE id = $1",
     "SELECT * FROM folded WHERE id = $1",
     "INSERT INTO notes (body, mood) VALUES ($1, $2), ($3, $4) RETURNING id",
     "INSERT INTO users (id) VALUES ($1) ON CONFLICT (id) DO UPDATE SET login = $2 RETURNING *",
     "INSERT INTO parts VALUES ($1, $2) ON CONFLICT DO NOTHING",
-    "INSERT INTO audited (n) VALUES ($1)",
     "UPDATE orders SET total = total + 1 WHERE id = $1",
     "UPDATE folded SET n = $1 WHERE id = $2",
     "DELETE FROM orders WHERE owner = $1",
     "WITH gone AS (DELETE FROM orders WHERE id = $1 RETURNING *) SELECT * FROM gone",
-  ],
-  small: [
     "SELECT * FROM users WHERE id = $1 AND EXISTS (SELECT FROM tenants WHERE name LIKE $2)",
     "SELECT * FROM tenants WHERE name LIKE $1",
     "SELECT * FROM tenants a JOIN tenants b ON b.id = $1 WHERE a.id = $2",
     "SELECT * FROM books b JOIN shelves s ON s.id = b.shelf WHERE s.name = $1",
+    "SELECT * FROM shelves WHERE name = $1",
+    // These may read many rows, but so would a custom plan.
+    "SELECT * FROM orders WHERE id > $1 ORDER BY id LIMIT $2",
+    "SELECT * FROM orders ORDER BY id LIMIT 20 OFFSET $1",
+    "SELECT * FROM orders ORDER BY id OFFSET 1",
+    "SELECT * FROM orders ORDER BY id LIMIT 5000",
+    "SELECT * FROM orders WHERE owner = ANY ($1)",
+    "SELECT count(*) FROM first_orders",
+    "SELECT * FROM users WHERE unused = $1",
+    "SELECT (SELECT count(*) FROM events e WHERE e.actor = u.id) FROM users u WHERE id = $1",
+    "SELECT * FROM members WHERE team = $1",
+    "SELECT * FROM unanalyzed WHERE owner = $1",
+    "SELECT * FROM users, generate_series(1, $2) WHERE id = $1",
+    "DELETE FROM events WHERE tenant = $1",
   ],
-  needs_literals: [
-    "INSERT INTO periods (plain) VALUES ($1)",
-    "INSERT INTO periods (list) VALUES ($1)",
-    "INSERT INTO periods (domain) VALUES ($1)",
-    "INSERT INTO periods (domains) VALUES ($1)",
-    "INSERT INTO logged (n) VALUES ($1)",
+  guarded: [
+    "SELECT * FROM secured WHERE id = $1",
+    "SELECT * FROM secured WHERE owner = $1",
+    "SELECT * FROM inlined_policy WHERE id = $1",
+    "INSERT INTO audited (n) VALUES ($1)",
   ],
   plan_not_bounded: [
+    "SELECT id FROM documents WHERE project = $1 AND to_tsvector('simple', body) @@ plainto_tsquery('simple', $2)",
+    "SELECT * FROM documents WHERE project = $1 ORDER BY id DESC LIMIT $2",
+    "SELECT * FROM documents WHERE length(body) = $1",
     "SELECT id FROM events WHERE tenant = $1 ORDER BY id DESC LIMIT 1",
     "SELECT * FROM events WHERE actor = $1",
     "SELECT * FROM events WHERE state = $1 ORDER BY id LIMIT 5",
     "SELECT * FROM events WHERE state = 'new' AND id > $1",
     "SELECT * FROM orders WHERE id BETWEEN $1 AND $2",
-    "SELECT * FROM orders WHERE id > $1 ORDER BY id LIMIT $2",
-    "SELECT * FROM orders ORDER BY id LIMIT 20 OFFSET $1",
-    "SELECT * FROM orders ORDER BY id OFFSET 1",
-    "SELECT * FROM orders ORDER BY id LIMIT 5000",
     "SELECT * FROM orders ORDER BY total LIMIT 1",
     "SELECT DISTINCT tenant FROM events ORDER BY tenant LIMIT 10",
     "SELECT count(*) OVER () FROM orders WHERE id > $1 ORDER BY id LIMIT 10",
     "SELECT * FROM orders WHERE created = $1 ORDER BY owner, created LIMIT 1",
-    "SELECT * FROM orders WHERE owner = ANY ($1)",
     "SELECT * FROM orders o JOIN users u ON u.id = o.owner WHERE u.tenant = $1 ORDER BY o.id LIMIT 5",
-    "SELECT count(*) FROM first_orders",
     "SELECT * FROM users WHERE login LIKE $1",
     "SELECT * FROM users WHERE id = $1::numeric",
     "SELECT * FROM users WHERE id = $1 OR $1 IS NULL",
     "SELECT * FROM users WHERE inviter IS NULL AND tenant = $1",
-    "SELECT * FROM users WHERE unused = $1",
-    "SELECT (SELECT count(*) FROM events e WHERE e.actor = u.id) FROM users u WHERE id = $1",
-    "SELECT * FROM members WHERE team = $1",
     "SELECT * FROM members WHERE member = $1",
     "SELECT * FROM parts WHERE id = $1",
-    "SELECT * FROM secured WHERE owner = $1",
-    "SELECT * FROM unanalyzed WHERE owner = $1",
-    "SELECT * FROM users, generate_series(1, $2) WHERE id = $1",
-    "DELETE FROM events WHERE tenant = $1",
   ],
   user_type: ["INSERT INTO folded_domain (id) VALUES ($1)"],
   user_function: [
@@ -192,6 +205,7 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "UPDATE folded SET n = DEFAULT WHERE id = $1",
     "SELECT * FROM folded_policy WHERE id = $1",
     "SELECT * FROM nested_view WHERE id = $1",
+    "SELECT * FROM dated_view WHERE id = $1",
   ],
   unsupported: [
     "SELECT * FROM pg_class WHERE oid = $1",
@@ -205,7 +219,7 @@ export const cases: Readonly<Record<string, readonly string[]>> = {
     "SELECT * FROM missing WHERE id = $1",
     "SELECT * FROM private.keys WHERE id = $1",
     "SELECT 1 / 0 FROM users WHERE id = $1",
-    "SELECT noisy() FROM users WHERE id = $1",
+    "SELECT * FROM noisy_view WHERE id = $1",
     `SELECT id AS ${"long".repeat(20)} FROM users WHERE id = $1`,
   ],
 };

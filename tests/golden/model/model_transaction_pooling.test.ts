@@ -80,14 +80,16 @@ function approveAll() {
   const fingerprint = parseFingerprint("");
   const plan = {
     guard,
-    acceptsLiterals: true,
+    functionGuard: undefined,
+    lastNonLiteral: 0,
     plan: "",
-    dependsOnSize: false,
+    tables: [],
+    tablesVersion: 0,
     access: "read",
     valueLimits: [],
     fingerprint,
   } as const;
-  const due = spyOn(PlanApproval.prototype, "beginCheck").mockReturnValue(true);
+  const due = spyOn(PlanApproval.prototype, "countUse").mockReturnValue(true);
   const checks = spyOn(CheckQueue.prototype, "add").mockImplementation((check) => {
     const sql = Buffer.from(check.parse).toString("latin1", 6, check.parse.indexOf(0, 6));
     const refusal = parser.preparable(sql, []);

@@ -280,6 +280,10 @@ export class StatelessRequests implements RequestSender {
     if (batch !== undefined) ports.recorder.sent(link, "Bind", sql, analysis, reason);
     ports.recorder.sent(link, batch === undefined ? "" : "Execute", sql, analysis, reason);
     this.expect(request);
+    if (batch !== undefined && batch.request.parse === undefined) {
+      const { valuesAt, bindEnd } = batch.request;
+      ports.statements?.auto?.onBind(link, batch.statement, bytes.subarray(valuesAt, bindEnd));
+    }
     if (batch?.statement.shared === undefined) out.forward(link, at, end);
     else {
       const { nameAt } = batch.request;

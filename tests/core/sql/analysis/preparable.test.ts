@@ -200,11 +200,12 @@ test.each([
 });
 
 test.each([
-  ["SELECT * FROM t", true],
-  ["UPDATE t SET a = $1 WHERE b = $2::int", true],
-  ["SELECT * FROM t WHERE a = $1 LIMIT $2", false],
-  ["SELECT * FROM t WHERE a = $1 ORDER BY $1", false],
-  ["SELECT * FROM t WHERE a = -$1", false],
-])("%s has only value parameters: %p", (sql, expected) => {
-  expect(accepted(sql).hasOnlyValueParameters).toBe(expected);
+  ["SELECT * FROM t", 0],
+  ["UPDATE t SET a = $1 WHERE b = $2::int", 0],
+  ["SELECT * FROM t WHERE a = $1 LIMIT $2", 2],
+  ["SELECT * FROM t WHERE a = $2 LIMIT $1", 1],
+  ["SELECT * FROM t WHERE a = $1 ORDER BY $1", 1],
+  ["SELECT * FROM t WHERE a = -$1", 1],
+])("in %s, the last parameter that is no value is %d", (sql, expected) => {
+  expect(accepted(sql).lastNonValueParameter).toBe(expected);
 });

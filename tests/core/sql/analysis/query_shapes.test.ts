@@ -1,9 +1,13 @@
 import { beforeAll, describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { visitNodes } from "../../../../core/sql/analysis/clauses.ts";
-import { type Parameterized, QueryShapes } from "../../../../core/sql/analysis/query_shapes.ts";
+import { QueryShapes } from "../../../../core/sql/analysis/query_shapes.ts";
 import { LiteralScanner, TEXT_START } from "../../../../core/sql/syntax/literals.ts";
-import { Parameterizer } from "../../../../core/sql/syntax/parameterize.ts";
+import {
+  type Parameterized,
+  Parameterizer,
+  requestOfQuery,
+} from "../../../../core/sql/syntax/parameterize.ts";
 import { constantOf, numberField } from "../../../../core/sql/syntax/parse_tree.ts";
 import { ByteWriter } from "../../../../core/wire/bytes.ts";
 import { compileGrammar, Grammar } from "../../../../proxy/parser/grammar.ts";
@@ -42,7 +46,7 @@ function decode(converted: Parameterized) {
 }
 
 function send(shapes: QueryShapes, sql: string) {
-  const result = shapes.parameterize(queryOf(sql));
+  const result = shapes.parameterize(requestOfQuery(queryOf(sql)));
   return typeof result === "string" ? result : decode(result);
 }
 
@@ -88,6 +92,39 @@ test.each([
   expect(sendAll(byA, ["1", "2", value])).toEqual(expected);
 });
 
+describe("literals beside parameters", () => {
+  const hex = (text: string) => Buffer.from(text.replaceAll(" ", ""), "hex");
+  const convert = (types: string, values: string) => {
+    const shapes = newShapes();
+    return [5, 6, 7]
+      .map((id) => queryOf(`SELECT * FROM t WHERE a = $2 AND id IN (${id}) LIMIT $1`))
+      .map((text) => shapes.parameterize({ text, types: hex(types), values: hex(values) }))
+      .at(-1);
+  };
+  const own = "00000001 31 ffffffff";
+
+  test.each([
+    ["text", "0000", "0000"],
+    ["one binary", "0001 0001", "0003 0001 0001 0000"],
+    ["mixed", "0002 0000 0001", "0003 0000 0001 0000"],
+  ])("follow those in %s format, and keep the result formats", (_, formats, expected) => {
+    const form = convert("00000014", `${formats} 0002 ${own} 0001 0001`) as Parameterized;
+    const sql = Buffer.from("SELECT * FROM t WHERE a = $2 AND id IN ($3) LIMIT $1");
+    const types = hex("00 0003 00000014 00000000 00000017");
+    expect(Buffer.from(form.parse.subarray(6))).toEqual(Buffer.concat([sql, types]));
+    expect(Buffer.from(form.values)).toEqual(hex(`${expected} 0003 ${own} 00000001 37 0001 0001`));
+  });
+
+  test.each([
+    ["too few values", "", "0000 0001 00000001 31 0000"],
+    ["a truncated value", "", "0000 0002 00000001 31 00000009 31 0000"],
+    ["the type of an unused parameter", "00000017".repeat(3), `0000 0002 ${own} 0000`],
+    ["too many formats", "", `0003 0000 0000 0000 0002 ${own} 0000`],
+  ])("stay in a request with %s", (_, types, values) => {
+    expect(convert(types, values)).toBe("unsupported");
+  });
+});
+
 test("a parameter is separated from adjacent words", () => {
   expect(sendAll("SELECT * FROM t WHERE a LIKE?AND b", ["'a'", "'b'", "'''é\\'"])).toEqual({
     sql: "SELECT * FROM t WHERE a LIKE $1 AND b",
@@ -119,7 +156,19 @@ test("200 literals are converted, and more are too long", () => {
 });
 
 test("unsupported text is refused at once", () => {
-  const tails = ["$1", "$$x$$", "E'x'", "b'1'", "X'1'", "n'x'", "U&'x'", "0x1F", "1_000", "1e"];
+  const tails = [
+    "$1",
+    "$1a",
+    "$$x$$",
+    "E'x'",
+    "b'1'",
+    "X'1'",
+    "n'x'",
+    "U&'x'",
+    "0x1F",
+    "1_000",
+    "1e",
+  ];
   tails.push("1..2", "'x", '"x', "1 /* /* */", "'x'\n'y'", "'x' --\n'y'", "1; SELECT 2");
   tails.push("1\0", "'\0'", '"\0"', "1 --\0", "1 /*\0*/");
   const texts = ["", "BEGIN", "/* SELECT", "selection", ...tails.map((tail) => `SELECT ${tail}`)];
@@ -149,7 +198,7 @@ describe("analysis", () => {
     const unused = "SELECT * FROM u WHERE a = ?";
     for (const template of [byA, unused]) sendAll(template, ["1", "2", "3"], shapes);
     for (let i = 0; i < 20_000; i++) {
-      sendAll(`SELECT c${i} FROM t`, ["", ""], shapes);
+      sendAll(`SELECT 1, c${i} FROM t`, ["", ""], shapes);
       if (i % 1000 === 0) expect(sendAll(byA, ["4"], shapes)).toMatchObject({ values: ["4"] });
     }
     expect(sendAll(unused, ["4"], shapes)).toBe("not_repeated");
@@ -224,10 +273,11 @@ describe("compared with PostgreSQL's parser", () => {
       fc.pre(scanner.scan(query) === undefined);
       // A hash collision could select any subset.
       const replaced = [...Array(scanner.count).keys()].filter((index) => (mask >> index) & 1);
-      const converted = decode(new Parameterizer().convert(query, scanner, replaced));
+      const form = new Parameterizer().convert(requestOfQuery(query), scanner, replaced);
+      const converted = decode(form as Parameterized);
       const tree = treeOf(converted.sql);
       const analysis = parser.preparable(converted.sql, converted.types);
-      fc.pre(typeof analysis !== "string" && analysis.hasOnlyValueParameters);
+      fc.pre(typeof analysis !== "string" && analysis.lastNonValueParameter === 0);
       const constants = converted.values.map((value, i) => constantFor(value, converted.types[i]));
       expect(canonical(tree, constants)).toBe(canonical(treeOf(sql)));
     });

@@ -1,0 +1,34 @@
+/** Lets a connection keep its plans for another tenant, by asking whether any function has changed. */
+import type { NodeId } from "../../../core/base/state.ts";
+import { failIfAnyFunctionChanged } from "../../catalog/changed_functions.ts";
+import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
+
+/** With more, the query costs more than planning again. */
+const FUNCTIONS_MAX = 2000;
+/** Each failure logs an error, and a long transaction can make a scanned function look new. */
+const PAUSE_MS = 60_000;
+
+/** One per pool. */
+export class FunctionCheck {
+  readonly #catalog: DatabaseCatalog;
+  readonly #clock: () => number;
+  #pausedUntil = Number.NEGATIVE_INFINITY;
+
+  constructor(catalog: DatabaseCatalog, clock: () => number) {
+    this.#catalog = catalog;
+    this.#clock = clock;
+  }
+
+  /** Undefined if the plans must be discarded instead. */
+  sqlOn(node: NodeId): string | undefined {
+    const { model, changes, verifiedBefore } = this.#catalog.sourceOn(node);
+    if (model === undefined || changes !== "none" || verifiedBefore === undefined) return undefined;
+    const isAffordable =
+      model.functions.size <= FUNCTIONS_MAX && this.#clock() >= this.#pausedUntil;
+    return isAffordable ? failIfAnyFunctionChanged(verifiedBefore) : undefined;
+  }
+
+  onFailure(): void {
+    this.#pausedUntil = this.#clock() + PAUSE_MS;
+  }
+}
