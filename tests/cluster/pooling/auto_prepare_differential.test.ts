@@ -37,14 +37,17 @@ import {
 
 const { FC_SEED, FC_RUNS } = process.env;
 const seed = Number(FC_SEED ?? 20_261_122);
-const rounds = Number(FC_RUNS ?? 18);
+const rounds = Number(FC_RUNS ?? 24);
 const TEMPLATES_PER_ROUND = 3;
 const TRANSACTIONS_PER_MIGRATION = 40;
 const MIGRATIONS_PER_ROUND = 2;
 const FIRST_USER_OID = 16_384;
 
-const protocols = ["simple", "unnamed", "named"] as const;
+/** `mixed` is an unnamed statement with literals beside its parameters. */
+const protocols = ["simple", "unnamed", "mixed", "named"] as const;
 type Protocol = (typeof protocols)[number];
+const tenancies = ["none", "local", "session"] as const;
+type Tenancy = (typeof tenancies)[number];
 
 const loginTo = (database: string) => ({ user: "postgres", database });
 const query = (sql: string) => frame("Q", cString(sql));
@@ -131,7 +134,7 @@ type Fixture = {
 
 /** Sends the same requests through pgpool and to the twin, and compares the responses. */
 class Comparison {
-  readonly sent: Record<Protocol, number> = { simple: 0, unnamed: 0, named: 0 };
+  readonly sent: Record<Protocol, number> = { simple: 0, unnamed: 0, mixed: 0, named: 0 };
   readonly #fixture: Fixture;
   readonly #rng: Rng;
   /** The latest requests and migrations, for the failure message. */
@@ -144,9 +147,9 @@ class Comparison {
   }
 
   /** Repeats a few statements until they are prepared, then migrates their table. */
-  async round(protocol: Protocol): Promise<void> {
+  async round(protocol: Protocol, tenancy: Tenancy): Promise<void> {
     const rng = this.#rng;
-    const { column, texts } = generateTemplates(rng, TEMPLATES_PER_ROUND);
+    const { column, texts } = generateTemplates(rng, TEMPLATES_PER_ROUND, tenancy !== "none");
     const connect = () => RawClient.login(this.#fixture.pgpool.tcp, loginTo("test"));
     const other = await connect();
     let client = await connect();
@@ -159,17 +162,23 @@ class Comparison {
       }
       const migrates = i % TRANSACTIONS_PER_MIGRATION === 0;
       const migration = migrates ? generateMigration(rng, column, ++this.#serial) : undefined;
-      await this.#transaction(client, protocol, texts, migration);
+      if (tenancy === "session") {
+        const sql = `SET ROLE member; SET app.tenant = ${1 + rng(3)}`;
+        this.#record(sql);
+        for (const each of [client, this.#fixture.twinClient]) await each.rows(sql);
+      }
+      await this.#transaction(client, protocol, tenancy, texts, migration);
     }
     await other.query("ROLLBACK");
     await Promise.all([client.terminate(), other.terminate()]);
-    await this.#fixture.twinClient.rows("DEALLOCATE ALL");
+    await this.#fixture.twinClient.rows("DEALLOCATE ALL; RESET ROLE");
     await this.#compareTables();
   }
 
   async #transaction(
     client: RawClient,
     protocol: Protocol,
+    tenancy: Tenancy,
     templates: readonly string[],
     migration: string | undefined,
   ): Promise<void> {
@@ -177,10 +186,15 @@ class Comparison {
     const command = (sql: string) => this.#compare(client, sql, query(sql));
     const write = "INSERT INTO events (note) VALUES ('first')";
     const repeatable = "BEGIN ISOLATION LEVEL REPEATABLE READ";
-    const opening = pick(rng, [
+    let opening = pick(rng, [
       ...[[], [], [], ["BEGIN"], ["BEGIN", write], ["BEGIN", write, "SAVEPOINT s"]],
       ...[["BEGIN", "SAVEPOINT s"], [repeatable], [repeatable, write]],
     ]);
+    if (tenancy === "local") {
+      const [begin = "BEGIN", ...rest] = opening;
+      const tenant = `SET LOCAL app.tenant = ${1 + rng(3)}`;
+      opening = [begin, "SET LOCAL ROLE member", tenant, ...rest];
+    }
     for (const sql of opening) await command(sql);
 
     for (let i = 0, count = 1 + rng(3); i < count; i++) {
@@ -188,7 +202,8 @@ class Comparison {
       let concurrent: string | undefined;
       if (i === 0 && migration !== undefined) {
         // A statement that waits for a lock may take its snapshot before or after the wait.
-        const canWait = template.includes("items") && opening.at(-1) !== repeatable;
+        const canWait =
+          template.includes("items") && (opening[0] !== repeatable || opening.includes(write));
         if (canWait && rng(2) === 0) concurrent = migration;
         else await this.#migrate(migration);
       }
@@ -204,10 +219,12 @@ class Comparison {
 
   async #execute(client: RawClient, protocol: Protocol, statement: Statement, migration?: string) {
     this.sent[protocol]++;
-    const { withLiterals, withParameters, values } = statement;
-    const text = protocol === "simple" ? withLiterals : withParameters;
+    const { text, values } = protocol === "mixed" ? statement.withBoth : statement.withParameters;
     // This marks it in the server log. A leading comment would disable load balancing.
-    const sql = text.replace(" ", ` /* ${protocol} */ `);
+    const sql = (protocol === "simple" ? statement.withLiterals : text).replace(
+      " ",
+      ` /* ${protocol} */ `,
+    );
     if (protocol === "simple") return await this.#compare(client, sql, query(sql), migration);
 
     const name = protocol === "named" ? `s${++this.#serial}` : "";
@@ -215,7 +232,7 @@ class Comparison {
     const run = [bind(name, values), describePortal(), execute(), sync];
     // Some drivers describe a named statement in a separate round trip. Outside a transaction block
     // its 'now' would then depend on the server connection, as with any transaction pooling.
-    if (protocol === "unnamed" || sql.includes("'now'") || this.#rng(2) === 0) {
+    if (protocol !== "named" || sql.includes("'now'") || this.#rng(2) === 0) {
       const request = Buffer.concat([parse(name, sql), ...run]);
       return await this.#compare(client, label, request, migration);
     }
@@ -264,7 +281,7 @@ class Comparison {
   async #compareTables(): Promise<void> {
     const { pooled, twin } = this.#fixture;
     for (const table of tables) {
-      const contents = ({ admin }: Database) => admin.rows(`SELECT * FROM ${table} ORDER BY id`);
+      const contents = ({ admin }: Database) => admin.rows(`SELECT * FROM ${table} ORDER BY 1, 2`);
       expect(await contents(pooled), `${table}, ${this.#context()}`).toEqual(await contents(twin));
     }
   }
@@ -291,6 +308,7 @@ async function start(scope: Scope, hasStandby: boolean): Promise<Fixture> {
     RawClient.login({ path: node.socketPath }, loginTo(database));
   const pooled = new Database(await connect(primary, "test"));
   const twin = new Database(await connect(primary, "twin"));
+  await primary.sql("CREATE ROLE member");
   for (const database of [pooled, twin]) await database.migrate(schema);
 
   const nodes = [primary];
@@ -315,16 +333,19 @@ async function start(scope: Scope, hasStandby: boolean): Promise<Fixture> {
   return { nodes, pgpool, pooled, twin, monitors, twinClient: await connect(primary, "twin") };
 }
 
-/** Per protocol, the executions in a server's log that needed no Parse. */
-function countReuses(log: StatementLog): Record<Protocol, number> {
-  const reuses = { simple: 0, unnamed: 0, named: 0 };
+/** The executions in a server's log that needed no Parse, per protocol and with row security. */
+function countReuses(log: StatementLog): Record<Protocol | "tenant", number> {
+  const reuses = { simple: 0, unnamed: 0, mixed: 0, named: 0, tenant: 0 };
   const justParsed = new Map<number, string>();
   for (const { kind, sql, database, pid } of log.take()) {
     const protocol = protocols.find((each) => sql.includes(`/* ${each} */`));
     if (protocol === undefined || database !== "test") continue;
     if (kind === "parse") justParsed.set(pid, sql);
     if (kind !== "execute") continue;
-    if (justParsed.get(pid) !== sql) reuses[protocol]++;
+    if (justParsed.get(pid) !== sql) {
+      reuses[protocol]++;
+      if (sql.includes("notes")) reuses.tenant++;
+    }
     justParsed.delete(pid);
   }
   return reuses;
@@ -341,11 +362,13 @@ test.each([
     const logs = fixture.nodes.map((node) => new StatementLog(node));
     const comparison = new Comparison(fixture, rngOf(2 * seed + Number(hasStandby)));
     for (let round = 0; round < rounds; round++) {
-      await comparison.round(protocols[round % protocols.length] as Protocol);
+      const protocol = protocols[round % protocols.length] as Protocol;
+      await comparison.round(protocol, tenancies[round % tenancies.length] as Tenancy);
     }
 
     // The others fail, or precede the check of their plan, which takes longer on a busy machine.
     const reuses = logs.map(countReuses);
+    expect(reuses.some(({ tenant }) => tenant > 0)).toBe(true);
     for (const protocol of protocols) {
       const perNode = reuses.map((counts) => counts[protocol]);
       const share = perNode.reduce((sum, count) => sum + count) / comparison.sent[protocol];

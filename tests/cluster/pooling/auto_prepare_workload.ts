@@ -6,6 +6,8 @@ export const pick = <T>(rng: Rng, items: readonly T[]): T => items[rng(items.len
 
 /** Only `items` is migrated, so a transaction can use the other tables during a migration. */
 export const schema = `
+  ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC;
+  ALTER DEFAULT PRIVILEGES GRANT ALL ON SEQUENCES TO PUBLIC;
   CREATE TYPE mood AS ENUM ('sad', 'ok', 'happy');
   CREATE DOMAIN code AS varchar(4) CHECK (VALUE <> 'bad');
   CREATE TABLE owners (id int PRIMARY KEY, name text NOT NULL);
@@ -22,6 +24,14 @@ export const schema = `
   );
   -- A write that runs twice leaves a gap in the sequence, even if it was rolled back.
   CREATE TABLE events (id serial PRIMARY KEY, note text);
+  CREATE TABLE drafts (id int PRIMARY KEY, item_id int);
+  CREATE TABLE notes (id int, tenant int, body text, PRIMARY KEY (id, tenant));
+  CREATE INDEX ON notes (tenant, id);
+  CREATE FUNCTION tenant() RETURNS int STABLE LANGUAGE sql
+    AS $$SELECT current_setting('app.tenant')::int$$;
+  ALTER TABLE notes ENABLE ROW LEVEL SECURITY;
+  CREATE POLICY own ON notes USING (tenant = tenant());
+  INSERT INTO notes SELECT i, t, t || '/' || i FROM generate_series(1, 1500) i, generate_series(1, 3) t;
   CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql
     AS $$BEGIN RAISE NOTICE 'link % has slot %', NEW.id, NEW.slot; RETURN NEW; END$$;
   CREATE TRIGGER announce BEFORE UPDATE ON links FOR EACH ROW EXECUTE PROCEDURE announce();
@@ -33,9 +43,9 @@ export const schema = `
       (enum_range(NULL::mood))[1 + i % 3], 'c' || i % 3, ARRAY[i % 3, 2],
       jsonb_build_object('k', i % 3), i::bit(3), i
     FROM generate_series(1, 24) i;
-  ANALYZE owners, items, links, events`;
+  ANALYZE owners, items, links, events, drafts, notes`;
 
-export const tables = ["owners", "items", "links", "events"];
+export const tables = ["owners", "items", "links", "events", "notes"];
 
 /** Values as SQL literals. Odd ones are at a boundary, of another type, or invalid. */
 type Values = { readonly usual: readonly string[]; readonly odd: readonly string[] };
@@ -89,6 +99,8 @@ const values: Readonly<Record<string, Values>> = {
   slot: numbers(range(1, 40)),
   owner: numbers(range(1, 9)),
   limit: { usual: ["3"], odd: ["0", "-1", "NULL", "2.5"] },
+  offset: { usual: range(0, 2), odd: ["-1", "NULL", "'x'", "9223372036854775808"] },
+  tenant: numbers(range(1, 3)),
   pattern: { usual: quoted("n%", "_1", "%2"), odd: [...oddStrings, "'n\\'"] },
   time: strings(["2020-01-02", "2021-01-01", "now"], "today", "tomorrow", "epoch"),
   event: { usual: quoted("a", "b", "c"), odd: quoted("", "it's", "é😀", "a\\b", "now") },
@@ -103,6 +115,7 @@ const templates = [
   "SELECT count(*), 'é', 1.0 FROM items WHERE @ BETWEEN {@} AND {@}",
   "SELECT id FROM items WHERE id = {id} AND @ IS DISTINCT FROM {@} FOR UPDATE",
   "SELECT i.id, o.name FROM items i JOIN owners o ON o.id = i.owner_id AND i.@ <> {@} WHERE o.id = {owner} ORDER BY 1",
+  "SELECT i.id, d.id FROM items i LEFT JOIN drafts d ON d.item_id = i.id JOIN owners o ON o.id = i.owner_id WHERE i.@ <> {@} ORDER BY 1 LIMIT {limit} OFFSET {offset}",
   "SELECT name FROM owners WHERE id IN (SELECT owner_id FROM items WHERE @ = {@}) ORDER BY id",
   "WITH found AS (SELECT id, @ AS v FROM items) SELECT id FROM found WHERE v = {@} ORDER BY id",
   "SELECT id FROM items WHERE @ = {@} UNION SELECT id FROM owners WHERE id = {owner} ORDER BY 1",
@@ -130,18 +143,32 @@ const templates = [
   "INSERT INTO events (note) VALUES ({event}), ({event}) RETURNING id",
 ];
 
+/** `notes` is large enough for the comparison of plans, and has row security. */
+const tenantTemplates = [
+  "SELECT id, body FROM notes WHERE id IN ({id}, {id}) ORDER BY id, tenant",
+  "SELECT n.body, i.@ FROM items i JOIN notes n ON n.id = i.id WHERE i.id = {id} ORDER BY 1 LIMIT {limit}",
+  "UPDATE notes SET body = {event} WHERE id = {id} AND tenant = {tenant} RETURNING *",
+  "INSERT INTO notes VALUES ({id}, {tenant}, {event}) ON CONFLICT (id, tenant) DO UPDATE SET body = excluded.body",
+];
+
 /** Templates that share a column, which the round's migrations tend to change. */
-export function generateTemplates(rng: Rng, count: number): { column: Column; texts: string[] } {
+export function generateTemplates(rng: Rng, count: number, hasTenants: boolean) {
   const column = pick(rng, Object.keys(columns) as Column[]);
   const withColumn = (template: string) => template.replace(/@(?!>)/g, column);
-  return { column, texts: Array.from({ length: count }, () => withColumn(pick(rng, templates))) };
+  const texts = Array.from({ length: count }, (_, i) =>
+    withColumn(pick(rng, hasTenants && i === 0 ? tenantTemplates : templates)),
+  );
+  return { column, texts };
 }
 
 export type Statement = {
   readonly withLiterals: string;
-  readonly withParameters: string;
-  readonly values: readonly (string | null)[];
+  readonly withParameters: Parameterized;
+  /** Every other value is a literal. */
+  readonly withBoth: Parameterized;
 };
+
+type Parameterized = { readonly text: string; readonly values: readonly (string | null)[] };
 
 /** At most one value is odd, since SQL does not define which of two errors is reported. */
 export function generateStatement(rng: Rng, template: string): Statement {
@@ -153,12 +180,16 @@ export function generateStatement(rng: Rng, template: string): Statement {
     let index = 0;
     return template.replace(placeholder, () => text(index++));
   };
+  const bound = literals.map((literal) =>
+    literal === "NULL" ? null : literal.replace(/^'(.*)'$/s, "$1").replaceAll("''", "'"),
+  );
   return {
     withLiterals: fill((index) => literals[index] as string),
-    withParameters: fill((index) => `$${index + 1}`),
-    values: literals.map((literal) =>
-      literal === "NULL" ? null : literal.replace(/^'(.*)'$/s, "$1").replaceAll("''", "'"),
-    ),
+    withParameters: { text: fill((index) => `$${index + 1}`), values: bound },
+    withBoth: {
+      text: fill((index) => (index % 2 ? (literals[index] as string) : `$${index / 2 + 1}`)),
+      values: bound.filter((_, index) => index % 2 === 0),
+    },
   };
 }
 

@@ -36,3 +36,17 @@ test("a full cache admits an automatic statement only in place of a cold one", (
   expect(admitsAfter(select(1), select(2))).toBe(false);
   expect(admitsAfter(select(1))).toBe(true);
 });
+
+test("a much more frequent statement replaces the rarest automatic one, but no client's own", () => {
+  const usedTimes = (n: number, uses: number) => {
+    for (let i = 0; i < uses; i++) select(n).countUse(0);
+    return select(n);
+  };
+  const [own, rare, common] = [usedTimes(11, 1), usedTimes(12, 10), usedTimes(13, 100)];
+  const cache = cacheOf(own);
+  for (const each of [common, rare]) cache.reprepare(each).isAutomatic = true;
+  expect(cache.admits([usedTimes(14, 15)], 3)).toBe(false);
+  expect(cache.admits([usedTimes(14, 15)], 3)).toBe(true);
+  cache.reprepare(select(14));
+  expect(cache.evict(3)).toEqual([rare]);
+});
