@@ -19,6 +19,7 @@ import {
   typeDependencies,
 } from "./catalog_filters.ts";
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
+import { rowChecksumSql } from "./catalog_rows.ts";
 import type { CodeNode } from "./code_graph.ts";
 import type { DatabaseModel } from "./database_model.ts";
 import { mayKeepMemoryState } from "./memory_state.ts";
@@ -129,6 +130,10 @@ const schemas: Catalog = {
 export type CodeVersion = WithSnapshot & {
   /** Changes with any permanent object that the model needs, or that outdates prepared statements. */
   readonly checksum: string;
+  /** The part of `checksum` that is valid while `rowChecksum` is unchanged: all but enum labels. */
+  readonly objectChecksum: string;
+  readonly rowChecksum: string;
+  readonly hasEnums: boolean;
   /** The number of rows of pg_class, which determines the cost of catalog queries. */
   readonly size: number;
   /** Of the user who read it. */
@@ -156,24 +161,38 @@ const checksums = [
     AND relkind <> ALL ('{i,I,t}') GROUP BY relname HAVING count(*) > 1) AS homonyms (oids))`,
 ];
 const privilegesSql = missingPrivilegesSql("current_user");
+const pollFields = `'rowChecksum', ${rowChecksumSql}, 'snapshot', ${currentSnapshot}`;
+const pollSql = `SELECT json_build_object(${pollFields})`;
 const versionSql = `SELECT json_build_object('checksum', concat(${checksums.join(", ")}),
-  'snapshot', ${currentSnapshot}, 'size', (SELECT count(*) FROM pg_class),
+  'size', (SELECT count(*) FROM pg_class),
   'hasSequences', ${canReadSequencesSql} AND EXISTS (SELECT FROM pg_class WHERE relkind = 'S'),
-  'hasEnums', EXISTS (SELECT FROM pg_type WHERE typtype = 'e'), 'missing', ${privilegesSql})`;
+  'hasEnums', EXISTS (SELECT FROM pg_type WHERE typtype = 'e'), 'missing', ${privilegesSql}, ${pollFields})`;
 
 /** Only prepared statements depend on enum labels. The query is separate, since it needs another privilege. */
 const enumsSql = "SELECT json_build_array(count(*), sum(pg_enum.xmin::text::int8)) FROM pg_enum";
 
+type PollJson = Pick<CodeVersion, "rowChecksum" | "snapshot">;
+type ObjectVersion = Omit<CodeVersion, "checksum">;
 /** `hasSequences` is false if pg_sequence is not readable. */
-type VersionJson = CodeVersion & { readonly hasEnums: boolean; readonly hasSequences: boolean };
+type VersionJson = Omit<CodeVersion, "objectChecksum"> & { readonly hasSequences: boolean };
 
-export function* readVersion(): CatalogRead<CodeVersion> {
-  const { hasEnums, hasSequences, ...version } = yield* queryJson<VersionJson>(versionSql);
-  let { checksum } = version;
-  if (hasEnums && !lacksEnumLabels(version.missing))
-    checksum += (yield* queryJson<number[]>(enumsSql)).join();
-  if (hasSequences && (yield* mayHaveCachedSequences(true))) checksum += " cached";
-  return { ...version, checksum };
+function* readObjectVersion(previous: CodeVersion | undefined): CatalogRead<ObjectVersion> {
+  if (previous !== undefined) {
+    const polled = yield* queryJson<PollJson>(pollSql);
+    if (polled.rowChecksum === previous.rowChecksum) return { ...previous, ...polled };
+  }
+  const { checksum, hasSequences, ...version } = yield* queryJson<VersionJson>(versionSql);
+  // ALTER SEQUENCE ... CACHE rewrites the sequence, which updates its row in pg_class.
+  const isCached = hasSequences && (yield* mayHaveCachedSequences(true));
+  return { ...version, objectChecksum: isCached ? `${checksum} cached` : checksum };
+}
+
+/** Costs much less if no catalog row has changed since `previous`, a version of the same server. */
+export function* readVersion(previous?: CodeVersion): CatalogRead<CodeVersion> {
+  const version = yield* readObjectVersion(previous);
+  const readsLabels = version.hasEnums && !lacksEnumLabels(version.missing);
+  const labels = readsLabels ? yield* queryJson<number[]>(enumsSql) : [];
+  return { ...version, checksum: version.objectChecksum + labels.join() };
 }
 
 export const readPrivileges = (): CatalogRead<MissingPrivileges> =>

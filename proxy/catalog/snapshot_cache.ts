@@ -39,10 +39,10 @@ export class SnapshotCache<Result extends WithSnapshot> {
     return (yield snapshotSql) === last.snapshot ? last : undefined;
   }
 
-  *read(readAgain: () => CatalogRead<Result>): CatalogRead<Result> {
+  *read(readAgain: (last: Result | undefined) => CatalogRead<Result>): CatalogRead<Result> {
     const valid = yield* this.validate();
     if (valid !== undefined) return valid;
-    const result = yield* readAgain();
+    const result = yield* readAgain(this.last);
     if (this.last !== undefined && result.snapshot !== this.last.snapshot)
       this.#busyUntil = this.#clock() + BUSY_MS;
     this.last = result;

@@ -99,7 +99,7 @@ for (const install of await everyPostgres()) {
     async function lookups(
       server: Postgres,
       body: () => Promise<unknown>,
-      pattern = /execute pgpool_ask(?!.*(?:saved_|'checksum'))/,
+      pattern = /execute pgpool_ask(?!.*(?:saved_|'rowChecksum'))/,
     ): Promise<number> {
       const requested = () => server.log().split(pattern).length - 1;
       const before = requested();

@@ -47,7 +47,9 @@ function jsonOf(sql: string, schema: Schema): unknown {
   const missing = { role: "app", objects: [] };
   const { snapshot = "1:2:1", ...objects } = schema;
   const checksum = JSON.stringify(objects);
-  if (sql.includes("'checksum'")) return { checksum, snapshot, size, missing };
+  const polled = { rowChecksum: checksum, snapshot };
+  if (sql.includes("'checksum'")) return { ...polled, checksum, size, missing };
+  if (sql.includes("'rowChecksum'")) return polled;
   if (sql.includes("'objects', array_remove")) return missing;
   if (sql.includes("'changedOwners'")) return { changedOwners: [], sources: [], trees: [] };
   if (sql.includes("'functionRows'")) return { ...noCompiledCode, snapshot };

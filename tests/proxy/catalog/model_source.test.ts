@@ -21,7 +21,7 @@ function pooled(schema: Schema = {}) {
     onVersion(): void | Promise<void> {},
     async query(sql: string) {
       if (sql.startsWith("SELECT txid_current_snapshot")) server.events.push("snapshot");
-      if (sql.includes("'checksum'")) {
+      if (sql.includes("'rowChecksum'")) {
         server.events.push("version");
         await server.onVersion();
       }
@@ -94,7 +94,7 @@ test("DDL in a quiet period is known before the next statement", async () => {
 test("an equal snapshot proves nothing while an older transaction is in progress", async () => {
   const { server, catalog, pass } = await scanned({ snapshot: "5:9:" });
   server.schema = { relations: { a: {} }, snapshot: "5:9:" };
-  expect([await pass(1), catalog.generation]).toEqual([["version", "scan"], 1]);
+  expect([await pass(1), catalog.generation]).toEqual([["version", "version", "scan"], 1]);
 });
 
 test("polls do not compare snapshots while the server keeps committing", async () => {
@@ -168,7 +168,7 @@ test.each([
 test("only an unannounced version change causes an invalidation", async () => {
   const { server, catalog, source, pass } = await scanned();
   server.schema = { relations: { a: {} } };
-  expect([await pass(1), catalog.generation]).toEqual([["version", "scan"], 1]);
+  expect([await pass(1), catalog.generation]).toEqual([["version", "version", "scan"], 1]);
   expect([source.changes, source.confirmedChanges()]).toEqual(["none", "none"]);
   server.schema = { relations: { b: {} } };
   catalog.invalidate();

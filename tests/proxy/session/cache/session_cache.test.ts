@@ -169,7 +169,7 @@ test("no catalog lookup runs on a standby if it would take the transaction's sna
     settings: { check_temp_table: "none" },
     clock: () => now,
     onNode: (node, bytes) => {
-      if (Buffer.from(bytes).includes("'checksum'")) requested.push(node);
+      if (Buffer.from(bytes).includes("'rowChecksum'")) requested.push(node);
     },
   });
   const run = (sql: string) => {
