@@ -16,6 +16,8 @@ import { overloads } from "./overload/loads.ts";
 import { benchOverload } from "./overload/overload.ts";
 import { benchSingleServer } from "./single_server.ts";
 import type { WorkloadResult } from "./table.ts";
+import { benchTransport } from "./transport.ts";
+import { transportLoads } from "./transport_loads.ts";
 import { CLIENTS, deployedWorkloads, workloads } from "./workloads.ts";
 
 const { values: args } = parseArgs({
@@ -23,6 +25,7 @@ const { values: args } = parseArgs({
     capacity: { type: "boolean" },
     deployed: { type: "boolean" },
     overload: { type: "boolean" },
+    transport: { type: "boolean" },
     loads: { type: "string" },
     "no-direct": { type: "boolean", default: false },
     rounds: { type: "string", default: "5" },
@@ -40,6 +43,7 @@ if (args.help) {
   --capacity        throughput when the servers' CPU is the bottleneck; needs PgBouncer and root
   --deployed        start from URLs, with TLS, SCRAM and a standby; needs PgBouncer
   --overload        login bursts, full pools and memory, with TLS and SCRAM; needs PgBouncer
+  --transport       COPY, large results and logins, with and without TLS; needs PgBouncer
   --loads LIST      comma-separated workloads (default: all)
   --no-direct       compare only the poolers, without a direct connection
   --rounds N        paired rounds (default 5)
@@ -61,7 +65,8 @@ Options of --overload, which runs one round:
 Workloads: ${Object.keys(workloads).join(", ")}
 With --capacity: ${Object.keys(capacityLoads).join(", ")}
 With --deployed: ${Object.keys(deployedWorkloads).join(", ")}
-With --overload: ${Object.keys(overloads).join(", ")}`);
+With --overload: ${Object.keys(overloads).join(", ")}
+With --transport: ${Object.keys(transportLoads).join(", ")}`);
   process.exit(0);
 }
 const schedule = {
@@ -69,7 +74,7 @@ const schedule = {
   seconds: positiveInteger("seconds", args.seconds ?? (args.overload ? "60" : "5")),
 };
 const options = poolerOptions(args, CLIENTS);
-const [mode, otherMode] = (["capacity", "deployed", "overload"] as const).filter(
+const [mode, otherMode] = (["capacity", "deployed", "overload", "transport"] as const).filter(
   (flag) => args[flag],
 );
 if (otherMode) usageError(`--${mode} and --${otherMode} are mutually exclusive`);
@@ -88,6 +93,7 @@ if (failed.some((name) => name.startsWith("pgpool"))) process.exitCode = 1;
 function runWorkloads(): Promise<WorkloadResult[]> {
   if (args.capacity) return runCapacity();
   if (args.deployed) return benchDeployed(select(deployedWorkloads), schedule, options);
+  if (args.transport) return benchTransport(select(transportLoads), schedule, options);
   const skipsDirect = args["no-direct"];
   return benchSingleServer(select(workloads), schedule, { ...options, skipsDirect });
 }
