@@ -90,10 +90,11 @@ export function renderReport(
     ...columns.map(({ peer, metric }) => `${titles[metric]} vs ${peer}`),
     `${subject} tps`,
   ];
+  const rateCell = (rate: Spread | undefined) => cell(rate, rate && rate.median < 10 ? 1 : 0);
   const rows = results.map((result) => [
     result.name,
     ...columns.map(({ peer, metric }) => cell(ratios(result, metric, subject, peer))),
-    cell(absolute(result, "rate", subject), 0),
+    rateCell(absolute(result, "rate", subject)),
   ]);
   const legend = `Ratios are ${subject} divided by the other: median (min–max) over rounds. CPU is time per transaction.`;
   return [markdown(header, rows), legend, ...failureLines(results)].join("\n\n");

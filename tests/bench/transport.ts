@@ -34,7 +34,9 @@ type Client = (url: string, seconds: number) => Promise<number>;
 
 const TRUSTED_USER = "trusted";
 /** A small COPY is repeated, so that psql's start and login are negligible. */
-const ROWS_PER_PSQL_RUN = 50_000;
+const ROWS_PER_PSQL_RUN = 20_000;
+/** The JIT compiler needs this many transactions. A slower load warms up for only one run. */
+const WARM_UP = { transactions: 30_000, minRate: 300 };
 
 const { user, password, database } = appLogin;
 const sslmodeOf = (security: Security) => (security === "tls" ? "require" : "disable");
@@ -66,9 +68,11 @@ export async function benchTransport(
       load.kind === "copy"
         ? psqlClient(postgres.program("psql"), loadScope.dir, load)
         : pgbenchClient(postgres.program("pgbench"), loadScope.dir, load);
-    const run = (contender: Contender) =>
-      measure(postgres, contender, () => client(urlOf(contender.port, load.security), seconds));
-    results.push(await runRounds(name, contenders, roundCount, run));
+    const sample = (contender: Contender, isWarmUp: boolean) => {
+      const run = () => client(urlOf(contender.port, load.security), seconds);
+      return measure(postgres, contender, isWarmUp ? () => warmUp(run, seconds) : run);
+    };
+    results.push(await runRounds(name, contenders, roundCount, sample));
   }
   console.log(renderReport(results, "pgpool", ["PgBouncer", "baseline"]));
   return results;
@@ -152,6 +156,14 @@ function pgbenchClient(pgbench: string, dir: string, load: PgbenchLoad): Client 
     const output = await mustRun([pgbench, ...args, `-T${seconds}`, url], { deadlineMs });
     return Number(/processed: (\d+)/.exec(output)?.[1]);
   };
+}
+
+async function warmUp(run: () => Promise<number>, seconds: number): Promise<number> {
+  for (let total = 0; ; ) {
+    const transactions = await run();
+    total += transactions;
+    if (total >= WARM_UP.transactions || transactions < WARM_UP.minRate * seconds) return total;
+  }
 }
 
 async function measure(
