@@ -3,6 +3,7 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { settingName } from "../../../core/sql/analysis/tree_scan.ts";
 import { latin1Text } from "../protocol/messages.ts";
 import { int32 } from "../protocol/server_frames.ts";
+import type { StatementRequest } from "../protocol/statement_request.ts";
 import { int16 } from "./parameters.ts";
 
 /** A parameter of type `name` is truncated to this length. */
@@ -18,6 +19,7 @@ export const hasBoundSettingName = ({ statement, settingChanges }: StatementAnal
 
 /** Also for local settings, which decide whether prepared statements stay usable, and how they are planned. */
 export const hasSettingParameter = ({ statement, settingChanges }: StatementAnalysis): boolean =>
+  settingChanges.length > 0 &&
   statement.kind === "select" &&
   settingChanges.some(
     ({ nameParameter, valueParameter }) => (nameParameter ?? valueParameter) !== undefined,
@@ -36,6 +38,16 @@ export function withBoundSettings(
   });
   return { ...analysis, settingChanges };
 }
+
+/** The analysis of a whole request. `messages` are its positions in `bytes`, unless it is a Query. */
+export const analysisOfRequest = (
+  analysis: StatementAnalysis,
+  bytes: Uint8Array,
+  messages: StatementRequest | undefined,
+): StatementAnalysis =>
+  messages !== undefined && hasSettingParameter(analysis)
+    ? withBoundSettings(analysis, bytes.subarray(messages.valuesAt))
+    : analysis;
 
 function boundName(values: Uint8Array, parameter: number): string | undefined {
   const name = boundText(values, parameter) ?? "";

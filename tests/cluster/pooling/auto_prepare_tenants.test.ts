@@ -96,6 +96,24 @@ describe.each(Object.entries(tenancies))("with %s", (_, tenancy) => {
   });
 });
 
+test("a plan is checked with a tenant that set_config() gets as a parameter", async () => {
+  await using scope = new Scope();
+  const { clients } = await setUp(scope, bySetting);
+  for (const client of clients) await client.rows("SET ROLE tenant1");
+  const round = (text: string) => async () => {
+    for (const [i, client] of clients.entries()) {
+      await client.rows("BEGIN");
+      await rowsOf(client, "SELECT set_config('app.tenant', $1, true)", `${i + 1}`);
+      expect(await rowsOf(client, text, "7")).toEqual([[`${i + 1}`]]);
+      await client.rows("COMMIT");
+    }
+  };
+  // The second statement is checked when set_config() already takes the fast path.
+  for (const text of [sql, `${sql} AND at IS NOT NULL`])
+    await untilShared(clients[0] as RawClient, clients.length, round(`${text} AND tenant <> 0`));
+  expect(servers.primary.log()).not.toContain('invalid input syntax for type integer: ""');
+});
+
 test.each<[string, Tenancy]>([
   ["SET ROLE", (n) => [[`SET ROLE tenant${n}`], []]],
   ["SET LOCAL ROLE", (n) => [["BEGIN", `SET LOCAL ROLE tenant${n}`], ["COMMIT"]]],

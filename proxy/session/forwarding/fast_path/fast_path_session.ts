@@ -5,6 +5,7 @@ import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.t
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { sqlOfQuery } from "../../routing/sql_decoder.ts";
+import { analysisOfRequest } from "../../statements/bound_settings.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
@@ -154,8 +155,9 @@ export class FastPathSession implements FastPathHost {
     const beginCounter =
       mode === "after_begin" && transaction && this.#countBegin(transaction, link);
     ports.recorder.statement(sql);
-    const counter = this.#onSent(link, cached, sql, reason, false);
-    const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true));
+    const bound = analysisOfRequest(cached.analysis, bytes, cached.messages);
+    const counter = this.#onSent(link, cached, sql, reason, false, bound);
+    const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true, bound));
     if (cache !== undefined || counter === undefined) return undefined;
     return extra === undefined ? counter : new CounterPair(counter, extra);
   }
@@ -170,15 +172,16 @@ export class FastPathSession implements FastPathHost {
     sql: string,
     reason: RouteReason,
     isExtra: boolean,
+    bound = cached.analysis,
   ) {
     const { recorder } = this.#session.ports;
     link.markDirty();
-    recorder.sent(link, labelOf(cached), sql, cached.analysis, reason);
+    recorder.sent(link, labelOf(cached), sql, bound, reason);
     return recorder.counterOf?.(link, cached.analysis, reason, isExtra);
   }
 
   recordOnLease({ cached, link }: FastPathRoute, request: Uint8Array): void {
-    const { analysis } = cached;
+    const analysis = analysisOfRequest(cached.analysis, request, cached.messages);
     const sql = analysis.isStateless ? cached.sql : sqlOf(cached, request); // the arguments of a function may name settings
     this.#session.ports.leases?.state.recordStatement(link.id, labelOf(cached), sql, analysis);
   }

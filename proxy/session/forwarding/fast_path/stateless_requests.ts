@@ -25,6 +25,7 @@ import {
   statementRequestAt,
 } from "../../protocol/statement_request.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
+import { analysisOfRequest } from "../../statements/bound_settings.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
@@ -278,7 +279,8 @@ export class StatelessRequests implements RequestSender {
     ports.recorder.statement(sql);
     if (batch?.request.parse) ports.recorder.sent(link, "Parse", sql, analysis, reason);
     if (batch !== undefined) ports.recorder.sent(link, "Bind", sql, analysis, reason);
-    ports.recorder.sent(link, batch === undefined ? "" : "Execute", sql, analysis, reason);
+    const bound = analysisOfRequest(analysis, bytes, batch?.request);
+    ports.recorder.sent(link, batch === undefined ? "" : "Execute", sql, bound, reason);
     this.expect(request);
     if (batch !== undefined && batch.request.parse === undefined) {
       const { valuesAt, bindEnd } = batch.request;
