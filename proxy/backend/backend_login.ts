@@ -30,6 +30,7 @@ import { BackendTlsFailed, handshakeRejection, negotiateTls } from "./backend_tl
 import { noPassword } from "./login_refused.ts";
 import { withExternalPassword } from "./passwords/login.ts";
 import { resetFallbackWarning, warnOfFallback } from "./plaintext_fallback.ts";
+import { isFullSendBuffer } from "./send_buffer.ts";
 
 /** Limit on notices during login. */
 const noticeCountMax = 64;
@@ -161,6 +162,7 @@ async function attemptLogin(
     backend.onUnsolicited(channel.takeRest()[0]);
     // detect a disconnect while logins to other nodes are still in progress
     channel.handOver(backend);
+    conn.coalesce?.(isFullSendBuffer);
     return backend;
   } catch (error) {
     // A client's password exchange cannot be replayed on a second connection.

@@ -65,7 +65,7 @@ import type { Slots } from "../slot_pool/slots.ts";
 import { SlowStandbys } from "../slot_pool/slow_standbys.ts";
 import { Counters } from "../stats/counters.ts";
 import type { Meters } from "../stats/meter.ts";
-import { preciseSleep } from "../transport/precise_sleep.ts";
+import { preciseSleep } from "../transport/precise_timer.ts";
 import type { Clients } from "./clients.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
 

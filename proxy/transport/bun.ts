@@ -168,6 +168,10 @@ class BunConn implements Conn, DeliveryOwner {
     this.#socket.setKeepAlive(true, idleSeconds * 1000);
   }
 
+  coalesce(expectsMore: (chunk: Uint8Array) => boolean): void {
+    this.#delivery.coalesce(expectsMore);
+  }
+
   pause(): void {
     if (this.#phase !== "open" || this.#delivery.paused) return;
     this.#delivery.pause();

@@ -109,6 +109,11 @@ export interface Conn {
   readonly reportsHangup?: boolean;
   /** For a new TCP connection, before TLS. The runtimes' sockets support only `idleSeconds`. */
   setTcpOptions?(options: TcpOptions): void;
+  /**
+   * Delays a chunk that satisfies `expectsMore` for up to a millisecond, to deliver it together with
+   * the next. Call it after TLS has started.
+   */
+  coalesce?(expectsMore: (chunk: Uint8Array) => boolean): void;
   pause(): void;
   resume(): void;
   /**

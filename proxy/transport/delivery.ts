@@ -2,6 +2,7 @@
  * Gives connection handlers the same guarantees on every runtime: chunks arrive in order and never
  * while paused, `onClose` is called once and last, and exceptions do not reach the runtime.
  */
+import { Coalescer } from "./coalescer.ts";
 import type { ConnHandler } from "./conn.ts";
 import { copyOfChunk } from "./garbage.ts";
 import { scheduleImmediate } from "./immediate.ts";
@@ -34,6 +35,7 @@ export class Delivery {
   /** Queued chunks may remain after the close. */
   #isClosed = false;
   #closeReported = false;
+  #coalescer: Coalescer | undefined;
   readonly #owner: DeliveryOwner;
 
   constructor(owner: DeliveryOwner) {
@@ -58,8 +60,17 @@ export class Delivery {
     return this.#queued !== undefined && this.#queued.length > 0;
   }
 
+  coalesce(expectsMore: (chunk: Uint8Array) => boolean): void {
+    this.#coalescer = new Coalescer(expectsMore, (chunk) => this.#deliver(chunk));
+  }
+
   /** `chunk` is copied if it is needed after this call. */
   data(chunk: Uint8Array): void {
+    if (this.#coalescer === undefined) this.#deliver(chunk);
+    else this.#coalescer.add(chunk);
+  }
+
+  #deliver(chunk: Uint8Array): void {
     if (this.#queued !== undefined) {
       this.#queued.push(copyOfChunk(chunk));
       return;
@@ -128,6 +139,7 @@ export class Delivery {
 
   /** On a clean close, delivers queued chunks first. On error, drops them. */
   close(error?: Error): void {
+    this.#coalescer?.flush();
     if (this.#isClosed) return;
     this.#isClosed = true;
     const waits = error === undefined && this.#queued !== undefined && this.#queued.length > 0;
@@ -162,7 +174,7 @@ export class Delivery {
     if (queued === undefined || !this.#canDeliver()) return;
     this.#queued = undefined;
     for (const [index, chunk] of queued.entries()) {
-      this.data(chunk);
+      this.#deliver(chunk);
       if (this.#muted) return;
       if (!this.#canDeliver()) {
         this.#queued = queued.slice(index + 1);

@@ -2,7 +2,7 @@
  * Keeps Bun's event loop running during a burst of TLS handshakes. Bun advances five handshakes per
  * iteration and defers the rest, but does not wake up for them.
  */
-import { preciseSleep } from "./precise_sleep.ts";
+import { preciseSleep } from "./precise_timer.ts";
 
 const HANDSHAKES_PER_ITERATION = 5;
 const WAKE_INTERVAL_MS = 1;

@@ -107,6 +107,10 @@ export class KernelConn implements Conn, SocketOwner, DeliveryOwner {
     set(TCP_USER_TIMEOUT, userTimeoutMs);
   }
 
+  coalesce(expectsMore: (chunk: Uint8Array) => boolean): void {
+    (this.#tlsConn ?? this.delivery).coalesce?.(expectsMore);
+  }
+
   pause(): void {
     if (this.#tlsConn !== undefined) {
       this.#tlsConn.pause();

@@ -6,7 +6,7 @@
 
 import { drainMicrotasks } from "bun:jsc";
 import { hasPendingImmediate } from "../immediate.ts";
-import { nextDeadline } from "../precise_sleep.ts";
+import { nextDeadline } from "../precise_timer.ts";
 import type { EpollPoller } from "./epoll.ts";
 
 /** Maximum delay of the runtime's timers under load. */
