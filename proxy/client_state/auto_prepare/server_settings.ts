@@ -1,6 +1,7 @@
 /**
  * Tracks the settings fingerprint of a pool's connections. A reload changes it without notice, and
- * ALTER ROLE only for new connections, so each connection is checked on its own.
+ * ALTER ROLE only for new connections. So each connection has its own, and one check covers all
+ * connections to a server that have the same.
  */
 
 import type { NodeId } from "../../../core/base/state.ts";
@@ -17,6 +18,8 @@ import { run, type Step } from "./savepoint.ts";
 
 /** A reload is asynchronous, so a client cannot rely on it sooner. */
 const CHECK_INTERVAL_MS = 100;
+/** One request renews the check early, so that the requests sent during its round trip need none. */
+const RENEWAL_INTERVAL_MS = CHECK_INTERVAL_MS / 2;
 /** An audited connection may run no further check, and then follows the server's other ones. */
 const LIFETIME_MS = 60_000;
 const KEYS_MAX = 100;
@@ -49,16 +52,26 @@ export interface SettingsCheck {
 }
 
 type Observation = { readonly fingerprint: Fingerprint; readonly checkedAt: number };
+type SharedObservation = Observation & { requestedAt: number };
+
+const NEVER = Number.NEGATIVE_INFINITY;
 
 /** One per pool. */
 export class ServerSettings {
   /** By the key of the client's settings, which override those of the server. */
   readonly #byConnection = new WeakMap<StatementCache, Map<string, Observation>>();
-  /** By node and that key: the best guess for a new connection. */
-  readonly #latest = new GenerationalCache<Fingerprint>({ countMax: KEYS_MAX });
+  /** By node and that key. Also the best guess for a new connection. */
+  readonly #latest = new GenerationalCache<SharedObservation>({ countMax: KEYS_MAX });
 
-  record(node: NodeId, settings: SessionSettings, fingerprint: Fingerprint): void {
-    this.#latest.set(`${node} ${keyOf(settings)}`, fingerprint);
+  record(
+    node: NodeId,
+    settings: SessionSettings,
+    fingerprint: Fingerprint,
+    checkedAt = NEVER,
+  ): void {
+    const key = `${node} ${keyOf(settings)}`;
+    const requestedAt = this.#latest.get(key)?.requestedAt ?? NEVER;
+    this.#latest.set(key, { fingerprint, checkedAt, requestedAt });
   }
 
   /** `fallback` is from any server, under the same client settings. */
@@ -70,21 +83,22 @@ export class ServerSettings {
   ): SettingsCheck {
     const key = keyOf(settings);
     const last = this.#byConnection.get(cache)?.get(key);
-    const age = now - (last?.checkedAt ?? Number.NEGATIVE_INFINITY);
-    const expected =
-      last !== undefined && age < LIFETIME_MS
-        ? last.fingerprint
-        : (this.#latest.get(`${node} ${key}`) ?? fallback);
+    const own = last !== undefined && now - last.checkedAt < LIFETIME_MS ? last : undefined;
+    const latest = this.#latest.get(`${node} ${key}`);
+    const expected = (own ?? latest)?.fingerprint ?? fallback;
     const observe = (fingerprint: Fingerprint) => {
       const observations = this.#byConnection.get(cache) ?? new Map<string, Observation>();
       if (observations.size >= KEYS_MAX) observations.clear();
       this.#byConnection.set(cache, observations.set(key, { fingerprint, checkedAt: now }));
-      this.record(node, settings, fingerprint);
+      this.record(node, settings, fingerprint, now);
     };
     return {
       expected,
-      isDue: age >= CHECK_INTERVAL_MS,
-      step: () => run(STATEMENT, [encodeText(expected.text)]),
+      isDue: isDue(own, latest, now),
+      step() {
+        if (latest !== undefined) latest.requestedAt = now;
+        return run(STATEMENT, [encodeText(expected.text)]);
+      },
       onSuccess: () => observe(expected),
       onFailure(error) {
         const text = reportedFingerprint.exec(fieldOf(error, "M") ?? "")?.[1];
@@ -93,6 +107,19 @@ export class ServerSettings {
       },
     };
   }
+}
+
+function isDue(
+  own: Observation | undefined,
+  latest: SharedObservation | undefined,
+  now: number,
+): boolean {
+  if (own === undefined) return true;
+  if (now - own.checkedAt < CHECK_INTERVAL_MS) return false;
+  if (latest?.fingerprint.text !== own.fingerprint.text) return true;
+  return (
+    now - latest.checkedAt >= CHECK_INTERVAL_MS || now - latest.requestedAt >= RENEWAL_INTERVAL_MS
+  );
 }
 
 const keys = new WeakMap<SessionSettings, string>();
