@@ -42,6 +42,11 @@ export class CodeTokens {
     return this.#tokens.length;
   }
 
+  /** As written, with quotes and escapes. */
+  text(at: number): string {
+    return this.#tokens[at]?.text ?? "";
+  }
+
   /** A lowercase keyword or punctuation; "" for a quoted token. */
   word(at: number): string {
     return this.#tokens[at]?.word ?? "";

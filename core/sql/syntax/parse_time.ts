@@ -55,13 +55,19 @@ export const mayDependOnParseTime = (sql: string): boolean =>
 /** Also true if the strings are unknown. */
 function someString(sql: string, matches: (value: string) => boolean): boolean {
   if (!mayHaveStrings(sql)) return false;
-  if (sql.length > LENGTH_MAX || numericEscape.test(sql)) return true;
-  return stringsOf(sql).some(matches);
+  if (sql.length > LENGTH_MAX) return true;
+  return literalsOf(sql).some(({ text, value }) => numericEscape.test(text) || matches(value));
 }
 
 /** The values of the string literals, with standard_conforming_strings on and off. */
 export const stringsOf = (sql: string): readonly string[] =>
+  literalsOf(sql).map(({ value }) => value);
+
+const literalsOf = (sql: string): readonly { text: string; value: string }[] =>
   (sql.includes("\\") ? [true, false] : [true]).flatMap((standardStrings) => {
     const tokens = new CodeTokens(sql, standardStrings);
-    return Array.from({ length: tokens.length }, (_, at) => tokens.string(at) ?? []).flat();
+    return Array.from({ length: tokens.length }, (_, at) => {
+      const value = tokens.string(at);
+      return value === undefined ? [] : { text: tokens.text(at), value };
+    }).flat();
   });

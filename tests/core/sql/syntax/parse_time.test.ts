@@ -42,3 +42,8 @@ test.each([
 ])("the parameter values %j are relative: %p", (values, expected) => {
   expect(isRelativeTime(values)).toBe(expected);
 });
+
+test("a backslash in a comment or a name is not an escape", () => {
+  const sql = String.raw`SELECT /* App\Users\Block */ "a\b" FROM t WHERE address = 'local'`;
+  expect([hasRelativeTime(sql), mayDependOnClock(sql)]).toEqual([false, false]);
+});
