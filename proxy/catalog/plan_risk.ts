@@ -34,9 +34,9 @@ export function planRiskOf(graph: CodeGraph): PlanRisk {
 
 function settingRiskOf(graph: CodeGraph, own: readonly StoredFunction[]): PlanRisk {
   const foldable = own.filter(({ isFoldable }) => isFoldable);
-  const embedding = (matches: (name: SettingName) => boolean) => {
+  const embedding = (matches: (name: SettingName) => boolean, candidates = foldable) => {
     const readers = callersOf(graph, ({ properties }) => properties.readSettings.some(matches));
-    return causeIn(foldable, readers, "immutable_reads_setting");
+    return causeIn(candidates, readers, "immutable_reads_setting");
   };
 
   // Changes of settings without a class, such as application_name, are not tracked.
@@ -44,6 +44,13 @@ function settingRiskOf(graph: CodeGraph, own: readonly StoredFunction[]): PlanRi
     (name) => isIn(name, settingClass.tenant) || !isIn(name, settingClass.all),
   );
   if (ofTenant !== undefined) return perClient(ofTenant);
+  // An application's code may be packaged as an extension. Others read only their own settings.
+  const extensions = new Set(graph.functions.map(({ extension }) => extension));
+  const inExtension = embedding(
+    (name) => name?.includes(".") === true && !extensions.has(name.slice(0, name.indexOf("."))),
+    graph.functions.filter(({ extension, isFoldable }) => extension && isFoldable),
+  );
+  if (inExtension !== undefined) return perClient(inExtension);
 
   const changed = new Set(
     [

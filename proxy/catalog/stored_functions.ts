@@ -100,6 +100,11 @@ const hasTableFreeBody = `prosrc = '' AND provolatile <> 'v' AND NOT EXISTS (SEL
 
 const definitionSql = `CASE WHEN ${hasTableFreeBody} THEN ${inHex("pg_get_functiondef(p.oid)")} END`;
 
+/** A built-in function can be declared again as IMMUTABLE. Those that identify a tenant get an SQL body. */
+const sourceSql = `CASE WHEN lanname NOT IN ('internal', 'c') THEN prosrc
+  WHEN prosrc ~ '^show_config_by_name' THEN 'SELECT current_setting($1)'
+  WHEN prosrc IN ('current_user', 'session_user') THEN concat('SELECT ', prosrc) END`;
+
 const functionsSql = (
   oids: readonly string[],
   canDeparse: boolean,
@@ -118,7 +123,7 @@ const functionsSql = (
     'takesAnyRow', (proargtypes[0] < ${FIRST_USER_OID}) IS TRUE,
     'hasComputedDefault', concat(proargdefaults) ~ '[{](?!CONST )',
     'parameters', CASE WHEN lanname = 'plpgsql' THEN ${inHex("pg_get_function_identity_arguments(p.oid)")} END,
-    'source', CASE WHEN lanname NOT IN ('internal', 'c') THEN ${inHex("prosrc")} END,
+    'source', ${inHex(sourceSql)},
     'definition', ${canDeparse ? definitionSql : "NULL"})
   FROM pg_proc AS p, LATERAL (SELECT ${nameOfObject("pg_language", "prolang")} OFFSET 0) AS l (lanname)
   WHERE p.oid = ANY ('{${oids.join(",")}}'::oid[])))`;
@@ -203,8 +208,8 @@ function functionOf(json: FunctionJson, analyzed: Source): StoredFunction {
   const { key, isPublic, createsInTemp, needsConversion, parameters, definition, ...declaration } =
     json;
   const { language, extension } = json;
-  const isSql = language === "sql" || language === "plpgsql";
-  const isCompiled = language === "c" || language === "internal";
+  const isCompiled = language === "c" || (language === "internal" && analyzed.source === "");
+  const isSql = !isCompiled && ["sql", "plpgsql", "internal"].includes(language);
   const { trust, volatility } = trustOf({ ...json, isCompiled });
   const { code, words } = trust ? noCode : analyzed;
   // By name alone, the calls of an extension's IMMUTABLE function would reach overloads that it never uses.

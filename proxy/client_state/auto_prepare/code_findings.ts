@@ -41,7 +41,7 @@ export function plannedCodeOf(
     for (const each of model.relationsOf(code)) reached.add(each);
   };
   const addFunction = (called: StoredFunction): void => {
-    if (called.isCompiled || functions.has(called)) return;
+    if ((called.isCompiled && called.extension) || functions.has(called)) return;
     functions.add(called);
     findings.add("user_function").add("tenant");
     if (mayLeaveConstant(called)) findings.add("foldable_function");
