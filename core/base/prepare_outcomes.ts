@@ -8,7 +8,8 @@ const statementReasons = {
     "It has a literal such as 'now', 'today' or a time of day, which PostgreSQL evaluates at parse time.",
   constant_folding:
     "A parameter decides whether an expression that can fail, such as a cast, is evaluated.",
-  audited: "pgaudit may log it, or log_statement would log it without its literals.",
+  audited:
+    "pgaudit may log it, or log_statement would log it without its literals, or its check would put values into the log.",
   user_function:
     "It calls a function other than the common built-in ones, or its plan could embed the result of one.",
   user_type:

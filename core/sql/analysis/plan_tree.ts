@@ -8,6 +8,7 @@ export type PlanNode = {
   readonly "Subplan Name"?: string;
   readonly "Subplans Removed"?: number;
   readonly "Total Cost"?: number;
+  readonly "Plan Rows"?: number;
   readonly Operation?: string;
   readonly Strategy?: string;
   readonly Schema?: string;

@@ -15,7 +15,7 @@ import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import { endOfFrame } from "../../session/protocol/server_frames.ts";
 import { statementRequestAt } from "../../session/protocol/statement_request.ts";
 import { int16 } from "../../session/statements/parameters.ts";
-import type { ApprovedPlan } from "../../session/statements/plan_approval.ts";
+import type { ApprovedPlan, FunctionGuard } from "../../session/statements/plan_approval.ts";
 import type {
   AutoPreparing,
   BoundStatement,
@@ -197,7 +197,7 @@ export class AutoPreparer implements AutoPreparing {
     if (this.#obstacleToCopyOn(id) !== undefined || entry.slowdown.isComparing) return false;
     const plan = this.#verdicts.verdictOn(id, entry, this.#verdicts.now());
     // No guard precedes this execution.
-    return typeof plan !== "string" && plan.functionGuard === undefined;
+    return typeof plan !== "string" && !plan.hasTenantCode;
   }
 
   onBind({ id }: NodeLink, statement: BoundStatement, values: Uint8Array): void {
@@ -224,17 +224,28 @@ export class AutoPreparer implements AutoPreparing {
     lease.observe(new ExecutionTimer(this.#verdicts, node, entry, values, followsBeginQuery));
   }
 
+  /** It has OIDs, which only physical standbys share. */
+  #functionGuardOn(node: NodeId, { functionGuard }: ApprovedPlan): FunctionGuard | undefined {
+    const isValid = functionGuard?.node === node || this.#client.host.session.router.replaysWal;
+    return isValid ? functionGuard : undefined;
+  }
+
   #guard(
     link: NodeLink,
     entry: StatementEntry,
-    { guard, functionGuard, access, fingerprint }: ApprovedPlan,
+    plan: ApprovedPlan,
     start: RequestStart,
     use: Use,
   ): PrepareOutcome {
     const { pool, host } = this.#client;
     const lease = this.#client.leaseOf(link.id);
-    const cache = lease?.canGuard === true ? lease.connection?.statements : undefined;
-    if (cache === undefined || entry.parse === undefined) return "pipelined";
+    const connection = lease?.canGuard === true ? lease.connection : undefined;
+    if (connection === undefined || entry.parse === undefined) return "pipelined";
+    const { statements: cache, planOrigin } = connection;
+    const { guard, access, fingerprint } = plan;
+    const needsFunctionGuard = plan.hasTenantCode || planOrigin.needsFunctionGuard;
+    const functionGuard = needsFunctionGuard ? this.#functionGuardOn(link.id, plan) : undefined;
+    if (needsFunctionGuard && functionGuard === undefined) return "user_function";
     const now = this.#verdicts.now();
     const settings = pool.planChecks.serverSettings.checkOf(
       { node: link.id, cache },
@@ -258,6 +269,7 @@ export class AutoPreparer implements AutoPreparing {
         settings,
         limit: pool.engine.config.max_prepared_statements,
         onClosed: (statement) => host.session.router.statements.evictShared(link, statement),
+        onFunctionsVerified: functionGuard && planOrigin.beginFunctionGuard(),
         onTableChanged: () => pool.planChecks.invalidate(),
       },
       use,

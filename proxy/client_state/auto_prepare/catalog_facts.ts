@@ -32,7 +32,7 @@ export const TABLE_SIZES_SQL = `
   FROM ${TABLES}
   WHERE c.oid <> ALL (ARRAY(
     SELECT relation FROM pg_locks
-    WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL
+    WHERE mode = 'AccessExclusiveLock' AND locktype = 'relation'
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))`;
 
 export const tableIndexes: FactsQuery<readonly IndexFacts[]> = {

@@ -176,9 +176,15 @@ export class CheckQueue {
     const now = this.#deps.clock();
     this.#queue.delete(check);
     // The execution may have been slow because of a lock, which also fails the check.
-    if (sample.isSlow && verdict === "check_failed") entry.approval.abandonCheck();
-    else if (entry.approval.endCheck(verdict, generation, now)) entry.shared.expire();
-    if (sample.isSlow && verdict === "plan_not_bounded") suspend(entry, verdict, now);
+    if (sample.isSlow && verdict === "check_failed") {
+      entry.approval.abandonCheck();
+      return;
+    }
+    const hasNewPlan = entry.approval.endCheck(verdict, generation, now);
+    if (hasNewPlan) entry.shared.expire();
+    // Another generic plan for the slow execution's tenant shows that no plan suits all.
+    if (sample.isSlow && (hasNewPlan || verdict === "plan_not_bounded"))
+      suspend(entry, "plan_not_bounded", now);
   }
 }
 

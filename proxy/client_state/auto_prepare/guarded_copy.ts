@@ -57,6 +57,7 @@ export type Target = {
   readonly limit: number;
   /** Called for each statement that the connection loses or gets again. */
   onClosed(statement: SharedStatement): void;
+  readonly onFunctionsVerified: (() => void) | undefined;
   /** A check has shown that a table changed on the server. */
   onTableChanged(): void;
 };
@@ -198,6 +199,7 @@ class GuardedCopy implements Substitution {
       settings.onSuccess();
     }
     this.#endParses(true);
+    this.#target.onFunctionsVerified?.();
     if (this.#isDescribed) {
       const { columns, signature } = entry.typeOf(this.#description);
       entry.recordInference(node, signature, this.#guardCopy?.signature);

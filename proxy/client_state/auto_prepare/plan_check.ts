@@ -22,7 +22,7 @@ import type { ApprovedPlan } from "../../session/statements/plan_approval.ts";
 import { INTERVAL_OIDS, keyOfTable } from "./catalog_facts.ts";
 import { type PlannedCode, plannedCodeOf, readsQueryText } from "./code_findings.ts";
 import { createFactsCaches, type FactsCaches } from "./facts_cache.ts";
-import { isHarmless, type Sample } from "./plan_comparison.ts";
+import { comparePlans, type Sample } from "./plan_comparison.ts";
 import { type ParseMessage, PlanTransaction, type ResolvedRelation } from "./plan_transaction.ts";
 import { TableSizes, versionOf } from "./table_sizes.ts";
 
@@ -107,7 +107,7 @@ async function judge(
   const { sql } = parse;
   const { assignments, limitParameters } = analysis;
   const access = analysis.isWrite ? "write" : "read";
-  const { parameterTypes, relations, fingerprint } = await transaction.prepare(
+  const { parameterTypes, relations, fingerprint, hidesValues } = await transaction.prepare(
     parse,
     analysis.tables,
   );
@@ -122,10 +122,9 @@ async function judge(
   if (relations.some((each) => isMissing(model, each))) return "check_failed";
   const { findings, functions } = reachedCode(model, sql, plan, relations);
   if (findings.has("foldable_function")) return "user_function";
-  const functionQueries = findings.has("tenant")
-    ? changedFunctionQueries(model, functions)
-    : undefined;
-  if (functionQueries !== undefined) {
+  const hasTenantCode = findings.has("tenant");
+  const functionQueries = changedFunctionQueries(model, functions);
+  if (hasTenantCode) {
     if (verifiedBefore === undefined) return "user_function";
     const changed = await transaction.queryCatalog(functionQueries.find, `${verifiedBefore}`);
     if (changed.length > 0) return "check_failed";
@@ -142,7 +141,8 @@ async function judge(
   if (tables === undefined) return "check_failed";
   const tablesVersion = versionOf(tables);
   const explained = { ...check, sql, parameterTypes, limitParameters, plan, tables };
-  if (!(await isHarmless(explained, sample))) return "plan_not_bounded";
+  const obstacle = await comparePlans({ ...explained, hidesValues }, sample);
+  if (obstacle !== undefined) return obstacle;
 
   const lastNonLiteral =
     /current_query/i.test(sql) || mayReadQueryText(model, findings)
@@ -152,7 +152,8 @@ async function judge(
   return {
     access,
     fingerprint,
-    functionGuardSql: functionQueries?.fail,
+    hasTenantCode,
+    functionGuardSql: verifiedBefore === undefined ? undefined : functionQueries.fail,
     lastNonLiteral,
     valueLimits: valueLimitsOf(assignments, [...limited.values()].flat(), parameterTypes),
     plan: planKey(plan),

@@ -1,5 +1,10 @@
 /** Compares a generic plan with the plans that the server makes for particular values. */
-import { GenericPlan, type LargeTables } from "../../../core/sql/analysis/plan_choices.ts";
+import type { NotPreparable } from "../../../core/base/prepare_outcomes.ts";
+import {
+  GenericPlan,
+  SMALL_PAGES_MAX,
+  type TableFacts,
+} from "../../../core/sql/analysis/plan_choices.ts";
 import {
   type PlanNode,
   parsePlan,
@@ -31,24 +36,29 @@ export type ExplainedStatement = {
   readonly limitParameters: readonly number[];
   readonly plan: PlanNode;
   readonly tables: readonly WatchedTable[];
+  /** The server logs all SQL, but not whole parameter values. */
+  readonly hidesValues: boolean;
 };
 
-/** About 1,000 rows. */
-const SMALL_PAGES_MAX = 16;
 /** Each costs one planning. */
 const COMMON_VALUES_MAX = 8;
 
-/** Whether no value is expected to run much slower with the generic plan. */
-export async function isHarmless(statement: ExplainedStatement, sample: Sample): Promise<boolean> {
+/** Undefined if no value is expected to run much slower with the generic plan. */
+export async function comparePlans(
+  statement: ExplainedStatement,
+  sample: Sample,
+): Promise<NotPreparable | undefined> {
   const { transaction, sql, standardStrings, parameterTypes } = statement;
-  const generic = new GenericPlan(statement.plan, await largeTablesOf(statement));
-  if (generic.isUnbounded) return false;
-  if (!generic.needsComparison && !sample.isSlow) return true;
+  const generic = new GenericPlan(statement.plan, await tableFactsOf(statement));
+  if (generic.isUnbounded) return "plan_not_bounded";
+  // The variants have values in their text.
+  if (statement.hidesValues) return generic.needsComparison ? "audited" : undefined;
+  if (!generic.needsComparison && !sample.isSlow) return undefined;
 
   // A generic plan assumes that a LIMIT returns a tenth of the rows.
   const limits = statement.limitParameters.map((number) => [number, "1"] as const);
   const common = await commonValuesOf(statement, generic);
-  if (common.length > COMMON_VALUES_MAX) return false;
+  if (common.length > COMMON_VALUES_MAX) return "plan_not_bounded";
   const variants = [
     new Map([...limits, ...(await sampledConstants(statement, sample))]),
     ...common.map((constant) => new Map([...limits, constant])),
@@ -56,17 +66,22 @@ export async function isHarmless(statement: ExplainedStatement, sample: Sample):
     .filter(({ size }) => size > 0)
     .map((constants) => inlineParameters(sql, constants, standardStrings));
   const plans = (await transaction.explainVariants(variants, parameterTypes)).map(parsePlan);
-  return plans.every((plan) => plan !== undefined) && generic.matches(plans);
+  const isHarmless = plans.every((plan) => plan !== undefined) && generic.matches(plans);
+  return isHarmless ? undefined : "plan_not_bounded";
 }
 
-async function largeTablesOf(statement: ExplainedStatement): Promise<LargeTables> {
+async function tableFactsOf(
+  statement: ExplainedStatement,
+): Promise<ReadonlyMap<string, TableFacts>> {
   const { transaction, caches, plan, tables } = statement;
   const large = tables.filter(({ pages }) => pages > SMALL_PAGES_MAX).map(({ key }) => key);
   const indexes = await caches.indexes.get(transaction, large);
   return new Map(
-    scannedTables(plan)
-      .filter((table) => large.includes(keyOfTable(table)))
-      .map((table) => [table.key, indexes.get(keyOfTable(table)) ?? []]),
+    scannedTables(plan).map((table) => {
+      const key = keyOfTable(table);
+      const pages = tables.find((each) => each.key === key)?.pages ?? 0;
+      return [table.key, { pages, indexes: indexes.get(key) ?? [] }];
+    }),
   );
 }
 

@@ -47,7 +47,9 @@ const catalogSettings = setLocal({
   enable_seqscan: "off",
   max_parallel_workers_per_gather: "0",
 });
-const readFingerprint = pipelined(`SELECT ${FINGERPRINT_SQL}`);
+const readSettings = pipelined(`SELECT ${FINGERPRINT_SQL},
+  pg_catalog.current_setting('log_parameter_max_length', true),
+  pg_catalog.current_setting('log_min_duration_statement')`);
 const describe = encodeFrontend({ kind: "Describe", target: "S", name: STATEMENT });
 const close = encodeFrontend({ kind: "Close", target: "S", name: STATEMENT });
 const rollback = pipelined("ROLLBACK");
@@ -93,7 +95,7 @@ export class PlanTransaction {
       encodeFrontend({ ...parse, statement: STATEMENT }),
       describe,
       ...this.#toUtf8,
-      readFingerprint,
+      readSettings,
       pipelined(RESOLVE, [names]),
     ]);
     const unqualified = tables.filter(({ schema }) => schema === undefined).map(quoteRelation);
@@ -104,8 +106,10 @@ export class PlanTransaction {
         return { oid, type, schema, mayBeHidden, hasRowSecurity: hasRowSecurity === "t" };
       },
     ) satisfies readonly ResolvedRelation[];
-    const fingerprint = parseFingerprint(results.at(-2)?.[0]?.[0] ?? "");
-    return { parameterTypes, relations, fingerprint };
+    const [text = "", parameterLength = "-1", minDuration] = results.at(-2)?.[0] ?? [];
+    const fingerprint = parseFingerprint(text);
+    const hidesValues = parameterLength !== "-1" && (fingerprint.logs.read || minDuration === "0");
+    return { parameterTypes, relations, fingerprint, hidesValues };
   }
 
   /** Returns the generic plan of the prepared statement as JSON. */

@@ -56,11 +56,9 @@ export class PlanVerdicts implements TimingHost {
     { approval }: StatementEntry,
     now: number,
   ): ApprovedPlan | PrepareOutcome {
-    const { pool, settings, host } = this.#client;
+    const { pool, settings } = this.#client;
     const verdict = approval.verdictAt(this.generation, now);
     if (typeof verdict === "string") return verdict;
-    const guardNode = verdict.functionGuard?.node ?? node;
-    if (guardNode !== node && !host.session.router.replaysWal) return "user_function";
     const sizes = pool.planChecks.sizesOf(verdict, node, settings, now);
     if (sizes === "changed") approval.revoke();
     return sizes === "same" ? verdict : "not_repeated";

@@ -8,6 +8,9 @@ import { TABLE_SIZES_SQL } from "./catalog_facts.ts";
 import type { PlanTransaction } from "./plan_transaction.ts";
 
 const POLL_INTERVAL_MS = 2000;
+/** With many tables, this limits the polls to about 1% of a server core. */
+const INTERVAL_PER_TABLE_MS = 4;
+const INTERVAL_MAX_MS = 8000;
 /** No plan is shared on an older measurement. */
 const AGE_MAX_MS = 10_000;
 /** A table is polled for this long after its last use. */
@@ -54,7 +57,12 @@ export class TableSizes {
 
   /** Returns true to one caller, which must run `poll`. */
   takePoll(now: number): boolean {
-    if (now - this.#polledAt < POLL_INTERVAL_MS || this.#active.size === 0) return false;
+    const { size } = this.#active;
+    const intervalMs = Math.min(
+      Math.max(POLL_INTERVAL_MS, size * INTERVAL_PER_TABLE_MS),
+      INTERVAL_MAX_MS,
+    );
+    if (now - this.#polledAt < intervalMs || size === 0) return false;
     this.#polledAt = now;
     return true;
   }

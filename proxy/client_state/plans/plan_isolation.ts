@@ -44,7 +44,9 @@ export function planDiscardOf(
   const hasOtherTenants =
     planOrigin.isShared && (planOrigin.varied & settingClass.sessionTenant) !== 0;
   if (cause === undefined && hasOtherTenants) {
-    const check = statements.size > 0 ? pool.functionCheck.sqlOn(backend.node) : undefined;
+    // Only auto_prepare notices a plan that suits one tenant and not another.
+    const keepsPlans = !planOrigin.hasStoredPlans && statements.hasOnlyAutomatic;
+    const check = keepsPlans ? pool.functionCheck.sqlOn(backend.node) : undefined;
     if (check !== undefined) {
       planOrigin.onFunctionsVerified();
       return { check };
@@ -87,6 +89,7 @@ export function recordPlannedStatement(
     implicitCode.catalog.sourceOn(backend.node).model,
     analysis,
   );
+  planOrigin.hasStoredPlans ||= analysis.userFunctions.length > 0 || analysis.executed.length > 0;
   for (const { name, isLocal } of analysis.settingChanges) {
     // The Parse of set_config($1, …) changes nothing, and its Execute has the name.
     if (name === undefined && !hasUntracked) continue;

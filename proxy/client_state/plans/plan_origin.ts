@@ -16,6 +16,13 @@ export class PlanOrigin {
   /** Undefined if no client has used the connection, or its settings were unknown. */
   #settings: SessionSettings | undefined;
   #varied: SettingClasses = settingClass.none;
+  /** Counts the points at which a tenant may have changed, and those that a function guard has followed. */
+  #tenantChanges = 0;
+  #guardedChanges = 0;
+  /** Whether one may have been set since the acquire. A local one ends with its transaction. */
+  #hasSetTenant = false;
+  /** Whether a function or an SQL prepared statement may have a plan, which suits one tenant's data. */
+  hasStoredPlans = false;
   /** Set if a plan may contain the time at which it was made, or a setting that pgpool cannot see. */
   privateCause: IsolationCause | undefined;
 
@@ -31,6 +38,8 @@ export class PlanOrigin {
 
   /** `settings` is undefined while an inspection may still change them. */
   onAcquire(settings: SessionSettings | undefined, isOtherClient: boolean): void {
+    if (this.#hasSetTenant) this.#tenantChanges++;
+    this.#hasSetTenant = false;
     if (this.#clients === "none") {
       this.restart(settings);
       return;
@@ -44,6 +53,7 @@ export class PlanOrigin {
   restart(settings: SessionSettings | undefined): void {
     this.#clients = "one";
     this.privateCause = undefined;
+    this.hasStoredPlans = false;
     this.#settings = settings;
     this.#varied = settings === undefined ? settingClass.all : settingClass.none;
   }
@@ -57,6 +67,22 @@ export class PlanOrigin {
 
   onSettingChange(classes: SettingClasses = settingClass.all): void {
     this.#varied |= classes;
+    if ((classes & settingClass.tenant) === 0) return;
+    this.#tenantChanges++;
+    this.#hasSetTenant = true;
+  }
+
+  /** Whether DDL that the model lacks may have put another tenant into a plan. */
+  get needsFunctionGuard(): boolean {
+    return this.#guardedChanges !== this.#tenantChanges;
+  }
+
+  /** Returns the function to call if the guard passes. */
+  beginFunctionGuard(): () => void {
+    const changes = this.#tenantChanges;
+    return () => {
+      this.#guardedChanges = changes;
+    };
   }
 
   /** No function can have embedded a session's tenant in the plans so far. */

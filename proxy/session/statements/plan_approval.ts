@@ -43,7 +43,9 @@ export type ApprovedPlan = {
   readonly fingerprint: Fingerprint;
   /** Undefined if no parameter takes its type from a column. */
   readonly guard: Guard | undefined;
-  /** Undefined if the plan has no stored code that could depend on a tenant. */
+  /** Whether the plan has stored code that could depend on a tenant. Each execution then needs the guard. */
+  readonly hasTenantCode: boolean;
+  /** Other plans need it once after a change of tenant. Undefined if the catalogs have no xmin. */
   readonly functionGuard: FunctionGuard | undefined;
   /** Only parameters with a higher number may stand for literals. */
   readonly lastNonLiteral: number;

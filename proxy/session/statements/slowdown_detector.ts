@@ -4,13 +4,11 @@
  * prepared and unprepared ones, which those affect alike.
  */
 
-/** `outlier`: one execution was very slow. `slower`: the comparison has shown that preparing harms. */
+/** `outlier`: one execution was slow. `slower`: the comparison has shown that preparing harms. */
 export type Finding = "outlier" | "slower" | undefined;
 
 const SLOW_FACTOR = 5;
 const SLOW_MARGIN_MS = 1;
-const OUTLIER_FACTOR = 10;
-const OUTLIER_MARGIN_MS = 20;
 /** A slow execution adds 1, and any other subtracts a quarter. */
 const SCORE_MAX = 5;
 const FAST_SCORE = 0.25;
@@ -70,7 +68,7 @@ export class SlowdownDetector {
     if (startedAt >= this.#lastSlowAt) this.#score++;
     this.#lastSlowAt = endedAt;
     if (this.#score >= SCORE_MAX) this.#comparison = { turns: 0, prepared: [], unprepared: [] };
-    return ms > OUTLIER_FACTOR * usualMs + OUTLIER_MARGIN_MS ? "outlier" : undefined;
+    return "outlier";
   }
 
   #compare({ prepared, unprepared }: Comparison, isPrepared: boolean, ms: number): Finding {

@@ -45,6 +45,11 @@ export class StatementCache {
   /** Whether it has their check of server settings. */
   hasSettingsCheck = false;
 
+  /** Whether it has statements, and no client has asked for any of them. */
+  get hasOnlyAutomatic(): boolean {
+    return this.#all.size > 0 && this.#all.values().every(({ isAutomatic }) => isAutomatic);
+  }
+
   /** The number of statements that the server should have. */
   get size(): number {
     return this.#all.size + (this.hasSavepoint ? 2 : 0) + Number(this.hasSettingsCheck);

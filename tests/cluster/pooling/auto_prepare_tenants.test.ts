@@ -70,14 +70,18 @@ const tenancies: Record<string, Tenancy> = {
   ],
 };
 
-const roundOf = (clients: readonly RawClient[], tenancy: Tenancy) => async () => {
-  for (const [i, client] of clients.entries()) {
-    const [before, after] = tenancy(i + 1);
-    for (const each of before) await client.rows(each);
-    expect(await rowsOf(client, sql, "7")).toEqual([[`${i + 1}`]]);
-    for (const each of after) await client.rows(each);
-  }
-};
+const ownRows = (tenant: number) => [[`${tenant}`]];
+
+const roundOf =
+  (clients: readonly RawClient[], tenancy: Tenancy, rowsFor = ownRows) =>
+  async () => {
+    for (const [i, client] of clients.entries()) {
+      const [before, after] = tenancy(i + 1);
+      for (const each of before) await client.rows(each);
+      expect(await rowsOf(client, sql, "7")).toEqual(rowsFor(i + 1));
+      for (const each of after) await client.rows(each);
+    }
+  };
 
 describe.each(Object.entries(tenancies))("with %s", (_, tenancy) => {
   test.each([bySetting, byFunction])("tenants share a plan for the policy %s", async (policy) => {
@@ -93,6 +97,87 @@ describe.each(Object.entries(tenancies))("with %s", (_, tenancy) => {
     await untilShared(clients[0] as RawClient, clients.length, round);
     await migrate(tenantFunction("IMMUTABLE"));
     for (let i = 0; i < 30; i++) await round();
+  });
+
+  test.each([
+    [
+      "a built-in function that is declared again",
+      "tenant = setting('app.tenant')::int",
+      "CREATE FUNCTION setting(text) RETURNS text LANGUAGE internal IMMUTABLE STRICT AS 'show_config_by_name'",
+    ],
+    [
+      "an operator of an extension",
+      "tenant = wrapper()",
+      `CREATE FUNCTION member(int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+        AS $$BEGIN RETURN current_setting('app.tenant'); END$$;
+      CREATE EXTENSION tcn; ALTER EXTENSION tcn ADD FUNCTION member;
+      CREATE OPERATOR ### (rightarg = int, function = member);
+      CREATE FUNCTION wrapper() RETURNS int STABLE LANGUAGE sql AS 'SELECT ### 1'`,
+    ],
+  ])("nor does %s", async (_, policy, functions) => {
+    await using scope = new Scope();
+    const { clients } = await setUp(
+      scope,
+      "true",
+      `${functions}; ALTER POLICY own ON notes USING (${policy})`,
+    );
+    for (let i = 0; i < 40; i++) await roundOf(clients, tenancy)();
+  });
+
+  test("nor does a new one, in a table that had no row security", async () => {
+    await using scope = new Scope();
+    const { clients, migrate } = await setUp(
+      scope,
+      "true",
+      "DROP POLICY own ON notes; DROP FUNCTION tenant; ALTER TABLE notes DISABLE ROW LEVEL SECURITY",
+    );
+    const everyTenant = () => TENANTS.map((n) => [`${n}`]);
+    await untilShared(
+      clients[0] as RawClient,
+      clients.length,
+      roundOf(clients, tenancy, everyTenant),
+    );
+    await migrate(`${tenantFunction("IMMUTABLE")}; CREATE POLICY own ON notes USING (${byFunction});
+      ALTER TABLE notes ENABLE ROW LEVEL SECURITY`);
+    for (let i = 0; i < 30; i++) await roundOf(clients, tenancy)();
+  });
+});
+
+describe("with a tenant that has most of the rows", () => {
+  const skewed = `CREATE TABLE events AS SELECT n AS id, n % 5000 AS kind,
+      CASE WHEN n > 50000 THEN 1 ELSE 2 + n % 2000 END AS tenant FROM generate_series(1, 300000) n;
+    CREATE INDEX ON events (id); CREATE INDEX ON events (kind); CREATE INDEX ON events (tenant);
+    ALTER TABLE events ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON events USING (${bySetting});
+    GRANT ALL ON events TO PUBLIC; ANALYZE events;
+    CREATE FUNCTION latest() RETURNS SETOF events STABLE LANGUAGE plpgsql
+      AS 'BEGIN RETURN QUERY SELECT * FROM events ORDER BY id DESC LIMIT 5; END'`;
+
+  test.each([
+    ["a named statement", "SELECT * FROM events ORDER BY id DESC LIMIT 5", "latest"],
+    ["a function", "SELECT * FROM latest()", ""],
+  ])("%s is planned for each session's tenant", async (_, text, name) => {
+    await using scope = new Scope();
+    const { clients } = await setUp(scope, "true", skewed);
+    for (const [i, client] of clients.entries())
+      await client.rows(`SET ROLE tenant1; SET app.tenant = ${i + 1}`);
+    const fetched = async (client: RawClient) =>
+      Number(
+        (
+          await client.rows(
+            "SELECT pg_stat_get_xact_tuples_fetched('events'::regclass) + pg_stat_get_xact_tuples_fetched('events_id_idx'::regclass) AS n",
+          )
+        )[0]?.["n"],
+      );
+    for (let round = 0; round < 10; round++)
+      for (const client of clients) {
+        await client.rows("BEGIN");
+        const before = await fetched(client);
+        if (round === 0 || name === "") client.send(parse(name, text));
+        client.send(bind(name, []), execute(), sync);
+        expect(gatherResult(await client.until("Z")).rows).toHaveLength(5);
+        expect((await fetched(client)) - before).toBeLessThan(1000);
+        await client.rows("COMMIT");
+      }
   });
 });
 

@@ -15,7 +15,7 @@ import {
 } from "../../../proxy/client_state/auto_prepare/plan_check.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
-import { Postgres, Scope } from "../harness/harness.ts";
+import { eventually, Postgres, Scope } from "../harness/harness.ts";
 import { bind } from "../harness/messages.ts";
 import { cases, schema } from "./plan_check_cases.ts";
 
@@ -63,7 +63,7 @@ async function check(backend: Backend, sql: string, options: Options = {}) {
 
 function summary(verdict: Awaited<ReturnType<typeof check>>): string {
   if (typeof verdict === "string") return verdict;
-  return verdict.functionGuardSql === undefined ? "approved" : "guarded";
+  return verdict.hasTenantCode ? "guarded" : "approved";
 }
 
 const outcome = async (...args: Parameters<typeof check>) => summary(await check(...args));
@@ -149,6 +149,47 @@ test("a sampled execution can show what no statistic does", async () => {
   expect(await outcome(backend, sql, { values: list(9000), isSlow: true })).toBe(
     "plan_not_bounded",
   );
+});
+
+test("a join of small tables is refused if a wide range would make it quadratic", async () => {
+  using backend = await connect();
+  const create = (name: string, rows: number) => `CREATE TABLE ${name} AS
+    SELECT n AS id, n AS day FROM generate_series(1, ${rows}) n; ANALYZE ${name};`;
+  await queryRows(backend, create("bookings", 3000) + create("rooms", 600));
+  const join = (table: string) => `SELECT count(*) FROM ${table} a JOIN ${table} b USING (id)
+    WHERE a.day BETWEEN $1 AND $2 AND b.day BETWEEN $1 AND $2 AND a.id BETWEEN $3 AND $4`;
+  expect(await outcome(backend, join("bookings"))).toBe("plan_not_bounded");
+  const slow = (last: string) => ({ values: ["1", last, "1", last], isSlow: true });
+  expect(await outcome(backend, join("rooms"), slow("2"))).toBe("approved");
+  expect(await outcome(backend, join("rooms"), slow("600"))).toBe("plan_not_bounded");
+});
+
+test("waiting for a row does not count as a table lock", async () => {
+  using backend = await connect();
+  using holder = await connect();
+  using waiter = await connect();
+  const lock = "BEGIN; SELECT FROM users WHERE id = 1 FOR UPDATE";
+  await queryRows(holder, lock);
+  const waiting = queryRows(waiter, lock);
+  const tupleLocks = () => primary.value("SELECT count(*) FROM pg_locks WHERE locktype = 'tuple'");
+  await eventually(tupleLocks, (count) => count === "1", { what: "a tuple lock" });
+  expect(await outcome(backend, "SELECT * FROM users WHERE id = $1")).toBe("approved");
+  await queryRows(holder, "ROLLBACK");
+  await waiting;
+});
+
+test("no value reaches a log that omits parameters", async () => {
+  await primary.sql(
+    "ALTER ROLE app SET log_statement = 'all'; ALTER ROLE app SET log_parameter_max_length = 0",
+  );
+  using backend = await connect();
+  await primary.sql(
+    "ALTER ROLE app RESET log_statement; ALTER ROLE app RESET log_parameter_max_length",
+  );
+  const options = { values: ["987123654"], isSlow: true };
+  expect(await outcome(backend, "SELECT * FROM orders WHERE owner = $1", options)).toBe("audited");
+  expect(await outcome(backend, "SELECT * FROM users WHERE id = $1", options)).toBe("approved");
+  expect(primary.log()).not.toContain("987123654");
 });
 
 test("a sampled value stays text", async () => {

@@ -80,6 +80,7 @@ function approveAll() {
   const fingerprint = parseFingerprint("");
   const plan = {
     guard,
+    hasTenantCode: false,
     functionGuard: undefined,
     lastNonLiteral: 0,
     plan: "",

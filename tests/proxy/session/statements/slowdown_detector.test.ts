@@ -29,9 +29,9 @@ test("so is one whose every other value is slow", () => {
   expect(run(60, (isPrepared, n) => (isPrepared && n % 2 ? 20 : 1))).toContain("slower");
 });
 
-test("a busy server causes one comparison, and no finding", () => {
+test("a busy server causes one comparison, and no suspension", () => {
   const { detector, run } = statement();
-  expect(run(21, () => 10).filter(Boolean)).toEqual([]);
+  expect(run(21, () => 10)).not.toContain("slower");
   for (let i = 0; i < 100; i++) {
     run(1, () => 10);
     expect(detector.isComparing).toBe(false);
