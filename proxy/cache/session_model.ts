@@ -46,6 +46,8 @@ export class SessionModel {
   /** Its result serves the waiting statement even if DDL has followed, or DDL could starve it. */
   #read: SessionRead | undefined;
   #readGeneration = 0;
+  /** Whether that read began as a routine check of the version. */
+  #isRoutine = false;
   /** Only a statement that is not yet sent waits for a poll. The facts of one that ran must not expire. */
   isDeciding = true;
 
@@ -75,6 +77,8 @@ export class SessionModel {
 
   /** The shared model, if it is up to date for this name, or without a name for all known ones. */
   shared(kind?: NameKind, name?: RelationName): DatabaseModel | undefined {
+    // Other sessions keep using the model during a poll. This one must finish it, which can take several queries.
+    if (this.isDeciding && this.#isRoutine && this.#read?.sql !== undefined) return undefined;
     const { source } = this;
     const changes = this.#session.ranDdl ? undefined : source.confirmedChanges(!this.isDeciding);
     if (changes === undefined) return undefined;
@@ -139,6 +143,7 @@ export class SessionModel {
     ) {
       this.reset();
       const source = this.#sourceOn(node);
+      this.#isRoutine = this.source.model !== undefined && !this.source.isSuspected;
       const steps = isPoll
         ? this.source.pollStandby(source)
         : isPrivate

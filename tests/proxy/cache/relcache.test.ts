@@ -120,8 +120,14 @@ describe("the model", () => {
     step(mine, stable, primary, () => expect(other.function(called)?.volatile).toBe(false));
     now += 1000;
     const { generation } = mine;
-    expect(call(mine, volatile)).toEqual([true, 3]);
+    expect(call(mine, volatile)).toEqual([true, 4]);
     expect(mine.generation).toBe(generation + 1);
+  });
+
+  test("a check that starts with a comparison of snapshots is finished", () => {
+    call(mine, { ...stable, snapshot: "7:7:" });
+    now += 1000;
+    expect(call(mine, { ...volatile, snapshot: "8:8:" })).toEqual([true, 5]);
   });
 
   test("does not expire for a statement that has run", () => {
@@ -138,7 +144,7 @@ describe("the model", () => {
     step(mine, stable, standby);
     expect(known()).toEqual([false, false]);
     now += 60_000;
-    step(mine, volatile, standby);
+    for (let query = 0; query < 2; query++) step(mine, volatile, standby);
     expect([...known(), mine.model.isOnlyDue([askFunction])]).toEqual([
       undefined,
       undefined,
