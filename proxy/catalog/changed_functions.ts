@@ -6,20 +6,18 @@
 import { FIRST_USER_OID } from "./catalog_filters.ts";
 import { type DatabaseModel, derived } from "./database_model.ts";
 import type { Oid } from "./objects.ts";
+import { settingClass, settingClassOf } from "./setting_classes.ts";
+
+/** Each costs an index lookup in every execution. */
+const TENANT_READERS_MAX = 32;
 
 const op = (operator: string): string => `OPERATOR(pg_catalog.${operator})`;
-const oidOf = (oid: Oid): string => `'${oid}'::pg_catalog.oid`;
+const ageOf = (xid: string): string => `pg_catalog.age(${xid}::pg_catalog.xid)`;
 
-/** `since` is an SQL expression for `ModelSource.verifiedBefore`. Old rows can have any negative age. */
-const newFunctions = (filter: string, since: string): string => `FROM pg_catalog.pg_proc
-  WHERE ${filter} AND CASE WHEN pg_catalog.age(xmin) ${op(">=")} 0 AND pg_catalog.age(xmin) ${op("<=")} pg_catalog.age(${since}::pg_catalog.xid)
-    THEN pronamespace::pg_catalog.regnamespace::pg_catalog.text ${op("!~")} '^pg_temp_' END`;
+/** age() is relative to the transaction's first call, so later commits have a negative age, as old rows can. */
+const nextXid = `(pg_catalog.txid_snapshot_xmax(pg_catalog.txid_current_snapshot()) ${op("%")} 4294967296)::pg_catalog.text`;
 
 const FAIL = "SELECT pg_catalog.concat('pgpool: function has changed: ', proname)::pg_catalog.int4";
-
-/** Reads every user-defined function. */
-export const failIfAnyFunctionChanged = (since: number): string =>
-  `${FAIL} ${newFunctions(`oid ${op(">=")} ${oidOf(FIRST_USER_OID)}`, `'${since}'`)}`;
 
 export type FunctionQueries = {
   /** Returns a row where the other fails. */
@@ -27,19 +25,40 @@ export type FunctionQueries = {
   readonly fail: string;
 };
 
-/** For one plan, which calls `used`. It can also come to call a new function. $1 is `since`. */
+/**
+ * Covers new functions, those in `used`, and those that read a tenant, which a plan can come to call.
+ * `since` is an SQL expression for `ModelSource.verifiedBefore`.
+ */
 export function changedFunctionQueries(
   model: DatabaseModel,
   used: readonly Oid[],
+  since = "$1",
 ): FunctionQueries {
-  const conditions = [
-    `oid ${op(">")} ${oidOf(factsOf(model).lastOid)}`,
-    ...used.toSorted((a, b) => a - b).map((oid) => `oid ${op("=")} ${oidOf(oid)}`),
-  ];
-  const from = newFunctions(`(${conditions.join(" OR ")})`, "$1");
+  const { lastOid, tenantReaders } = factsOf(model);
+  const oids = [...new Set([...used, ...(tenantReaders ?? [])])].sort((a, b) => a - b);
+  const conditions = [`${op(">")} '${lastOid}'`, ...oids.map((oid) => `${op("=")} '${oid}'`)];
+  const from = `FROM pg_catalog.pg_proc
+  WHERE (${conditions.map((each) => `oid ${each}::pg_catalog.oid`).join(" OR ")})
+    AND CASE WHEN ${ageOf("xmin")} ${op("<=")} ${ageOf(since)} AND ${ageOf("xmin")} ${op(">=")} ${ageOf(nextXid)}
+    THEN pronamespace::pg_catalog.regnamespace::pg_catalog.text ${op("!~")} '^pg_temp_' END`;
   return { find: `SELECT ${from}`, fail: `${FAIL} ${from}` };
 }
 
-const factsOf = derived(({ functions }) => ({
-  lastOid: [...functions.values()].reduce((last, { oid }) => Math.max(last, oid), FIRST_USER_OID),
-}));
+/** False if there are too many for the queries. */
+export const coversTenantReaders = (model: DatabaseModel): boolean =>
+  factsOf(model).tenantReaders !== undefined;
+
+const factsOf = derived((model) => {
+  const all = [...model.functions.values()];
+  const readers = all.filter(
+    (each) =>
+      !each.extension &&
+      [each, ...model.codeOfFunction(each).map(({ properties }) => properties)]
+        .flatMap((properties) => properties?.readSettings ?? [])
+        .some((name) => settingClassOf(name) & settingClass.tenant),
+  );
+  return {
+    lastOid: all.reduce((last, { oid }) => Math.max(last, oid), FIRST_USER_OID),
+    tenantReaders: readers.length > TENANT_READERS_MAX ? undefined : readers.map(({ oid }) => oid),
+  };
+});

@@ -170,7 +170,9 @@ export class ConnectionSetup {
     } catch (error) {
       if (this.#functionCheck === undefined) throw error;
       this.#client.pool.functionCheck.onFailure();
-      const discards = this.#discards.filter((each) => each !== this.#functionCheck);
+      const discards = this.#discards.filter(
+        (each) => each !== this.#functionCheck && each !== "ROLLBACK",
+      );
       await connection.run([...discards, DISCARD_PLANS]);
     }
   }

@@ -1,10 +1,8 @@
-/** Lets a connection keep its plans for another tenant, by asking whether any function has changed. */
+/** Lets a connection keep its plans for another tenant, by asking whether a function has changed. */
 import type { NodeId } from "../../../core/base/state.ts";
-import { failIfAnyFunctionChanged } from "../../catalog/changed_functions.ts";
+import { changedFunctionQueries, coversTenantReaders } from "../../catalog/changed_functions.ts";
 import type { DatabaseCatalog } from "../../catalog/database_catalog.ts";
 
-/** With more, the query costs more than planning again. */
-const FUNCTIONS_MAX = 2000;
 /** Each failure logs an error, and a long transaction can make a scanned function look new. */
 const PAUSE_MS = 60_000;
 
@@ -23,9 +21,8 @@ export class FunctionCheck {
   sqlOn(node: NodeId): string | undefined {
     const { model, changes, verifiedBefore } = this.#catalog.sourceOn(node);
     if (model === undefined || changes !== "none" || verifiedBefore === undefined) return undefined;
-    const isAffordable =
-      model.functions.size <= FUNCTIONS_MAX && this.#clock() >= this.#pausedUntil;
-    return isAffordable ? failIfAnyFunctionChanged(verifiedBefore) : undefined;
+    if (!coversTenantReaders(model) || this.#clock() < this.#pausedUntil) return undefined;
+    return changedFunctionQueries(model, [], `'${verifiedBefore}'`).fail;
   }
 
   onFailure(): void {

@@ -124,6 +124,18 @@ describe.each(Object.entries(tenancies))("with %s", (_, tenancy) => {
     for (let i = 0; i < 40; i++) await roundOf(clients, tenancy)();
   });
 
+  test("nor does one that a policy starts to call in the same migration", async () => {
+    await using scope = new Scope();
+    const { clients, migrate } = await setUp(scope, bySetting);
+    const round = roundOf(clients, tenancy);
+    await untilShared(clients[0] as RawClient, clients.length, round);
+    await migrate(
+      `ALTER FUNCTION tenant IMMUTABLE; ALTER POLICY own ON notes USING (${byFunction})`,
+    );
+    for (let i = 0; i < 30; i++) await round();
+    expect(servers.primary.log()).not.toContain("there is no transaction in progress");
+  });
+
   test("nor does a new one, in a table that had no row security", async () => {
     await using scope = new Scope();
     const { clients, migrate } = await setUp(
@@ -141,6 +153,21 @@ describe.each(Object.entries(tenancies))("with %s", (_, tenancy) => {
       ALTER TABLE notes ENABLE ROW LEVEL SECURITY`);
     for (let i = 0; i < 30; i++) await roundOf(clients, tenancy)();
   });
+});
+
+test("a transaction that visits several tenants notices a function that changes meanwhile", async () => {
+  await using scope = new Scope();
+  const { clients, migrate } = await setUp(scope, byFunction);
+  const client = clients[0] as RawClient;
+  const visitAll = roundOf([client, client, client], (n) => [[`SET LOCAL app.tenant = ${n}`], []]);
+  await client.rows("SET ROLE tenant1");
+  await untilShared(client, 1, roundOf([client], tenancies["a local setting"] as Tenancy));
+  await client.rows("BEGIN");
+  await visitAll();
+  await migrate("SELECT txid_current()");
+  await migrate(tenantFunction("IMMUTABLE"));
+  for (let i = 0; i < 5; i++) await visitAll();
+  await client.rows("COMMIT");
 });
 
 describe("with a tenant that has most of the rows", () => {
