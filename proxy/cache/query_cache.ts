@@ -12,7 +12,6 @@ import type { RelationTraits } from "../catalog/cache_facts.ts";
 import type { DatabaseModel } from "../catalog/database_model.ts";
 import type { ModelSource } from "../catalog/model_source.ts";
 import { CachedCatalog, type CachedDatabase, type VersionedDependency } from "./cached_database.ts";
-import { RequestCache } from "./request_cache.ts";
 import { CachedResult, ResultSpace, ResultStore } from "./result_store.ts";
 import type { SharedResults } from "./shared_results.ts";
 import { StandbyProgress } from "./standby_progress.ts";
@@ -54,8 +53,6 @@ const ORPHAN_CHECK_MS = 1000;
 
 export class QueryCache {
   readonly store: ResultStore;
-  /** Finds the same results faster. */
-  readonly requests = new RequestCache();
   readonly versions: TableVersions;
   readonly standbys: StandbyProgress;
   /** The results in memcached; undefined when they are kept in this process. */
@@ -121,7 +118,6 @@ export class QueryCache {
   /** Must be called once a second. */
   tick(): void {
     this.coarseNow = this.clock();
-    this.requests.dropRemoved();
   }
 
   // ---------------------------------------------------------------- cacheability

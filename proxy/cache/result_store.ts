@@ -31,11 +31,8 @@ export class Dependency {
 export class CachedResult {
   readonly space: ResultSpace;
   readonly key: string;
-  /**
-   * The messages for the client, with ReadyForQuery at the end. They must not be changed. Empty after the
-   * result was removed.
-   */
-  bytes: Uint8Array;
+  /** The messages for the client, ending with ReadyForQuery. They must not be modified. */
+  readonly bytes: Uint8Array;
   readonly dependencies: readonly Dependency[];
   /** Milliseconds of the store's clock. */
   readonly expiresAt: number;
@@ -66,7 +63,6 @@ export class CachedResult {
 }
 
 const OVERHEAD = 450;
-const EMPTY = new Uint8Array(0);
 
 type StoreCounters = {
   added: number;
@@ -106,20 +102,15 @@ export class ResultStore {
   /** `clock` must be monotonic, in milliseconds. */
   find(space: ResultSpace, key: string, clock: Clock): CachedResult | undefined {
     const result = space.results.get(key);
-    return result !== undefined && this.use(result, clock) ? result : undefined;
-  }
-
-  /** Whether the result is still valid. */
-  use(result: CachedResult, clock: Clock): boolean {
-    if (result.bytes.length === 0) return false;
+    if (result === undefined) return undefined;
     const { expiresAt } = result;
     if (expiresAt !== Number.POSITIVE_INFINITY && clock() >= expiresAt) {
       this.counters.expired++;
       this.remove(result);
-      return false;
+      return undefined;
     }
     result.used = true;
-    return true;
+    return result;
   }
 
   /** Adds a result, and replaces an older one with the same key. False when it is too large. */
@@ -148,7 +139,6 @@ export class ResultStore {
     this.#bytes -= result.size;
     this.#resultBytes -= result.bytes.length;
     this.#count--;
-    result.bytes = EMPTY;
   }
 
   /** Returns how many results were removed. */

@@ -114,13 +114,6 @@ export class CacheMetadata {
     return unknown === undefined ? false : this.#runner.catalog(unknown, protocol) || "stall";
   }
 
-  /** Like `isShadowed`, without querying a server. */
-  mayBeShadowed({ cache }: StatementAnalysis): boolean {
-    const { catalog } = this.#session.router;
-    if (!catalog.temporariesPossible) return false;
-    return cache.reads.some(({ name }) => catalog.temporary(name) !== false);
-  }
-
   /**
    * Returns the tables that the result depends on, "never" if it is uncacheable, or "stall" if a
    * lookup was sent.

@@ -7,7 +7,6 @@
  * queried on the session's connection; without it nothing is cached.
  */
 
-import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
@@ -26,7 +25,6 @@ import { isComparableName } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, ReadSet } from "../../cache/cached_database.ts";
 import { FreshReads, type ReadingSession } from "../../cache/fresh_reads.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
-import type { CachedRequest, RequestCache } from "../../cache/request_cache.ts";
 import type { CachedResult, ResultSpace } from "../../cache/result_store.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
@@ -223,21 +221,6 @@ export class SessionCache {
     if (isolation === "unknown")
       return this.#runner.catalog([{ kind: "isolation" }], protocol) || "stall";
     return isolation === "read_committed" ? "open" : "pass";
-  }
-
-  /** Requests that were served from the local cache. */
-  get requests(): RequestCache {
-    return this.#cache.requests;
-  }
-
-  /** The cached response to a repeated request, if valid for this session and node. */
-  cachedResponse({ result, sql, analysis }: CachedRequest, node: NodeId): Uint8Array | undefined {
-    const cache = this.#cache;
-    const state = this.#metadata.spaces[node];
-    if (state?.space !== result.space || cache.coarseNow >= state.expiresAt) return undefined;
-    if (this.#metadata.mayBeShadowed(analysis) || !cache.currentCatalog(this.#database))
-      return undefined;
-    return cache.store.use(result, cache.clock) ? this.#hit(result, sql).bytes : undefined;
   }
 
   #hit<F extends CacheHit>(found: F, sql: string): F {

@@ -375,11 +375,6 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     }
   }
 
-  respondFromCache(chunk: Uint8Array): boolean {
-    if (this.hasFailedBegin) return false;
-    return this.cache?.cachesResults === true && this.#cached?.repeated.respond(chunk) === true;
-  }
-
   received(chunk: Uint8Array): boolean {
     this.router.session.isRetrying = false;
     if (this.#transparent) this.out.send(this.primaryLink, chunk);

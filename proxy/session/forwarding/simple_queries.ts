@@ -269,8 +269,7 @@ export class SimpleQueries {
       return session.waitDrained();
     }
     if (this.#cached && cache?.cachesResults && joined === undefined && this.#split === undefined) {
-      const fillsChunk = isIdle && originalSql === sql && at === 0 && end === bytes?.length;
-      const found = this.#cached.query(cache, analysis, sql, links, fillsChunk ? bytes : undefined);
+      const found = this.#cached.query(cache, analysis, sql, links);
       if (found !== "pass") return found === "hit";
     }
     if (cache?.maySend(analysis) === false) return false;

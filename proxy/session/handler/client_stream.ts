@@ -23,11 +23,8 @@ export interface MessageReader {
   readonly expects: Expected;
   /** Messages are used after handling, so they must be complete and never overwritten. */
   readonly retainsMessages: boolean;
-  /**
-   * Tries to serve a chunk that starts at a message boundary from the cache. Returns whether it
-   * did.
-   */
-  respondFromCache(chunk: Uint8Array): boolean;
+  /** Tries to send a chunk that starts at a message boundary without parsing it. */
+  tryFastPath?(chunk: Uint8Array): boolean;
   /**
    * Called for input when no message is waiting. Returns true if it was forwarded unparsed, as for
    * a replication connection.
@@ -208,14 +205,14 @@ export class ClientStream {
       return;
     }
     const { requests } = this.#session;
-    if (this.#respondFromCache(chunk) || requests.received(chunk)) return;
+    if (this.#tryFastPath(chunk) || requests.received(chunk)) return;
     if (requests.retainsMessages && this.#partial === undefined)
       this.#scan(copyOfChunk(chunk), true);
     else this.#scan(chunk, false);
   }
 
-  #respondFromCache(chunk: Uint8Array): boolean {
-    return this.#isBetweenMessages && this.#session.requests.respondFromCache(chunk);
+  #tryFastPath(chunk: Uint8Array): boolean {
+    return this.#isBetweenMessages && this.#session.requests.tryFastPath?.(chunk) === true;
   }
 
   /** Whether the next bytes begin a message that no observer must see. */
@@ -433,7 +430,7 @@ export class ClientStream {
     while (this.#isReady) {
       const chunk = this.#backlog?.shift();
       if (chunk === undefined) break;
-      if (!this.#respondFromCache(chunk)) this.#scan(chunk, true);
+      if (!this.#tryFastPath(chunk)) this.#scan(chunk, true);
     }
     if (!this.#isStalled && !this.#nodesFull) this.#session.ports.client.resume();
   }

@@ -172,7 +172,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     this.client.stream.receive(chunk);
   }
 
-  respondFromCache(chunk: Uint8Array): boolean {
+  tryFastPath(chunk: Uint8Array): boolean {
     return this.#fastPath.tryCached(chunk);
   }
 

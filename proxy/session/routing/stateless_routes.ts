@@ -193,20 +193,6 @@ export class StatelessRoutes {
     return session.defaultIsolation === isolationIn(next);
   }
 
-  /**
-   * The node of the statement's cached route; undefined if `decide` would need to route it or run a
-   * lookup.
-   */
-  cachedNode(analysis: StatementAnalysis): NodeId | undefined {
-    const dependencies = this.#dependencies;
-    if (dependencies === undefined) return undefined;
-    const cached = this.#cache.find(analysis, dependencies, this.#engine.relcache.clock());
-    const node = cached?.nodes.length === 1 ? cached.nodes[0] : undefined;
-    if (node === undefined || this.#router.freshness?.isFresh(analysis, node) === false)
-      return undefined;
-    return node;
-  }
-
   /** Whether the route to this node, cached under these dependencies, is still valid. */
   mayReuseRoute(
     analysis: StatementAnalysis,

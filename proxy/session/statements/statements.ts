@@ -236,13 +236,6 @@ export class Prepared {
     );
   }
 
-  /** Equal for statements with the same text and parameter types. */
-  get identity(): string {
-    this.#identity ??= `${this.sql}\0${this.parameterTypes}`;
-    return this.#identity;
-  }
-  #identity: string | undefined;
-
   /** The parameter types of the Parse, as text to compare. */
   get parameterTypes(): string {
     if (this.#parameterTypes === undefined) {

@@ -4,7 +4,6 @@
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
-import { CachedResult } from "../../../cache/result_store.ts";
 import type { SessionCache } from "../../cache/session_cache.ts";
 import { takesSnapshot } from "../../protocol/effects.ts";
 import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
@@ -15,21 +14,18 @@ import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { Extended } from "../extended.ts";
 import type { Outcome } from "../fast_path/stateless_requests.ts";
-import { RepeatedHits } from "./repeated_hits.ts";
 
 const idleSize = readyForQuery("I").length;
 
 export class CachedResponses {
   readonly #session: SessionContext;
   readonly #extended: Extended;
-  readonly repeated: RepeatedHits;
   /** Chunk offset of the end of the last request served. */
   end = 0;
 
   constructor(session: SessionContext, extended: Extended) {
     this.#session = session;
     this.#extended = extended;
-    this.repeated = new RepeatedHits(session, extended);
   }
 
   /** Whether this is a stateless read in an idle session, so that its route can be cached. */
@@ -38,16 +34,12 @@ export class CachedResponses {
     return stateless.isStatelessRead(analysis) && stateless.isIdle;
   }
 
-  /**
-   * Tries to serve a Query from the cache. `message` is set if the Query filled its chunk and the
-   * session is idle.
-   */
+  /** Tries to serve a Query from the cache. */
   query(
     cache: SessionCache,
     analysis: StatementAnalysis,
     sql: string,
     links: readonly NodeLink[],
-    message: Uint8Array | undefined,
   ): "hit" | "pass" | "stall" {
     const [link] = links;
     if (link === undefined || links.length > 1 || !this.#session.responses.empty) return "pass";
@@ -56,8 +48,6 @@ export class CachedResponses {
     this.#session.ports.recorder.statement(sql);
     this.#extended.querySent(analysis);
     this.#respond(found.bytes);
-    if (message !== undefined && found instanceof CachedResult)
-      this.repeated.record({ bytes: message, sql, analysis, statement: undefined, result: found });
     return "hit";
   }
 
@@ -74,8 +64,7 @@ export class CachedResponses {
     if (batch === undefined || statement === undefined) return "fallback";
     const { analysis, sql } = statement;
     if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "fallback";
-    const isIdle = this.isIdleRead(analysis);
-    const route = isIdle
+    const route = this.isIdleRead(analysis)
       ? router.stateless.decide(analysis, sql, "extended")
       : router.decide(analysis, sql, "extended");
     if (route.kind === "lookup") {
@@ -102,8 +91,6 @@ export class CachedResponses {
     this.#observe(bytes, at, batch.end);
     this.end = batch.end;
     this.#respond(found.bytes);
-    if (isIdle && at === 0 && batch.end === bytes.length && found instanceof CachedResult)
-      this.repeated.record({ bytes, sql, analysis, statement, result: found });
     return "sent";
   }
 

@@ -92,7 +92,7 @@ test("new sessions share the routes of simple reads until their state changes", 
   // A driver's first Parse of a read is handled message by message.
   second.onSent(second.analysis(sql));
   second.onDone(second.analysis(sql), [nodeId(1)]);
-  expect(second.stateless.cachedNode(second.analysis(sql))).toBe(nodeId(1));
+  expect(second.stateless.dependenciesOf(second.analysis(sql), nodeId(1))).toBeDefined();
   const setting = "SET work_mem = '1MB'; SELECT nextval('s')";
   second.onSent(second.analysis(setting));
   second.onDone(second.analysis(setting), [nodeId(0)]);
@@ -156,7 +156,7 @@ test("a route expires after relcache_expire", () => {
   now = 500;
   expect(decided()).toBe("nodes");
   now = 2499;
-  expect(router.stateless.cachedNode(router.analysis(sql))).toBe(nodeId(1));
+  expect(decided()).toBe("nodes");
   now = 2500;
   expect(decided()).toBe("lookup");
 });

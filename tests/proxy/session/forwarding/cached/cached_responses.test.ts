@@ -1,4 +1,4 @@
-/** Query cache hits for byte-identical requests. */
+/** Simple and extended-protocol requests that are served from the query cache. */
 import { expect, test } from "bun:test";
 import { QueryCache } from "../../../../../proxy/cache/query_cache.ts";
 import { messageOf } from "../../../../golden/conversation.ts";
