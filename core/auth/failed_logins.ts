@@ -63,11 +63,6 @@ export class FailedLogins {
     this.#sizeMax = sizeMax;
   }
 
-  isDelayed(origin: LoginOrigin, now: number, limits: LoginDelayLimits): boolean {
-    const failures = this.#find(origin, now);
-    return failures !== undefined && loginDelayMs(failures.count, limits) > 0;
-  }
-
   /** All entries; the one with the latest failure is last. */
   get all(): readonly LoginFailures[] {
     return [...this.#entries.values()];

@@ -45,7 +45,6 @@ import {
 import { AuthenticationFailed, ProtocolViolation } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
-import { areEqual } from "../../core/wire/compare.ts";
 import type { StartupPacket } from "../../core/wire/frame.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Channel } from "../transport/channel.ts";
@@ -124,19 +123,13 @@ export type FirstRequest =
 
 const sslAccepted = Uint8Array.of(0x53);
 /** The `N` response to SSLRequest or GSSENCRequest. */
-export const encryptionRefused = Uint8Array.of(0x4e);
-const sslRequest = encodeFrontend({ kind: "SSLRequest" });
+const encryptionRefused = Uint8Array.of(0x4e);
 
-/** Whether these bytes are an SSLRequest and nothing more. */
-export const isSslRequest = (packet: Uint8Array): boolean => areEqual(sslRequest, packet);
-
-/** `wasRefusedTls`: an SSLRequest from this client has already been refused. */
 export async function firstRequest(
   channel: Channel,
   tls: ServerTls | undefined,
-  wasRefusedTls: boolean,
 ): Promise<FirstRequest> {
-  let tlsRequested = wasRefusedTls;
+  let tlsRequested = false;
   let gssRequested = false;
   for (;;) {
     const packet = await channel.startupPacket();
@@ -183,19 +176,6 @@ type StartupMessage = Extract<StartupPacket, { kind: "StartupMessage" }>;
 /** Caches parsed packets, since an application sends the same one on every connection. */
 const recentRequests = new Map<string, ClientStartup>();
 const RECENT_REQUESTS_MAX = 256;
-/** Longer packets skip the cache lookup before decoding. */
-const RECENT_SIZE_MAX = 1024;
-
-/** The last hit of `cachedRequest`; the next client usually sends the same packet. */
-let latest: { readonly packet: Uint8Array; readonly request: ClientStartup } | undefined;
-
-/** Looks up a previously parsed startup packet by its exact bytes. */
-export function cachedRequest(packet: Uint8Array): ClientStartup | undefined {
-  if (latest !== undefined && areEqual(latest.packet, packet)) return latest.request;
-  const request = packet.length > RECENT_SIZE_MAX ? undefined : recentRequests.get(keyOf(packet));
-  if (request !== undefined) latest = { packet: packet.slice(), request };
-  return request;
-}
 
 const keyOf = ({ buffer, byteOffset, length }: Uint8Array): string =>
   Buffer.from(buffer, byteOffset, length).toString("latin1");

@@ -169,7 +169,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
   }
 
   /** Starts the session. `channel` may hold data pipelined after the login. */
-  begin(channel: Channel | undefined): void {
+  begin(channel: Channel): void {
     const { conn, set, session } = this;
     const main = set.backends[session.primaryLink.id];
     this.session.observer = this.recorder.observer;
@@ -180,7 +180,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient, ConnHa
     // In a shared pool the server process varies, so the client gets a virtual pid.
     const clientPid = this.leases === undefined ? processId : this.source.pid;
     this.#cancelKey = this.#engine.cancelKeys.issue({ processId: clientPid, secretKey }, this);
-    const rest = channel?.takeRest() ?? [];
+    const rest = channel.takeRest();
     conn.handler = this;
     conn.resume();
     conn.send(encodeLoginResponse(main, this.#cancelKey));

@@ -14,10 +14,7 @@ import { AuthQueryUnavailable } from "../auth/auth_query.ts";
 import {
   Authenticator,
   type ClientStartup,
-  cachedRequest,
-  encryptionRefused,
   firstRequest,
-  isSslRequest,
   type StartupRequest,
 } from "../auth/startup.ts";
 import { checkIdle } from "../backend/idle_check.ts";
@@ -42,7 +39,6 @@ import type { ClientCounts } from "./client_counts.ts";
 import { ClientSource, clientSuffix, logConnection } from "./client_log.ts";
 import { isForConsole, serveConsole } from "./console.ts";
 import type { LoginServices } from "./engine_services.ts";
-import { type FastLogin, sharedAccessFor, tryFastLogin } from "./fast_login.ts";
 import { originOf } from "./login_delays.ts";
 import { rejectClient, sqlstateOf } from "./login_refusal.ts";
 import { authenticatesDuringPause, cachedLoginFor } from "./paused_login.ts";
@@ -106,8 +102,7 @@ export class ClientLogin implements ConnHandler {
   sharesConnections = false;
   /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
-  #wasRefusedTls = false;
-  /** Undefined before the first packet and on the fast path. */
+  /** Undefined before the first packet. */
   #channel: Channel | undefined;
   #aborting: AbortController | undefined;
   #attempt: LoginAttempt | undefined;
@@ -192,47 +187,8 @@ export class ClientLogin implements ConnHandler {
     if (received !== undefined && !needsSlot) this.onData(received);
   }
 
-  /** Tries the fast path. Most drivers send an SSLRequest first. */
   onData(packet: Uint8Array): void {
-    const engine = this.#engine;
-    if (engine.login.tls === undefined && !this.#wasRefusedTls && isSslRequest(packet)) {
-      this.#wasRefusedTls = true;
-      this.conn.send(encryptionRefused);
-      return;
-    }
-    try {
-      const cached = this.isDuringShutdown ? undefined : cachedRequest(packet);
-      const request = cached && resolveRequest(engine.config, cached);
-      if (request === undefined || !this.#tryFastLogin(request))
-        this.#startHandshake().onData(packet);
-    } catch (error) {
-      this.#refuse(error);
-    }
-  }
-
-  /** Returns false if the general path is needed. */
-  #tryFastLogin(request: StartupRequest): boolean {
-    if (this.#engine.clients.counts.refusalFor(request.pool) !== undefined) return false;
-    this.#engine = this.#engine.clusterOf(request.pool.server);
-    const ready = tryFastLogin(this, request, this.#engine);
-    if (ready === undefined) return this.#tryFastSharedLogin(request);
-    this.#identify(request.client, request);
-    this.#assign(ready);
-    if (ready.isCurrent) this.#admit(request, ready.set);
-    else this.#startHandshake(ready);
-    return true;
-  }
-
-  #tryFastSharedLogin(request: StartupRequest): boolean {
-    const { clients } = this.#engine;
-    const access = sharedAccessFor(this.conn, request, this.#engine);
-    if (access === undefined || !clients.hasSharedSlot) return false;
-    this.#identify(request.client, request);
-    clients.acquireSharedSlot(this);
-    access.pools.clientCount++;
-    this.#sharedPools = access.pools;
-    this.#admit(request, accessWithHost(access, this.peer, this.#engine.config));
-    return true;
+    this.#startHandshake().onData(packet);
   }
 
   onDrain(): void {}
@@ -241,20 +197,18 @@ export class ClientLogin implements ConnHandler {
     this.#startHandshake().onClose(error);
   }
 
-  /** Starts a login that needs round trips to the client or a server. */
-  #startHandshake(ready?: FastLogin): Channel {
+  #startHandshake(): Channel {
     const channel = new Channel(this.conn, { bodySizeMax: loginBodySizeMax });
     channel.onClosed = () => this.#abort.abort(new ChannelClosed("the client is gone"));
     this.#channel = channel;
-    void this.#runLogin(channel, ready);
+    void this.#runLogin(channel);
     return channel;
   }
 
   /** Never rejects. An exception fails only this client. */
-  async #runLogin(channel: Channel, ready: FastLogin | undefined): Promise<void> {
+  async #runLogin(channel: Channel): Promise<void> {
     try {
-      if (ready !== undefined) await this.#validateAndAdmit(channel, ready);
-      else if (!(await this.#login(channel))) {
+      if (!(await this.#login(channel))) {
         this.conn.end();
         this.#release();
       }
@@ -263,12 +217,12 @@ export class ClientLogin implements ConnHandler {
     }
   }
 
-  // ---------------------------------------------------------------- general path
+  // ---------------------------------------------------------------- login
 
   /** Returns false when there is no session to serve: for a cancel request or an unknown protocol. */
   async #login(channel: Channel): Promise<boolean> {
     let engine = this.#engine;
-    const first = await firstRequest(channel, engine.login.tls, this.#wasRefusedTls);
+    const first = await firstRequest(channel, engine.login.tls);
     if (first.kind === "cancel") await handleCancelRequest(engine, channel.conn, first, this.#log);
     if (first.kind !== "session") return false;
     const { request: startup } = first;
@@ -282,13 +236,6 @@ export class ClientLogin implements ConnHandler {
     // An operator may have to resume the clients for whom the shutdown waits.
     if (this.isDuringShutdown && !isConsole)
       throw new NotAccepting("the database system is shutting down");
-    // Without TLS, `onData` has already tried this.
-    const ready = this.conn.tls && request && tryFastLogin(this, request, engine);
-    if (ready !== undefined) {
-      this.#assign(ready);
-      await this.#validateAndAdmit(channel, ready);
-      return true;
-    }
     if (isConsole) {
       await this.#awaitLoginDelay(startup);
       this.isOperator = true;
@@ -327,7 +274,7 @@ export class ClientLogin implements ConnHandler {
     request = withStandby(request, engine);
     if (usesSharedPool(engine.config, request)) {
       const access = await this.#loginShared(channel, request);
-      this.#admit(request, accessWithHost(access, this.peer, engine.config));
+      this.#admit(channel, request, accessWithHost(access, this.peer, engine.config));
       return true;
     }
     if (hasSharedPools(engine.config) && this.#isFull) await this.#findSlot();
@@ -360,22 +307,7 @@ export class ClientLogin implements ConnHandler {
     );
     const { primary } = this.#engine.state;
     if (primary !== undefined && primary !== former) set.backends[primary]?.onPromoted();
-    this.#admit(named, set);
-  }
-
-  /** Checks with the server that the pooled connections are still valid for this user. */
-  async #validateAndAdmit(channel: Channel, { request, slot, set }: FastLogin): Promise<void> {
-    const engine = this.#engine;
-    const isCurrent = await engine.accessValidator.isCurrent(set);
-    this.#abort.signal.throwIfAborted();
-    if (isCurrent && engine.isUsable(set)) {
-      this.#admit(request, set);
-      return;
-    }
-    engine.discard(set);
-    this.set = undefined;
-    await this.#awaitLoginDelay(request.client);
-    await this.#connect(channel, request, slot);
+    this.#admit(channel, named, set);
   }
 
   /** Logs in without a server. Returns false if the rest of the login must wait for RESUME. */
@@ -397,7 +329,7 @@ export class ClientLogin implements ConnHandler {
     await this.#acquireSharedSlot();
     await this.#awaitPrimary();
     const shared = { mode: request.pool.mode, pools, login };
-    this.#admit(request, accessWithHost(shared, this.peer, engine.config));
+    this.#admit(channel, request, accessWithHost(shared, this.peer, engine.config));
     return true;
   }
 
@@ -561,7 +493,7 @@ export class ClientLogin implements ConnHandler {
   }
 
   /** Hands the connections and any pipelined data to the session. */
-  #admit(request: StartupRequest, access: BackendSet | SharedAccess): void {
+  #admit(channel: Channel, request: StartupRequest, access: BackendSet | SharedAccess): void {
     const engine = this.#engine;
     const { conn, source, startedAt, slot } = this;
     this.#aborting?.signal.throwIfAborted();
@@ -570,9 +502,9 @@ export class ClientLogin implements ConnHandler {
     if (this.#waitedMs > 0) engine.meters.waitCounterOf({ database, user })(this.#waitedMs);
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
-    if (this.#channel !== undefined) this.#channel.onClosed = undefined;
+    channel.onClosed = undefined;
     engine.clients.admit(this, client);
-    client.session.run(() => client.begin(this.#channel));
+    client.session.run(() => client.begin(channel));
   }
 
   // ---------------------------------------------------------------- queueing
@@ -658,11 +590,6 @@ export class ClientLogin implements ConnHandler {
     this.#waitingSince = Number.POSITIVE_INFINITY;
     this.since += clock() - waitStart;
     return result;
-  }
-
-  #assign({ slot, set }: FastLogin): void {
-    this.#assignSlot(slot, 0);
-    this.set = set;
   }
 
   #assignSlot(slot: Slot, waitedMs: number): void {

@@ -53,11 +53,6 @@ export class LoginDelays {
     this.#deps = deps;
   }
 
-  /** If false, a trust login may skip `begin` and `end`. */
-  isDelayed(origin: LoginOrigin): boolean {
-    return this.#failed.isDelayed(origin, this.#deps.steadyClock(), this.#limits);
-  }
-
   get #limits(): LoginDelayLimits {
     const { login_delay_after: after, login_delay_max: maxMs } = this.#deps.config;
     return { after, maxMs };

@@ -378,12 +378,6 @@ export class UserPools {
 
   // ---------------------------------------------------------------- login
 
-  /** The result of `admit` if no round trip is needed; otherwise undefined. */
-  tryFastLogin(settings: SessionSettings, node: NodeId): LoginResult | undefined {
-    if (this.#mustReauthenticate || this.#access?.authMethod !== "trust") return undefined;
-    return this.#isCachedAsCurrent(node) ? this.#loginCache.get(settings) : undefined;
-  }
-
   /** An earlier login that can be repeated while the server must not be contacted. */
   cachedLogin(settings: SessionSettings): { access: Access; login: LoginResult } | undefined {
     const access = this.#access;

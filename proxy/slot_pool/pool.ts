@@ -157,11 +157,6 @@ export class Pool {
     return this.#size;
   }
 
-  /** The set that `acquire` would return. */
-  peek(key: string): BackendSet | undefined {
-    return this.#idle.get(key)?.at(-1);
-  }
-
   /** Acquires the most recently used idle set for `key` and moves it to `slot`. */
   acquire(key: string, slot: number, now: number): BackendSet | undefined {
     const sets = this.#idle.get(key);

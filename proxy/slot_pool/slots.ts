@@ -204,7 +204,7 @@ export class Slots {
   /** Waits in FIFO order if no slot is free. Rejects with the signal's reason. */
   acquire(signal: AbortSignal, client?: object, now = 0): Promise<Slot> | Slot {
     if (signal.aborted) return Promise.reject(signal.reason as Error);
-    const slot = this.tryAcquire(client);
+    const slot = this.#tryAcquire(client);
     if (slot !== undefined) return slot;
     return new Promise((resolve, reject) => {
       const onAbort = () => {
@@ -247,7 +247,7 @@ export class Slots {
     if (this.#waiting.size === 0) return;
     for (const waiter of this.#waiting) {
       if (this.freeCount === 0) return;
-      const slot = this.tryAcquire(waiter.client);
+      const slot = this.#tryAcquire(waiter.client);
       if (slot === undefined) continue;
       this.#waiting.delete(waiter);
       waiter.admit(slot);
@@ -258,7 +258,7 @@ export class Slots {
    * Prefers the client's reservation, then a free slot, then another client's reservation.
    * Undefined if it must wait.
    */
-  tryAcquire(client: object | undefined): Slot | undefined {
+  #tryAcquire(client: object | undefined): Slot | undefined {
     if (this.#blockCount > 0 && this.#ignoresBlock?.(client) !== true) return undefined;
     return this.#takeReserved(client) ?? this.#free.pop() ?? this.#reserved.shift()?.slot;
   }

@@ -212,7 +212,7 @@ test("without pool_hba.conf, a forced user does not admit an unverified client",
   for (const database of ["forced", "forced_trusted"]) {
     expect(await run(pgpool, to(database, "carol"))).toContain("28P01");
     expect(await run(pgpool, to(database, "alice"), "SELECT 1")).toBe("1");
-    // Concurrent logins with a known packet are eligible for the fast path.
+    // Each of these concurrent logins must be authenticated, although a connection is pooled.
     const attempts = Array.from({ length: 6 }, (_, i) => (i % 2 ? "wrong" : "alicepw"));
     const rows = attempts.map((each) => run(pgpool, to(database, "alice", each), "SELECT 1"));
     for (const [i, row] of (await Promise.all(rows)).entries())

@@ -27,8 +27,6 @@ describe("the delay after failed logins", () => {
 
   test("does not affect other clients", () => {
     const failed = failing(9);
-    expect(failed.isDelayed(ann, 0, limits)).toBe(true);
-    expect(failed.isDelayed({ ...ann, user: "bob" }, 0, limits)).toBe(false);
     expect(failed.begin({ ...ann, user: "bob" }, 0, limits).waitMs).toBe(0);
     expect(failed.begin({ ...ann, address: "10.0.0.8" }, 0, limits).waitMs).toBe(0);
     expect(failed.begin(ann, 0, limits).waitMs).toBe(5000);

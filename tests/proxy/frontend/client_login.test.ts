@@ -1,4 +1,4 @@
-/** Logins that need no round trip to a server or the client. */
+/** Logins to an engine that has a pooled connection. */
 import { describe, expect, test } from "bun:test";
 import { parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
@@ -52,12 +52,16 @@ async function until(isSo: () => boolean): Promise<void> {
   }
 }
 
+async function logIn(engine: Engine): Promise<Client> {
+  const client = new Client(engine);
+  await until(() => client.isIn);
+  return client;
+}
+
 /** An engine with an idle connection, which the first client has opened. */
 async function fixtureOf(settings: Settings = {}) {
   const fixture = engineFixture(settings);
-  const first = new Client(fixture.engine);
-  expect(first.isIn).toBe(false);
-  await until(() => first.isIn);
+  const first = await logIn(fixture.engine);
   first.leave();
   await until(() => fixture.engine.clientCount === 0);
   const end = async () => {
@@ -67,15 +71,14 @@ async function fixtureOf(settings: Settings = {}) {
   return { ...fixture, first, end };
 }
 
-test("a client like an earlier one is admitted while its first packet is read", async () => {
+test("a login on a pooled connection has the same responses and log lines", async () => {
   const { engine, first, logged, end } = await fixtureOf({
     log_connections: "on",
     log_disconnections: "on",
     log_line_prefix: "%a %u %d: ",
   });
   const before = logged.splice(0);
-  const second = new Client(engine);
-  expect(second.isIn).toBe(true);
+  const second = await logIn(engine);
   const others = ({ type }: Frame) => type !== 0x4b; // all but the key, which is another one
   expect(second.observed.filter(others)).toEqual(first.observed.filter(others));
   expect(second.observed.find(({ type }) => type === 0x4b)?.raw).not.toEqual(
@@ -99,11 +102,8 @@ describe("when the role may have been altered the server is queried", () => {
     ["and there is a change, so that a new connection is opened", false, 1],
   ])("%s", async (_, isCurrent, useCount) => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.accessValidator.isCachedAsCurrent = () => false;
     engine.cluster.accessValidator.isCurrent = () => Promise.resolve(isCurrent);
-    const client = new Client(engine);
-    expect(client.observed).toEqual([]);
-    await until(() => client.isIn);
+    const client = await logIn(engine);
     expect(engine.pool.size).toBe(1);
     client.leave();
     await until(() => engine.clientCount === 0);
@@ -113,9 +113,11 @@ describe("when the role may have been altered the server is queried", () => {
 
   test("and a disconnect meanwhile leaks nothing", async () => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.accessValidator.isCachedAsCurrent = () => false;
+    engine.cluster.accessValidator.isCurrent = async () => {
+      client.handler.onClose();
+      return true;
+    };
     const client = new Client(engine);
-    client.handler.onClose();
     await until(() => engine.clientCount === 0);
     expect(engine.slots.busyCount).toBe(0);
     await end();
@@ -124,27 +126,29 @@ describe("when the role may have been altered the server is queried", () => {
 
 describe("a client whose encryption request was declined", () => {
   const sslRequest = encodeFrontend({ kind: "SSLRequest" });
-  const asking = (engine: Engine) => {
+  const asking = async (engine: Engine) => {
     const output: Uint8Array[] = [];
     const conn = new ServerConn([]);
     conn.send = (bytes?: Uint8Array) => output.push(bytes ?? new Uint8Array(0)) > 0;
     engine.accept(conn);
     conn.handler.onData(sslRequest);
+    await until(() => output.length > 0);
     expect(Buffer.concat(output.splice(0)).toString()).toBe("N");
     return { conn, output };
   };
 
-  test("is admitted immediately, too", async () => {
+  test("is admitted", async () => {
     const { engine, end } = await fixtureOf();
-    const { conn, output } = asking(engine);
+    const { conn, output } = await asking(engine);
     conn.handler.onData(startupOf("alice"));
+    await until(() => output.length > 0);
     expect(Buffer.concat(output).at(-6)).toBe(0x5a);
     await end();
   });
 
   test("may not ask again", async () => {
     const { engine, end } = await fixtureOf();
-    const { conn, output } = asking(engine);
+    const { conn, output } = await asking(engine);
     conn.handler.onData(sslRequest);
     await until(() => engine.clientCount === 0);
     expect(Buffer.concat(output).toString()).toContain("unexpected SSLRequest");
@@ -161,7 +165,8 @@ const failing = (engine: Engine, user: string) => {
 test("other clients' failed logins have no effect", async () => {
   const { engine, end } = await fixtureOf();
   failing(engine, "bob");
-  expect(new Client(engine).isIn).toBe(true);
+  await logIn(engine);
+  expect(engine.loginDelays.delayedCount).toBe(0);
   await end();
 });
 
@@ -201,7 +206,7 @@ describe("a client that sends its first statement together with its startup pack
 
   test("waits with it while its database is paused", async () => {
     const { engine, end } = await fixtureOf({ num_init_children: "1" });
-    const first = new Client(engine);
+    const first = await logIn(engine);
     const output = enter(engine, Buffer.concat([startupOf("alice"), query]));
     await until(() => engine.slots.waitingCount === 1);
     // The pause begins when the login has passed the gate.
@@ -221,7 +226,7 @@ describe("a client that sends its first statement together with its startup pack
 
 test("waiting for a slot does not count as idle time", async () => {
   const { engine, end } = await fixtureOf({ num_init_children: "1" });
-  const first = new Client(engine);
+  const first = await logIn(engine);
   const second = new Client(engine);
   await until(() => engine.slots.waitingCount === 1);
   engine.coarseNow += 60_000;
@@ -241,11 +246,10 @@ function useHba(engine: Engine, text: string): void {
   engine.cluster.login = { ...engine.cluster.login, hba: new HbaRules(file.rules) };
 }
 
-test("a client is admitted immediately where its rule is trust, until the rules change", async () => {
+test("a client is admitted where its rule is trust, until the rules change", async () => {
   const { engine, end } = await fixtureOf();
   useHba(engine, "local all alice trust");
-  const client = new Client(engine);
-  expect(client.isIn).toBe(true);
+  const client = await logIn(engine);
   client.leave();
   await until(() => engine.clientCount === 0);
   useHba(engine, "local all alice reject");
@@ -298,43 +302,33 @@ describe("a client on an encrypted connection", () => {
   });
 });
 
-describe("a client is queued", () => {
-  type Change = (engine: Engine) => void;
-  const reasons: readonly [string, Settings, Change][] = [
-    ["while its database is paused", {}, (engine) => engine.gate.pause("alice")],
-    ["when its database is disabled", {}, (engine) => engine.gate.disable("alice")],
-    ["while no client may begin", {}, (engine) => engine.slots.shut()],
-    ["when all places are taken", { num_init_children: "1" }, (engine) => void new Client(engine)],
-    ["after too many logins that have failed", {}, (engine) => failing(engine, "alice")],
-    ["when no rule is for it", {}, (engine) => useHba(engine, "local all bob trust")],
-    ["when its rule refuses it", {}, (engine) => useHba(engine, "local all all reject")],
-    ["when it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
-    ["when its roles decide", {}, (engine) => useHba(engine, "local all +staff trust")],
-    ["without idle connections", {}, (engine) => engine.expireConnections("alice")],
-    [
-      "when it shares connections",
-      {},
-      (engine) => {
-        engine.cluster.config = { ...engine.config, pool_mode: "transaction" };
-      },
-    ],
-    ["when pgpool stops", {}, (engine) => engine.terminateAll()],
-  ];
-  test.each(reasons)("%s", async (_, settings, change) => {
-    const { engine, end } = await fixtureOf(settings);
-    change(engine);
+describe("despite a pooled connection, a trusted client", () => {
+  type Case = [string, (engine: Engine) => unknown];
+
+  test.each<Case>([
+    ["its database is paused", (engine) => engine.gate.pause("alice")],
+    ["new clients are blocked", (engine) => engine.slots.shut()],
+    ["all slots are taken", logIn],
+  ])("waits while %s", async (_, change) => {
+    const { engine, end } = await fixtureOf({ num_init_children: "1" });
+    await change(engine);
     const client = new Client(engine);
+    await new Promise((resolve) => setImmediate(resolve));
+    expect([...engine.clients.loggingIn].map(({ wait }) => wait !== undefined)).toEqual([true]);
     expect(client.observed).toEqual([]);
-    engine.gate.resume(undefined);
-    if (engine.slots.isBlocked) engine.slots.open();
     await end();
   });
 
-  test("when no matching client has connected before", async () => {
+  test.each<Case>([
+    ["its database is disabled", (engine) => engine.gate.disable("alice")],
+    ["no rule matches", (engine) => useHba(engine, "local all bob trust")],
+    ["pgpool is shutting down", (engine) => engine.terminateAll()],
+  ])("is rejected when %s", async (_, change) => {
     const { engine, end } = await fixtureOf();
-    const client = new Client(engine, "bob");
-    expect(client.observed).toEqual([]);
-    await until(() => client.isIn);
+    change(engine);
+    const client = new Client(engine);
+    await until(() => engine.clientCount === 0);
+    expect(client.observed.map(({ type }) => type)).toEqual([0x45]);
     await end();
   });
 });
@@ -343,17 +337,15 @@ describe("a client in transaction pooling", () => {
   /** The second client has had the role checked, and stays. */
   async function poolingFixture(settings: Settings = {}) {
     const fixture = await fixtureOf({ ...settings, pool_mode: "transaction" });
-    const second = new Client(fixture.engine);
-    await until(() => second.isIn);
-    return { ...fixture, second };
+    return { ...fixture, second: await logIn(fixture.engine) };
   }
   const counted = ({ cluster }: Engine) => cluster.sharedPools.view().map(({ clients }) => clients);
 
-  test("is admitted immediately, even while all connections are in use", async () => {
+  test("is admitted even while all connections are in use", async () => {
     const { engine, first, second, end } = await poolingFixture({ default_pool_size: "1" });
     second.handler.onData(encodeFrontend({ kind: "Query", sql: "BEGIN" }));
     await until(() => engine.cluster.sharedPools.view()[0]?.inUse === 1);
-    const third = new Client(engine);
+    const third = await logIn(engine);
     expect(third.observed.map(({ type }) => type)).toEqual(first.observed.map(({ type }) => type));
     expect(counted(engine)).toEqual([2]);
     third.leave();
@@ -362,22 +354,11 @@ describe("a client in transaction pooling", () => {
     await end();
   });
 
-  test.each<[string, Settings, (engine: Engine) => void]>([
-    ["max_client_conn is reached", { max_client_conn: "1" }, () => {}],
-    ["roles have changed", {}, (engine) => engine.cluster.sharedPools.invalidateAccess()],
-    ["the connections were closed", {}, (engine) => engine.cluster.sharedPools.recycle(undefined)],
-    [
-      "the last check is too old",
-      {},
-      (engine) =>
-        void Object.assign(engine.cluster.accessValidator, { isCachedAsCurrent: () => false }),
-    ],
-    ["it has to give its password", {}, (engine) => useHba(engine, "local all all md5")],
-    ["its database is disabled", {}, (engine) => engine.gate.disable("alice")],
-  ])("uses the full login path when %s", async (_, settings, change) => {
-    const { engine, end } = await poolingFixture(settings);
-    change(engine);
-    expect(new Client(engine).observed).toEqual([]);
+  test("is rejected when max_client_conn is reached", async () => {
+    const { engine, end } = await poolingFixture({ max_client_conn: "1" });
+    const client = new Client(engine);
+    await until(() => engine.clientCount === 1);
+    expect(client.observed.map(({ type }) => type)).toEqual([0x45]);
     await end();
   });
 });
