@@ -4,8 +4,8 @@
  */
 import { hash } from "node:crypto";
 import { forDisplay } from "../../wire/encodings.ts";
-import { charKind, isWord, kindOf } from "./characters.ts";
-import { commentEnd, continuation, dollarEnd, matchEnd } from "./tokens.ts";
+import { charKind, kindOf } from "./characters.ts";
+import { nextToken } from "./tokens.ts";
 
 export type Fingerprint = {
   /** Ignores constants, comments, whitespace, keyword case and list lengths. */
@@ -24,9 +24,7 @@ type Token = { readonly key: string; readonly text: string; readonly isSpaced: b
 /** An open parenthesis or bracket, with token indexes. `isList`: it follows IN or ARRAY. */
 type Group = { readonly start: number; readonly isList: boolean; itemStart: number };
 
-const number = /(?:[eE][+-]\d|[\w.])+/y;
-const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
-const lineComment = /--[^\n\r]*/y;
+const constantKinds: ReadonlySet<string> = new Set(["string", "number", "parameter"]);
 const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
 const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "create", "pgpool"]);
 const namingVerbs: ReadonlySet<string> = new Set(["declare", "prepare", "close"]);
@@ -40,25 +38,19 @@ export const unparsableFingerprint: Fingerprint = { id: idOf("?"), query: "<unpa
 /** Unless the SQL `isParsed`, its quoting is unverified, so the text ends at the first string. */
 export function fingerprintOf(sql: string, isParsed: boolean): Fingerprint {
   const list = new TokenList();
-  let isSpaced = false;
-  for (let at = 0; at < sql.length; ) {
-    const skipped = whitespaceEnd(sql, at);
-    if (skipped !== undefined) {
-      at = skipped;
-      isSpaced = true;
-      continue;
-    }
-    const string = stringEnd(sql, at);
-    const isUnsafe = !isParsed && (string !== undefined || list.lastKey === "password");
-    const constant = string ?? numberEnd(sql, at);
-    const end = constant ?? tokenEnd(sql, at);
-    if (isUnsafe || end === undefined || list.tokens.length >= TOKENS_MAX) {
+  for (let at = 0, token = nextToken(sql, 0); token; token = nextToken(sql, at)) {
+    const { kind, from, to } = token;
+    const isSpaced = from > at;
+    const text = constantKinds.has(kind) ? CONSTANT : sql.slice(from, to);
+    const isUnclosed = kind === "sign" && (text === "'" || text === '"');
+    const isUnsafe = !isParsed && (kind === "string" || list.lastKey === "password");
+    if (isUnclosed || isUnsafe || list.tokens.length >= TOKENS_MAX) {
       list.add(ELLIPSIS, isSpaced);
       break;
     }
-    list.add(constant === undefined ? sql.slice(at, end) : CONSTANT, isSpaced);
-    at = end;
-    isSpaced = false;
+    // IDs are stable between releases, and count each colon as a token.
+    at = text === "::" ? from + 1 : to;
+    list.add(text === "::" ? ":" : text, isSpaced);
   }
   const { tokens } = list;
   while (list.lastKey === ";") tokens.pop();
@@ -168,42 +160,4 @@ class TokenList {
       if (tokens[at]?.key !== tokens[at - distance]?.key) return;
     tokens.length = start - 1;
   }
-}
-
-// `tokensOf` is too slow for bulk statements, and reads an unterminated string as words.
-
-function whitespaceEnd(sql: string, at: number): number | undefined {
-  if (kindOf(sql.charCodeAt(at)) === charKind.space) return at + 1;
-  if (sql[at] === "-") return matchEnd(lineComment, sql, at);
-  return sql[at] === "/" && sql[at + 1] === "*" ? commentEnd(sql, at) : undefined;
-}
-
-function stringEnd(sql: string, from: number): number | undefined {
-  if (sql[from] === "$") return dollarEnd(sql, from);
-  const open = sql[from] === "'" ? from : matchEnd(stringPrefix, sql, from);
-  if (open === undefined) return undefined;
-  const hasEscapes = sql[from] === "e" || sql[from] === "E";
-  for (let at = open + 1; at < sql.length; at++) {
-    if (hasEscapes && sql[at] === "\\") at++;
-    else if (sql[at] === "'") {
-      const reopened = sql[at + 1] === "'" ? at + 1 : matchEnd(continuation, sql, at + 1);
-      if (reopened === undefined) return at + 1;
-      at = reopened;
-    }
-  }
-  return sql.length;
-}
-
-/** Also matches a parameter. */
-function numberEnd(sql: string, from: number): number | undefined {
-  const at = sql[from] === "$" || sql[from] === "." ? from + 1 : from;
-  return kindOf(sql.charCodeAt(at)) === charKind.digit ? matchEnd(number, sql, at) : undefined;
-}
-
-/** Undefined for an unterminated quoted identifier. */
-function tokenEnd(sql: string, from: number): number | undefined {
-  let at = from + 1;
-  if (sql[from] === '"') return sql.indexOf('"', at) + 1 || undefined;
-  if (kindOf(sql.charCodeAt(from)) === charKind.letter) while (isWord(sql.charCodeAt(at))) at++;
-  return at;
 }

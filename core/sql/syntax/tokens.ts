@@ -18,15 +18,10 @@ const number = /0[xXoObB][\da-fA-F_]+|(?:\d[\d_]*(?:\.(?!\.)[\d_]*)?|\.\d[\d_]*)
 const parameter = /\$\d+/y;
 export const dollarQuote = /\$(?:[A-Za-z_\u0080-\uffff][\w\u0080-\uffff]*)?\$/y;
 const quotedName = /(?:[uU]&)?"[^"]*(?:""[^"]*)*"/y;
-const plainString = /(?:[bBxXnN]|[uU]&)?'[^']*(?:''[^']*)*'/y;
-const escapeString = /[eE]'(?:[^'\\]|''|\\[\s\S])*'/y;
-/** Without standard_conforming_strings a backslash escapes in these strings too. */
-const anyEscapeString = /[eEnN]?'(?:[^'\\]|''|\\[\s\S])*'/y;
+const stringPrefix = /(?:[eEbBxXnN]|[uU]&)(?=')/y;
 /** A string continues after whitespace that contains a newline. */
-export const continuation =
+const continuation =
   /(?:[^\S\n\r]|--[^\n\r]*(?![^\n\r]))*[\n\r](?:\s|--[^\n\r]*(?![^\n\r]))*(?=')/y;
-const plainRest = /'[^']*(?:''[^']*)*'/y;
-const escapeRest = /'(?:[^'\\]|''|\\[\s\S])*'/y;
 
 export function matchEnd(pattern: RegExp, sql: string, at: number): number | undefined {
   pattern.lastIndex = at;
@@ -48,7 +43,7 @@ function skipWhitespace(sql: string, from: number): number {
 /**
  * The index after the comment. Comments can be nested. One without an end includes the rest of the text.
  */
-export function commentEnd(sql: string, open: number): number {
+function commentEnd(sql: string, open: number): number {
   let depth = 1;
   let at = open + 2;
   while (at < sql.length && depth > 0) {
@@ -63,13 +58,23 @@ export function commentEnd(sql: string, open: number): number {
   return at;
 }
 
+/** The index after the closing quote. A regular expression would exceed its backtracking limit on a long string. */
+function quoteEnd(sql: string, open: number, hasEscapes: boolean): number | undefined {
+  for (let at = open + 1; at < sql.length; at++) {
+    if (hasEscapes && sql[at] === "\\") at++;
+    else if (sql[at] === "'" && sql[++at] !== "'") return at;
+  }
+  return undefined;
+}
+
 function stringEnd(sql: string, at: number, standardStrings: boolean): number | undefined {
-  const escaped = matchEnd(standardStrings ? escapeString : anyEscapeString, sql, at);
-  let end = escaped ?? matchEnd(plainString, sql, at);
+  const open = sql[at] === "'" ? at : matchEnd(stringPrefix, sql, at);
+  if (open === undefined) return undefined;
+  const hasEscapes = (standardStrings ? "eE" : "eEnN'").includes(sql.charAt(at));
+  let end = quoteEnd(sql, open, hasEscapes);
   while (end !== undefined) {
     const next = matchEnd(continuation, sql, end);
-    if (next === undefined) break;
-    const rest = matchEnd(escaped === undefined ? plainRest : escapeRest, sql, next);
+    const rest = next && quoteEnd(sql, next, hasEscapes);
     if (rest === undefined) break;
     end = rest;
   }
@@ -77,7 +82,7 @@ function stringEnd(sql: string, at: number, standardStrings: boolean): number | 
 }
 
 /** A string that is not closed takes the rest of the text. */
-export function dollarEnd(sql: string, at: number): number | undefined {
+function dollarEnd(sql: string, at: number): number | undefined {
   const open = matchEnd(dollarQuote, sql, at);
   if (open === undefined) return undefined;
   const close = sql.indexOf(sql.slice(at, open), open);
@@ -107,13 +112,18 @@ function tokenAt(sql: string, at: number, standardStrings: boolean): Token {
   return found("sign", sql.startsWith("::", at) ? at + 2 : at + 1);
 }
 
+/** The first token at or after `from`. A quote that is not closed is a sign. */
+export function nextToken(sql: string, from: number, standardStrings = true): Token | undefined {
+  const at = skipWhitespace(sql, from);
+  return at < sql.length ? tokenAt(sql, at, standardStrings) : undefined;
+}
+
 /** The tokens of a text without syntax errors. For other texts the result has no meaning. */
 export function tokensOf(sql: string, standardStrings = true): readonly Token[] {
   const tokens: Token[] = [];
-  for (let at = skipWhitespace(sql, 0); at < sql.length; ) {
-    const token = tokenAt(sql, at, standardStrings);
+  for (let token = nextToken(sql, 0, standardStrings); token !== undefined; ) {
     tokens.push(token);
-    at = skipWhitespace(sql, token.to);
+    token = nextToken(sql, token.to, standardStrings);
   }
   return tokens;
 }
