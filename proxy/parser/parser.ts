@@ -1,7 +1,7 @@
 /**
  * Analyzes SQL statements. The WebAssembly parser takes at least 10 µs per statement, so it runs
- * once per normalized query. Results are cached by integer pattern (`TextPattern`), exact string
- * and `NormalizedQuery`; native replication rewrites are cached similarly. Keys are full strings,
+ * once per normalized query. Results are cached by exact string and by
+ * `NormalizedQuery`; native replication rewrites are cached similarly. Keys are full strings,
  * since clients could craft hash collisions.
  */
 
@@ -14,7 +14,7 @@ import {
 import { withWriteTarget } from "../../core/sql/analysis/long_writes.ts";
 import { analyzePreparable, type Preparable } from "../../core/sql/analysis/preparable.ts";
 import type { RewriteContext, Rewriting } from "../../core/sql/rewrite/rewrite.ts";
-import { RewritingPattern, translateEdits } from "../../core/sql/rewrite/rewrite_pattern.ts";
+import { RewritingPattern } from "../../core/sql/rewrite/rewrite_pattern.ts";
 import { planRewriting } from "../../core/sql/rewrite/rewrite_plan.ts";
 import type { TableColumns } from "../../core/sql/rewrite/table_columns.ts";
 import { bytePatternOf, matchesBytes } from "../../core/sql/syntax/byte_pattern.ts";
@@ -27,7 +27,6 @@ import {
 import { outlineOf } from "../../core/sql/syntax/outline.ts";
 import { statementsOf } from "../../core/sql/syntax/parse_tree.ts";
 import { lexesSlowly } from "../../core/sql/syntax/slow_lexing.ts";
-import { PatternCache } from "../../core/sql/syntax/text_pattern.ts";
 import { TokenizedSql, tokensOf } from "../../core/sql/syntax/tokens.ts";
 import { isLongerThan } from "../../core/wire/encodings.ts";
 import { countGarbage } from "../transport/garbage.ts";
@@ -73,12 +72,6 @@ type CachedRewriting = {
   readonly fills: readonly (TableColumns | undefined)[];
   readonly pattern: RewritingPattern;
 };
-/** The same for texts that differ from this one only in integers. */
-type RewrittenText = {
-  readonly fills: CachedRewriting["fills"];
-  readonly text: string;
-  readonly rewriting: Rewriting | undefined;
-};
 /** Rewritings per normalized query, since databases may have different tables of the same name. */
 const VARIANTS_MAX = 4;
 /** The size of an edit in memory. */
@@ -89,7 +82,8 @@ export class StatementParser {
   readonly #compiled: WebAssembly.Module;
   #grammar: Grammar | undefined;
   #reloading: Promise<void> | undefined;
-  readonly #byPattern = new PatternCache<StatementAnalysis>();
+  /** A session analyzes a query several times before sending it. */
+  #last: { readonly sql: string; readonly analysis: StatementAnalysis } | undefined;
   readonly #bytePatterns = new WeakMap<StatementAnalysis, Uint8Array>();
   readonly #byText = newCache(CACHED_TEXTS_MAX);
   readonly #byNormalized = newCache(CACHED_NORMALIZED_MAX);
@@ -102,7 +96,6 @@ export class StatementParser {
         2 * normalized.length,
       ),
   });
-  readonly #rewritten = new PatternCache<RewrittenText>();
   readonly #admission = new AdmissionFilter();
   #parses = 0;
   #work = 0;
@@ -124,7 +117,7 @@ export class StatementParser {
    */
   analysis(sql: string, standardStrings = true): StatementAnalysis {
     if (standardStrings) {
-      const cached = this.#byPattern.get(sql) ?? this.#byText.get(sql);
+      const cached = this.#last?.sql === sql ? this.#last.analysis : this.#byText.get(sql);
       if (cached !== undefined) return cached;
     }
     return this.#analyzeUncached(sql, standardStrings);
@@ -152,7 +145,7 @@ export class StatementParser {
     this.#lastFull = { sql, analysis: analyzeSql(sql, outcome) };
     return this.#lastFull.analysis;
   }
-  /** A session analyzes a query several times before sending it. */
+  /** Like `#last`, for `fullAnalysis`. */
   #lastFull: { readonly sql: string; readonly analysis: StatementAnalysis } | undefined;
 
   /** Texts that match this pattern are routed like this one. Clients that send such texts share it. */
@@ -201,9 +194,7 @@ export class StatementParser {
       if (analysis !== undefined) this.#byNormalized.set(normalized.text, analysis);
       return analysis ?? unreadable;
     }
-    if (sql.length <= CACHED_LENGTH_MAX) {
-      this.#byPattern.add(sql, cached, normalizesTo(normalized.text));
-    }
+    if (sql.length <= CACHED_LENGTH_MAX) this.#last = { sql, analysis: cached };
     return this.#admission.admit(sql) ? this.#cache(sql, cached) : cached;
   }
 
@@ -246,24 +237,14 @@ export class StatementParser {
     context: RewriteContext,
   ): Rewriting | undefined {
     const fills = analysis.fills.map((table) => context.columnsOf(table));
-    const isCurrent = (cached: Pick<CachedRewriting, "fills">) =>
+    const isCurrent = (cached: CachedRewriting) =>
       cached.fills.every((table, i) => table === fills[i]);
-    const similar = this.#rewritten.get(sql);
-    if (similar !== undefined && isCurrent(similar)) {
-      return similar.rewriting && translateEdits(similar.rewriting, similar.text, sql);
-    }
     const text = new TokenizedSql(sql);
     const normalized = normalizeQuery(sql);
     const variants =
       (normalized.shareable ? this.#rewritings.get(normalized.text) : undefined) ?? [];
     const cached = variants.find(isCurrent);
-    if (cached?.pattern.tokenCount === text.tokens.length) {
-      const rewriting = cached.pattern.appliedTo(text);
-      if (sql.length <= CACHED_LENGTH_MAX) {
-        this.#rewritten.add(sql, { fills, text: sql, rewriting }, normalizesTo(normalized.text));
-      }
-      return rewriting;
-    }
+    if (cached?.pattern.tokenCount === text.tokens.length) return cached.pattern.appliedTo(text);
     const rewriting = this.#rewritingOf(text, context);
     if (rewriting === "unread") return undefined;
     // EXECUTE edits depend on names, and normalization drops repeated list items.

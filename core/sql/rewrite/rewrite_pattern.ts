@@ -3,7 +3,6 @@
  * applied by token index.
  */
 
-import { isDigit } from "../syntax/text_pattern.ts";
 import type { TokenizedSql } from "../syntax/tokens.ts";
 import type { Rewriting } from "./rewrite.ts";
 
@@ -41,33 +40,6 @@ export class RewritingPattern {
     });
     return { ...rewriting, edits };
   }
-}
-
-/**
- * Translates edits from `sample` to `text`, which has the same TextPattern. Much faster than
- * tokenizing.
- */
-export function translateEdits(rewriting: Rewriting, sample: string, text: string): Rewriting {
-  let before = 0;
-  let at = 0;
-  /** Maps an offset in `sample` to `text`. Offsets must not decrease between calls. */
-  const positionOf = (position: number): number => {
-    while (before < position) {
-      const isNumber = isDigit(sample.charCodeAt(before)) && isDigit(text.charCodeAt(at));
-      before++;
-      at++;
-      if (!isNumber) continue;
-      while (isDigit(sample.charCodeAt(before))) before++;
-      while (isDigit(text.charCodeAt(at))) at++;
-    }
-    return at;
-  };
-  const edits = rewriting.edits.map(({ from, to, pieces }) => ({
-    from: positionOf(from),
-    to: positionOf(to),
-    pieces,
-  }));
-  return { ...rewriting, edits };
 }
 
 /** Between two adjacent tokens this is the second one. */

@@ -2,8 +2,14 @@
  * Query bytes with placeholders for integers and simple strings, to match messages without
  * decoding. Time-dependent literals such as 'now' never match a placeholder.
  */
-import { DIGITS_MAX, integers, isDigit } from "./text_pattern.ts";
 import { mayBeTimeWord } from "./time_expressions.ts";
+
+/** A number with more digits may not fit int4. */
+export const DIGITS_MAX = 9;
+/** Integers that are not part of a name, a parameter or another number. */
+const integers = /(?<![\w$.\x80-\uffff])\d{1,9}(?![\w$.\x80-\uffff])/g;
+
+export const isDigit = (code: number): boolean => code >= 48 && code <= 57;
 
 /** Non-ASCII placeholders for a number and for the contents of a string. */
 const NUMBER = 0xff;
