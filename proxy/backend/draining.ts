@@ -36,7 +36,10 @@ export const isDraining = ({ nodes }: ClusterState): boolean =>
 interface ServingEngine {
   readonly clients: {
     /** `leave` returns false while the client still uses the node. */
-    readonly inSession: Iterable<{ readonly cluster: object; leave(node: NodeId): boolean }>;
+    readonly inSession: Iterable<{
+      readonly cluster: object;
+      readonly servers: { leave(node: NodeId): boolean };
+    }>;
   };
   readonly slots: { shut(): void; open(): void };
   readonly busyCount: number;
@@ -108,7 +111,7 @@ export class Draining {
     const isPromoted = () => standbys.some((node) => node === this.#published.primary);
     const isFree = () =>
       [...engine.clients.inSession].every(
-        (client) => client.cluster !== engine || nodes.every((id) => client.leave(id)),
+        (client) => client.cluster !== engine || nodes.every((id) => client.servers.leave(id)),
       );
     const empty = await this.#waitUntil(isFree, timeoutMs, isPromoted);
     const release = () => {

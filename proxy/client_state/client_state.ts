@@ -41,8 +41,8 @@ export interface ClientHost {
   readonly session: Session;
   /** Undefined after the session has ended. */
   readonly activeSession: Session | undefined;
-  readonly awaitsMove?: boolean;
-  readonly tracker?: OutcomeTracker | undefined;
+  readonly input: { readonly awaitsMove: boolean };
+  readonly monitors: { readonly tracker?: OutcomeTracker | undefined };
   terminate(error: PgpoolError): void;
 }
 

@@ -23,7 +23,7 @@ export function activityCounters({
     if (!session.busy || wait !== undefined) continue;
     if (leases?.isWaiting) waiting++;
     else active++;
-    const stalledMs = coarseNow - client.lastReceivedAt - STALL_MS;
+    const stalledMs = coarseNow - client.idle.lastReceivedAt - STALL_MS;
     if (stalledMs >= 0 && client.cluster === cluster && replicationOf(client.request) === undefined)
       newestStallMs = Math.min(newestStallMs, stalledMs);
   }

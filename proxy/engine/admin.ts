@@ -87,7 +87,10 @@ export function adminResponse(
   };
   const response = executeAdmin(commandOf(analysis), filtered);
   if (response.kind === "done") client.configure(response.config);
-  if (response.kind === "error") client.logFrontendError(response.error);
+  if (response.kind === "error") {
+    const { message, detail, hint } = response.error;
+    client.log.write("FRONTEND_ERROR", message, { detail, hint });
+  }
   return response;
 }
 
@@ -194,7 +197,7 @@ function poolOf(
     useCount: set.useCount,
     connected: holder !== undefined,
     applicationName: holder?.request?.applicationName ?? "",
-    clientActivityAt: wallTime(engine, client?.lastReceivedAt ?? holder?.startedAt ?? 0),
+    clientActivityAt: wallTime(engine, client?.idle.lastReceivedAt ?? holder?.startedAt ?? 0),
     tls: holder?.conn.tls?.version ?? "",
     loadBalanceNode: client?.session.router.loadBalanceNode,
     clientHost: hostOf(holder?.conn.peer),
@@ -222,8 +225,8 @@ function poolOf(
 /** Converts engine time to wall-clock time. 0 means never. */
 const wallTime = ({ clockStepMs }: Engine, at: number): number => (at === 0 ? 0 : at + clockStepMs);
 
-const idleSecondsOf = ({ clock }: Engine, { lastReceivedAt }: Client): number =>
-  Math.floor((clock() - lastReceivedAt) / 1000);
+const idleSecondsOf = ({ clock }: Engine, { idle }: Client): number =>
+  Math.floor((clock() - idle.lastReceivedAt) / 1000);
 
 function consoleClientOf(engine: Engine, login: ClientLogin): ConsoleClientView | undefined {
   const { conn, startup, source, startedAt, consoleActivityAt } = login;
@@ -282,7 +285,7 @@ function sharingClientOf(engine: Engine, client: Client, leases: ClientLeases): 
         ...processViewOf(leases.serverOf(node)?.backend, server),
       }));
     },
-    lastActivityAt: wallTime(engine, client.lastReceivedAt),
+    lastActivityAt: wallTime(engine, client.idle.lastReceivedAt),
     tls: conn.tls?.version ?? "",
     get statements() {
       return engine.state.nodes.flatMap(({ id: node }) => {

@@ -69,7 +69,7 @@ export class ClientMoves {
     if (this.#isCurrent(client.cluster, client.request.pool)) return;
     this.#pending.add(client);
     client.set.markOutdated();
-    client.ensurePausedMessages().awaitsMove = () => moveReadiness(client) !== "mid_request";
+    client.input.ensurePausedMessages().awaitsMove = () => moveReadiness(client) !== "mid_request";
   }
 
   #schedule(): void {
@@ -97,7 +97,7 @@ export class ClientMoves {
     // PAUSE does not wait for this request, so it must not continue after RESUME.
     else if (readiness === "mid_request" && isPaused)
       this.#move(client, "An extended query was in progress.");
-    else client.pausedMessages?.resume();
+    else client.input.pausedMessages?.resume();
   }
 
   #move(client: Client, requestBlocker: string | undefined): void {
@@ -117,7 +117,7 @@ export class ClientMoves {
     const prefersToStay = blocker !== undefined || client.leases?.mode === "session";
     if (prefersToStay && mayStay(client, target, request.pool)) {
       this.#pending.delete(client);
-      client.pausedMessages?.cancelMove();
+      client.input.pausedMessages?.cancelMove();
     } else if (blocker === undefined) {
       const pools = target.sharedPools.of(sharedStartup(request), request);
       client.moveTo(target, request, pools);

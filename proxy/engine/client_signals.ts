@@ -36,7 +36,9 @@ export class ClientSignals implements ClientDirectory {
     if (client === undefined)
       return (await this.#engine.others?.signalClient(address, role, signal)) === true;
     if (roleDigest(roleOf(client)) !== role) return false;
-    await (signal === "pg_cancel_backend" ? client.cancel(client.cluster.log) : terminate(client));
+    await (signal === "pg_cancel_backend"
+      ? client.cancellation.cancel(client.cluster.log)
+      : terminate(client));
     return true;
   }
 
@@ -54,7 +56,7 @@ const roleOf = ({ leases, request }: Client): Role => leases?.pools.role ?? requ
 /** A server would not notice the closed connection until the statement has ended, and committed. */
 async function terminate(client: Client): Promise<void> {
   const { cluster } = client;
-  const cancels = client
+  const cancels = client.servers
     .runningBackends()
     .map((backend) => cancelOn(backend, cluster, cluster.log));
   client.terminate(adminShutdown());

@@ -7,7 +7,7 @@ import { isLive } from "../../core/base/state.ts";
 import { adminShutdown, Client } from "../frontend/client.ts";
 import { ClientCounts } from "../frontend/client_counts.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
-import type { TimeoutWatch } from "../frontend/timeout_watch.ts";
+import type { IdleTracker } from "../frontend/idle_tracker.ts";
 import { areHeldIndefinitely, type Slot, type SlotRecord } from "../slot_pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
@@ -52,7 +52,7 @@ export class Clients {
   readonly #logins = new ChangingSet<ClientLogin>();
   readonly #inSession = new ChangingSet<Client>();
   /** Sessions that are active or near a timeout. */
-  readonly watched = new ChangingSet<TimeoutWatch<Client>>();
+  readonly watched = new ChangingSet<IdleTracker<Client>>();
   /** Logins and sessions in transaction pooling, which need no `Slot`. */
   #sharingCount = 0;
   /** By the index of the slot. */
@@ -200,7 +200,7 @@ export class Clients {
   admit(login: ClientLogin, client: Client): void {
     this.#logins.delete(login);
     this.#inSession.add(client);
-    this.watched.add(client.timeoutWatch);
+    this.watched.add(client.idle);
     if (client.slot !== undefined) this.#holders[client.slot.index] = client;
     this.moves.onAdmitted(login, client);
   }
@@ -209,14 +209,14 @@ export class Clients {
   replace(previous: Client, next: Client): void {
     this.#inSession.delete(previous);
     this.#inSession.add(next);
-    this.watched.delete(previous.timeoutWatch);
-    this.watched.add(next.timeoutWatch);
+    this.watched.delete(previous.idle);
+    this.watched.add(next.idle);
   }
 
   remove(client: ClientLogin | Client): void {
     if (client instanceof Client ? !this.#inSession.delete(client) : !this.#logins.delete(client))
       return;
-    if (client instanceof Client) this.watched.delete(client.timeoutWatch);
+    if (client instanceof Client) this.watched.delete(client.idle);
     else this.#awaitingSlot.delete(client);
     if (client.request !== undefined) this.counts.remove(client.request.pool);
     if (client.sharesConnections) this.#sharingCount--;
@@ -312,7 +312,7 @@ export class Clients {
     this.each((client) => {
       const isManaged = client.cluster.server === undefined;
       this.#checkSessionTimeouts(client, now, isQuiescing);
-      if (client.isPaused && client.slot !== undefined) this.#pausedAt = now;
+      if (client.input.isPaused && client.slot !== undefined) this.#pausedAt = now;
       client.tick(isManaged ? live : []);
     });
     if (slots.waitingCount > 0 && !slots.isBlocked) void this.#rejectStarvedWaiters();
@@ -329,11 +329,13 @@ export class Clients {
   }
 
   #checkSessionTimeouts(client: Client, now: number, isQuiescing: boolean): void {
-    const { session, timeouts, timeoutWatch } = client;
-    const isActive = session.busy || client.isPaused;
-    const idleMs = timeoutWatch.sample(isActive, now);
+    const { session, idle, leases } = client;
+    const { isPaused } = client.input;
+    const { timeouts } = client.monitors;
+    const isActive = session.busy || isPaused;
+    const idleMs = idle.sample(isActive, now);
     const error = idleTimeoutError(
-      client,
+      { config: client.config, isPaused, leases, timeouts },
       idleMs,
       isQuiescing && client.cluster.server === undefined,
     );
@@ -345,9 +347,8 @@ export class Clients {
       untilIdleLimit(client.config, idleMs),
       timeouts?.remainingMs ?? Infinity,
     );
-    if (!session.ended && (isActive || remainingMs < NEAR_TIMEOUT_MS))
-      this.watched.add(timeoutWatch);
-    else this.watched.delete(timeoutWatch);
+    if (!session.ended && (isActive || remainingMs < NEAR_TIMEOUT_MS)) this.watched.add(idle);
+    else this.watched.delete(idle);
   }
 
   #checkLoginTimeouts(login: ClientLogin, now: number): void {
@@ -384,11 +385,12 @@ export class Clients {
   areAllSlotsLongLived(): boolean {
     const { slots, coarseNow } = this.#engine;
     for (const client of this.#inSession) {
-      if (!client.session.busy) client.idleSeenAt = coarseNow;
+      if (!client.session.busy) client.idle.idleSeenAt = coarseNow;
     }
     const holders = slots.all.map((slot) => {
       const holder = this.holderOf(slot);
-      return holder instanceof Client ? holder : undefined;
+      if (!(holder instanceof Client)) return undefined;
+      return { slotTakenAt: holder.set.acquiredAt, idleSeenAt: holder.idle.idleSeenAt };
     });
     const before = coarseNow - SLOT_WAIT_TIMEOUT_MS;
     return this.#pausedAt < before && areHeldIndefinitely(holders, before);

@@ -397,7 +397,7 @@ export class ClusterEngine implements LoginEngine {
   closeRetired(): void {
     for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
     for (const { pool } of this.sharedPools.all()) pool.closeRetired();
-    this.#eachClient((client) => client.closeRetired());
+    this.#eachClient((client) => client.servers.closeRetired());
   }
 
   /** The names under which clients use a server's database. */
@@ -500,7 +500,7 @@ export class ClusterEngine implements LoginEngine {
     const joined = replicates(state)
       ? state.nodes.filter((node) => isLive(node) && !isLiveIn(before, node.id))
       : [];
-    this.#eachClient((client) => client.clusterChanged(gone, joined));
+    this.#eachClient((client) => client.servers.clusterChanged(gone, joined));
     if (needsRebalancing(before, state))
       this.#eachClient(({ leases }) => leases?.rebalance("cluster"));
     this.endpoints.clusterChanged(before);

@@ -37,8 +37,8 @@ export async function executeDatabaseAction(
       if (!gate.pause(database)) throw new ConsoleError("already suspended/paused");
       const isRunning = ({ session }: Client) => session.busy || isUnfinished(session);
       await waitUntil(() => {
-        for (const { session, pausedMessages } of clients())
-          session.run(() => pausedMessages?.resume(true));
+        for (const { session, input } of clients())
+          session.run(() => input.pausedMessages?.resume(true));
         return !gate.isPaused(database) || !clients().some(isRunning);
       });
       requirePaused(gate, database);
@@ -53,7 +53,7 @@ export async function executeDatabaseAction(
       });
     case "withdraw_pause":
       gate.withdrawPause();
-      return engine.clients.each((client) => client.pausedMessages?.resume());
+      return engine.clients.each((client) => client.input.pausedMessages?.resume());
     case "resume":
       if (engine.resume(database)) return;
       throw new ConsoleError(
@@ -90,6 +90,6 @@ function disconnectIfReleased(client: Client): void {
     leases === undefined ||
     (isRunning && !leases.isWaiting) ||
     ((isRunning || leases.mode === "session") && leases.nodesInUse.length > 0);
-  if (holdsServer) client.pausedMessages?.resume(true);
+  if (holdsServer) client.input.pausedMessages?.resume(true);
   else client.terminate(adminShutdown());
 }

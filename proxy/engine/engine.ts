@@ -287,13 +287,14 @@ export class Engine implements ProcessServices {
 
   resume(database: string | undefined): boolean {
     const isResumed = this.gate.resume(database);
-    this.clients.each((client) => client.pausedMessages?.resume());
+    this.clients.each((client) => client.input.pausedMessages?.resume());
     return isResumed;
   }
 
   setBlocks(blocks: readonly StatementBlock[]): void {
     this.blocks.replace(blocks);
-    if (this.blocks.isActive) this.clients.each((client) => client.rejectWaitingIfBlocked());
+    if (this.blocks.isActive)
+      this.clients.each((client) => client.cancellation.rejectWaitingIfBlocked());
   }
 
   // ---------------------------------------------------------------- cancel requests

@@ -14,15 +14,13 @@ import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import { type Activity, ActivityTimer, activityListener, type Timeouts } from "./activity_timer.ts";
 import type { EngineServices } from "./engine_services.ts";
 
-interface TimedClient {
+export interface TimedClient {
   readonly conn: ByteSink;
   readonly session: Session;
   readonly log: Log;
-  readonly isPaused: boolean;
+  readonly input: { readonly isPaused: boolean };
   readonly leases: Pick<ClientLeases, "mode" | "nodesInUse"> | undefined;
-  /** Whether a request waits for a server connection or a primary. */
-  readonly awaitsServer: boolean;
-  runningBackends(): readonly Backend[];
+  readonly servers: { readonly awaitsServer: boolean; runningBackends(): readonly Backend[] };
   terminate(error: PgpoolError): void;
 }
 
@@ -78,9 +76,9 @@ export class ClientTimeouts implements ByteSink {
   }
 
   get #activity(): Activity {
-    const { session, isPaused, awaitsServer } = this.#client;
-    if (!session.busy && !isPaused) return "idle";
-    const isWaiting = awaitsServer || !session.busy;
+    const { session, input, servers } = this.#client;
+    if (!session.busy && !input.isPaused) return "idle";
+    const isWaiting = servers.awaitsServer || !session.busy;
     return isWaiting && !this.#engine.config.disconnect_on_wait_timeout ? "waiting" : "running";
   }
 
@@ -90,7 +88,7 @@ export class ClientTimeouts implements ByteSink {
     const { state } = this.#engine;
     this.#hasExpired = true;
     // A replicated session cancels its own statements, unless the nodes would diverge.
-    for (const backend of replicates(state) ? [] : client.runningBackends()) {
+    for (const backend of replicates(state) ? [] : client.servers.runningBackends()) {
       // A hung server would never close the connection, which counts toward the pool size.
       void cancelOn(backend, this.#engine, client.log).then((result) => {
         if (result !== "withheld") backend.conn.destroy();

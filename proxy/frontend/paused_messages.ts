@@ -12,7 +12,7 @@ const BUFFERED_BYTES_MAX = 16 * 1024;
 const BUFFERED_CHUNKS_MAX = 16;
 const TERMINATE_SIZE = 5;
 
-interface PausedClient {
+export interface PausedClient {
   readonly conn: Pick<Conn, "pause" | "resume">;
   readonly request: { readonly pool: { readonly name: string }; readonly replication: boolean };
   readonly session: Session;

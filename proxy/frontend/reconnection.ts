@@ -22,23 +22,29 @@ import { findPrimary } from "../slot_pool/primary_search.ts";
 import { replaySettings } from "../slot_pool/replay_settings.ts";
 import type { EngineServices } from "./engine_services.ts";
 
-interface ConnectedClient {
+export interface ConnectedClient {
   readonly request: StartupRequest;
   readonly log: Log;
   readonly set: BackendSet;
   readonly leases: ClientLeases | undefined;
   readonly session: Session;
-  /** Undefined when the session is over. */
-  readonly activeSession: Session | undefined;
+  readonly lifecycle: {
+    /** Undefined when the session is over. */
+    readonly activeSession: Session | undefined;
+    terminate(error: PgpoolError): void;
+  };
+}
+
+interface Servers {
   /** The session uses this connection from now on. */
   joined(backend: Backend): void;
-  terminate(error: PgpoolError): void;
 }
 
 const DEALLOCATE_TIMEOUT_MS = 5000;
 
 export class Reconnection {
   readonly #client: ConnectedClient;
+  readonly #servers: Servers;
   readonly #engine: EngineServices;
   /** Set while a statement waits for a primary. */
   #search: AbortController | undefined;
@@ -53,7 +59,8 @@ export class Reconnection {
    */
   #nextPrimary: Backend | undefined;
 
-  constructor(client: ConnectedClient, engine: EngineServices) {
+  constructor(client: ConnectedClient, servers: Servers, engine: EngineServices) {
+    this.#servers = servers;
     this.#client = client;
     this.#engine = engine;
   }
@@ -157,7 +164,7 @@ export class Reconnection {
     const failure = await findPrimary(
       {
         isOver: () =>
-          this.#client.activeSession === undefined ||
+          this.#client.lifecycle.activeSession === undefined ||
           this.#isCancelled ||
           !session.primaryLink.lost,
         mayAdopt: (node) =>
@@ -181,7 +188,7 @@ export class Reconnection {
       this.#engine,
     );
     this.#search = undefined;
-    if (failure !== undefined) this.#client.terminate(failure);
+    if (failure !== undefined) this.#client.lifecycle.terminate(failure);
   }
 
   async #acceptAnyNode(signal: AbortSignal): Promise<void> {
@@ -191,7 +198,7 @@ export class Reconnection {
     const node = session.router.primary;
     if (node === undefined || this.#unused(node) === undefined) return;
     const backend = await this.#open(node, signal);
-    if (this.#client.activeSession === undefined || session.router.primary !== node)
+    if (this.#client.lifecycle.activeSession === undefined || session.router.primary !== node)
       return backend.close();
     this.#adopt(backend);
     session.nodesChanged();
@@ -243,7 +250,7 @@ export class Reconnection {
   #adopt(backend: Backend): void {
     const { set, session } = this.#client;
     const before = set.backends[backend.node]?.parameters;
-    this.#client.joined(backend);
+    this.#servers.joined(backend);
     for (const frame of changedParameters(before, backend.parameters)) session.sendAsync(frame);
   }
 

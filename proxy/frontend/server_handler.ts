@@ -5,21 +5,23 @@ import type { Session } from "../session/session.ts";
 import type { Meter } from "../stats/meter.ts";
 import type { ConnHandler } from "../transport/conn.ts";
 
-interface ServedClient {
+interface ServerHandlerDeps {
   readonly session: Session;
   readonly meter: Meter<NodeLink>;
-  serverClosed(link: NodeLink, error: Error | undefined): void;
+  readonly servers: { serverClosed(link: NodeLink, error: Error | undefined): void };
 }
 
 export class ServerHandler implements ConnHandler {
-  readonly #client: ServedClient;
+  readonly #session: Session;
+  readonly #servers: ServerHandlerDeps["servers"];
   readonly #meter: Meter<NodeLink>;
   readonly #link: NodeLink;
   readonly #backend: Backend;
 
-  constructor(client: ServedClient, link: NodeLink, backend: Backend) {
-    this.#client = client;
-    this.#meter = client.meter;
+  constructor({ session, meter, servers }: ServerHandlerDeps, link: NodeLink, backend: Backend) {
+    this.#session = session;
+    this.#servers = servers;
+    this.#meter = meter;
     this.#link = link;
     this.#backend = backend;
   }
@@ -28,16 +30,16 @@ export class ServerHandler implements ConnHandler {
     try {
       this.#meter.fromNode(this.#link, chunk);
     } catch (error) {
-      this.#client.session.fail(error); // not a server failure
+      this.#session.fail(error); // not a server failure
     }
   }
 
   onDrain(): void {
-    this.#client.session.nodeDrained();
+    this.#session.nodeDrained();
   }
 
   onClose(error: Error | undefined): void {
     this.#backend.markClosed();
-    this.#client.serverClosed(this.#link, error);
+    this.#servers.serverClosed(this.#link, error);
   }
 }

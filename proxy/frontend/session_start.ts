@@ -27,17 +27,22 @@ import { asError } from "../transport/delivery.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { routingEngineFor, standbyLost } from "./pool_target.ts";
 
-export interface SessionOwner extends SessionPorts {
+export interface SessionOwner {
   readonly request: StartupRequest;
   readonly set: BackendSet;
   readonly leases?: ClientLeases | undefined;
   readonly log: Log;
+  readonly monitors: Pick<SessionPorts, "tracker">;
   /** Changes with PGPOOL SET and reloads. */
   readonly config: Config;
 }
 
 /** Throws if the cluster changed during login and a required connection is missing. */
-export function newSession(owner: SessionOwner, engine: EngineServices): Session {
+export function newSession(
+  owner: SessionOwner,
+  ports: SessionPorts,
+  engine: EngineServices,
+): Session {
   const { request, set } = owner;
   const { config } = engine;
   const state = standbyView(engine.state, request.standby);
@@ -69,7 +74,7 @@ export function newSession(owner: SessionOwner, engine: EngineServices): Session
   const transparent = request.replication;
   const isUntracked = transparent || isReplicated || engine.untrackedWrites?.tryBegin(state);
   const session: Session = new Session({
-    ports: owner,
+    ports,
     router,
     commonRequests: engine.commonRequests,
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
@@ -123,7 +128,7 @@ function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | u
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
     majorOf: ({ id }) => backends[id]?.major ?? 0,
     recordHit: (sql) => {
-      owner.tracker?.onCacheHit();
+      owner.monitors.tracker?.onCacheHit();
       if (!owner.config.log_per_node_statement) return;
       const detail = `query result fetched from cache. statement: ${engine.redact(sql)}`;
       owner.log.write("LOG", "fetch from memory cache", { detail });

@@ -39,7 +39,7 @@ interface RecordedClient {
   readonly set: BackendSet;
   readonly leases: ClientLeases | undefined;
   readonly meter: Meter;
-  readonly tracker: CallTracker | undefined;
+  readonly monitors: { readonly tracker: CallTracker | undefined };
   readonly session: Pick<Session, "recordLastStatements">;
   /** Sends an asynchronous message to the client. */
   notice(notice: Uint8Array): void;
@@ -117,10 +117,10 @@ export class StatementRecorder implements StatementEvents {
       const { counters } = this.#engine;
       counters.statement(id, analysis.counter);
       counters.routed(id, why);
-      this.#client.tracker?.onSent(id, sql, analysis, why);
+      this.#client.monitors.tracker?.onSent(id, sql, analysis, why);
       const waited = this.waits.take();
       if (waited > 0) counters.waited(id, why, waited);
-    } else this.#client.tracker?.onPrepareSent(id);
+    } else this.#client.monitors.tracker?.onPrepareSent(id);
     if (why === "backend_pid" && /pg_terminate_backend/i.test(sql)) {
       const context = `for backend pid:${analysis.signalledPid} on backend node:${id}`;
       log.write("DEBUG1", `found the pg_terminate_backend request ${context}`);

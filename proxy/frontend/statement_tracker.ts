@@ -22,9 +22,9 @@ import type { ClientSource } from "./client_log.ts";
 import type { EngineServices } from "./engine_services.ts";
 import { type Call, type CallListener, PendingCalls, requestPrefixSize } from "./pending_calls.ts";
 
-interface TrackedClient {
+export interface TrackedClient {
   readonly conn: ByteSink;
-  readonly timeouts: ByteSink | undefined;
+  readonly monitors: { readonly timeouts: ByteSink | undefined };
   readonly request: StartupRequest;
   readonly session: Session;
   readonly source: ClientSource;
@@ -248,8 +248,8 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
 
   send(bytes: Uint8Array): boolean {
     this.#responses.push(this.#calls, bytes);
-    const { timeouts, conn } = this.#client;
-    return (timeouts ?? conn).send(bytes);
+    const { monitors, conn } = this.#client;
+    return (monitors.timeouts ?? conn).send(bytes);
   }
 
   pause(): void {

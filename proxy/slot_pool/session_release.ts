@@ -22,7 +22,9 @@ interface EndedClient {
   readonly recorder: { reset(node: NodeId, statements: readonly string[]): void };
   /** Undefined in the slot pool. */
   readonly leases: { end(): void } | undefined;
-  readonly timeouts: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
+  readonly monitors: {
+    readonly timeouts: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
+  };
   /** Called last, even if the release throws, so that the client's slot is freed. */
   onReleased(): void;
 }
@@ -79,7 +81,7 @@ export class SessionRelease {
 
   /** Like `discard`, but keeps the slot until the client's running statements end. */
   abandon(): void {
-    const { set, session, leases, timeouts } = this.#client;
+    const { set, session, leases, monitors } = this.#client;
     const running = session.currentLinks().flatMap((link) => {
       const backend = link?.isCancellable && !link.lost ? set.backends[link.id] : undefined;
       return backend?.closed === false ? backend : [];
@@ -90,7 +92,7 @@ export class SessionRelease {
       return;
     }
     for (const backend of set.backends) if (backend && !running.includes(backend)) backend.close();
-    const cancelAt = this.#deps.clock() + (timeouts?.settings.queryTimeoutMs || Infinity);
+    const cancelAt = this.#deps.clock() + (monitors.timeouts?.settings.queryTimeoutMs || Infinity);
     // A client that sent Terminate may rely on its last statement. One that was killed cannot.
     const yieldsSlot = !session.hasSentTerminate;
     this.#abandoned = new AbandonedStatements(running, { cancelAt, yieldsSlot }, () =>

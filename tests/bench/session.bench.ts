@@ -61,8 +61,13 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       logError(error) {
         throw error;
       },
-      dropped() {},
-      parameterStatus() {},
+      servers: {
+        dropped() {},
+        parameterStatus() {},
+        checkShutdown() {},
+        primaryNeeded() {},
+        primaryMoved() {},
+      },
       executeCommand: () => {
         throw new Error("nothing is asked of pgpool");
       },
@@ -74,10 +79,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
         onError() {},
       },
       soon: queueMicrotask,
-      checkShutdown() {},
-      primaryNeeded() {},
       onMismatch: async () => false,
-      primaryMoved() {},
     },
     router,
     nodes: ids.map((id) => ({ id, sink })),

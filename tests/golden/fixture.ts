@@ -439,14 +439,28 @@ export class Fixture {
       logError: (error) => {
         throw error;
       },
-      dropped: (link, why) => {
-        this.dropped.push(`${link.id}: ${why}`);
-        const node = this.nodes[link.id];
-        if (node !== undefined) node.gone = true;
-        this.mockLeases?.lost(link.id);
-      },
-      parameterStatus: (link, frame) => {
-        this.parameters.push(`${link.id}: ${Buffer.from(frame.subarray(5)).toString("latin1")}`);
+      servers: {
+        dropped: (link, why) => {
+          this.dropped.push(`${link.id}: ${why}`);
+          const node = this.nodes[link.id];
+          if (node !== undefined) node.gone = true;
+          this.mockLeases?.lost(link.id);
+        },
+        parameterStatus: (link, frame) => {
+          this.parameters.push(`${link.id}: ${Buffer.from(frame.subarray(5)).toString("latin1")}`);
+        },
+        checkShutdown: (link) => {
+          this.judging.push(link);
+          this.noted.push(`node ${link.id} has said goodbye`);
+        },
+        primaryNeeded: () => {
+          this.needsPrimary = true;
+          this.noted.push("waits for a node that takes writes");
+        },
+        primaryMoved: (from, to) => {
+          this.needsPrimary = false;
+          this.noted.push(`writes move from ${from.id} to ${to.id}`);
+        },
       },
       executeCommand: responseTo,
       recorder: {
@@ -460,21 +474,9 @@ export class Fixture {
       },
       soon: (task) => this.#tasks.push(task),
       later: (task) => void this.#timers.push(task),
-      checkShutdown: (link) => {
-        this.judging.push(link);
-        this.noted.push(`node ${link.id} has said goodbye`);
-      },
-      primaryNeeded: () => {
-        this.needsPrimary = true;
-        this.noted.push("waits for a node that takes writes");
-      },
       onMismatch: async (links, why) => {
         this.noted.push(`nodes ${links.map(({ id }) => id)} disagree: ${why}`);
         return false;
-      },
-      primaryMoved: (from, to) => {
-        this.needsPrimary = false;
-        this.noted.push(`writes move from ${from.id} to ${to.id}`);
       },
     };
   }

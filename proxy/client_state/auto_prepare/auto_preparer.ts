@@ -59,7 +59,7 @@ export class AutoPreparer implements AutoPreparing {
     const outcome = isQuery
       ? this.#prepareQuery(link, request, start)
       : this.#prepareUnnamed(link, request, start);
-    if (outcome !== undefined) this.#client.host.tracker?.onPrepareOutcome(outcome);
+    if (outcome !== undefined) this.#client.host.monitors.tracker?.onPrepareOutcome(outcome);
     return outcome === "prepared";
   }
 
@@ -163,7 +163,7 @@ export class AutoPreparer implements AutoPreparing {
     this.#unbound = undefined;
     const entry = this.#entryOf(link.id, parse, parseKeyOf(this.#client.settings));
     const outcome = typeof entry === "string" ? entry : this.#guardParse(link, entry, start);
-    this.#client.host.tracker?.onUnnamedParseOutcome(outcome);
+    this.#client.host.monitors.tracker?.onUnnamedParseOutcome(outcome);
     return outcome === "prepared" && typeof entry !== "string" ? entry : undefined;
   }
 

@@ -21,7 +21,7 @@ export interface PreparingClient {
   readonly localSettings: LocalSettings;
   readonly host: {
     readonly session: Pick<Session, "router">;
-    readonly tracker?: OutcomeTracker | undefined;
+    readonly monitors: { readonly tracker?: OutcomeTracker | undefined };
   };
   /** Whether the client may have temporary objects, or settings that its parse key lacks. */
   mayParseDifferently(node: NodeId): boolean;

@@ -15,7 +15,7 @@ import type { SessionStateTracker } from "./session_state_tracker.ts";
 interface SessionModeClient {
   readonly host: {
     readonly session: Session;
-    readonly awaitsMove?: boolean;
+    readonly input: { readonly awaitsMove: boolean };
     terminate(error: PgpoolError): void;
   };
   readonly pool: PoolContext;
@@ -61,7 +61,7 @@ export class DeferredInspection {
 
   #mayDefer(node: NodeId): boolean {
     const { host, pool } = this.#client;
-    if (this.#readsOnStandby || host.awaitsMove || pool.engine.isClosing) return false;
+    if (this.#readsOnStandby || host.input.awaitsMove || pool.engine.isClosing) return false;
     // The query cache must know of temporary tables before the next read.
     if (pool.engine.config.memory_cache_enabled) return false;
     const { cluster } = host.session.router;

@@ -790,7 +790,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   finished(): void {
     this.#largeUnnamed?.end();
     if (this.cache !== undefined) this.cache.onClosed();
-    else if (this.primaryLink.queue.size > 0) this.ports.abandoned?.(this.primaryLink);
+    else if (this.primaryLink.queue.size > 0) this.ports.servers.abandoned?.(this.primaryLink);
     this.out.flush();
   }
 }

@@ -16,7 +16,7 @@ interface Leases {
 }
 
 interface Ports {
-  primaryNeeded(): void;
+  readonly servers: { primaryNeeded(): void };
   readonly leases?: Leases | undefined;
 }
 
@@ -211,7 +211,7 @@ export class SessionNodes {
     if (lost.inSegment || !links.includes(lost)) return false;
     if (!this.#responses.empty) return true; // a pending response may end that transaction
     if (lost.status !== IDLE) return false;
-    this.#ports.primaryNeeded();
+    this.#ports.servers.primaryNeeded();
     return true;
   }
 

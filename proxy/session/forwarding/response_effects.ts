@@ -314,7 +314,7 @@ export class ResponseEffects implements EffectEvents {
     const name = link === session.primaryLink ? session.router.onParameterStatus(frame) : undefined;
     if (name === "client_encoding") this.#extended.stateless.encodingChanged();
     const outcome = name === undefined ? "hidden" : handleParameterStatus(session, name, frame);
-    session.ports.parameterStatus(link, frame);
+    session.ports.servers.parameterStatus(link, frame);
     session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
     return outcome === "passed";
   }

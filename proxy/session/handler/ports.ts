@@ -30,6 +30,7 @@ export type NodeStatementLabel = "" | "Parse" | "Bind" | "Execute";
 /** The functions that a session calls. */
 export interface SessionPorts {
   readonly client: ByteSink;
+  readonly servers: ServerEvents;
   /** Whether PAUSE is holding back client messages. */
   readonly isPaused?: boolean;
   /** The client may not raise the servers' client_min_messages above `warning`. */
@@ -38,19 +39,8 @@ export interface SessionPorts {
   ended(end: SessionEnd): void;
   /** Logs the exception that terminates the session. */
   logError(error: unknown): void;
-  /** The session no longer uses this node. Its connection must be closed, and the set cannot be pooled. */
-  dropped(link: NodeLink, reason: string): void;
   /** Runs `task` after the current chunk of bytes. */
   soon(task: () => void): void;
-  /**
-   * Checks whether a shutdown error affects the whole server or only this session. The result
-   * arrives asynchronously through `Session.onShutdownChecked`.
-   */
-  checkShutdown(link: NodeLink): void;
-  /** A session without write tracking has left a statement running on the primary. */
-  abandoned?(link: NodeLink): void;
-  /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
-  primaryNeeded(): void;
   /**
    * These nodes' responses differ from the others', so their data has diverged. Resolves to whether
    * they were detached. The session first sees their connections as lost.
@@ -62,10 +52,6 @@ export interface SessionPorts {
   later?(task: () => void, afterMs: number): void;
   /** Shared prepared statements. Undefined in the slot pool. */
   readonly statements?: StatementSharing | undefined;
-  /** Another node is the primary from now on. */
-  primaryMoved(from: NodeLink, to: NodeLink): void;
-  /** A complete ParameterStatus message of a node, which the next session on that connection needs too. */
-  parameterStatus(link: NodeLink, frame: Uint8Array): void;
   /** Executes an internal command such as SHOW pool_nodes or PGPOOL SET. */
   executeCommand(sql: string, analysis: StatementAnalysis): AdminResponse;
   /** Undefined if the client keeps its server process. */
@@ -78,6 +64,25 @@ export interface SessionPorts {
   readonly blocks?: StatementBlocks | undefined;
   /** Set while statements are timed. A change requires `refreshClientSink`. */
   readonly tracker?: CallTracker | undefined;
+}
+
+/** What a session reports about its server connections. */
+export interface ServerEvents {
+  /** The session no longer uses this node. Its connection must be closed, and the set cannot be pooled. */
+  dropped(link: NodeLink, reason: string): void;
+  /**
+   * Checks whether a shutdown error affects the whole server or only this session. The result
+   * arrives asynchronously through `Session.onShutdownChecked`.
+   */
+  checkShutdown(link: NodeLink): void;
+  /** A session without write tracking has left a statement running on the primary. */
+  abandoned?(link: NodeLink): void;
+  /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
+  primaryNeeded(): void;
+  /** Another node is the primary from now on. */
+  primaryMoved(from: NodeLink, to: NodeLink): void;
+  /** A complete ParameterStatus message of a node, which the next session on that connection needs too. */
+  parameterStatus(link: NodeLink, frame: Uint8Array): void;
 }
 
 /** Receives each client byte once: through `fromClient`, or as part of a fast path request. */

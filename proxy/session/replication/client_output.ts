@@ -108,7 +108,7 @@ export class ClientOutput implements ReplicaEvents {
     const { ports } = this.#host;
     const type = frame[0];
     if (type === BACKEND.ParameterStatus) {
-      ports.parameterStatus(replica, frame);
+      ports.servers.parameterStatus(replica, frame);
       if (exchange) exchange.hasChangedParameter = true;
       const reported = this.#reported.get(replica) ?? new Map<string, Uint8Array>();
       reported.set(text(frame, 5, cstringEnd(frame, 5, frame.length)), frame.slice());

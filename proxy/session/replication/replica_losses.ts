@@ -50,7 +50,7 @@ export class ReplicaLosses {
     const { router, ports } = this.#session;
     link.markLost(why);
     router.onNodeLost(link.id);
-    ports.dropped(link, why);
+    ports.servers.dropped(link, why);
   }
 
   #remove(link: Replica): void {

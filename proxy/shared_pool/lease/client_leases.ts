@@ -31,8 +31,10 @@ import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import { resetAndRelease } from "./session_reset.ts";
 
 export interface PoolClient extends LeaseHost {
-  /** Adds a node's connection to the session. */
-  joined(backend: LeasedBackend): void;
+  readonly servers: LeaseHost["servers"] & {
+    /** Adds a node's connection to the session. */
+    joined(backend: LeasedBackend): void;
+  };
 }
 
 /** The result of a login to a shared pool. */
@@ -415,7 +417,7 @@ export class ClientLeases
   }
 
   join(node: NodeId): void {
-    this.host.joined(this.open(node));
+    this.host.servers.joined(this.open(node));
   }
 
   // ---------------------------------------------------------------- release

@@ -46,11 +46,15 @@ interface LeaseListener {
 /** The client that owns the leases. */
 export interface LeaseHost extends ClientHost {
   readonly conn: { readonly buffered: number };
-  /** Measures the time that a statement waits for a connection. */
-  readonly tracker?: (ClientHost["tracker"] & { beginWait(): void; endWait(): void }) | undefined;
+  readonly monitors: {
+    /** Measures the time that a statement waits for a connection. */
+    readonly tracker?:
+      | (ClientHost["monitors"]["tracker"] & { beginWait(): void; endWait(): void })
+      | undefined;
+    readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
+  };
   readonly meter?: { recordAssignment(): void } | undefined;
-  readonly awaitsDrain?: boolean;
-  readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
+  readonly servers: { readonly awaitsDrain: boolean };
   /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
 }
@@ -181,7 +185,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   }
 
   get awaitsDrain(): boolean {
-    return this.#owner.host.awaitsDrain === true;
+    return this.#owner.host.servers.awaitsDrain;
   }
 
   get statement(): StatementAnalysis | undefined {
@@ -232,7 +236,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
       return;
     }
     this.#state = "waiting";
-    this.#owner.host.tracker?.beginWait();
+    this.#owner.host.monitors.tracker?.beginWait();
     this.pool.wait(this);
   }
 
@@ -263,7 +267,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
 
   #endWait(): void {
     this.#state = "idle";
-    this.#owner.host.tracker?.endWait();
+    this.#owner.host.monitors.tracker?.endWait();
   }
 
   #prepare(server: ServerConnection): void {
@@ -530,7 +534,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.affinity.endReservation();
     const { server } = this;
     if (server === undefined || this.isBusy) return; // released when the internal query completes
-    const { session, timeouts } = this.#owner.host;
+    const { session, monitors } = this.#owner.host;
+    const { timeouts } = monitors;
     const { hasSentTerminate } = session;
     const disconnect = { hasSentTerminate, queryTimeoutMs: timeouts?.settings.queryTimeoutMs ?? 0 };
     const isUnconfirmed = this.setup.isUnconfirmed || this.#guarded?.isUnconfirmed;

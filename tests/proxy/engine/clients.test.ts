@@ -12,7 +12,7 @@ test("a disconnected client is not terminated again during the connection reset"
   const client = await connect();
   await client.query("SELECT 1");
   const [left] = engine.clients.inSession;
-  left?.onData(encodeFrontend({ kind: "Terminate" }));
+  left?.input.onData(encodeFrontend({ kind: "Terminate" }));
   expect(engine.clientCount).toBe(1);
   engine.terminateAll();
   await engine.untilEmpty();

@@ -232,7 +232,7 @@ test("waiting for a slot does not count as idle time", async () => {
   engine.coarseNow += 60_000;
   first.leave();
   await until(() => second.isIn);
-  expect([...engine.clients.inSession].map(({ lastReceivedAt }) => lastReceivedAt)).toEqual([
+  expect([...engine.clients.inSession].map(({ idle }) => idle.lastReceivedAt)).toEqual([
     engine.coarseNow,
   ]);
   await end();

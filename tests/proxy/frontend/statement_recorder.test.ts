@@ -26,7 +26,7 @@ test.each([
   };
   const engine = { steadyClock: () => 0, counters: new Counters(), broadcastInvalidation() {} };
   const notes = new StatementRecorder(
-    { config: configOf({}, 1).config, set, leases } as unknown as Arguments[0],
+    { config: configOf({}, 1).config, set, leases, monitors: {} } as unknown as Arguments[0],
     engine as unknown as Arguments[1],
   );
   const sql = "ALTER ROLE ann LOGIN";

@@ -126,7 +126,7 @@ export class ConnectionLosses {
     const session = this.#session;
     if (link.isMidMessage) {
       // The client has received a partial message, so no error can be sent.
-      session.ports.dropped(link, message);
+      session.ports.servers.dropped(link, message);
       this.#owner.finish({ kind: "broken", reason: message });
       return;
     }
@@ -145,14 +145,14 @@ export class ConnectionLosses {
       return;
     }
     session.router.onNodeLost(link.id);
-    session.ports.dropped(link, message);
+    session.ports.servers.dropped(link, message);
     session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (this.#shutdownErrors.has(link)) {
       session.responses.replace(link, nullSink);
       link.markDiverged(); // its last status must not make the client's next transaction fail
       this.#awaitingCheck = writableMap(this.#awaitingCheck);
       this.#awaitingCheck.set(link, message);
-      session.ports.checkShutdown(link);
+      session.ports.servers.checkShutdown(link);
     } else this.#dropStandby(link, message);
   }
 
@@ -229,9 +229,9 @@ export class ConnectionLosses {
     if (link.lost) return;
     const session = this.#session;
     session.cache?.onAbandoned();
-    if (session.cache === undefined && link.queue.size > 0) session.ports.abandoned?.(link);
+    if (session.cache === undefined && link.queue.size > 0) session.ports.servers.abandoned?.(link);
     session.router.onNodeLost(link.id);
-    session.ports.dropped(link, message);
+    session.ports.servers.dropped(link, message);
     const sentShutdownError = this.#shutdownErrors.has(link);
     const isReported = link.fatal && !sentShutdownError;
     if (
@@ -254,7 +254,7 @@ export class ConnectionLosses {
     session.responses.replace(link, lostServer);
     this.#lostServer = lostServer;
     session.stream.nodeDrained(); // the lost node may have caused the backpressure
-    if (sentShutdownError) session.ports.checkShutdown(link);
+    if (sentShutdownError) session.ports.servers.checkShutdown(link);
     else lostServer.begin();
   }
 

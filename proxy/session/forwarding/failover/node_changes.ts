@@ -105,5 +105,5 @@ export function adopt(session: MovingSession, id: NodeId, sink: ByteSink): NodeL
 function setPrimary({ responses, ports }: SessionContext, link: NodeLink): void {
   const from = responses.primaryLink;
   responses.primaryLink = link;
-  ports.primaryMoved(from, link);
+  ports.servers.primaryMoved(from, link);
 }

@@ -75,7 +75,7 @@ export class RetiringNodes {
       }
       session.responses.drop(link);
       session.router.onNodeLost(link.id);
-      session.ports.dropped(link, reason);
+      session.ports.servers.dropped(link, reason);
     }
     session.stream.nodeDrained(); // a dropped node may have caused the backpressure
   }

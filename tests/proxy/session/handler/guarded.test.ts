@@ -45,7 +45,7 @@ const callbacks: readonly (readonly [where: string, make: (unlucky: Unlucky) => 
   [
     "what follows from a change of the cluster",
     ({ fixture, client }) => {
-      spyOn(client, "clusterChanged").mockImplementation(error);
+      spyOn(client.servers, "clusterChanged").mockImplementation(error);
       fixture.engine.publish(fixture.engine.state);
     },
   ],
@@ -102,7 +102,7 @@ test.each([
     const [first, second] = fixture.engine.clients.inSession;
     if (first === undefined || second === undefined) throw new Error("nobody is served");
     const [failed, went] = [first, second].map((client) =>
-      method === "tick" ? spyOn(client.session, method) : spyOn(client, method),
+      method === "tick" ? spyOn(client.session, method) : spyOn(client.servers, method),
     );
     failed?.mockImplementation(error);
     round(fixture);

@@ -62,6 +62,9 @@ export class LeaseFixture {
       drop() {},
     }));
     const host = {
+      monitors: {},
+      input: { awaitsMove: false },
+      servers: { awaitsDrain: false },
       session: this.session,
       activeSession: this.session,
       log: { write() {} },
