@@ -59,6 +59,7 @@ export interface RequestGuard {
 
 /** The client's claim to a connection to one server. */
 export interface ClientLease extends GuardingLease {
+  readonly connection: ConnectionState | undefined;
   /** Whether it is open, and neither holds nor awaits a connection. */
   readonly isFree: boolean;
   /** Whether internal queries are using the connection. */

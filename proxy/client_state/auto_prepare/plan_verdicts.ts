@@ -7,7 +7,6 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import { settingsOf } from "../../backend/session_settings.ts";
 import type { ApprovedPlan } from "../../session/statements/plan_approval.ts";
 import type { StatementEntry } from "../../session/statements/statement_table.ts";
-import { needsOwnPlans } from "../plans/plan_isolation.ts";
 import type { TimingHost } from "./execution_timer.ts";
 import type { PreparingClient } from "./preparing_client.ts";
 
@@ -29,7 +28,7 @@ export class PlanVerdicts implements TimingHost {
   /** Why a statement may mean something else for this client than it did in the check. */
   obstacleOn(node: NodeId): PrepareOutcome | undefined {
     const client = this.#client;
-    if (needsOwnPlans(client.pool)) return "user_function";
+    if (client.pool.implicitCode.perClientRisk !== undefined) return "user_function";
     const isPrivate = client.host.session.router.catalog.ranDdl || client.mayParseDifferently(node);
     return isPrivate ? "session_state" : undefined;
   }

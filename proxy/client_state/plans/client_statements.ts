@@ -11,9 +11,11 @@ import type { StatementEntry } from "../../session/statements/statement_table.ts
 import { AutoPreparer } from "../auto_prepare/auto_preparer.ts";
 import type { PreparingClient } from "../auto_prepare/preparing_client.ts";
 import type { ConnectionState } from "../connection_state.ts";
+import type { PoolContext } from "../pool_context.ts";
 import { hasPlansOfOtherRole } from "./plan_isolation.ts";
 
 export interface StatementUser extends PreparingClient {
+  readonly pool: PoolContext;
   readonly mode: PoolMode;
   connectionOf(node: NodeId): ConnectionState | undefined;
 }
