@@ -5,7 +5,7 @@
  */
 import { isIP } from "node:net";
 import type { Log } from "../../core/base/ports.ts";
-import { clampDelay } from "../../core/base/timer.ts";
+import { withTimeoutOr } from "../util/timeout.ts";
 import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 
@@ -55,7 +55,8 @@ export class DnsCache {
     entry.pending ??= this.#refresh(host, entry);
     const { pending } = entry;
     if (entry.addresses === undefined) return await pending;
-    const found = await withTimeout(entry.isStale ? RETRY_TIMEOUT_MS : LOOKUP_TIMEOUT_MS, pending);
+    const timeoutMs = entry.isStale ? RETRY_TIMEOUT_MS : LOOKUP_TIMEOUT_MS;
+    const found = await withTimeoutOr(pending, timeoutMs, undefined).catch(() => undefined);
     const { addresses } = entry;
     if (found !== undefined || addresses === undefined) return found ?? (await pending);
     if (!entry.isStale) {
@@ -87,16 +88,4 @@ export class DnsCache {
       other.addresses = remaining.length > 0 ? remaining : undefined;
     }
   }
-}
-
-/** Resolves to undefined on failure or timeout. */
-function withTimeout<T>(ms: number, pending: Promise<T>): Promise<T | undefined> {
-  return new Promise((resolve) => {
-    const timer = setTimeout(() => resolve(undefined), clampDelay(ms));
-    const end = (value?: T) => {
-      clearTimeout(timer);
-      resolve(value);
-    };
-    pending.then(end, () => end());
-  });
 }

@@ -10,6 +10,7 @@ import {
   type ResolvedAddress,
 } from "../../../core/cluster/servers/server_address.ts";
 import { resolveHost } from "../../transport/address.ts";
+import { withTimeoutOr } from "../../util/timeout.ts";
 
 export type Address = { readonly host: string; readonly port: number };
 type NodeAddress = { readonly id: NodeId; readonly hostname: string; readonly port: number };
@@ -45,12 +46,8 @@ async function resolveAddress(
   return { hosts: reportedBy?.hosts ?? localHosts(), port };
 }
 
-async function addressesOf(host: string): Promise<readonly string[]> {
-  const { promise: timeout, resolve } = Promise.withResolvers<readonly string[]>();
-  const timer = setTimeout(() => resolve([]), DNS_TIMEOUT_MS);
-  const found = resolveHost(host).catch(() => []);
-  return await Promise.race([found, timeout]).finally(() => clearTimeout(timer));
-}
+const addressesOf = (host: string): Promise<readonly string[]> =>
+  withTimeoutOr(resolveHost(host), DNS_TIMEOUT_MS, []).catch(() => []);
 
 function localHosts(): readonly string[] {
   const local = Object.values(networkInterfaces()).flatMap((each) => each ?? []);
