@@ -5,6 +5,7 @@
  */
 import { chownSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
+import { productVersion } from "../../core/base/version.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { runningPidFile, setFlag } from "../cli/load_config.ts";
 import { type Command, defineCommand, usageError } from "../cli/options.ts";
@@ -64,7 +65,6 @@ process exits when its last client disconnects. If the new one fails to start, t
   },
 });
 
-/** A server that does not acknowledge in time is assumed to predate this command. */
 const FIRST_RESPONSE_TIMEOUT_MS = 10_000;
 const POLL_MS = 50;
 
@@ -73,7 +73,7 @@ async function requestUpgrade(
   pid: number,
 ): Promise<Exclude<UpgradeResponse, { readonly kind: "starting" }>> {
   const path = requestPath(pidFile);
-  const request: UpgradeRequest = { program: selfCommand() };
+  const request: UpgradeRequest = { program: selfCommand(), version: productVersion };
   rmSync(path, { force: true });
   try {
     writeFileSync(path, JSON.stringify(request), { flag: "wx", mode: 0o600 });
@@ -91,7 +91,7 @@ async function requestUpgrade(
       if (response === undefined && performance.now() > deadline) {
         return {
           kind: "failed",
-          why: "the running pgpool does not support online upgrade: restart it",
+          why: `process ${pid} did not respond to the upgrade request: restart it`,
         };
       }
     }

@@ -15,9 +15,7 @@ export type HandoverState<Node> = {
   readonly now: number;
   /** The same time in milliseconds since the epoch. */
   readonly movedAt: number;
-  /**
-   * Offset from the node's clock to heartbeat timestamps. Absent with etcd and from older releases.
-   */
+  /** Offset from the node's clock to heartbeat timestamps. Absent with etcd. */
   readonly origin?: number;
 };
 

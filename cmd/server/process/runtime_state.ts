@@ -36,14 +36,14 @@ const runtimeState = z.object({
       id: z.int(),
       hostname: z.string(),
       port: z.int(),
-      byOperator: z.boolean().default(false),
+      byOperator: z.boolean(),
     }),
   ),
   acceptsWrites: z.boolean(),
   reloadCount: z.int(),
   /** The changes that the last reload could not apply. */
-  unapplied: z.array(z.string()).readonly().default([]),
-  blocks: z.array(statementBlockSchema).readonly().default([]),
+  unapplied: z.array(z.string()).readonly(),
+  blocks: z.array(statementBlockSchema).readonly(),
   reloadError: z.object({ detail: z.string(), hint: z.string().optional() }).optional(),
 });
 export type RuntimeState = z.infer<typeof runtimeState>;
@@ -72,6 +72,8 @@ export class RuntimeStateFile {
       detached: [],
       acceptsWrites: false,
       reloadCount: 0,
+      unapplied: [],
+      blocks: [],
     });
   }
 
@@ -133,7 +135,7 @@ export class RuntimeStateFile {
   }
 }
 
-/** Undefined while the server is starting, and for releases that publish no state. */
+/** Undefined while the server is starting, or if it could not write the file. */
 export function readRuntimeState(pidFile: string, pid: number): RuntimeState | undefined {
   try {
     const state = runtimeState.parse(JSON.parse(readFileSync(statePath(pidFile), "utf8")));

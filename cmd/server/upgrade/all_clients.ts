@@ -54,7 +54,7 @@ export class AllClients {
     if (isPausing) requirePaused(gate, database);
   }
 
-  /** For a cancelled PAUSE. Older versions support only `resume`. */
+  /** For a cancelled PAUSE. `resume` would also end the pauses of individual databases. */
   #undoPause(database: string | undefined): void {
     const hasNamedPauses = database === undefined && this.local.gate.pausedByName.length > 0;
     this.act(hasNamedPauses ? "withdraw_pause" : "resume", database).catch(() => {});

@@ -47,12 +47,12 @@ export type UpgradeMessage =
   | {
       readonly kind: "node";
       readonly node?: WatchdogHandover | undefined;
-      readonly hasPrimary?: boolean;
+      readonly hasPrimary: boolean;
     }
   /** The old process rejects the handover. */
   | { readonly kind: "node_stays"; readonly why: string }
-  /** The new process serves clients. Releases that cannot block statements omit `keepsBlocks`. */
-  | { readonly kind: "started"; readonly keepsBlocks?: boolean }
+  /** The new process serves clients. */
+  | { readonly kind: "started" }
   | { readonly kind: "failed"; readonly why: string }
   /** A backend status change, which the old process must apply too. */
   | { readonly kind: "servers"; readonly status: BackendView["status"] }
@@ -81,22 +81,17 @@ export type InheritedState = {
   readonly sockets: readonly SharedSocket[];
   /** The databases that an operator has disabled. */
   readonly disabled?: readonly string[];
+  /** Absent before 0.6.0, which identifies the releases that cannot be upgraded online. */
   readonly blocks?: readonly StatementBlock[];
-  /** The commands that the old process supports. */
-  readonly orders?: readonly string[];
-  /** The old process has no watchdog, and releases failover control on `node_wanted`. */
-  readonly givesUpCharge?: boolean;
 };
 
-// Other releases write this JSON: never rename a field or kind, and make new fields optional.
+// The previous release writes this JSON too: do not rename a field or kind, and make new fields optional.
 
 const inheritedState = z.object({
   channel: z.int(),
   sockets: z.array(z.object({ name: z.string(), descriptor: z.int() })),
   disabled: z.array(z.string()).exactOptional(),
   blocks: z.array(statementBlockSchema).exactOptional(),
-  orders: z.array(z.string()).exactOptional(),
-  givesUpCharge: z.boolean().exactOptional(),
 });
 
 const backendView = z
@@ -131,9 +126,9 @@ const database = z.string().optional();
 const MESSAGE_FIELDS: { readonly [M in UpgradeMessage as M["kind"]]: z.ZodType<Omit<M, "kind">> } =
   {
     node_wanted: z.object({}),
-    node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean().exactOptional() }),
+    node: z.object({ node: watchdogHandover.optional(), hasPrimary: z.boolean() }),
     node_stays: z.object({ why: z.string() }),
-    started: z.object({ keepsBlocks: z.boolean().exactOptional() }),
+    started: z.object({}),
     failed: z.object({ why: z.string() }),
     servers: z.object({ status: backendStatusSchema }),
     primary_lost: z.object({ status: backendStatusSchema }),

@@ -59,13 +59,12 @@ export class Predecessor {
   readonly #accept: () => void;
   readonly #exited = Promise.withResolvers<void>();
   readonly #nodeResponse = Promise.withResolvers<UpgradeMessage>();
-  readonly #supportedCommands: readonly string[];
+  readonly #isSupported: boolean;
   /** Commands with a pending response, by id. */
   readonly #pending = new Map<number, (isComplete: boolean) => void>();
   #log: Log | undefined;
   #lastId = 0;
   #hadPrimary = false;
-  readonly #releasesControl: boolean;
   #onLost: ((nodes: readonly NodeId[]) => void) | undefined;
 
   /** Whether the old process may still serve clients. */
@@ -77,17 +76,10 @@ export class Predecessor {
     return this.#exited.promise;
   }
 
-  private constructor({
-    sockets,
-    disabled = [],
-    blocks = [],
-    orders = [],
-    givesUpCharge = false,
-  }: InheritedState) {
-    this.#releasesControl = givesUpCharge;
+  private constructor({ sockets, disabled = [], blocks }: InheritedState) {
+    this.#isSupported = blocks !== undefined;
     this.disabled = disabled;
-    this.blocks = blocks;
-    this.#supportedCommands = orders;
+    this.blocks = blocks ?? [];
     const unclaimed = new Map(sockets.map(({ name, descriptor }) => [name, descriptor]));
     const { promise: mayAccept, resolve } = Promise.withResolvers<void>();
     let areTheirs = true;
@@ -164,7 +156,7 @@ export class Predecessor {
    * command and ends the wait.
    */
   async command(command: UpgradeCommand, signal: AbortSignal): Promise<boolean> {
-    if (!this.isRunning || !this.#supportedCommands.includes(command.kind)) return true;
+    if (!this.isRunning) return true;
     const id = ++this.#lastId;
     const { promise, resolve } = Promise.withResolvers<boolean>();
     const release = () => {
@@ -180,11 +172,6 @@ export class Predecessor {
 
   /** Applies the blocks to the old process's clients. */
   async setBlocks(blocks: readonly StatementBlock[]): Promise<void> {
-    if (this.isRunning && blocks.length > 0 && !this.#supportedCommands.includes("blocks")) {
-      this.#log?.write("WARNING", "blocks do not apply to the clients of the old process", {
-        detail: "Its release cannot block statements.",
-      });
-    }
     await this.command({ kind: "blocks", blocks }, AbortSignal.timeout(BLOCKS_TIMEOUT_MS));
   }
 
@@ -198,7 +185,7 @@ export class Predecessor {
     const message = await Promise.race([this.#nodeResponse.promise, this.exited]);
     if (message?.kind === "node_stays") throw new PgpoolError(message.why);
     if (message?.kind !== "node") return undefined;
-    this.#hadPrimary = message.hasPrimary === true;
+    this.#hadPrimary = message.hasPrimary;
     return message.node;
   }
 
@@ -208,8 +195,11 @@ export class Predecessor {
    * @throws PgpoolError when this process cannot take over now
    */
   async takeControl({ backend_clustering_mode: mode, use_watchdog }: Config): Promise<void> {
+    if (!this.#isSupported) throw new PgpoolError(unsupportedRelease);
     if (mode === "snapshot_isolation") throw new PgpoolError(needsOneProcess);
-    if (this.#releasesControl && !use_watchdog) await this.takeNode();
+    if (use_watchdog) return;
+    // Nothing would release the virtual IP of a membership that was handed over.
+    if ((await this.takeNode()) !== undefined) throw new PgpoolError(needsWatchdog);
   }
 
   /**
@@ -228,7 +218,7 @@ export class Predecessor {
   /** From now on this process accepts clients, and the old one does not. */
   takeOver(): void {
     this.#accept();
-    this.send({ kind: "started", keepsBlocks: true });
+    this.send({ kind: "started" });
     this.send({ kind: "reload" }); // the configuration may have new servers
   }
 
@@ -271,11 +261,8 @@ export class Predecessor {
    * the request could hit its next statement.
    */
   async cancel(key: CancelKey): Promise<boolean> {
-    const command = cancelCommand(key);
-    if (this.isRunning && this.#supportedCommands.includes("cancel"))
-      return await this.command(command, AbortSignal.timeout(CANCEL_TIMEOUT_MS));
-    this.send({ ...command, id: 0 }); // older versions do not respond
-    return false;
+    if (!this.isRunning) return false;
+    return await this.command(cancelCommand(key), AbortSignal.timeout(CANCEL_TIMEOUT_MS));
   }
 }
 
@@ -288,6 +275,9 @@ function statusKind(state: ClusterState): "servers" | "primary_lost" | undefined
   return state.lostPrimary === undefined ? undefined : "primary_lost";
 }
 
+const unsupportedRelease =
+  "online upgrade requires a running pgpool of version 0.6.0 or later: restart pgpool, or upgrade to 0.6.0 first";
+const needsWatchdog = "an online upgrade cannot turn off use_watchdog: restart pgpool";
 const needsOneProcess =
   "snapshot isolation holds only among the clients of one process: restart pgpool";
 

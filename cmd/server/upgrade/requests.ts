@@ -16,7 +16,7 @@ import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";
 import type { SelfCommand } from "../../cli/self.ts";
 import { serverName } from "../../cli/self.ts";
 import { type InheritedState, inheritanceVariable, openChannel } from "./handover.ts";
-import { type CommandTarget, SuccessorCommands, supportedCommands } from "./successor_commands.ts";
+import { type CommandTarget, SuccessorCommands } from "./successor_commands.ts";
 
 const upgradeResponse = z.discriminatedUnion("kind", [
   z.object({ kind: z.literal("starting") }),
@@ -28,6 +28,8 @@ export type UpgradeResponse = z.infer<typeof upgradeResponse>;
 /** The request file. `pgpool upgrade` creates it, and the server adds its response. */
 export const upgradeRequest = z.object({
   program: z.object({ file: z.string(), args: z.array(z.string()).readonly() }),
+  /** Of the program. Absent up to 0.6.0. */
+  version: z.string().optional(),
   answer: upgradeResponse.optional(),
 });
 export type UpgradeRequest = z.infer<typeof upgradeRequest>;
@@ -141,6 +143,7 @@ export class UpgradeRequests {
         // `pgpool upgrade` was interrupted and has removed the file.
       }
     };
+    if (request.version === undefined) return answer({ kind: "failed", why: noDowngrade });
     const sockets = this.#server.sockets();
     const blocker = this.#inProgress ? "another upgrade is in progress" : this.#blocker;
     if (blocker !== undefined) return answer({ kind: "failed", why: blocker });
@@ -178,8 +181,6 @@ export class UpgradeRequests {
       sockets: sockets.map(({ name }, i) => ({ name, descriptor: FIRST_DESCRIPTOR + 1 + i })),
       disabled: clients.local.gate.named,
       blocks: this.#server.blocks.all,
-      orders: supportedCommands,
-      givesUpCharge: !hasWatchdog,
     };
     log.write("LOG", `starting ${file} to take over from this process`);
     const child = spawn(file, [...args, ...process.argv.slice(2)], {
@@ -189,7 +190,7 @@ export class UpgradeRequests {
     });
     closeDescriptor(childFd);
     this.#starting = { child, missedReload: false };
-    const orders = new SuccessorCommands(this.#server);
+    const commands = new SuccessorCommands(this.#server);
     const endExternalWrites = clients.local.beginExternalWrites();
     let state: "starting" | "serving" | "failed" = "starting";
     const fail = (why: string) => {
@@ -222,8 +223,7 @@ export class UpgradeRequests {
             if (this.#starting?.missedReload) child.kill("SIGHUP");
             this.#starting = undefined;
             child.unref();
-            if (!message.keepsBlocks) this.#warnOfLostBlocks();
-            orders.reportLosses();
+            commands.reportLosses();
             const { pid = 0 } = child;
             const report = () => answer({ kind: "done", pid, clients: clients.local.clientCount });
             return void retire(pid).then(report, report);
@@ -231,7 +231,7 @@ export class UpgradeRequests {
           case "failed":
             return fail(message.why);
           default:
-            return orders.onMessage(message);
+            return commands.onMessage(message);
         }
       },
       onInvalid({ why, id }) {
@@ -239,22 +239,15 @@ export class UpgradeRequests {
         if (id !== undefined) channel.send({ kind: "done", id, isComplete: false });
       },
       onClose() {
-        if (state === "serving") orders.releaseAll();
+        if (state === "serving") commands.releaseAll();
       },
     });
     clients.successor = channel;
   }
-
-  #warnOfLostBlocks(): void {
-    const { blocks, log } = this.#server;
-    if (blocks.all.length === 0) return;
-    const ids = blocks.all.map(({ query_id }) => query_id).join(", ");
-    log.write("WARNING", "the new process cannot block statements", {
-      detail: `Its clients can run these statements again: ${ids}.`,
-    });
-  }
 }
 
+/** Such a process would neither forward commands to this one, nor take failover control from it. */
+const noDowngrade = "a downgrade to version 0.6.0 or earlier requires a restart";
 const needsKernel = "socket handover requires Linux and transport = kernel";
 
 /** Undefined when another user may have written the request, since it names a program to run. */

@@ -19,13 +19,6 @@ export type CommandTarget = {
   readonly process: Pick<ProcessControl, "stop" | "reload">;
 };
 
-export const supportedCommands: readonly UpgradeCommand["kind"][] = [
-  "act",
-  "drain",
-  "cancel",
-  "blocks",
-];
-
 export class SuccessorCommands {
   readonly #server: CommandTarget;
   /** Commands still in effect, by id. */

@@ -1,11 +1,11 @@
-/** The fixtures are JSON text in the format of earlier releases, so that a rename cannot change them. */
+/** The fixtures are JSON text in the format of the previous release, so that a rename cannot change them. */
 import { expect, test } from "bun:test";
 import { parseInheritedState, parseMessage } from "../../../../cmd/server/upgrade/handover.ts";
 
 test.each([
   '{"kind":"node_wanted"}',
   '{"kind":"node","hasPrimary":true}',
-  `{"kind":"node","node":{"now":1.5,"movedAt":2,"origin":0.5,
+  `{"kind":"node","hasPrimary":false,"node":{"now":1.5,"movedAt":2,"origin":0.5,
     "self":{"id":0,"hostname":"a","wdPort":9000,"pgpoolPort":9999,"delegateIp":"","prefix":"/p/"},
     "node":{"state":"LEADER","backends":{"status":{"statuses":[2],"primary":0},"quarantined":[]}}}}`,
   '{"kind":"node_stays","why":"x"}',
@@ -21,7 +21,6 @@ test.each([
   '{"kind":"cancel","id":1,"processId":7,"secret":"00ff"}',
   `{"kind":"blocks","id":1,
     "blocks":[{"query_id":"0123456789abcdef","query":null,"blocked_at":1,"expires_at":2}]}`,
-  '{"kind":"started","keepsBlocks":true}',
   '{"kind":"done","id":1,"isComplete":true}',
   '{"kind":"release","id":1}',
   '{"kind":"redefined","database":"app"}',
@@ -48,9 +47,9 @@ test("an invalid command is reported with its id and field", () => {
   });
 });
 
-test("the inherited state may have unknown fields and commands", () => {
+test("the inherited state may have unknown fields", () => {
   const text = `{"channel":3,"sockets":[{"name":"a","descriptor":4}],
-    "disabled":["app"],"orders":["act","future"],"givesUpCharge":true}`;
+    "disabled":["app"],"blocks":[]}`;
   expect(parseInheritedState(text.replace("{", '{"future":1,'))).toEqual(JSON.parse(text));
   expect(() => parseInheritedState('{"channel":3}')).toThrow("PGPOOL_INHERITANCE");
 });
