@@ -126,27 +126,14 @@ export async function tryDiscoverServers(
   }
 }
 
-/** The distinct password queries: `auth_query` and its per-database overrides. */
+/** The distinct password queries: `auth_query` and its overrides in pools_file. */
 function authQueriesOf(config: Config): readonly AuthQuerySpec[] {
-  if (config.pools !== undefined) {
-    const entries = [...config.pools.databases].filter(
-      ([name, entry]) => !serverOf(config, authEntryOf(config, name) ?? entry),
-    );
-    return authQueriesOfEntries(
-      config,
-      entries.map(([name]) => name),
-    );
-  }
-  const { user, query, dbname } = config.databaseAuth;
-  // sr_check_database represents all databases without overrides.
-  const databases = new Set([
-    config.sr_check_database || "postgres",
-    ...user.keys(),
-    ...query.keys(),
-    ...dbname.keys(),
-  ]);
-  const all = [...databases].flatMap((database) => authQuerySpecOf(config, database) ?? []);
-  return [...new Map(all.map((authQuery) => [JSON.stringify(authQuery), authQuery])).values()];
+  if (config.pools === undefined)
+    return authQueriesOfEntries(config, [config.sr_check_database || "postgres"]);
+  const names = [...config.pools.databases]
+    .filter(([name, entry]) => !serverOf(config, authEntryOf(config, name) ?? entry))
+    .map(([name]) => name);
+  return authQueriesOfEntries(config, names);
 }
 
 /** One database per query, since thousands of logins would overload the server. */

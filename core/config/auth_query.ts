@@ -1,6 +1,5 @@
 /** Password lookup settings: `auth_user`, `auth_query` and related parameters. */
 
-import { ConfigError } from "../base/errors.ts";
 import type { DatabaseEntry } from "./pools/pools_file.ts";
 import { resolvePool } from "./pools/resolve.ts";
 import type { Config } from "./schema.ts";
@@ -23,9 +22,8 @@ export const ROLES_QUERY = `
   SELECT coalesce(json_agg(rolname), '[]') FROM pg_roles JOIN own USING (oid)`;
 
 /** Whether `auth_user` is set, at least for some databases. */
-export const hasAuthUser = ({ auth_user, databaseAuth, pools }: Config): boolean =>
+export const hasAuthUser = ({ auth_user, pools }: Config): boolean =>
   auth_user !== "" ||
-  databaseAuth.user.size > 0 ||
   [...(pools?.databases.values() ?? [])].some((entry) => entry.auth_user !== undefined);
 
 /** Selects the lookup for console users. A client's database name is never empty. */
@@ -39,13 +37,11 @@ export function authQuerySpecOf(config: Config, database: string): AuthQuerySpec
 
 /** The entry whose server runs the lookups for `database`. Undefined for the client's own server. */
 export function authEntryOf(config: Config, database: string): DatabaseEntry | undefined {
-  const { pools, databaseAuth, auth_query_server, auth_dbname } = config;
+  const { pools, auth_query_server, auth_dbname } = config;
   if (auth_query_server === "database") return undefined;
   const entryOf = (name: string) =>
     name === "" ? undefined : (pools?.databases.get(name) ?? pools?.databases.get("*"));
-  return entryOf(
-    entryOf(database)?.auth_dbname ?? databaseAuth.dbname.get(database) ?? auth_dbname,
-  );
+  return entryOf(entryOf(database)?.auth_dbname ?? auth_dbname);
 }
 
 function poolSpecOf(config: Config, database: string): AuthQuerySpec | undefined {
@@ -58,33 +54,4 @@ function consoleSpecOf(config: Config): AuthQuerySpec | undefined {
   const { auth_dbname: name, pools } = config;
   const auth_dbname = pools?.databases.get(name)?.dbname ?? name;
   return poolSpecOf({ ...config, auth_dbname, pools: undefined }, "postgres");
-}
-
-export type DatabaseAuthList =
-  | "database_auth_user_list"
-  | "database_auth_query_list"
-  | "database_auth_dbname_list";
-
-export const isDatabaseAuthList = (name: string): name is DatabaseAuthList =>
-  /^database_auth_(?:user|query|dbname)_list$/.test(name);
-
-/** Lists of queries are separated by semicolons, since a query may contain commas. @throws ConfigError */
-export function parseDatabaseAuth(
-  name: DatabaseAuthList,
-  text: string,
-): ReadonlyMap<string, string> {
-  const separator = name === "database_auth_query_list" ? ";" : ",";
-  const values = new Map<string, string>();
-  for (const item of text.split(separator).map((each) => each.trim())) {
-    if (item === "") continue;
-    const colon = item.indexOf(":");
-    const value = item.slice(colon + 1).trim();
-    if (colon <= 0 || value === "") {
-      throw new ConfigError(`invalid configuration for key "${name}"`, {
-        detail: `"${item}" must have the form database:value`,
-      });
-    }
-    values.set(item.slice(0, colon).trim(), value);
-  }
-  return values;
 }

@@ -2,7 +2,6 @@
 
 import type { MemberTable } from "../base/members.ts";
 import { type NodeId, nodeId } from "../base/state.ts";
-import { type DatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import { parseBackendFlag } from "./flag.ts";
 import type { IndexKind, ParamDef, Value } from "./parameters/param.ts";
 import { INDEX_MAX } from "./parameters/param.ts";
@@ -41,7 +40,6 @@ export function buildConfig(settings: Settings, context: BuildContext): Config {
   }
   const redirects = (name: RedirectListName) => parseRedirects(name, String(scalars[name]));
   const poolModes = (name: PoolModeList) => parsePoolModes(name, String(scalars[name]));
-  const databaseAuth = (name: DatabaseAuthList) => parseDatabaseAuth(name, String(scalars[name]));
   return {
     // Each value has the type of its parameter, which the compiler cannot infer through the loop.
     ...(scalars as unknown as Config),
@@ -60,11 +58,6 @@ export function buildConfig(settings: Settings, context: BuildContext): Config {
     poolModes: {
       user: poolModes("user_pool_mode_list"),
       database: poolModes("database_pool_mode_list"),
-    },
-    databaseAuth: {
-      user: databaseAuth("database_auth_user_list"),
-      query: databaseAuth("database_auth_query_list"),
-      dbname: databaseAuth("database_auth_dbname_list"),
     },
     listsAsWritten,
   };

@@ -115,12 +115,6 @@ export type Config = Scalars & {
     readonly user: ReadonlyMap<string, PoolMode>;
     readonly database: ReadonlyMap<string, PoolMode>;
   };
-  /** Per-database overrides of `auth_user`, `auth_query` and `auth_dbname`. */
-  readonly databaseAuth: {
-    readonly user: ReadonlyMap<string, string>;
-    readonly query: ReadonlyMap<string, string>;
-    readonly dbname: ReadonlyMap<string, string>;
-  };
   /** The original text of each list parameter, which SHOW prints. */
   readonly listsAsWritten: { readonly [name: string]: string };
 };

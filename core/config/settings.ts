@@ -2,7 +2,6 @@
 
 import { ConfigError } from "../base/errors.ts";
 import { isCustomName } from "../base/setting_names.ts";
-import { isDatabaseAuthList, parseDatabaseAuth } from "./auth_query.ts";
 import {
   ConfigFileError,
   type ConfigLocation,
@@ -15,6 +14,7 @@ import { type Context, INDEX_MAX, type ParamDef, type Value } from "./parameters
 import { findParam, type ParamName, params } from "./parameters/params.ts";
 import { isPoolModeList, parsePoolModes } from "./pool_modes.ts";
 import { isRedirectList, parseRedirects } from "./redirect.ts";
+import { rejectRemoved } from "./removed.ts";
 import { initialValue, parseValue, type ValueWarning } from "./value.ts";
 
 export type SettingEntry = {
@@ -100,13 +100,13 @@ export type Assignment = {
 export function readSetting(setting: Setting): Assignment | "unknown" {
   const { name, value: text, file, line } = setting;
   try {
+    rejectRemoved(name);
     const target = targetOf(name);
     if (target === undefined) return "unknown";
     const { value, warnings } = parseValue(name, target.row, text);
     if (target.name === "backend_flag") parseBackendFlag(name, text);
     if (isRedirectList(target.name)) parseRedirects(target.name, text);
     if (isPoolModeList(target.name)) parsePoolModes(target.name, text);
-    if (isDatabaseAuthList(target.name)) parseDatabaseAuth(target.name, text);
     if (target.name === "custom_setting_list") checkCustomSettings(name, text);
     const messages = [...warnings, ...characterWarnings(name, text)].map((warning) => ({
       severity: "WARNING" as const,

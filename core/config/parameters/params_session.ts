@@ -284,27 +284,6 @@ export const authenticationParams = {
     since: "0.1",
     brief: "Time to cache an auth_query result, unless a login fails; 0 disables caching",
   },
-  database_auth_user_list: {
-    type: "string",
-    initial: "",
-    context: "reload",
-    since: "0.1",
-    brief: "Per-database auth_user, as in app:checker,report:other",
-  },
-  database_auth_query_list: {
-    type: "string",
-    initial: "",
-    context: "reload",
-    since: "0.1",
-    brief: "Per-database auth_query, as in app:SELECT …;report:SELECT …",
-  },
-  database_auth_dbname_list: {
-    type: "string",
-    initial: "",
-    context: "reload",
-    since: "0.1",
-    brief: "Per-database auth_dbname, as in app:accounts",
-  },
 } as const satisfies ParamDefs;
 
 export const sslParams = {

@@ -82,13 +82,13 @@ export function resolvePool(
   config: Config,
   { database: name, user: clientUser }: { readonly database: string; readonly user: string },
 ): PoolSettings | undefined {
-  const { pools, poolModes, databaseAuth } = config;
+  const { pools, poolModes } = config;
   const entry = pools ? (pools.databases.get(name) ?? pools.databases.get("*")) : NO_OPTIONS;
   if (entry === undefined) return undefined;
   const { dbname = name, user = clientUser } = entry;
   const userEntry = pools?.users.get(user) ?? NO_OPTIONS;
   const clientEntry = pools?.users.get(clientUser) ?? NO_OPTIONS;
-  const authName = entry.auth_dbname ?? databaseAuth.dbname.get(name) ?? config.auth_dbname;
+  const authName = entry.auth_dbname ?? config.auth_dbname;
   return {
     name,
     clientUser,
@@ -112,8 +112,8 @@ export function resolvePool(
       toMs(clientEntry.client_idle_timeout || config.client_idle_timeout) || undefined,
     connectQuery: entry.connect_query ?? "",
     startupSettings: startupSettingsOf(entry),
-    authUser: entry.auth_user ?? databaseAuth.user.get(name) ?? config.auth_user,
-    authQuery: entry.auth_query ?? databaseAuth.query.get(name) ?? config.auth_query,
+    authUser: entry.auth_user ?? config.auth_user,
+    authQuery: entry.auth_query ?? config.auth_query,
     authDbname: (pools?.databases.get(authName)?.dbname ?? authName) || dbname,
   };
 }

@@ -3,6 +3,7 @@
  * authenticates against it, and its client key is used to log in to every server.
  */
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
+import { writeFileSync } from "node:fs";
 import {
   type ErrorFields,
   eventually,
@@ -185,15 +186,10 @@ test("the auth query, user and database can be set per database", async () => {
   await primary.sql(`CREATE FUNCTION public.password_of(name text, OUT text, OUT text)
     LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog
     AS 'SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1'`);
-  const pgpool = await start(own, {
-    config: {
-      auth_user: "",
-      auth_password: "secret",
-      database_auth_user_list: "test:checker",
-      database_auth_query_list: "test:SELECT * FROM password_of($1)",
-      database_auth_dbname_list: "test:test",
-    },
-  });
+  const pools_file = `${own.makeDir("pools")}/pools.ini`;
+  const entry = "auth_user=checker auth_query='SELECT * FROM password_of($1)' auth_dbname=test";
+  writeFileSync(pools_file, `[databases]\ntest = ${entry}\n* =\n`);
+  const pgpool = await start(own, { config: { auth_user: "", pools_file } });
   expect(await attempt(pgpool, "alice", "secret")).toBe("in");
   expect(await attempt(pgpool, "alice", "wrong")).toBe(wrong);
   expect(await attempt(pgpool, "alice", "secret", "postgres")).not.toBe("in");
