@@ -25,12 +25,6 @@ export function formatAdvice(advice: readonly Advice[]): string {
     .join("");
 }
 
-/** Scripts depend on the released keys and values, which differ from the internal names. */
 export function formatAdviceJson(advice: readonly Advice[]): string {
-  const entries = advice.map(({ impact, message, fix }) => ({
-    harm: impact === "monitoring" ? "blindness" : impact,
-    message,
-    cure: fix,
-  }));
-  return `${JSON.stringify(entries)}\n`;
+  return `${JSON.stringify(advice, ["impact", "message", "fix"])}\n`;
 }

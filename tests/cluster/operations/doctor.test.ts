@@ -27,18 +27,18 @@ test("doctor lists fixes, most severe first", async () => {
   });
   const doctor = async () => {
     const { code, stdout } = await runCommand([path, "doctor", "-f", pgpool.configPath, "--json"]);
-    const advice = JSON.parse(stdout) as { readonly harm: string; readonly message: string }[];
+    const advice = JSON.parse(stdout) as { readonly impact: string; readonly message: string }[];
     return { code, advice };
   };
   const { code, advice } = await doctor();
   expect(code).toBe(1);
-  const messages = advice.map(({ harm, message }) => `${harm}: ${message}`);
+  const messages = advice.map(({ impact, message }) => `${impact}: ${message}`);
   expect(messages).toContain(
     "failover: failover_command cannot run: /no/such/script does not exist",
   );
   expect(messages.filter((message) => /outage|data|clock/.test(message))).toEqual([]);
   await standbys[0]?.stop("immediate");
-  expect((await doctor()).advice[0]).toMatchObject({ harm: "outage" });
+  expect((await doctor()).advice[0]).toMatchObject({ impact: "outage" });
 });
 
 const runDoctor = (pgpool: Pgpool, ...args: readonly string[]) =>
