@@ -130,8 +130,6 @@ Maintainer: pgpool maintainers <maintainers@pgpool.invalid>
 Section: database
 Priority: optional
 Depends: libc6, adduser
-Conflicts: pgpool
-Replaces: pgpool
 Description: ${description}
 `,
   );

@@ -71,7 +71,7 @@ export async function executePcpCommand(
     case "switchover_dry_run": {
       const node = promotable(services.view(), requireInteger(command.argument));
       const options = command.kind === "promote_node" ? command : DRY_RUN;
-      // Older clients ignore strings after the acknowledgement. Notices would be truncated.
+      // The clients of Pgpool-II ignore strings after the acknowledgement. Notices would be truncated.
       const warnings = await services.promoteNode(node, options);
       return { frames: [encodeTexts(replyTypeCode(command), warnings)] };
     }

@@ -7,7 +7,6 @@ import {
   functionsToCheck,
   workloadAdvice,
 } from "../../core/admin/workload_advice.ts";
-import { BackendRefused } from "../../core/auth/client.ts";
 import { printableLine } from "../../core/base/printable.ts";
 import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isUsed } from "../../core/config/schema.ts";
@@ -21,7 +20,6 @@ import {
 } from "../../proxy/backend/connection.ts";
 import { privilegeAdvice } from "./doctor_privileges.ts";
 
-const UNDEFINED_OBJECT = "42704";
 const LOOKUP_TIMEOUT_MS = 10_000;
 
 export type WorkloadResult = Workload | "other_version";
@@ -30,14 +28,8 @@ export type WorkloadResult = Workload | "other_version";
 export type LockWaiterCounts = ReadonlyMap<number | undefined, number>;
 
 export async function readWorkload(pgpool: Backend): Promise<WorkloadResult> {
-  try {
-    const [row] = await queryRows(pgpool, "SHOW pool_workload");
-    return workloadSchema.safeParse(JSON.parse(row?.[0] ?? "null")).data ?? "other_version";
-  } catch (error) {
-    // An older pgpool forwards the command to PostgreSQL.
-    if (error instanceof BackendRefused && error.code === UNDEFINED_OBJECT) return "other_version";
-    throw error;
-  }
+  const [row] = await queryRows(pgpool, "SHOW pool_workload");
+  return workloadSchema.safeParse(JSON.parse(row?.[0] ?? "null")).data ?? "other_version";
 }
 
 export async function analyzeWorkload(

@@ -69,9 +69,7 @@ function reportOf({ records }: PcpReply): Statements {
 }
 
 function formatReport({ statements, total }: Statements): string {
-  // A server before 0.6.0 omits the prepared calls.
-  const defaults = { prepared_calls: 0, prepared_share: 0 };
-  const { columns, rows } = statementTable(statements.map((row) => ({ ...defaults, ...row })));
+  const { columns, rows } = statementTable(statements);
   const cells = rows.map((row) => row.map((text = "") => printableLine(text, CELL_LENGTH_MAX)));
   return `${formatTable({ columns, rows: cells })}\n(${rows.length} of ${total} statements)`;
 }

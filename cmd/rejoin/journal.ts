@@ -40,7 +40,7 @@ const recordSchema = z.object({
   control: z.string(),
   walDirectory: z.string().optional(),
   tablespaces: z.record(z.string(), z.string()),
-  /** Absent if the data is overwritten in place: by pg_rewind, or in release 0.4.0 by any copy. */
+  /** Absent if pg_rewind overwrites the data in place. */
   swap: swapSchema.optional(),
 });
 

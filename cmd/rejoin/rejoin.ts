@@ -54,11 +54,8 @@ export async function rejoin(job: Job): Promise<string> {
   if (hasData) await server.requireOwnConfig();
   requireNoPromotionOption(server, primary.major);
   await requireOwnLocations(job);
-  // Release 0.4.0 copied in place, so the files of an incomplete new standby are the primary's.
-  const isPartialCopy = interrupted?.control === "" && interrupted.swap === undefined;
-  const keepsOwnFiles = !isPartialCopy && hasOwnFiles(directory, primary.major);
-  const ownSettings = isPartialCopy ? undefined : server;
-  const replication = await chooseReplication(programs, primary, ownSettings, overrides);
+  const keepsOwnFiles = hasOwnFiles(directory, primary.major);
+  const replication = await chooseReplication(programs, primary, server, overrides);
   const { name, slot } = replication;
   await testReplicationLogin(programs, replication);
   if (name === DEFAULT_NAME) {

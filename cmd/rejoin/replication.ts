@@ -34,10 +34,10 @@ export const DEFAULT_NAME = "walreceiver";
 export async function chooseReplication(
   programs: Programs,
   primary: Primary,
-  server: Server | undefined,
+  server: Server,
   overrides: Overrides,
 ): Promise<Replication> {
-  const setting = async (name: string) => (await server?.setting(name)) ?? "";
+  const setting = (name: string) => server.setting(name);
   const own: Conninfo = parseConninfo(await setting("primary_conninfo")) ?? new Map();
   const ownSlot = await setting("primary_slot_name");
   const ownPort = Number(await setting("port")) || primary.port;

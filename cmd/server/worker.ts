@@ -326,7 +326,7 @@ class Worker {
     const serve = (conn: Conn) => this.#engine.accept(conn);
     const clients = new PassedClients(descriptors.clients, (socket) => {
       this.#receivedClients++;
-      if (socket !== undefined) raw.adopt(socket, serve);
+      if (socket !== undefined) raw.open(socket, serve);
       else this.#log.write("WARNING", "a client was rejected: out of file descriptors");
       this.#loadChanged();
     });

@@ -24,8 +24,8 @@ export type Holder = {
   readonly application: string;
   /** The last statement sent, without constants. */
   readonly query: string;
-  /** As in the statement statistics. Version 0.5.0 does not report it. */
-  readonly queryId?: string | undefined;
+  /** As in the statement statistics. */
+  readonly queryId: string;
   /** Differs from the pool's user if that is forced. */
   readonly clientUser: string;
   /** One of the clients, from a recent sample. */

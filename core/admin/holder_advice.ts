@@ -37,7 +37,7 @@ export function dominantCause(holders: readonly HolderTime[]): Cause | undefined
 /** Lines that show how to block the active statement that dominates a pool, if one does. */
 export function blockCommandAdvice(holders: readonly HolderTime[]): string[] {
   const active = holders.filter(({ state, queryId }) => state === "active" && queryId);
-  const [top] = sumHoldersBy(active, ({ queryId = "" }) => queryId);
+  const [top] = sumHoldersBy(active, ({ queryId }) => queryId);
   if (top === undefined || top.seconds <= totalSeconds(holders) * DOMINANT_SHARE_MIN) return [];
   if (whyNotBlockable(top.query) ?? statementsSharingId(top.query)) return [];
   return [

@@ -8,7 +8,6 @@ import type {
   AdminView,
   ConsoleClientView,
   DatabaseTraffic,
-  FenceWaitsView,
   Histogram,
   LoginDelaysView,
   LoginDelayView,
@@ -23,10 +22,7 @@ import type {
   WaitingView,
 } from "./view.ts";
 
-type NodeStats = Pick<NodeView, "counters" | "reasons" | "waits"> & {
-  /** Version 0.3.0 does not report it. */
-  readonly fence?: FenceWaitsView;
-};
+type NodeStats = Pick<NodeView, "counters" | "reasons" | "waits" | "fence">;
 
 /** A serializable snapshot of one worker's view. */
 export type WorkerReport = {
@@ -38,10 +34,8 @@ export type WorkerReport = {
   readonly serverPools: readonly ServerPoolView[];
   readonly waiting: readonly WaitingView[];
   readonly times: TimesView;
-  /** Version 0.4.0 does not report it. */
-  readonly isolation?: readonly PoolIsolation[];
-  /** Version 0.4.0 and exited workers do not report it. */
-  readonly holders?: readonly PoolHolder[];
+  readonly isolation: readonly PoolIsolation[];
+  readonly holders: readonly PoolHolder[];
   readonly loginFailures: ReadonlyMap<string, number>;
   readonly loginDelays: LoginDelaysView;
   /** By node id. */
@@ -71,7 +65,7 @@ export function mergedView(local: AdminView, reports: readonly WorkerReport[]): 
     waiting: () => all(({ waiting }) => waiting),
     times: () => mergeTimes(reports.map(({ times }) => times)),
     isolation: () => isolationOf(reports),
-    holders: () => mergeHolders(all(({ holders = [] }) => holders)),
+    holders: () => mergeHolders(all(({ holders }) => holders)),
     loginFailures: () => mergeLoginFailures(reports),
     loginDelays: () => mergeDelays(reports.map(({ loginDelays }) => loginDelays)),
   };
@@ -82,7 +76,7 @@ export function exitedWorkersReport(reports: readonly WorkerReport[]): WorkerRep
   const usage = sumOf<ProcessUsage>(reports.map((report) => report.usage));
   const [longest = []] = reports.map(({ nodes }) => nodes).sort((a, b) => b.length - a.length);
   return {
-    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
+    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [], holders: [] },
     times: { ...mergeTimes(reports.map(({ times }) => times)), perSecond: new Map() },
     isolation: isolationOf(reports).map(totalsOnly),
     loginFailures: mergeLoginFailures(reports),
@@ -95,24 +89,18 @@ export function exitedWorkersReport(reports: readonly WorkerReport[]): WorkerRep
   };
 }
 
-const NO_FENCE_WAITS: FenceWaitsView = { waits: 0, timeouts: 0, waitMs: 0 };
-
-function mergeNodeStats(
-  local: NodeStats,
-  id: number,
-  reports: readonly WorkerReport[],
-): Required<NodeStats> {
+function mergeNodeStats(local: NodeStats, id: number, reports: readonly WorkerReport[]): NodeStats {
   const parts = reports.flatMap(({ nodes }) => nodes[id] ?? []);
   return {
     counters: sumOf<NodeCountersView>(parts.map(({ counters }) => counters)) ?? local.counters,
     reasons: sumByIndex(parts.map(({ reasons }) => reasons)),
     waits: sumByIndex(parts.map(({ waits }) => waits)),
-    fence: sumOf(parts.flatMap(({ fence }) => fence ?? [])) ?? NO_FENCE_WAITS,
+    fence: sumOf(parts.map(({ fence }) => fence)) ?? local.fence,
   };
 }
 
 const isolationOf = (reports: readonly WorkerReport[]): readonly PoolIsolation[] =>
-  mergeIsolation(reports.flatMap(({ isolation = [] }) => isolation));
+  mergeIsolation(reports.flatMap(({ isolation }) => isolation));
 
 const mergeLoginFailures = (reports: readonly WorkerReport[]): ReadonlyMap<string, number> =>
   mergeMaps(

@@ -28,7 +28,7 @@ const isolationCount = z.object({
 const holder = z.object({
   state: z.enum(holderStates).catch("internal"),
   ...{ pinReason: text, application: text, query: text, clientUser: text, pid: count },
-  ...{ queryId: text.optional(), seconds: count, isRedacted: z.boolean().optional() },
+  ...{ queryId: text, seconds: count, isRedacted: z.boolean().optional() },
 });
 
 export const workloadSchema = z.object({
@@ -48,8 +48,8 @@ export const workloadSchema = z.object({
   functions: z.array(z.object({ database: text, name: text, calls: count })),
   /** Statements that auto_prepare would apply to. Empty if it is on. */
   unprepared: z.array(z.object({ query: text, calls: count, meanMs: count })),
-  /** Calls with the prepare reason `cache_full`. Version 0.5.0 omits it. */
-  cacheFullCalls: count.default(0),
+  /** Calls with the prepare reason `cache_full`. */
+  cacheFullCalls: count,
   pools: z.array(
     z.object({
       ...{ server: text.optional(), node: count.optional(), database: text, user: text },
@@ -58,21 +58,18 @@ export const workloadSchema = z.object({
       ...{ waits: count, waitSeconds: count, timeouts: count },
       /** Of all users of the database. */
       querySeconds: count,
-      /** Version 0.4.0 omits it. */
       holders: z.array(holder).optional(),
     }),
   ),
-  /** The shared pools of the cluster, by their names on the server. Version 0.5.0 omits it. */
-  logins: z.array(z.object({ database: text, user: text })).default([]),
-  /** See `PoolIsolation`. Version 0.4.0 omits it. */
-  isolation: z
-    .array(
-      z.object({
-        ...{ database: text, user: text, recentTransactions: count },
-        ...{ counts: z.array(isolationCount).readonly(), isRedacted: z.boolean().optional() },
-      }),
-    )
-    .default([]),
+  /** The shared pools of the cluster, by their names on the server. */
+  logins: z.array(z.object({ database: text, user: text })),
+  /** See `PoolIsolation`. */
+  isolation: z.array(
+    z.object({
+      ...{ database: text, user: text, recentTransactions: count },
+      ...{ counts: z.array(isolationCount).readonly(), isRedacted: z.boolean().optional() },
+    }),
+  ),
 });
 export type Workload = z.infer<typeof workloadSchema>;
 

@@ -207,8 +207,6 @@ export interface RawSockets {
   listenActivated(socket: SharedSocket, onSocket: (socket: AcceptedSocket) => void): Listener;
   /** Starts reading. `onConn` is not called if the client has already disconnected. */
   open(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
-  /** Like `open`, for a socket accepted by another process. */
-  adopt(socket: AcceptedSocket, onConn: (conn: Conn) => void): void;
   close(socket: AcceptedSocket): void;
   /**
    * Calls `onReadable` on every loop iteration while the descriptor is readable, for the life of

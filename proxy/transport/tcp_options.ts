@@ -17,7 +17,6 @@ export function withTcpOptions(transport: Transport, options: TcpOptions): Trans
       raw: {
         ...raw,
         open: (socket, onConn) => raw.open(socket, (conn) => onConn(configure(conn))),
-        adopt: (socket, onConn) => raw.adopt(socket, (conn) => onConn(configure(conn))),
       },
     }),
   };

@@ -45,7 +45,7 @@ export function countsOf({ cluster, meters, loginDelays, loginFailures }: Engine
   const { state, counters } = cluster;
   const { user, system } = process.cpuUsage();
   return {
-    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [] },
+    ...{ slots: [], pooledClients: [], serverPools: [], waiting: [], servers: [], holders: [] },
     times: { ...timesOf(meters), perSecond: new Map() },
     isolation: meters.isolation.map(totalsOnly),
     loginFailures,

@@ -19,8 +19,7 @@ const tones: Readonly<Record<Holder["state"], Tone>> = {
   internal: "idle",
 };
 
-/** Version 0.4.0 omits the key, and may respond to an open page during an online upgrade. */
-export function renderHolders({ holders = [] }: Overview, block: BlockDialog): void {
+export function renderHolders({ holders }: Overview, block: BlockDialog): void {
   byId("holders-section").hidden = holders.length === 0;
   replaceContent(byId("holders"), table(columnsOf(block), holders));
 }

@@ -14,8 +14,7 @@ type Cause = Overview["isolation"]["causes"][number];
 const POOLS_MAX = 5;
 
 export function renderIsolation({ isolation }: Overview): void {
-  // Version 0.4.0 omits the key, and may respond to an open page during an online upgrade.
-  const { pools = [], causes = [] } = isolation ?? {};
+  const { pools, causes } = isolation;
   byId("isolation-summary").textContent =
     pools.length > POOLS_MAX ? `top ${POOLS_MAX} of ${pools.length} pools` : "";
   const hint = "Checks and resets of session state on shared connections appear here.";

@@ -8,8 +8,7 @@ import { badge, type Column, note, table } from "./widgets.ts";
 
 type Row = Overview["locks"][number];
 
-/** Version 0.5.0 omits the key, and may respond to an open page during an online upgrade. */
-export function renderLocks({ locks = [] }: Overview): void {
+export function renderLocks({ locks }: Overview): void {
   const chains = locks.filter(({ lock }) => lock !== null);
   const notes = locks.filter((row) => row.note !== null);
   byId("locks-section").hidden = locks.length === 0;

@@ -31,8 +31,7 @@ export function renderReads({ reads: { primary, standby, reasons }, nodes }: Ove
 }
 
 function fenceItems({ node_id, wal_fence }: OverviewNode): readonly HTMLElement[] {
-  // Version 0.3.0 omits the key, and may respond to an open page during an online upgrade.
-  if (!wal_fence?.waits) return [];
+  if (wal_fence.waits === 0) return [];
   const { waits, wait_seconds, timeouts } = wal_fence;
   const mean = milliseconds((1000 * wait_seconds) / waits);
   const summary = `${counted(waits, "wait")}, mean ${mean}, ${counted(timeouts, "timeout")}`;

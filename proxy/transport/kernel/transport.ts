@@ -102,11 +102,6 @@ function rawSocketsOn(poller: EpollPoller, inherited?: InheritedSockets): RawSoc
       );
     },
     open: (socket, onConn) => open(poller, socket, onConn),
-    adopt(socket, onConn) {
-      // The main process may be of a release that used io_uring, with blocking sockets.
-      libc().fcntl(socket.descriptor, F_SETFL, O_NONBLOCK);
-      open(poller, socket, onConn);
-    },
     close: ({ descriptor }) => void libc().close(descriptor),
     watch: (descriptor, onReadable) => poller.watch(descriptor, onReadable),
   };
@@ -165,7 +160,7 @@ function listenInherited(
   const { descriptor } = socket;
   // Child processes must not inherit the socket.
   libc().fcntl(descriptor, F_SETFD, FD_CLOEXEC);
-  // Releases that used io_uring hand over blocking sockets.
+  // systemd passes blocking sockets.
   libc().fcntl(descriptor, F_SETFL, libc().fcntl(descriptor, F_GETFL, 0) | O_NONBLOCK);
   if (backlog !== undefined) libc().listen(descriptor, backlog);
   let acceptor: Acceptor | undefined;

@@ -40,6 +40,8 @@ const report = (change: Partial<WorkerReport>): WorkerReport => ({
   },
   nodes: [view.node(nodeId(0)), view.node(nodeId(1))],
   servers: [],
+  isolation: [],
+  holders: [],
   usage: { cpuSeconds: 2, residentBytes: 10 },
   ...change,
 });
@@ -69,12 +71,10 @@ test("the clients of several workers are shown as those of one pgpool", () => {
   });
 });
 
-test("fence waits are summed over running and exited workers that report them", () => {
-  const older = report({ nodes: report({}).nodes.map(({ fence: _, ...stats }) => stats) });
-  const fenceOf = (...reports: WorkerReport[]) => mergedView(view, reports).node(nodeId(1)).fence;
-  const exited = exitedWorkersReport([older, report({})]);
-  expect(fenceOf(older, exited, report({}))).toEqual({ waits: 16, timeouts: 4, waitMs: 60 });
-  expect(fenceOf(older)).toEqual({ waits: 0, timeouts: 0, waitMs: 0 });
+test("fence waits are summed over running and exited workers", () => {
+  const exited = exitedWorkersReport([report({})]);
+  const { fence } = mergedView(view, [exited, report({})]).node(nodeId(1));
+  expect(fence).toEqual({ waits: 16, timeouts: 4, waitMs: 60 });
 });
 
 test("counters of exited workers are merged into one report", () => {

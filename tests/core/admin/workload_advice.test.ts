@@ -132,7 +132,7 @@ test("reports isolation work, not the pool size, as the cause of a busy pool", (
 test("lists the holders of a full pool, and reports idle transactions as the cause", () => {
   const holder = (seconds: number, changes: Partial<HolderTime>): HolderTime => ({
     ...{ state: "idle_in_transaction", pinReason: "", application: "web", clientUser: "app" },
-    ...{ query: "TABLE carts", pid: 7, seconds, ...changes },
+    ...{ query: "TABLE carts", queryId: "", pid: 7, seconds, ...changes },
   });
   const holders = [
     holder(40, {}),
@@ -165,7 +165,7 @@ test("shows the block command only for a dominant active statement that needs no
   expect(advice({}, { application: "jobs" }, { queryId: "b2" })).toMatch(/block_statement .* a1/);
   for (const other of [
     advice({}, { queryId: "b2" }),
-    advice({ queryId: undefined }),
+    advice({ queryId: "" }),
     advice({ state: "waiting" }),
     advice({ query: "DO $1" }),
     advice({ query: "COMMIT" }),

@@ -5,7 +5,7 @@ import { HolderStats, SOURCES_MAX } from "../../../proxy/stats/holder_stats.ts";
 
 const sample = (changes: Partial<PoolHolder> = {}): PoolHolder => ({
   ...{ database: "shop", user: "app", clientUser: "app", state: "active", pinReason: "" },
-  ...{ application: "web", query: "SELECT $1", pid: 1, seconds: 1, ...changes },
+  ...{ application: "web", query: "SELECT $1", queryId: "", pid: 1, seconds: 1, ...changes },
 });
 
 test("sums the clients of a statement, with shares per pool", () => {
