@@ -55,7 +55,7 @@ import type { MessageBudget } from "../session/handler/message_budget.ts";
 import { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import { SharedRouteCaches } from "../session/routing/route_cache.ts";
-import type { StatementBlocks } from "../session/statements/statement_blocks.ts";
+import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { AccessValidator } from "../slot_pool/access_validator.ts";
@@ -103,7 +103,7 @@ export interface ProcessServices {
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
   readonly unnamedBudget: UnnamedBudget;
-  readonly blocks: StatementBlocks;
+  readonly policies: StatementPolicies;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -186,7 +186,7 @@ export class ClusterEngine implements LoginEngine {
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
   readonly unnamedBudget: UnnamedBudget;
-  readonly blocks: StatementBlocks;
+  readonly policies: StatementPolicies;
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
@@ -210,7 +210,7 @@ export class ClusterEngine implements LoginEngine {
     this.meters = process.meters;
     this.messageBudget = process.messageBudget;
     this.unnamedBudget = process.unnamedBudget;
-    this.blocks = process.blocks;
+    this.policies = process.policies;
     this.loginDelays = process.loginDelays;
     this.cancelKeys = process.cancelKeys;
     this.console = process.console;

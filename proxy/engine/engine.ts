@@ -34,6 +34,7 @@ import type { StatementParser } from "../parser/parser.ts";
 import { MessageBudget } from "../session/handler/message_budget.ts";
 import { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import { StatementBlocks } from "../session/statements/statement_blocks.ts";
+import { StatementPolicies } from "../session/statements/statement_policies.ts";
 import { Gate } from "../slot_pool/gate.ts";
 import { type BackendSet, Pool } from "../slot_pool/pool.ts";
 import { type SlotRecord, Slots } from "../slot_pool/slots.ts";
@@ -135,6 +136,7 @@ export class Engine implements ProcessServices {
   readonly messageBudget = new MessageBudget();
   readonly unnamedBudget = new UnnamedBudget();
   readonly gate = new Gate();
+  readonly policies = new StatementPolicies();
   readonly blocks = new StatementBlocks();
   readonly clients: Clients;
   readonly clusters: Clusters;
@@ -293,8 +295,12 @@ export class Engine implements ProcessServices {
 
   setBlocks(blocks: readonly StatementBlock[]): void {
     this.blocks.replace(blocks);
-    if (this.blocks.isActive)
-      this.clients.each((client) => client.cancellation.rejectWaitingIfBlocked());
+    if (blocks.length === 0) {
+      this.policies.disable(this.blocks);
+      return;
+    }
+    this.policies.enable(this.blocks);
+    this.clients.each((client) => client.cancellation.rejectWaitingIfBlocked());
   }
 
   // ---------------------------------------------------------------- cancel requests

@@ -219,6 +219,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     const { session } = this;
     this.leases?.inherit(leases);
     session.requests.inherit?.(previous.session.router);
+    session.admission.inherit(previous.session.admission);
     this.#config.inherit(previous.#config, session.router);
     session.observer = this.recorder.observer;
     this.servers.attachAll();

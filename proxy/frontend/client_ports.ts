@@ -15,7 +15,7 @@ import type {
 import type { OwnPid } from "../session/protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
-import type { StatementBlocks } from "../session/statements/statement_blocks.ts";
+import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import type { StatementSharing } from "../session/statements/statement_sharing.ts";
 import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
 import type { ClientMonitors } from "./client_monitors.ts";
@@ -78,8 +78,8 @@ export class ClientPorts<Client extends PortsClient> implements SessionPorts {
     return this.leases?.state.statements;
   }
 
-  get blocks(): StatementBlocks {
-    return this.#engine.blocks;
+  get policies(): StatementPolicies {
+    return this.#engine.policies;
   }
 
   get needsWarnings(): boolean {

@@ -15,7 +15,7 @@ import type { ChunkCount } from "../session/handler/other_sessions.ts";
 import type { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
 import type { RoutingEngine } from "../session/routing/router.ts";
-import type { StatementBlocks } from "../session/statements/statement_blocks.ts";
+import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import type { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { PoolingEngine } from "../shared_pool/user_pools.ts";
 import type { BackendSet, Pool } from "../slot_pool/pool.ts";
@@ -52,7 +52,7 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly meters: Meters;
   readonly messageBudget: MessageBudget;
   readonly unnamedBudget: UnnamedBudget;
-  readonly blocks: StatementBlocks;
+  readonly policies: StatementPolicies;
   readonly servers: ServerProbes;
   /** `clock()` at the last tick; cheap enough to read per chunk. */
   readonly coarseNow: number;

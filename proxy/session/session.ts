@@ -30,7 +30,7 @@ import { keepingWarnings } from "./protocol/warning_level.ts";
 import type { NodeWait } from "./replication/node_wait.ts";
 import { ReplicatedRequests } from "./replication/replicated_requests.ts";
 import type { SessionRouter } from "./routing/router.ts";
-import { peekAnyStatement } from "./statements/peek_statement.ts";
+import { StatementAdmission } from "./statements/statement_admission.ts";
 
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a primary node");
 const failedEnd: SessionEnd = { kind: "broken", reason: "internal error" };
@@ -63,6 +63,7 @@ export class Session implements HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
+  readonly admission: StatementAdmission;
   #stateFlags: SessionStateFlags;
   /** How the session will end when the nodes have finished what they are doing. */
   #pendingEnd: SessionEnd | undefined;
@@ -71,6 +72,7 @@ export class Session implements HandledSession {
     this.ports = options.ports;
     this.router = options.router;
     this.#stateFlags = options.transparent === true ? stateFlag.other : stateFlag.nothing;
+    this.admission = new StatementAdmission(options.ports.policies, options.router);
     this.stream = new ClientStream(this, options.messageBudget, options.bufferedSizeMax);
     const { replication } = options;
     this.requests =
@@ -200,15 +202,14 @@ export class Session implements HandledSession {
       }
       if (expects === "data" && !copyTypes.includes(type))
         return requests.unexpectedInCopy(type, at, end);
-      if (expects === "rollback" && statementTypes.includes(type))
-        return requests.afterFailedBegin?.(bytes.subarray(at, end), isComplete) === true;
     }
-    if (this.ports.blocks?.isActive === true) {
-      const message = bytes.subarray(at, end);
-      const error = this.#blockError(message);
-      const isHandled = error && requests.rejectBlocked(message, error);
+    if (this.admission.policies.isActive) {
+      const error = this.admission.checkMessage(bytes, at, end);
+      const isHandled = error && requests.rejectStatement(bytes.subarray(at, end), error);
       if (isHandled !== undefined) return isHandled;
     }
+    if (expects === "rollback" && statementTypes.includes(type))
+      return requests.afterFailedBegin?.(bytes.subarray(at, end), isComplete) === true;
     switch (type) {
       case FRONTEND.Query:
         return requests.query(bytes, at, end, isComplete);
@@ -242,23 +243,11 @@ export class Session implements HandledSession {
     }
   }
 
-  /**
-   * An unnamed Parse is rejected too, since it takes a connection and locks. A named one is accepted,
-   * as after REVOKE: psycopg would keep using the name of a failed one. An open portal may finish.
-   */
-  #blockError(message: Uint8Array): Uint8Array | undefined {
-    if (message[0] === FRONTEND.Parse && message[5] !== 0) return undefined;
-    const statement = peekAnyStatement(this.router, message);
-    return statement && this.ports.blocks?.errorFor(statement);
-  }
-
-  /**
-   * Whether the message that waits to be sent belongs to a blocked statement. A request that waits on
-   * the fast path returns to `message`, which checks it again.
-   */
+  /** Whether a policy now rejects the statement that waits to be sent. */
   hasBlockedWaiting(): boolean {
-    const error = this.run(() => this.stream.stalled && this.#blockError(this.stream.stalled));
-    return error !== undefined;
+    const { admission, stream } = this;
+    // `run` returns a request that waits on the fast path to the stream.
+    return this.run(() => stream.stalled && admission.recheckMessage(stream.stalled)) !== undefined;
   }
 
   get standardStrings(): boolean {

@@ -15,6 +15,7 @@ import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fa
 import type { ByteSink } from "../../proxy/session/protocol/pending_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
+import { StatementPolicies } from "../../proxy/session/statements/statement_policies.ts";
 import { InternalQueryWaits } from "../../proxy/stats/internal_query_waits.ts";
 import { cacheParams } from "../proxy/cache/cache_params.ts";
 import { runOn } from "../proxy/catalog/fake_catalogs.ts";
@@ -71,6 +72,7 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       executeCommand: () => {
         throw new Error("nothing is asked of pgpool");
       },
+      policies: new StatementPolicies(),
       recorder: {
         statement() {},
         unparsable() {},

@@ -30,6 +30,7 @@ import type { UnnamedBudget } from "../../proxy/session/handler/unnamed_budget.t
 import type { ByteSink, NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import { SessionRouter } from "../../proxy/session/routing/router.ts";
 import { Session } from "../../proxy/session/session.ts";
+import { StatementPolicies } from "../../proxy/session/statements/statement_policies.ts";
 import { InternalQueryWaits } from "../../proxy/stats/internal_query_waits.ts";
 import { parameterStatus } from "../core/wire/messages.ts";
 import { runOn } from "../proxy/catalog/fake_catalogs.ts";
@@ -165,6 +166,7 @@ export class Fixture {
   readonly session: Session;
   readonly router: SessionRouter;
   readonly writes: RecentWrites;
+  readonly policies = new StatementPolicies();
   readonly nodes: FixtureNode[];
   readonly client: FixtureSink;
   /** The data shared by the primary and its standbys. */
@@ -462,6 +464,7 @@ export class Fixture {
           this.noted.push(`writes move from ${from.id} to ${to.id}`);
         },
       },
+      policies: this.policies,
       executeCommand: responseTo,
       recorder: {
         statement: (sql) => void this.statements.push(sql),

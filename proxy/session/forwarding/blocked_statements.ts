@@ -1,4 +1,4 @@
-/** Fails a blocked statement as a server would, without acquiring a connection. */
+/** Fails a statement that a policy has rejected, as a server would, without acquiring a connection. */
 
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { SessionContext } from "./context.ts";
@@ -6,7 +6,7 @@ import type { Extended } from "./extended.ts";
 import type { SimpleQueries } from "./simple_queries.ts";
 
 /** Rejects the Query, Parse or Bind in `message`. Returns false if it must wait. */
-export function rejectBlocked(
+export function rejectStatement(
   session: SessionContext,
   extended: Extended,
   queries: SimpleQueries,
@@ -17,6 +17,8 @@ export function rejectBlocked(
   // An earlier message may still fail, and this one is then skipped.
   if (!responses.empty) return session.waitDrained();
   const [type] = message;
+  // A retry of the segment on another node would run this statement too.
+  if (type !== FRONTEND.Query || segment.isOpen) session.retryBuffer.invalidate();
   extended.onMessageDropped();
   // A later Bind must not find the previous unnamed statement.
   if (type === FRONTEND.Query || (type === FRONTEND.Parse && message[5] === 0))

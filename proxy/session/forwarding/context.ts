@@ -5,6 +5,7 @@ import type { SessionCache } from "../cache/session_cache.ts";
 import type { Observer, SessionPorts } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { CopyIn } from "./copy_in.ts";
 import type { RetryBuffer } from "./failover/retry_buffer.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
@@ -33,6 +34,7 @@ export interface SessionContext {
     pauseForNodes(): void;
     nodeDrained(): void;
   };
+  readonly admission: StatementAdmission;
   readonly responses: Responses;
   readonly effects: {
     /** Called when a stateless statement, sent as one request, has succeeded. */

@@ -31,7 +31,8 @@ import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_re
 import type { SessionRouter } from "../routing/router.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";
-import { rejectBlocked } from "./blocked_statements.ts";
+import type { StatementAdmission } from "../statements/statement_admission.ts";
+import { rejectStatement } from "./blocked_statements.ts";
 import { CachedResponses } from "./cached/cached_responses.ts";
 import { handleClose } from "./client_closes.ts";
 import { handleDescribe } from "./client_describes.ts";
@@ -352,6 +353,10 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.#session.stream;
   }
 
+  get admission(): StatementAdmission {
+    return this.#session.admission;
+  }
+
   fromClient(chunk: Uint8Array): void {
     this.router.fence?.onClientData();
     if (this.router.isAdaptive && !this.isClientWaiting)
@@ -549,9 +554,9 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.#failedBegin?.handle(message, isComplete) === true;
   }
 
-  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean | undefined {
+  rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined {
     if (this.#queries.hasUnsentParts) return undefined;
-    return rejectBlocked(this, this.#extended, this.#queries, message, error);
+    return rejectStatement(this, this.#extended, this.#queries, message, error);
   }
 
   functionCall(_: Uint8Array, at: number, end: number): boolean {

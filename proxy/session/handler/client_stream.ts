@@ -8,6 +8,7 @@ import { copyOfChunk } from "../../transport/garbage.ts";
 import { BUFFERED_SIZE_MAX, PREFIX_SIZE } from "../protocol/messages.ts";
 import { PartialFrame } from "../protocol/partial_frame.ts";
 import { clientLengthMax, endOfFrame, int32 } from "../protocol/server_frames.ts";
+import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { MessageBudget, Reservation } from "./message_budget.ts";
 import type { CallTracker, Observer } from "./ports.ts";
 
@@ -64,6 +65,7 @@ interface SessionDeps {
   };
   readonly router: { readonly parserWork: number };
   readonly requests: MessageReader;
+  readonly admission: Pick<StatementAdmission, "onConsumed" | "onPushedBack">;
   /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
   message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
   /** The replacement for a complete message, if it needs one. */
@@ -212,7 +214,10 @@ export class ClientStream {
   }
 
   #tryFastPath(chunk: Uint8Array): boolean {
-    return this.#isBetweenMessages && this.#session.requests.tryFastPath?.(chunk) === true;
+    const { admission, requests } = this.#session;
+    if (!this.#isBetweenMessages || requests.tryFastPath?.(chunk) !== true) return false;
+    admission.onConsumed(chunk, 0, chunk.length);
+    return true;
   }
 
   /** Whether the next bytes begin a message that no observer must see. */
@@ -259,11 +264,10 @@ export class ClientStream {
         break;
       }
       if (this.#reservation !== undefined) this.#releaseReservation();
-      at += needed;
-      if (this.#extraConsumed > 0) {
-        at += this.#extraConsumed;
-        this.#extraConsumed = 0;
-      }
+      const next = at + needed + this.#extraConsumed;
+      this.#extraConsumed = 0;
+      session.admission.onConsumed(bytes, at, next);
+      at = next;
     }
     requests.flush(bytes, from, at);
     if (this.isReading) this.#state = "ready";
@@ -331,6 +335,7 @@ export class ClientStream {
       if (available < prefix) return prefix;
       if (size <= this.#bufferedSizeMax && this.#tryReserve(size)) return size;
       if (isIgnored) {
+        session.admission.onConsumed(bytes, at, end);
         this.#skipRest(size - available);
         return 0;
       }
@@ -347,6 +352,7 @@ export class ClientStream {
     if (canStream !== "wait" && this.#observer !== undefined)
       this.#observe(this.#observer, bytes, at, end);
     if (canStream !== "wait" && session.message(type, bytes, at, end, false)) {
+      session.admission.onConsumed(bytes, at, end);
       this.#releaseReservation();
       this.#bodyLeft = size - available;
       this.#isForwarded = requests.beginStreaming(bytes, at);
@@ -450,6 +456,7 @@ export class ClientStream {
     const rest = backlog[0];
     if (rest === undefined) return;
     const size = endOfFrame(rest, 0);
+    this.#session.admission.onConsumed(rest, 0, Math.min(size, rest.length));
     backlog[0] = rest.subarray(size);
     this.#skipRest(Math.max(0, size - rest.length));
   }
@@ -474,6 +481,7 @@ export class ClientStream {
   /** Pushes messages back to be read before all other input. */
   unshift(bytes: Uint8Array): void {
     if (this.#observer !== undefined) this.#observed += countMessages(bytes);
+    this.#session.admission.onPushedBack(bytes);
     if (this.#partial !== undefined) this.#backlog = withItem(this.#backlog, this.#partial.bytes);
     this.#partial = undefined;
     this.#releaseReservation();

@@ -12,7 +12,7 @@ import type { PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { OwnPid } from "../protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import type { StatementBlocks } from "../statements/statement_blocks.ts";
+import type { StatementPolicies } from "../statements/statement_policies.ts";
 import type { StatementSharing } from "../statements/statement_sharing.ts";
 import type { ChunkCount } from "./other_sessions.ts";
 import type { GateMode, GateTicket } from "./snapshots.ts";
@@ -61,7 +61,7 @@ export interface SessionPorts {
   /** Checks no privileges. Resolves to false if that client has disconnected. */
   signalClient?(pid: number, role: Role, signal: SignalFunction): Promise<boolean>;
   readonly recorder: StatementEvents;
-  readonly blocks?: StatementBlocks | undefined;
+  readonly policies: StatementPolicies;
   /** Set while statements are timed. A change requires `refreshClientSink`. */
   readonly tracker?: CallTracker | undefined;
 }

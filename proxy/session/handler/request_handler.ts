@@ -10,6 +10,7 @@ import type { SessionStateFlags } from "../../../core/sql/analysis/session_state
 import type { CacheDeps } from "../cache/session_cache.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { SessionRouter } from "../routing/router.ts";
+import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";
 import type { MessageBudget } from "./message_budget.ts";
@@ -42,6 +43,7 @@ export interface HandledSession {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly stream: ClientStream;
+  readonly admission: StatementAdmission;
   readonly ended: boolean;
   /** The session state on the servers. */
   readonly stateLevel: SessionStateLevel;
@@ -118,10 +120,10 @@ interface ClientMessages extends MessageReader {
   /** Handles a statement's message while `expects` is `rollback`. */
   afterFailedBegin?(message: Uint8Array, isComplete: boolean): boolean;
   /**
-   * Fails the Query, Parse or Bind of a blocked statement, as a server error would. Undefined if the
-   * statement is already running.
+   * Fails a Query, Parse or Bind that a policy has rejected, as a server error would. Undefined if
+   * the statement is already running.
    */
-  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean | undefined;
+  rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined;
   terminate(): boolean;
 
   /**

@@ -185,11 +185,11 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     return this.#start(this.#queries.query(raw), bytes, end);
   }
 
-  rejectBlocked(message: Uint8Array, error: Uint8Array): boolean {
+  rejectStatement(message: Uint8Array, error: Uint8Array): boolean {
     const [type] = message;
     if (type === FRONTEND.Query) return this.#start(this.#queries.reject(error));
     const replacesUnnamed = type === FRONTEND.Parse && message[5] === 0;
-    return this.#start(this.#segments.rejectBlocked(error, replacesUnnamed));
+    return this.#start(this.#segments.rejectStatement(error, replacesUnnamed));
   }
 
   functionCall(bytes: Uint8Array, at: number, end: number): boolean {

@@ -44,7 +44,7 @@ export function peekStatement(
   return { sql, analysis: router.analysis(sql) };
 }
 
-interface PrefixAnalyzer extends Analyzer {
+export interface PrefixAnalyzer extends Analyzer {
   decodePrefix(bytes: Uint8Array, from: number, to: number): string;
   analyzePrefix(prefix: string): StatementAnalysis;
 }

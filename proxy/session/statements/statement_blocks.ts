@@ -8,10 +8,10 @@ import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { statementFingerprint } from "../../stats/statement_stats.ts";
 import type { StatementText } from "./peek_statement.ts";
+import type { StatementPolicy } from "./statement_policies.ts";
 
-export class StatementBlocks {
-  /** Check this first: while it is false, nothing has to be decoded. */
-  isActive = false;
+export class StatementBlocks implements StatementPolicy {
+  readonly isPure = true;
   #list: readonly StatementBlock[] = [];
   /** The ErrorResponse for each statement ID. */
   #errors = new Map<string, Uint8Array>();
@@ -23,7 +23,6 @@ export class StatementBlocks {
   }
 
   replace(list: readonly StatementBlock[]): void {
-    this.isActive = list.length > 0;
     this.#list = list;
     this.#errors = new Map(
       list.map((block) => [block.query_id, toErrorResponse(new StatementBlocked(block))]),
@@ -31,9 +30,7 @@ export class StatementBlocks {
     this.#results = new WeakMap();
   }
 
-  /** The ErrorResponse for a blocked statement. */
-  errorFor(statement: StatementText): Uint8Array | undefined {
-    if (!this.isActive) return undefined;
+  check(statement: StatementText): Uint8Array | undefined {
     const { analysis } = statement;
     const cached = this.#results.get(analysis);
     if (cached !== undefined) return cached ?? undefined;
@@ -43,10 +40,5 @@ export class StatementBlocks {
     const error = found && whyNotBlockable(query) === undefined ? found : undefined;
     if (analysis.isAnalysed) this.#results.set(analysis, error ?? null);
     return error;
-  }
-
-  /** Lets the fast path skip decoding a Query. If false, `errorFor` decides. */
-  isKnownAllowed(analysis: StatementAnalysis): boolean {
-    return !this.isActive || this.#results.get(analysis) === null;
   }
 }

@@ -19,7 +19,7 @@ import {
 } from "../../protocol/pending_response.ts";
 import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_response.ts";
 import { areCurrent } from "../../routing/route_cache.ts";
-import type { StatementBlocks } from "../../statements/statement_blocks.ts";
+import type { StatementPolicies } from "../../statements/statement_policies.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { DeliveryMode } from "./delivery.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
@@ -68,7 +68,7 @@ export class FastPath {
   #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
   readonly #tracker: CallTracker | undefined;
-  readonly #blocks: StatementBlocks | undefined;
+  readonly #policies: Pick<StatementPolicies, "isActive">;
   /** Set only under transaction pooling. */
   readonly #implicitCode: ImplicitCode | undefined;
   /** The session tracks what its client has read, so it must see every read and response. */
@@ -82,7 +82,7 @@ export class FastPath {
     readonly routes: FastPathRoutes;
     readonly client: ByteSink;
     readonly tracker: CallTracker | undefined;
-    readonly blocks: StatementBlocks | undefined;
+    readonly policies: Pick<StatementPolicies, "isActive">;
     readonly implicitCode: ImplicitCode | undefined;
     readonly reportsEachRead: boolean;
     readonly fence: SessionFence | undefined;
@@ -92,7 +92,7 @@ export class FastPath {
     this.routes = options.routes;
     this.#client = options.client;
     this.#tracker = options.tracker;
-    this.#blocks = options.blocks;
+    this.#policies = options.policies;
     this.#implicitCode = options.implicitCode;
     this.#reportsEachRead = options.reportsEachRead;
   }
@@ -145,24 +145,20 @@ export class FastPath {
     const cached = isExpected ? expected.cached : this.routes.find(bytes);
     if (cached === undefined)
       return this.#stage === NO_TRANSACTION && this.#forwardWithBegin(bytes);
-    if (this.#isBlocked(cached, bytes)) return false;
     let route =
       isExpected && this.routes.has(expected) ? expected : this.routes.of(cached, this.#stage);
     if (route === undefined || !this.#isValid(cached, route)) route = this.#newRoute(cached, bytes);
     if (route === undefined) return false;
+    const hasPolicy = this.#policies.isActive;
+    if (hasPolicy && !this.#host.admits(cached, bytes, 0)) return false;
     const fence = this.#fenceOf(route);
     const isForwarded = fence
       ? this.#forwardFenced(fence, cached, route, bytes)
       : this.#forward(cached, route, bytes);
     if (!isForwarded) return false;
+    if (hasPolicy) this.#host.onConsumed(bytes);
     if (last !== undefined) last.successor = route;
     return true;
-  }
-
-  /** The general path sends the error. */
-  #isBlocked(cached: FastPathRequest, bytes: Uint8Array): boolean {
-    if (this.#blocks?.isKnownAllowed(cached.analysis) !== false) return false;
-    return this.#host.isBlocked(cached, bytes);
   }
 
   /** Under a fence, only reads outside a transaction have routes to a standby. */
@@ -218,19 +214,22 @@ export class FastPath {
     const cached = routes.find(request);
     const route = cached?.messages && routes.of(cached, begin.next);
     if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
-    if (this.#isBlocked(cached, request)) return false;
     if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
     const isDeferred = begin.mode === "deferred";
     if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;
+    const hasPolicy = this.#policies.isActive;
+    if (hasPolicy && !this.#host.admits(pipelined.cached, pipelined.request, 0)) return false;
+    if (hasPolicy && !this.#host.admits(cached, request, 1)) return false;
     const responses = new PipelinedBeginResponses(
       pipelined,
       route.link,
       isDeferred ? [] : begin.links,
     );
     this.#pendingBegin = { begin, responses };
-    if (this.#forward(cached, route, request)) return true;
-    this.#pendingBegin = undefined;
-    return false;
+    const isForwarded = this.#forward(cached, route, request);
+    if (!isForwarded) this.#pendingBegin = undefined;
+    else if (hasPolicy) this.#host.onConsumed(bytes);
+    return isForwarded;
   }
 
   #newRoute(cached: FastPathRequest, bytes: Uint8Array): FastPathRoute | undefined {

@@ -9,8 +9,10 @@ import type { FastPathTransaction } from "./fast_path_transaction.ts";
 import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 export interface FastPathHost {
-  /** Whether an operator has blocked the statement of the request in `bytes`. */
-  isBlocked(cached: FastPathRequest, bytes: Uint8Array): boolean;
+  /** See `StatementAdmission.check`. The general path sends the error of a rejected request. */
+  admits(cached: FastPathRequest, bytes: Uint8Array, index: number): boolean;
+  /** The admitted requests in `bytes` were sent or queued. */
+  onConsumed(bytes: Uint8Array): void;
   // ---------------------------------------------------------------- before a request is sent
 
   /** Routes a read outside a transaction. Returns undefined to fall back to the general path. */

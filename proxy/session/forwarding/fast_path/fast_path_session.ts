@@ -110,10 +110,14 @@ export class FastPathSession implements FastPathHost {
     return next === NO_TRANSACTION || router.stateless.mayReuseBegin(analysis, next, dependencies);
   }
 
-  isBlocked({ analysis, sql, messages }: FastPathRequest, bytes: Uint8Array): boolean {
-    const { ports, router } = this.#session;
+  admits({ analysis, sql, messages }: FastPathRequest, bytes: Uint8Array, index: number): boolean {
+    const { admission, router } = this.#session;
     const statement = { analysis, sql: messages ? sql : sqlOfQuery(bytes, router) };
-    return ports.blocks?.errorFor(statement) !== undefined;
+    return admission.check(statement, index) === undefined;
+  }
+
+  onConsumed(bytes: Uint8Array): void {
+    this.#session.admission.onConsumed(bytes, 0, bytes.length);
   }
 
   isNameCurrent({ named, messages }: FastPathRequest): boolean {

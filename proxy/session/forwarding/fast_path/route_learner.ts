@@ -212,7 +212,7 @@ export class RouteLearner {
       routes,
       client: ports.client,
       tracker: ports.tracker,
-      blocks: ports.blocks,
+      policies: ports.policies,
       implicitCode: ports.leases?.state.implicitCode,
       reportsEachRead: cache !== undefined,
       fence: router.fence,

@@ -412,7 +412,7 @@ export class Segments {
   }
 
   /** A failed Parse of the unnamed statement destroys the previous one. */
-  *rejectBlocked(error: Uint8Array, replacesUnnamed: boolean): Script {
+  *rejectStatement(error: Uint8Array, replacesUnnamed: boolean): Script {
     yield* this.runPending();
     if (replacesUnnamed && !this.#session.discarding) this.#session.names.statements.delete("");
     yield* this.#reject(error);

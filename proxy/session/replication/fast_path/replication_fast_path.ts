@@ -13,6 +13,7 @@ import { mayUseNames } from "../../protocol/effects.ts";
 import { BUFFERED_SIZE_MAX, queryMessage } from "../../protocol/messages.ts";
 import { FAILED, IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import { isSuccessResponse } from "../../protocol/success_response.ts";
+import { sqlOfQuery } from "../../routing/sql_decoder.ts";
 import type { Destination } from "../destinations.ts";
 import type { SegmentsHost } from "../extended/segments_host.ts";
 import type { Replica } from "../replica.ts";
@@ -67,12 +68,18 @@ export class ReplicationFastPath {
     const cached = this.cached.find(chunk, deferredState.epoch);
     if (cached === undefined || !deferredState.allows(cached.analysis.fastPathKind)) return false;
     if (this.#needsChecks(cached.analysis)) return false;
-    if (this.#session.ports.blocks?.errorFor(cached) !== undefined) return false;
+    if (this.#session.ports.policies.isActive && !this.#admits(cached, chunk)) return false;
     cached.store(chunk, cached.form);
     deferredState.onSent(cached.analysis);
     if (cached.counters === undefined) this.#session.ports.recorder.statement(cached.sql);
     this.#begin(cached, chunk);
     return true;
+  }
+
+  /** The general path sends the error of a rejected Query. */
+  #admits({ analysis }: CachedQuery, query: Uint8Array): boolean {
+    const { client, router } = this.#session;
+    return client.admission.check({ analysis, sql: sqlOfQuery(query, router) }) === undefined;
   }
 
   /** Sends a Query if it qualifies for the fast path. */
