@@ -80,7 +80,7 @@ export interface ClientConnections {
   /** Whether the client keeps this connection even without session state. */
   retains(node: NodeId): boolean;
   poolOf(node: NodeId): {
-    hasIdleWith(settings: SessionSettings): boolean;
+    readonly connections: { hasIdleWith(settings: SessionSettings): boolean };
   };
 }
 
@@ -461,13 +461,13 @@ export class ClientState implements PooledState {
     const connections = this.#connections;
     const { id } = this.host.session.primaryLink;
     if (connections.leaseOf(id)?.isFree !== true || connections.isWaiting) return undefined;
-    const pool = connections.poolOf(id);
+    const pooled = connections.poolOf(id).connections;
     const after = this.pool.nodeOf(id).settings.sets.get(sql, this);
     if (after === undefined || !isCacheableSet(analysis, sql, this.#startup)) return undefined;
     // One statement now costs less than a setup transaction before the next. A RESET is usually
     // followed by the same SET, so the connections should keep that value.
     const isReset = after.settings.values.size < this.#settings.values.size;
-    if (!isReset && pool.hasIdleWith(this.#settings) && !pool.hasIdleWith(after.settings))
+    if (!isReset && pooled.hasIdleWith(this.#settings) && !pooled.hasIdleWith(after.settings))
       return undefined;
     const reports = changedParameters(this.#reported.frames, after.reported.frames);
     this.#adoptSettings(after.settings);

@@ -6,7 +6,7 @@ import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import type { ClientWait } from "../frontend/client.ts";
 import type { ClientTimeouts } from "../frontend/client_timeouts.ts";
-import { QueryWaitTimeout } from "../shared_pool/server_pool.ts";
+import { QueryWaitTimeout } from "../shared_pool/queue/acquire_errors.ts";
 
 type Limits = Pick<
   Config,

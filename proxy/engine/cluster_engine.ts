@@ -396,7 +396,7 @@ export class ClusterEngine implements LoginEngine {
 
   closeRetired(): void {
     for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
-    for (const { pool } of this.sharedPools.all()) pool.closeRetired();
+    for (const { pool } of this.sharedPools.all()) pool.closer.closeRetired();
     this.#eachClient((client) => client.servers.closeRetired());
   }
 

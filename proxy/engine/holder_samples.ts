@@ -6,8 +6,8 @@ import type { NodeId } from "../../core/base/state.ts";
 import { type Fingerprint, fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
 import { Client } from "../frontend/client.ts";
+import type { Borrower } from "../shared_pool/borrower.ts";
 import { Lease } from "../shared_pool/lease/lease.ts";
-import type { Borrower } from "../shared_pool/server_pool.ts";
 import { statementFingerprint } from "../stats/statement_stats.ts";
 import type { ClusterEngine } from "./cluster_engine.ts";
 
@@ -36,9 +36,13 @@ function* heldConnections(clusters: Iterable<ClusterEngine>) {
   for (const { sharedPools, server } of clusters) {
     for (const { node, pools, pool } of sharedPools.all()) {
       // Waiters are not required: they may be in another pool under the same limit, or be rejected.
-      if (pool.leasedCount === 0 || !(pool.isExhausted || pool.isStalled)) continue;
+      if (
+        pool.connections.leasedCount === 0 ||
+        !(pool.capacity.isExhausted || pool.waiters.isStalled)
+      )
+        continue;
       const id = { server: server?.key, node, database: pools.name, user: pools.user };
-      for (const borrower of pool.borrowers) yield { id, borrower };
+      for (const borrower of pool.connections.borrowers) yield { id, borrower };
     }
   }
 }

@@ -25,7 +25,7 @@ import {
   type PoolClient,
   type SharedAccess,
 } from "../shared_pool/lease/client_leases.ts";
-import { QueryWaitTimeout } from "../shared_pool/server_pool.ts";
+import { QueryWaitTimeout } from "../shared_pool/queue/acquire_errors.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { BackendSet } from "../slot_pool/pool.ts";
 import { SessionRelease } from "../slot_pool/session_release.ts";

@@ -120,7 +120,7 @@ export class ClientServers implements ServerEvents {
     session.guardAsync(this.#reconnect().findPrimary());
     // The drain may be waiting for a connection that this client holds from now on.
     if (leases !== undefined && this.awaitsDrain)
-      for (const node of leases.nodesInUse) leases.pools.pool(node).openWanted();
+      for (const node of leases.nodesInUse) leases.pools.pool(node).growth.openWanted();
   }
 
   // ---------------------------------------------------------------- cluster changes

@@ -65,17 +65,17 @@ async function choosePools(
   for (let polls = 0; ; polls++) {
     const open = users().filter(({ pools, engine, name }) => {
       const isStopping = engine.isClosing || engine.gate.isPaused(name);
-      return pools[node]?.hasConnections === true && !isStopping;
+      return pools[node]?.connections.hasOpen === true && !isStopping;
     });
     const ready =
-      open.find((each) => each.pool(node).idleCount > 0) ??
+      open.find((each) => each.pool(node).connections.idleCount > 0) ??
       // In session mode a release may take hours.
-      open.find((each) => each.pool(node).isExhausted && each.settings.mode !== "session");
+      open.find((each) => each.pool(node).capacity.isExhausted && each.settings.mode !== "session");
     if (ready !== undefined || open.length === 0) return ready;
     const previousId = acquireId;
     acquireId = lastAcquireId(open, node);
     if (previousId !== undefined && acquireId > previousId) busyPolls++;
-    const withRoom = open.find((each) => !each.pool(node).isExhausted);
+    const withRoom = open.find((each) => !each.pool(node).capacity.isExhausted);
     if (polls === POLLS_MAX || (busyPolls >= BUSY_POLLS_MAX && withRoom !== undefined))
       return withRoom;
     await sleep(POLL_INTERVAL_MS, undefined, { ref: false });
@@ -83,7 +83,7 @@ async function choosePools(
 }
 
 function lastAcquireId(users: readonly UserPools[], node: NodeId): number {
-  const servers = users.flatMap((each) => [...each.pool(node).connections()]);
+  const servers = users.flatMap((each) => [...each.pool(node).connections]);
   return servers.reduce((last, { acquireId }) => Math.max(last, acquireId), 0);
 }
 

@@ -8,8 +8,10 @@
  * Only timers visit all pools. An acquire or release visits a cap's `holders` and `candidates`.
  */
 import type { Clock } from "../../core/base/ports.ts";
+import type { AwaitedPool } from "./borrower.ts";
+import type { PoolCaps } from "./pool_limits.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import type { PoolCaps, ServerPool } from "./server_pool.ts";
+import type { ServerPool } from "./server_pool.ts";
 
 /** The minimum lifetime of a busy connection, and the maximum deviation from FIFO order. */
 const TIME_SLICE_MS = 100;
@@ -56,7 +58,7 @@ class Cap {
   }
 }
 
-export class ConnectionCaps implements PoolCaps {
+export class ConnectionCaps {
   readonly #clock: Clock;
   readonly #caps = new Map<string, Cap>();
   /** Each pool's caps, and the size with which they count it. */
@@ -69,12 +71,27 @@ export class ConnectionCaps implements PoolCaps {
     this.#clock = clock;
   }
 
+  of(pool: ServerPool): PoolCaps {
+    return {
+      isCapped: () => this.#isCapped(pool),
+      onResize: () => this.#onResize(pool),
+      mayOpen: () => this.#mayOpen(pool),
+      makeRoom: () => this.#makeRoom(pool),
+      reachedLimit: () => this.#reachedLimit(pool),
+      mayAddListenConnection: () => this.#mayAddListenConnection(pool),
+      exceedsListenQuota: () => this.#exceedsListenQuota(pool),
+      mustClose: (server) => this.#mustClose(pool, server),
+      isServed: () => this.#isServed(pool),
+      admit: () => this.#admit(pool),
+    };
+  }
+
   /** Replaces the pool's caps. A limit of 0 is no limit. */
   set(pool: ServerPool, specs: readonly CapSpec[]): void {
     this.remove(pool);
     const caps = specs.filter(({ limit }) => limit > 0).map((spec) => this.#join(spec));
     if (caps.length > 0) this.#members.set(pool, { caps, size: 0 });
-    this.onResize(pool);
+    this.#onResize(pool);
   }
 
   #join({ name, scope, limit }: CapSpec): Cap {
@@ -92,8 +109,8 @@ export class ConnectionCaps implements PoolCaps {
     this.#members.delete(pool);
   }
 
-  onResize(pool: ServerPool): void {
-    this.#count(pool, pool.size);
+  #onResize(pool: ServerPool): void {
+    this.#count(pool, pool.connections.size);
   }
 
   #count(pool: ServerPool, size: number): void {
@@ -107,36 +124,36 @@ export class ConnectionCaps implements PoolCaps {
     member.size = size;
   }
 
-  isCapped(pool: ServerPool): boolean {
+  #isCapped(pool: ServerPool): boolean {
     return this.#capsOf(pool).some((cap) => cap.isActive);
   }
 
-  mayOpen(pool: ServerPool): boolean {
-    if (!this.isCapped(pool)) return true;
+  #mayOpen(pool: ServerPool): boolean {
+    if (!this.#isCapped(pool)) return true;
     if (this.#blocked.has(pool)) return false;
-    this.admit(pool);
-    if (this.makeRoom(pool)) return true;
+    this.#admit(pool);
+    if (this.#makeRoom(pool)) return true;
     this.#blocked.add(pool);
     this.#addCandidate(pool, false);
     this.#admitLater();
     return false;
   }
 
-  reachedLimit(pool: ServerPool): string | undefined {
+  #reachedLimit(pool: ServerPool): string | undefined {
     return this.#capsOf(pool).find(
       ({ room, candidates }) =>
         room < 1 || (room === 1 && candidates.some((each) => this.#blocked.has(each))),
     )?.name;
   }
 
-  mayAddListenConnection(pool: ServerPool): boolean {
+  #mayAddListenConnection(pool: ServerPool): boolean {
     return this.#capsOf(pool).every(
       ({ holders, limit }) =>
         holders.values().reduce((sum, each) => sum + each.listenConnections.size, 1) < limit,
     );
   }
 
-  exceedsListenQuota(pool: ServerPool): boolean {
+  #exceedsListenQuota(pool: ServerPool): boolean {
     return this.#capsOf(pool).some(
       ({ holders, limit }) =>
         holders.values().reduce((sum, each) => sum + each.listenConnections.totalCount, 0) >
@@ -144,13 +161,13 @@ export class ConnectionCaps implements PoolCaps {
     );
   }
 
-  isServed(pool: ServerPool): boolean {
+  #isServed(pool: ServerPool): boolean {
     return this.#capsOf(pool).some(({ holders }) =>
-      holders.values().some((each) => each.hasConnections),
+      holders.values().some((each) => each.connections.hasOpen),
     );
   }
 
-  mustClose(pool: ServerPool, server: ServerConnection): boolean {
+  #mustClose(pool: ServerPool, server: ServerConnection): boolean {
     if (!this.#members.has(pool)) return false;
     const now = this.#clock();
     const caps = this.#capsOf(pool);
@@ -163,22 +180,22 @@ export class ConnectionCaps implements PoolCaps {
     return false;
   }
 
-  admit(pool: ServerPool): void {
+  #admit(pool: ServerPool): void {
     if (this.#blocked.size === 0) return;
     const candidates = this.#capsOf(pool).flatMap((cap) => cap.candidates);
-    this.#admit(this.#oldestFirst(candidates.filter((each) => this.#blocked.has(each))));
+    this.#admitEach(this.#oldestFirst(candidates.filter((each) => this.#blocked.has(each))));
   }
 
   /** Opens connections for those blocked pools that now have capacity. Returns the full caps. */
-  #admit(pools: readonly ServerPool[]): ReadonlySet<Cap> {
+  #admitEach(pools: readonly ServerPool[]): ReadonlySet<Cap> {
     const full = new Set<Cap>();
     for (const pool of pools) {
       const caps = this.#capsOf(pool);
       if (!caps.some((cap) => full.has(cap))) {
-        while (pool.wantsMore && this.makeRoom(pool)) pool.open();
+        while (pool.growth.wantsMore && this.#makeRoom(pool)) pool.growth.open();
         for (const cap of caps) if (!this.#canHaveRoom(cap)) full.add(cap);
       }
-      if (!pool.wantsMore) this.#blocked.delete(pool);
+      if (!pool.growth.wantsMore) this.#blocked.delete(pool);
     }
     return full;
   }
@@ -196,7 +213,7 @@ export class ConnectionCaps implements PoolCaps {
 
   #admitAll(): void {
     const pools = this.#oldestFirst([...this.#blocked]);
-    const full = this.#admit(pools);
+    const full = this.#admitEach(pools);
     const stalledBefore = this.#clock() - STALLED_MS;
     const isStalled = (cap: Cap) => full.has(cap) && cap.releasedAt <= stalledBefore;
     for (const pool of pools) for (const cap of this.#capsOf(pool)) cap.candidates.length = 0;
@@ -217,20 +234,20 @@ export class ConnectionCaps implements PoolCaps {
       if (cap.poolCount === 0) this.#caps.delete(key);
       if (cap.room >= 0) continue;
       for (const pool of cap.holders)
-        while (cap.room < 0 && pool.idleCount > 0) pool.closeOneIdle();
+        while (cap.room < 0 && pool.connections.idleCount > 0) pool.closer.closeOneIdle();
     }
     // Rejecting one client may resolve the deadlock for other pools too.
     for (let isAny = true; isAny; )
-      isAny = [...this.#deadlocked()].some((pool) => pool.refuseOneHolder());
+      isAny = [...this.#deadlocked()].some((pool) => pool.waitFailures.refuseOneHolder());
   }
 
   /** Idle connections are closed only if that is enough for all of the pool's caps. */
-  makeRoom(pool: ServerPool): boolean {
+  #makeRoom(pool: ServerPool): boolean {
     const caps = this.#capsOf(pool);
     const isOpen = (cap: Cap) =>
       this.#canHaveRoom(cap) && (cap.room > 1 || !this.#isReservedForOther(cap, pool));
     if (!caps.every(isOpen)) return false;
-    for (const cap of caps) if (cap.room === 0) this.#longestIdle(cap)?.closeOneIdle();
+    for (const cap of caps) if (cap.room === 0) this.#longestIdle(cap)?.closer.closeOneIdle();
     return true;
   }
 
@@ -243,8 +260,9 @@ export class ConnectionCaps implements PoolCaps {
     const makesProgress = (each: Cap) =>
       this.#clock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
     for (const other of cap.candidates) {
-      if (!this.#blocked.has(other) || this.#since(other) > before || other.isOpening) continue;
-      if (other.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
+      if (!this.#blocked.has(other) || this.#since(other) > before || other.connections.isOpening)
+        continue;
+      if (other.growth.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
     }
     return false;
   }
@@ -253,11 +271,12 @@ export class ConnectionCaps implements PoolCaps {
    * Pools under a cap whose connections are all held by clients waiting in another deadlocked pool.
    */
   #deadlocked(): ReadonlySet<ServerPool> {
-    const pools = new Set(this.#members.keys().filter((pool) => pool.waitingCount > 0));
+    const pools = new Set(this.#members.keys().filter((pool) => pool.waiters.count > 0));
+    const awaited: ReadonlySet<AwaitedPool> = pools;
     const isBlocked = (pool: ServerPool) =>
-      pool.leasedCount === pool.size &&
-      pool.borrowers.every(
-        ({ awaitedPool }) => awaitedPool !== undefined && pools.has(awaitedPool),
+      pool.connections.leasedCount === pool.connections.size &&
+      pool.connections.borrowers.every(
+        ({ awaitedPool }) => awaitedPool !== undefined && awaited.has(awaitedPool),
       );
     for (let before = 0; before !== pools.size; ) {
       before = pools.size;
@@ -279,7 +298,7 @@ export class ConnectionCaps implements PoolCaps {
     let found: ServerPool | undefined;
     let earliest = this.#clock() - MIN_IDLE_MS;
     for (const pool of holders) {
-      const { idleSince } = pool;
+      const { idleSince } = pool.closer;
       if (idleSince === undefined || idleSince > earliest) continue;
       found = pool;
       earliest = idleSince;
@@ -292,7 +311,7 @@ export class ConnectionCaps implements PoolCaps {
   }
 
   #since(pool: ServerPool): number {
-    return pool.waitingSince ?? this.#clock();
+    return pool.waiters.since ?? this.#clock();
   }
 
   #capsOf(pool: ServerPool): readonly Cap[] {

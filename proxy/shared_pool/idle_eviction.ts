@@ -31,7 +31,7 @@ export async function openOrEvict<Connection>(
     } catch (error) {
       const isFull = error instanceof BackendRefused && isTooManyConnections(error);
       if (!isFull || evictions === EVICTIONS_MAX) throw error;
-      const backend = poolToShrink(own, all(), error.routine)?.removeOneIdle()?.backend;
+      const backend = poolToShrink(own, all(), error.routine)?.closer.removeOneIdle()?.backend;
       if (backend === undefined) throw error;
       await terminateAndAwaitExit(backend);
       backend.close();
@@ -45,14 +45,14 @@ function poolToShrink(
   all: readonly OwnedPool[],
   routine: string | undefined,
 ): ServerPool | undefined {
-  const idleBefore = own.pool.now - (own.pool.hasConnections ? MIN_IDLE_MS : 0);
-  const idleSince = ({ pool }: OwnedPool) => pool.idleSince ?? Number.POSITIVE_INFINITY;
+  const idleBefore = own.pool.now - (own.pool.connections.hasOpen ? MIN_IDLE_MS : 0);
+  const idleSince = ({ pool }: OwnedPool) => pool.closer.idleSince ?? Number.POSITIVE_INFINITY;
   const candidates = all.filter(
     (each) =>
       each.pool !== own.pool &&
       idleSince(each) <= idleBefore &&
       // Connected clients keep a connection, since it could not be opened again.
-      (each.pools.clientCount === 0 || each.pool.size > 1) &&
+      (each.pools.clientCount === 0 || each.pool.connections.size > 1) &&
       sharesLimit(own, each, routine),
   );
   return candidates.sort((a, b) => idleSince(a) - idleSince(b))[0]?.pool;

@@ -5,7 +5,7 @@ import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.
 import type { Config } from "../../core/config/schema.ts";
 import { type Limits, limitShareOf, shareOf } from "../../core/config/workers.ts";
 import type { CapSpec } from "./connection_caps.ts";
-import type { PoolLimits } from "./server_pool.ts";
+import type { PoolLimits } from "./pool_limits.ts";
 
 type ConfiguredEngine = { readonly config: Config; readonly limits: Limits };
 

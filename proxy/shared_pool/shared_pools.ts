@@ -47,7 +47,7 @@ export class SharedPools {
         this.#poolsOf(database).some(
           ({ settings, pools }) =>
             settings.mode !== "session" &&
-            pools[node]?.borrowers.some(({ isInternal }) => !isInternal),
+            pools[node]?.connections.borrowers.some(({ isInternal }) => !isInternal),
         ),
     });
   }
@@ -121,21 +121,21 @@ export class SharedPools {
       user: pools.user,
       clients: pools.clientCount,
       size: pools.totalSize,
-      inUse: pool.leasedCount - internalCount(pool),
-      pinned: pool.borrowers.filter(({ isPinned }) => isPinned).length,
-      idle: pool.idleCount + internalCount(pool),
-      opening: pool.size - pool.leasedCount - pool.idleCount,
-      waiting: pool.waitingCount - pool.waitingBackgroundCount,
-      waitingInternal: pool.waitingInternalCount - pool.waitingBackgroundCount,
-      longestWaitSeconds: Math.floor(now - (pool.waitingSince ?? now)) / 1000,
-      timeouts: pool.timeouts,
-      rejections: pool.rejections,
-      connections: [...pool.connections()].map((connection, at) => {
+      inUse: pool.connections.leasedCount - internalCount(pool),
+      pinned: pool.connections.borrowers.filter(({ isPinned }) => isPinned).length,
+      idle: pool.connections.idleCount + internalCount(pool),
+      opening: pool.connections.size - pool.connections.leasedCount - pool.connections.idleCount,
+      waiting: pool.waiters.count - pool.waiters.backgroundCount,
+      waitingInternal: pool.waiters.internalCount - pool.waiters.backgroundCount,
+      longestWaitSeconds: Math.floor(now - (pool.waiters.since ?? now)) / 1000,
+      timeouts: pool.waitFailures.timeouts,
+      rejections: pool.waitFailures.rejections,
+      connections: [...pool.connections].map((connection, at) => {
         const { backend, openedAt, idleSince, isOutdated, state } = connection;
         return {
           ...backendViewOf(backend, server),
           openedAt: startedAt + openedAt,
-          isIdle: at < pool.idleCount,
+          isIdle: at < pool.connections.idleCount,
           releasedAt: startedAt + idleSince,
           isOutdated,
           preparedStatements: state.preparedStatementCount,
@@ -160,7 +160,8 @@ export class SharedPools {
       if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
       pool.listenConnections.tick(state, config);
-      if (pool.leasedCount > 0) for (const server of pool.connections()) server.acquiredAt(now);
+      if (pool.connections.leasedCount > 0)
+        for (const server of pool.connections) server.acquiredAt(now);
     }
     const databases = new Set<string>();
     for (const [key, pools] of this.#all) {
@@ -216,7 +217,7 @@ export class SharedPools {
   hasOutdated(database: string | undefined): boolean {
     for (const { pools, pool } of this.all()) {
       if (database !== undefined && pools.name !== database) continue;
-      for (const { isOutdated } of pool.connections()) if (isOutdated) return true;
+      for (const { isOutdated } of pool.connections) if (isOutdated) return true;
     }
     return false;
   }
@@ -224,14 +225,14 @@ export class SharedPools {
   /** The server processes of these connections. */
   *processes(): Generator<{ readonly node: NodeId; readonly pid: number }> {
     for (const { node, pool } of this.all()) {
-      for (const { backend } of pool.connections()) yield { node, pid: backend.processId };
+      for (const { backend } of pool.connections) yield { node, pid: backend.processId };
     }
   }
 }
 
 /** Brief internal queries, such as the poll of the catalogs, do not count as use. */
-const internalCount = ({ borrowers }: ServerPool): number =>
-  borrowers.filter(({ isInternal }) => isInternal).length;
+const internalCount = ({ connections }: ServerPool): number =>
+  connections.borrowers.filter(({ isInternal }) => isInternal).length;
 
 const SPARE_IDLE_MS = 1000;
 
@@ -240,5 +241,6 @@ function closeSpare(pool: ServerPool, clientCount: number): void {
   if (clientCount === 0) pool.recycle();
   // One stays open, since the server may no longer accept the login.
   const { now } = pool;
-  while (pool.idleCount > 1 && now - (pool.idleSince ?? now) >= SPARE_IDLE_MS) pool.closeOneIdle();
+  while (pool.connections.idleCount > 1 && now - (pool.closer.idleSince ?? now) >= SPARE_IDLE_MS)
+    pool.closer.closeOneIdle();
 }

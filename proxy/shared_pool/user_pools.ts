@@ -34,6 +34,7 @@ import {
 } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
 import type { Meters } from "../stats/meter.ts";
+import type { Borrower } from "./borrower.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connection_opener.ts";
 import { type OwnedPool, openOrEvict } from "./idle_eviction.ts";
@@ -45,8 +46,10 @@ import { LoginLimiter } from "./login/login_limiter.ts";
 import { undoTrigger } from "./login/login_trigger.ts";
 import type { SharedStartup } from "./login/startup_settings.ts";
 import { PoolConfig, templateLimits } from "./pool_config.ts";
+import type { PoolLimits } from "./pool_limits.ts";
+import { QueryWaitTimeout } from "./queue/acquire_errors.ts";
 import type { ServerConnection } from "./server_connection.ts";
-import { type Borrower, type PoolLimits, QueryWaitTimeout, ServerPool } from "./server_pool.ts";
+import { ServerPool } from "./server_pool.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly cancelGuard: CancelGuard;
@@ -218,7 +221,7 @@ export class UserPools {
         },
         limits: () => this.#limits,
         clock: () => deps.engine.steadyClock(),
-        caps: deps.caps,
+        capsOf: (pool) => deps.caps.of(pool),
         isServing: () => deps.isServing(node),
         keepsMin: () => this.clientCount > 0 && !deps.engine.isClosing,
         isStandby: () =>
@@ -254,7 +257,7 @@ export class UserPools {
     if (access === undefined) throw new BackendUnavailable("no client has logged in yet");
     const open = () => this.#opener.withSecret(node, access.secret);
     // A spare connection is not worth another pool's.
-    const isAwaited = this.pool(node).waitingCount > 0;
+    const isAwaited = this.pool(node).waiters.count > 0;
     const server = await (isAwaited ? this.#openOrEvict(node, open) : open());
     // The next login may be checked on an older connection, after the change was reverted.
     if (node === this.#loginInfo?.node && !isSameAccess(server.loginInfo, this.#loginInfo))
@@ -276,7 +279,7 @@ export class UserPools {
 
   #idleLostHandler(node: NodeId, server: ServerConnection): () => void {
     return () => {
-      this.pool(node).drop(server);
+      this.pool(node).closer.drop(server);
       const why = "an idle connection was closed by the server";
       this.#deps.engine.control.lost(node, "shutdown", why);
     };
@@ -291,7 +294,7 @@ export class UserPools {
   ): Promise<ServerConnection> {
     for (;;) {
       const server = await this.#acquire(node, { settings, ...options }, signal);
-      if (!server.needsCheck || (await this.pool(node).check(server))) return server;
+      if (!server.needsCheck || (await this.pool(node).closer.check(server))) return server;
     }
   }
 
@@ -456,7 +459,8 @@ export class UserPools {
   ): Promise<ServerConnection | undefined> {
     for (;;) {
       const countBefore = this.#loginAcquireCount;
-      const isHeld = this.#config.settings.mode === "session" && this.pool(node).isExhausted;
+      const isHeld =
+        this.#config.settings.mode === "session" && this.pool(node).capacity.isExhausted;
       // Logins share the result, so one client's disconnect does not abort the wait.
       const timeout = AbortSignal.timeout(isHeld ? SESSION_ACQUIRE_TIMEOUT_MS : ACQUIRE_TIMEOUT_MS);
       try {
@@ -508,7 +512,7 @@ export class UserPools {
     // The client needs a dedicated connection anyway, and opening one here would fire the trigger
     // twice.
     const mayLoginDirectly = this.#hasLoginTrigger && !this.#directLogins.isFull;
-    if (mayLoginDirectly && this.pool(node).idleCount === 0) return "unchecked";
+    if (mayLoginDirectly && this.pool(node).connections.idleCount === 0) return "unchecked";
     this.#accessChecks[node] ??= new CheckBatcher();
     return this.#accessChecks[node].join(async (closeBatch) => {
       try {
@@ -601,7 +605,8 @@ export class UserPools {
     const pool = this.pool(node);
     const lease = (timeout: AbortSignal) => {
       // Waiting helps only if this pool or its other logins have connections.
-      const hasOthers = pool.size > 0 || this.#directLogins.count + this.#triggerLogins.count > 1;
+      const hasOthers =
+        pool.connections.size > 0 || this.#directLogins.count + this.#triggerLogins.count > 1;
       if (!hasOthers || (!needsServerLogin && this.#mayShare(node))) return undefined;
       return this.lease(node, noSettings, AbortSignal.any([signal, timeout]));
     };
@@ -637,8 +642,9 @@ export class UserPools {
         throw error;
       } finally {
         release?.();
-        if (pool.has(server)) pool.release(server);
-        else if (this.#access !== undefined && pool.hasRoom && !server.isOutdated) pool.add(server);
+        if (pool.connections.has(server)) pool.release(server);
+        else if (this.#access !== undefined && pool.capacity.hasRoom && !server.isOutdated)
+          pool.growth.add(server);
         else server.backend.close();
       }
     });
@@ -674,7 +680,11 @@ export class UserPools {
         (server) => this.#buildResult(settings, server),
       );
     } catch (error) {
-      if (!isTooManyConnections(error) || !this.pool(node).hasConnections || this.#hasLoginTrigger)
+      if (
+        !isTooManyConnections(error) ||
+        !this.pool(node).connections.hasOpen ||
+        this.#hasLoginTrigger
+      )
         throw error;
       return await this.#resultFromPool(settings, node, limitsAllModes(this.engine.config));
     }
@@ -683,7 +693,7 @@ export class UserPools {
   /** Whether pooled connections can serve a login when the server is full. */
   #mayShare(node: NodeId): boolean {
     const isAuthenticated = this.#access !== undefined && !this.#mustReauthenticate;
-    return isAuthenticated && this.pool(node).hasConnections && !this.#hasLoginTrigger;
+    return isAuthenticated && this.pool(node).connections.hasOpen && !this.#hasLoginTrigger;
   }
 
   async #resultWithTrigger(

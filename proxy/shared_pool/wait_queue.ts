@@ -63,6 +63,10 @@ export class WaitQueue<T extends Waiter> {
     return at >= 0 && this.#waiters[at] === waiter ? this.#times[at] : undefined;
   }
 
+  has(waiter: T): boolean {
+    return this.sinceOf(waiter) !== undefined;
+  }
+
   all(): T[] {
     return this.#waiters.filter((waiter) => waiter !== undefined);
   }
@@ -93,6 +97,14 @@ export class WaitQueue<T extends Waiter> {
     this.size--;
     while (this.#head < waiters.length && waiters[this.#head] === undefined) this.#head++;
     if (this.#head >= REMOVED_MIN && this.#head * 2 >= waiters.length) this.#dropRemoved();
+  }
+
+  /** The waiter keeps its enqueue time. No-op if it is not queued here. */
+  moveTo(other: WaitQueue<T>, waiter: T): void {
+    const since = this.sinceOf(waiter);
+    if (since === undefined) return;
+    this.remove(waiter);
+    other.add(waiter, since);
   }
 
   #dropRemoved(): void {

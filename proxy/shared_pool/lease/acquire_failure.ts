@@ -6,12 +6,12 @@ import { reasonOf } from "../../backend/connection.ts";
 import { isDenied, sessionDenied, settingsDenied } from "../../backend/login_refused.ts";
 import { CatalogsUnreadable } from "../../catalog/catalog_errors.ts";
 import type { Session } from "../../session/session.ts";
-import { AcquireTimeout } from "../server_pool.ts";
+import { AcquireTimeout } from "../queue/acquire_errors.ts";
 import type { Lease, LeaseHost } from "./lease.ts";
 
 export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): void {
   const { session } = host;
-  const isLogin = lease.pool.refusal?.error === error;
+  const isLogin = lease.pool.openFailures.refusal?.error === error;
   // A lagging standby may also reject a setting, such as a new role.
   const link = isLogin || isDenied(error) ? session.currentLinks()[lease.node] : undefined;
   // A server that is starting or stopping counts as one that is down.

@@ -6,8 +6,9 @@
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { ConnectionSetup } from "../../client_state/connection_setup.ts";
 import type { Chooser } from "../connection_choice.ts";
+import { RESERVATION_MS } from "../connections/reservations.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import { RESERVATION_MS, type ServerPool } from "../server_pool.ts";
+import type { ServerPool } from "../server_pool.ts";
 
 type Reservation = {
   /** Undefined while the client uses the connection. */
@@ -78,7 +79,7 @@ export class Affinity {
     if (reservation?.server === undefined) return undefined;
     const { server, deadline = Number.POSITIVE_INFINITY } = reservation;
     const isFit = server.state.canApply(borrower.settings) && server.fitFor(borrower) !== "unfit";
-    if (isFit && this.#pool.now < deadline && this.#pool.unreserve(server)) {
+    if (isFit && this.#pool.now < deadline && this.#pool.reservations.remove(server)) {
       reservation.server = undefined;
       return server;
     }
@@ -94,6 +95,6 @@ export class Affinity {
   endReservation(): void {
     const server = this.#reservation?.server;
     this.#reservation = undefined;
-    if (server !== undefined && this.#pool.unreserve(server)) this.#pool.release(server);
+    if (server !== undefined && this.#pool.reservations.remove(server)) this.#pool.release(server);
   }
 }

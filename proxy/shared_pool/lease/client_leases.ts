@@ -189,7 +189,8 @@ export class ClientLeases
    */
   async openVerified(node: NodeId, signal: AbortSignal): Promise<LeasedBackend> {
     const pool = this.pools.pool(node);
-    if (!pool.isExhausted) pool.release(await this.pools.lease(node, this.state.settings, signal));
+    if (!pool.capacity.isExhausted)
+      pool.release(await this.pools.lease(node, this.state.settings, signal));
     return this.open(node);
   }
 
@@ -234,7 +235,7 @@ export class ClientLeases
 
   wouldWait(node: NodeId): boolean {
     const lease = this.#leases[node];
-    return lease !== undefined && lease.server === undefined && lease.pool.wouldWait;
+    return lease !== undefined && lease.server === undefined && lease.pool.capacity.wouldWait;
   }
 
   get loads(): PoolLoads | undefined {
@@ -244,7 +245,9 @@ export class ClientLeases
 
   loadOf(node: NodeId): PoolLoad | undefined {
     const lease = this.#leases[node];
-    return lease?.closed === false && lease.pool.probeAfterFailure() ? lease.pool : undefined;
+    return lease?.closed === false && lease.pool.growth.probeAfterFailure()
+      ? lease.pool.capacity
+      : undefined;
   }
 
   beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
@@ -301,12 +304,15 @@ export class ClientLeases
     const lease = this.#leases[node];
     if (this.mode === "statement" || lease?.isFree !== true) return false;
     if (lease.hasSharedChannels) return false; // notifications must not follow the BEGIN
-    return lease.pool.isServed || this.host.activeSession?.primaryLink.id !== node;
+    return lease.pool.capacity.isServed || this.host.activeSession?.primaryLink.id !== node;
   }
 
   needsFirstStatement({ id }: NodeLink): boolean {
     const lease = this.#leases[id];
-    return lease !== undefined && (lease.pool.stalledCount > 0 || lease.setup.awaitsFirstStatement);
+    return (
+      lease !== undefined &&
+      (lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement)
+    );
   }
 
   /** Releases the connections of a cancelled statement. */
@@ -348,7 +354,8 @@ export class ClientLeases
       if (server !== undefined && session.primaryLink.id === lease.node)
         this.state.sendChangedParameters(session, server.state);
       // Only the general path can refuse a statement on a connection that was the last resort.
-      const isFit = lease.pool.refusal === undefined || server?.fitFor(lease) !== "unfit";
+      const isFit =
+        lease.pool.openFailures.refusal === undefined || server?.fitFor(lease) !== "unfit";
       if (server !== undefined && isFit && session.connectionAcquired(lease)) return;
       session.nodesChanged();
       this.#releaseIfIdle(); // the route may have changed
@@ -374,7 +381,7 @@ export class ClientLeases
   /** Whether statements wait for a connection that this client has. PAUSE waits for those only. */
   get blocksStatements(): boolean {
     return this.#leases.some(
-      (lease) => lease?.isAwaited && lease.pool.waitingCount > lease.pool.waitingInternalCount,
+      (lease) => lease?.isAwaited && lease.pool.waiters.count > lease.pool.waiters.internalCount,
     );
   }
 
@@ -393,7 +400,7 @@ export class ClientLeases
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
     const awaited = this.#awaited;
-    if (awaited?.pool.isStalled === true)
+    if (awaited?.pool.waiters.isStalled === true)
       session.run(() =>
         leaveStalledStandby(session, awaited, this.state.isPinned(session.primaryLink.id)),
       );

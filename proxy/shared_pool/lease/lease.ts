@@ -32,8 +32,9 @@ import type { NodeStatementLabel } from "../../session/handler/ports.ts";
 import { flushMessage } from "../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../session/protocol/messages.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../transport/conn.ts";
+import type { Borrower } from "../borrower.ts";
 import type { ServerConnection } from "../server_connection.ts";
-import type { Borrower, ServerPool } from "../server_pool.ts";
+import type { ServerPool } from "../server_pool.ts";
 import { Affinity } from "./affinity.ts";
 
 /** See `Listener`. */
@@ -289,7 +290,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   /** Nothing of the client has been sent yet, so a dead connection is replaced without an error. */
   async #beginChecked(server: ServerConnection): Promise<void> {
     this.#state = "configuring";
-    if (await this.pool.check(server)) {
+    if (await this.pool.closer.check(server)) {
       this.#beginAfter(server, this.#runSetup(server));
       return;
     }
@@ -321,7 +322,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
         this.#onSetupIncomplete(server);
         const isIntact = error instanceof BackendRefused || error instanceof CatalogsUnreadable;
         if (isIntact && !server.isOutdated) this.pool.release(server);
-        else this.pool.drop(server);
+        else this.pool.closer.drop(server);
         if (!this.#closed) this.#owner.refused(this, error);
       },
     );
@@ -365,7 +366,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
 
   /** Whether the client has a connection while others wait for one. */
   get isAwaited(): boolean {
-    return this.server !== undefined && this.pool.waitingCount > 0;
+    return this.server !== undefined && this.pool.waiters.count > 0;
   }
 
   /** Whether the session has sent something that no server has received yet. */
@@ -458,7 +459,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     const { openedAt, processId } = server.backend;
     this.lost = { openedAt, processId };
     server.backend.markClosed();
-    this.pool.drop(server);
+    this.pool.closer.drop(server);
     this.close(error);
   }
 
@@ -520,7 +521,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     if (server === undefined || this.isBusy) return;
     this.server = this.#guarded = this.#observer = undefined;
     this.setup.abandon();
-    this.pool.abandon(server);
+    this.pool.closer.abandon(server);
   }
 
   /**
@@ -542,7 +543,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     if (isUnconfirmed === true && hasSentTerminate) {
       // Requests sent before Terminate must run, so stay connected until no retry can be needed.
       // The server buffers the confirmation until it reads a Flush or the statement ends.
-      this.pool.markAbandoned(server, disconnect);
+      this.pool.abandoned.add(server, disconnect);
       this.transmit(flushMessage);
       this.resume();
       return;
@@ -550,8 +551,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     this.server = this.#guarded = this.#observer = undefined;
     this.setup.abandon();
     const link = hasSentTerminate ? session.currentLinks()[this.node] : undefined;
-    if (link?.busy && !link.lost) this.pool.abandon(server, disconnect);
-    else this.pool.drop(server);
+    if (link?.busy && !link.lost) this.pool.closer.abandon(server, disconnect);
+    else this.pool.closer.drop(server);
   }
 
   destroy(): void {

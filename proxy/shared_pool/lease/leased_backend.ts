@@ -61,12 +61,12 @@ export class LeasedBackend extends Backend {
   }
 
   override get newest(): object {
-    return this.lease.pool.newest ?? this.lease;
+    return this.lease.pool.connections.newest ?? this.lease;
   }
 
   override get next(): Backend | undefined {
     const { lease } = this;
-    return (lease.server ?? lease.affinity.reserved ?? lease.pool.peek(lease))?.backend;
+    return (lease.server ?? lease.affinity.reserved ?? lease.pool.connections.peek(lease))?.backend;
   }
 
   override get serverId(): string | undefined {

@@ -87,7 +87,7 @@ export class Rebalancing {
     const node = assignedNode(router);
     if (node === undefined) return;
     if (node !== router.loadBalanceNode) {
-      if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).probe()) return;
+      if (node !== primaryOrMain(router.cluster) && !this.#pools.pool(node).growth.probe()) return;
       router.moveReads(node);
       this.#onMoved();
     }

@@ -22,9 +22,9 @@ import {
   unlistenSql,
 } from "./notifications.ts";
 
-/** The part of `ServerPool` that shared LISTEN connections use. */
+/** What shared LISTEN connections need from their pool. */
 export interface ListenPool {
-  readonly now: number;
+  clock(): number;
   assignToListeners(server: ServerConnection, settings: SessionSettings): void;
   has(server: ServerConnection): boolean;
   release(server: ServerConnection): void;
@@ -74,7 +74,7 @@ export class ListenConnection implements ConnHandler {
     this.encoding = encoding;
     this.#onClosed = onClosed;
     this.backpressure = new Backpressure(server.backend.conn);
-    this.#activeAt = pool.now;
+    this.#activeAt = pool.clock();
     const values = new Map([
       ["application_name", "pgpool listener"],
       ["client_encoding", encoding],
@@ -171,7 +171,7 @@ export class ListenConnection implements ConnHandler {
 
   /** Called once a second. */
   tick(checkIntervalMs: number, checkQuery: string): void {
-    const { now } = this.pool;
+    const now = this.pool.clock();
     if (this.backpressure.isPaused) {
       this.#activeAt = now;
       this.#disconnectBlockers(now);
@@ -209,13 +209,13 @@ export class ListenConnection implements ConnHandler {
   /** Only silence times out, since a response may follow a long burst. `fail` ends the wait. */
   async #awaitResponse(response: Promise<true>): Promise<void> {
     while (!(await withTimeoutOr<boolean>(response, RESPONSE_TIMEOUT_MS, false))) {
-      if (this.pool.now - this.#activeAt >= RESPONSE_TIMEOUT_MS)
+      if (this.pool.clock() - this.#activeAt >= RESPONSE_TIMEOUT_MS)
         this.fail(`no response within ${RESPONSE_TIMEOUT_MS} ms`);
     }
   }
 
   onData(chunk: Uint8Array): void {
-    this.#activeAt = this.pool.now;
+    this.#activeAt = this.pool.clock();
     try {
       for (const frame of this.#decoder.push(new Uint8Array(chunk))) this.#onMessage(frame);
     } catch (error) {

@@ -89,7 +89,12 @@ export class Listener implements Subscriber {
     if (!this.isDedicated) return false;
     const pool = this.#pool;
     const node = this.#client.pools.engine.state.nodes[this.lease.node];
-    if (node === undefined || !isLive(node) || pool.isStalled || pool.exceedsListenQuota)
+    if (
+      node === undefined ||
+      !isLive(node) ||
+      pool.waiters.isStalled ||
+      pool.capacity.exceedsListenQuota
+    )
       this.#dedicatedId = undefined;
     return this.isDedicated;
   }
@@ -127,7 +132,7 @@ export class Listener implements Subscriber {
     // On its own connection, a slow reader delays no other listener.
     if (this.#client.host.conn.buffered > 0 && !this.lease.isAwaited) return false;
     const { listenConnections } = this.#pool;
-    if (listenConnections.find(server) || this.#pool.mayAddListenConnection) return true;
+    if (listenConnections.find(server) || this.#pool.capacity.mayAddListenConnection) return true;
     this.#logPin("A shared LISTEN connection would leave no connection for statements.");
     return false;
   }

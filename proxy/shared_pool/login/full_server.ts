@@ -34,10 +34,10 @@ export async function openOrReplace(
   for (;;) {
     try {
       const server = await open();
-      if (replaced !== undefined) pool.replace(replaced, server);
+      if (replaced !== undefined) pool.growth.replace(replaced, server);
       return server;
     } catch (error) {
-      if (replaced !== undefined) pool.drop(replaced);
+      if (replaced !== undefined) pool.closer.drop(replaced);
       if (!isTooManyConnections(error)) throw error;
       const remainingMs = Math.ceil(startedAt + REPLACE_TIMEOUT_MS - performance.now());
       timeout ??= AbortSignal.timeout(clampDelay(Math.max(remainingMs, MIN_REPLACE_TIMEOUT_MS)));
@@ -57,9 +57,10 @@ export async function openOrReplace(
  * Otherwise connected clients would lose connections that cannot be reopened.
  */
 async function canMakeRoom(server: ServerConnection, pool: ServerPool): Promise<boolean> {
-  const [accepts] = (await queryRow(server.backend, acceptsLoginSql(pool.idleCount + 1))) ?? [];
+  const [accepts] =
+    (await queryRow(server.backend, acceptsLoginSql(pool.connections.idleCount + 1))) ?? [];
   // If the query fails, keep at least one connection.
-  return accepts === undefined ? pool.size > 1 : accepts === "t";
+  return accepts === undefined ? pool.connections.size > 1 : accepts === "t";
 }
 
 /** PostgreSQL's checks at login, with `closing` fewer connections. */

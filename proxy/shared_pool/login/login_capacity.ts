@@ -12,14 +12,14 @@ export class LoginCapacity {
 
   /** Resolves to a function that releases the capacity. */
   async acquire(pool: ServerPool): Promise<() => void> {
-    if (pool.tryBeginLogin()) return () => pool.endLogin();
+    if (pool.growth.tryBeginLogin()) return () => pool.growth.endLogin();
     const previous = this.#queue;
     const { promise, resolve } = Promise.withResolvers<void>();
     this.#queue = promise;
     await previous;
-    if (pool.tryBeginLogin()) {
+    if (pool.growth.tryBeginLogin()) {
       resolve();
-      return () => pool.endLogin();
+      return () => pool.growth.endLogin();
     }
     const timer = setTimeout(resolve, EXCLUSIVE_MS);
     return () => {

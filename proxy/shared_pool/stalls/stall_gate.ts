@@ -18,14 +18,19 @@ export interface GatedBorrower extends Waiter {
   readonly statement?: Kind | undefined;
 }
 
+export interface StallStatus {
+  readonly isClosed: boolean;
+  /** The connections that stalled statements hold or are about to get. 0 while the gate is open. */
+  readonly stalledCount: number;
+}
+
 type Connection = { readonly acquireId: number };
 type Sample = { readonly acquireId: number; readonly kind: Kind; readonly since: number };
 /** `kind` is that of the first statement, which stands for its transaction. */
 type Admission = { readonly kind: Kind; readonly similarity: Similarity; readonly at: number };
 
-export class StallGate<Borrower extends GatedBorrower> {
+export class StallGate<Borrower extends GatedBorrower> implements StallStatus {
   readonly held = new WaitQueue<Borrower>();
-  /** The connections that stalled statements hold or are about to get. 0 while the gate is open. */
   stalledCount = 0;
   #samples = new Map<Connection, Sample>();
   /** With the time at which each began to stall. */

@@ -10,10 +10,8 @@ async function pollsBeforeQuery(stateAt: (poll: number) => Poll, isExhausted = f
   const users = () => {
     const { acquireId, idleCount = 0 } = stateAt(polls++);
     const pool = {
-      hasConnections: true,
-      idleCount,
-      isExhausted,
-      connections: () => [{ acquireId }],
+      connections: Object.assign([{ acquireId }], { hasOpen: true, idleCount }),
+      capacity: { isExhausted },
     };
     const engine = { isClosing: false, gate: { isPaused: () => false } };
     const settings = { mode: "session" };

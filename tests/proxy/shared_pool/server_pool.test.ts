@@ -4,14 +4,12 @@ import { BackendRefused } from "../../../core/auth/client.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { noSettings, settingsOf } from "../../../proxy/backend/session_settings.ts";
+import type { Borrower } from "../../../proxy/shared_pool/borrower.ts";
+import { RESERVATION_MS } from "../../../proxy/shared_pool/connections/reservations.ts";
+import type { PoolLimits } from "../../../proxy/shared_pool/pool_limits.ts";
+import { AcquireTimeout } from "../../../proxy/shared_pool/queue/acquire_errors.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
-import {
-  AcquireTimeout,
-  type Borrower,
-  type PoolLimits,
-  RESERVATION_MS,
-  ServerPool,
-} from "../../../proxy/shared_pool/server_pool.ts";
+import { ServerPool } from "../../../proxy/shared_pool/server_pool.ts";
 import { parser } from "../../golden/fixture.ts";
 import { LeaseFixture, primary } from "./lease/lease_fixture.ts";
 
@@ -102,7 +100,7 @@ test("a poll neither enlarges the pool nor changes which connection is next", as
   const waiter = new Client().ask(pool);
   await settle();
   pool.release(only);
-  expect([pool.size, waiter.server === only]).toEqual([1, true]);
+  expect([pool.connections.size, waiter.server === only]).toEqual([1, true]);
 
   const second = new Client().ask(pool);
   await settle();
@@ -129,7 +127,7 @@ test.each([1, 4])("a pool of %d replaces one connection that does not fit", asyn
   client.ask(fixture.pool);
   await settle();
   expect(unfit).not.toContain(client.server);
-  expect([client.server !== undefined, fixture.pool.size, fixture.opened]).toEqual([
+  expect([client.server !== undefined, fixture.pool.connections.size, fixture.opened]).toEqual([
     true,
     size,
     size + 1,
@@ -157,7 +155,7 @@ test.each([
     pool.tick();
   }
   await settle();
-  expect([client.error, pool.size]).toEqual([undefined, kept]);
+  expect([client.error, pool.connections.size]).toEqual([undefined, kept]);
   expect(unfit).toContain(client.server as ServerConnection);
 });
 
@@ -218,7 +216,7 @@ test("an expired reservation is not repeated until the client calls lastval()", 
     expect(lease.acquire()).toBe(true);
     run(`INSERT INTO ${table} VALUES (1)`);
     lease.release();
-    return pool.idleCount === 0;
+    return pool.connections.idleCount === 0;
   };
   expect(["events", "events", "orders"].map(isReservedAfterInsert)).toEqual([true, false, true]);
   lease.affinity.beforeCurrval();
@@ -229,18 +227,18 @@ test("an expired reservation is not repeated until the client calls lastval()", 
 
 test("a client without a connection may get one to a server that was restarted", async () => {
   const { pool } = new Fixture();
-  const before = pool.newest;
+  const before = pool.connections.newest;
   const client = new Client().ask(pool);
   await settle();
-  const opened = pool.newest;
+  const opened = pool.connections.newest;
   expect(opened).not.toBe(before);
   pool.release(client.server as ServerConnection);
   expect(new Client().ask(pool).server).toBe(client.server);
-  expect(pool.newest).toBe(opened);
+  expect(pool.connections.newest).toBe(opened);
   pool.recycle();
   new Client().ask(pool);
   await settle();
-  expect(pool.newest).not.toBe(opened);
+  expect(pool.connections.newest).not.toBe(opened);
 });
 
 test("a connection with matching settings is preferred", async () => {
@@ -269,7 +267,7 @@ test("the reserve pool is used before a wait times out", async () => {
   fixture.now = 10_000;
   pool.tick();
   expect(third?.error).toBeInstanceOf(AcquireTimeout);
-  expect(pool.timeouts).toBe(1);
+  expect(pool.waitFailures.timeouts).toBe(1);
 });
 
 test("the reserve and the minimum are each opened concurrently", async () => {
@@ -283,7 +281,7 @@ test("the reserve and the minimum are each opened concurrently", async () => {
   expect(fixture.opened).toBe(4);
   const { pool } = new Fixture({ size: 5, min: 3 });
   pool.tick();
-  expect(pool.size).toBe(3);
+  expect(pool.connections.size).toBe(3);
 });
 
 test("a full server is retried without rejecting clients", async () => {
@@ -295,7 +293,7 @@ test("a full server is retried without rejecting clients", async () => {
   await settle();
   expect(client.error).toBeUndefined();
   new Client().ask(fixture.pool);
-  expect(fixture.pool.isOpening).toBe(false);
+  expect(fixture.pool.connections.isOpening).toBe(false);
   fixture.fails = undefined;
   fixture.pool.tick();
   await settle();
@@ -338,7 +336,7 @@ test("the connection that resolves a deadlock goes to a client that blocks the o
   const drained = Object.assign(new Client(), { holdsOther: true }).ask(pool);
   for (const _ of others) {
     await settle();
-    pool.openWanted();
+    pool.growth.openWanted();
   }
   expect([drained.server !== undefined, fixture.opened]).toEqual([true, 2]);
 });
@@ -359,11 +357,11 @@ test("a connection beyond the pool's size is closed when it is released", async 
   const fixture = new Fixture({ size: 1 });
   const { pool } = fixture;
   const [first, second, third] = [1, 2, 3].map(() => new Client().ask(pool));
-  pool.open();
+  pool.growth.open();
   await settle();
   pool.tick();
   pool.release(first?.server as ServerConnection);
-  expect([pool.size, third?.server]).toEqual([1, undefined]);
+  expect([pool.connections.size, third?.server]).toEqual([1, undefined]);
   pool.release(second?.server as ServerConnection);
   expect(third?.server).toBe(second?.server as ServerConnection);
 });
@@ -400,13 +398,13 @@ test("a pool grows to min_pool_size, and replaces connections older than server_
       pool.tick();
       await settle();
     }
-    return [pool.idleCount, fixture.opened];
+    return [pool.connections.idleCount, fixture.opened];
   };
   fixture.isServing = false;
   expect(await ticks(2)).toEqual([0, 0]);
   fixture.isServing = true;
   expect(await ticks(5)).toEqual([3, 3]);
-  const old = [...pool.connections()];
+  const old = [...pool.connections];
   fixture.now = 10_001;
   expect(await ticks(5)).toEqual([3, 6]);
   expect(old.map(({ backend }) => backend.closed)).toEqual([true, true, true]);
@@ -416,7 +414,7 @@ test("connections that were opened together do not expire together", async () =>
   const fixture = new Fixture({ size: 100, min: 100, lifeMs: 10_000 });
   fixture.pool.tick();
   await settle();
-  const all = [...fixture.pool.connections()];
+  const all = [...fixture.pool.connections];
   const expiredAt = (now: number) => all.filter((each) => each.hasExpired(10_000, now)).length;
   expect([expiredAt(9000), expiredAt(10_001)]).toEqual([0, 100]);
   expect(expiredAt(9500)).toBeWithin(1, 100);
@@ -430,13 +428,13 @@ test("idle connections are closed down to the minimum", async () => {
   for (const { server } of clients) pool.release(server as ServerConnection);
   fixture.now = 61_000;
   pool.tick();
-  expect(pool.size).toBe(1);
+  expect(pool.connections.size).toBe(1);
 });
 
 test("a new connection closed by its server is never leased", async () => {
   const { pool } = new Fixture();
   const dead = { closed: true, parameters: new Map() } as unknown as Backend;
-  pool.add(new ServerConnection(dead, undefined, 0));
+  pool.growth.add(new ServerConnection(dead, undefined, 0));
   const client = new Client().ask(pool);
   await settle();
   expect(client.server?.backend.closed).toBe(false);
@@ -446,7 +444,7 @@ test("min_pool_size opens nothing without clients, or once the server has denied
   const fixture = new Fixture({ min: 1 });
   fixture.keepsMin = false;
   fixture.pool.tick();
-  expect(fixture.pool.isOpening).toBe(false);
+  expect(fixture.pool.connections.isOpening).toBe(false);
   fixture.keepsMin = true;
   fixture.fails = new BackendRefused(
     "",
@@ -454,10 +452,10 @@ test("min_pool_size opens nothing without clients, or once the server has denied
     errorResponse({ severity: "FATAL", code: "3D000", message: "dropped" }),
   );
   fixture.pool.tick();
-  expect(fixture.pool.isOpening).toBe(true);
+  expect(fixture.pool.connections.isOpening).toBe(true);
   await settle();
   fixture.pool.tick();
-  expect(fixture.pool.isOpening).toBe(false);
+  expect(fixture.pool.connections.isOpening).toBe(false);
 });
 
 test.each([true, false])(
@@ -468,7 +466,7 @@ test.each([true, false])(
     if (!stays) fixture.pool.cancelWait(client);
     fixture.pool.recycle();
     await settle();
-    expect([fixture.opened, fixture.pool.size, client.server !== undefined]).toEqual(
+    expect([fixture.opened, fixture.pool.connections.size, client.server !== undefined]).toEqual(
       stays ? [2, 1, true] : [1, 0, false],
     );
   },
@@ -482,15 +480,23 @@ test("a background query is not a waiting client, and does not open the reserve"
   const scan = Object.assign(new Client(), { isInternal: true, isBackground: true }).ask(pool);
   fixture.now = 6000;
   pool.tick();
-  expect([pool.waitingBackgroundCount, pool.waitingSince, pool.size]).toEqual([1, undefined, 1]);
+  expect([pool.waiters.backgroundCount, pool.waiters.since, pool.connections.size]).toEqual([
+    1,
+    undefined,
+    1,
+  ]);
 
   new Client().ask(pool);
   pool.tick();
-  expect([pool.waitingSince, pool.isStalled, pool.size]).toEqual([6000, false, 1]);
+  expect([pool.waiters.since, pool.waiters.isStalled, pool.connections.size]).toEqual([
+    6000,
+    false,
+    1,
+  ]);
   fixture.now = 10_000;
   pool.tick();
   expect(scan.error).toBeDefined();
-  expect([pool.waitingBackgroundCount, pool.timeouts]).toEqual([0, 0]);
+  expect([pool.waiters.backgroundCount, pool.waitFailures.timeouts]).toEqual([0, 0]);
 });
 
 test("a client that only a background query waits for blocks no statement, so PAUSE holds it", async () => {
@@ -511,14 +517,14 @@ test("background queries do not make a pool full for load balancing", async () =
   const background = () =>
     Object.assign(new Client(), { isInternal: true, isBackground: true }).ask(pool);
   const scans = [background(), background(), background()];
-  expect([pool.wouldWait, pool.isFull]).toEqual([true, false]);
+  expect([pool.capacity.wouldWait, pool.capacity.isFull]).toEqual([true, false]);
   await settle();
-  expect([pool.wouldWait, pool.isFull]).toEqual([true, false]);
+  expect([pool.capacity.wouldWait, pool.capacity.isFull]).toEqual([true, false]);
   for (const _ of [1, 2]) new Client().ask(pool);
-  expect(pool.isFull).toBe(true);
+  expect(pool.capacity.isFull).toBe(true);
   for (const scan of scans) pool.release(scan.server as ServerConnection);
   background();
-  expect([pool.waitingCount, pool.isFull]).toEqual([1, true]);
+  expect([pool.waiters.count, pool.capacity.isFull]).toEqual([1, true]);
 });
 
 test("a waiting poll does not reopen a recycled pool", async () => {
@@ -569,7 +575,7 @@ test("a connection that is marked as abandoned is not reused", async () => {
   const client = new Client().ask(pool);
   await settle();
   const server = client.server as ServerConnection;
-  pool.markAbandoned(server, { hasSentTerminate: true, queryTimeoutMs: 1000 });
+  pool.abandoned.add(server, { hasSentTerminate: true, queryTimeoutMs: 1000 });
   pool.release(server);
-  expect(pool.size).toBe(0);
+  expect(pool.connections.size).toBe(0);
 });

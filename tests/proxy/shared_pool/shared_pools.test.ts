@@ -8,13 +8,11 @@ import { encodeBackend, errorResponse, readyForQuery } from "../../../core/wire/
 import { encodeText } from "../../../core/wire/text.ts";
 import { Endpoints } from "../../../proxy/backend/endpoints.ts";
 import { noSettings } from "../../../proxy/backend/session_settings.ts";
+import type { Borrower } from "../../../proxy/shared_pool/borrower.ts";
 import { sharedStartup } from "../../../proxy/shared_pool/login/startup_settings.ts";
+import { AcquireTimeout } from "../../../proxy/shared_pool/queue/acquire_errors.ts";
 import type { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
-import {
-  AcquireTimeout,
-  type Borrower,
-  type ServerPool,
-} from "../../../proxy/shared_pool/server_pool.ts";
+import type { ServerPool } from "../../../proxy/shared_pool/server_pool.ts";
 import { SharedPools } from "../../../proxy/shared_pool/shared_pools.ts";
 import type { PoolingEngine } from "../../../proxy/shared_pool/user_pools.ts";
 import { Meters } from "../../../proxy/stats/meter.ts";
@@ -132,12 +130,18 @@ class Fixture {
       jest.advanceTimersByTime(1);
       if (this.now % 1000 === 0) this.shared.tick();
       const pools = [...this.shared.all()];
-      const sizes = pools.map(({ node, pool }) => (node === 0 ? pool.size : 0));
+      const sizes = pools.map(({ node, pool }) => (node === 0 ? pool.connections.size : 0));
       most = Math.max(
         most,
         sizes.reduce((sum, size) => sum + size),
       );
-      while (pools.some(({ pool }) => pool.size > pool.idleCount + pool.leasedCount)) await null;
+      while (
+        pools.some(
+          ({ pool }) =>
+            pool.connections.size > pool.connections.idleCount + pool.connections.leasedCount,
+        )
+      )
+        await null;
     }
     return most;
   }

@@ -2,8 +2,9 @@
 import { expect, test } from "bun:test";
 import type { Backend } from "../../../proxy/backend/backend.ts";
 import { noSettings } from "../../../proxy/backend/session_settings.ts";
+import type { Borrower } from "../../../proxy/shared_pool/borrower.ts";
 import { ServerConnection } from "../../../proxy/shared_pool/server_connection.ts";
-import { type Borrower, ServerPool } from "../../../proxy/shared_pool/server_pool.ts";
+import { ServerPool } from "../../../proxy/shared_pool/server_pool.ts";
 import { parser } from "../../golden/fixture.ts";
 
 const STEP_MS = 10;
@@ -81,7 +82,7 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
         for (const client of clients) client.step();
         if (now % 70 === 0) pool.checkTimeouts();
         for (let turn = 0; turn < 4; turn++) await undefined;
-        peak = Math.max(peak, pool.size);
+        peak = Math.max(peak, pool.connections.size);
       }
     },
   };
@@ -116,7 +117,7 @@ test.each(cases)(
     isBlocked = false;
     await scene.pass(500);
     expect(fewest(victims)).toBeGreaterThan(0);
-    expect([scene.pool.stalledCount, scene.pool.size]).toEqual([0, SIZE]);
+    expect([scene.pool.stalls.stalledCount, scene.pool.connections.size]).toEqual([0, SIZE]);
   },
 );
 
@@ -128,7 +129,7 @@ test("a kind that already waits on the server gets no trial in the reserve", asy
   scene.start(20, (n) => `INSERT INTO child_${n % 4} VALUES (1)`);
   await scene.pass(4000);
   expect(fewest(others)).toBeGreaterThan(3);
-  expect(scene.pool.stalledCount).toBe(SIZE);
+  expect(scene.pool.stalls.stalledCount).toBe(SIZE);
 });
 
 test("a slow query keeps the normal pool, and others on its table get the reserve", async () => {
@@ -156,14 +157,14 @@ test("without a reserve the pool does not grow", async () => {
   scene.start(40, () => "TABLE orders");
   scene.start(1, () => "SELECT 1");
   await scene.pass(5000);
-  expect([scene.peak(), scene.pool.waitingCount]).toEqual([SIZE, 33]);
+  expect([scene.peak(), scene.pool.waiters.count]).toEqual([SIZE, 33]);
 });
 
 test("a held statement can time out or be canceled", async () => {
   const scene = simulate(() => Infinity, { waitMs: 3000 });
   const [canceled, last] = scene.start(SIZE + 2, () => "TABLE orders").slice(SIZE);
   await scene.pass(2000);
-  expect([scene.pool.waitingCount, scene.pool.waitingSince]).toEqual([2, 0]);
+  expect([scene.pool.waiters.count, scene.pool.waiters.since]).toEqual([2, 0]);
   scene.pool.cancelWait(canceled as Borrower);
   await scene.pass(1100);
   expect([canceled?.errors, last?.errors]).toEqual([

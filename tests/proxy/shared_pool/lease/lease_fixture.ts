@@ -5,6 +5,7 @@ import { type NodeId, nodeId } from "../../../../core/base/state.ts";
 import { noSettings } from "../../../../proxy/backend/session_settings.ts";
 import { PoolState } from "../../../../proxy/client_state/pool_state.ts";
 import { NodeLink, nullSink } from "../../../../proxy/session/protocol/pending_response.ts";
+import { OpenFailures } from "../../../../proxy/shared_pool/connections/open_failures.ts";
 import { ClientLeases } from "../../../../proxy/shared_pool/lease/client_leases.ts";
 import type { ServerConnection } from "../../../../proxy/shared_pool/server_connection.ts";
 import { parser } from "../../../golden/fixture.ts";
@@ -59,7 +60,10 @@ export class LeaseFixture {
     const pools = this.servers.map(({ connection }) => ({
       tryAcquire: () => connection,
       release: ({ isOutdated }: ServerConnection) => this.releases.push(!isOutdated),
-      drop() {},
+      closer: { drop() {} },
+      waiters: { count: 0 },
+      openFailures: new OpenFailures(),
+      stalls: { stalledCount: 0 },
     }));
     const host = {
       monitors: {},
