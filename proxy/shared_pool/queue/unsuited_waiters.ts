@@ -11,7 +11,6 @@ import type { PoolConnections } from "../connections/pool_connections.ts";
 import type { PoolGrowth } from "../connections/pool_growth.ts";
 import type { PoolCapacity } from "../pool_capacity.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
-import type { ServerConnection } from "../server_connection.ts";
 import type { WaitQueue } from "../wait_queue.ts";
 import { OVERTAKERS_MAX, STALLED_MS } from "./waiters.ts";
 
@@ -28,6 +27,7 @@ type UnsuitedDeps = {
   readonly caps: Pick<PoolCaps, "reachedLimit">;
   clock(): number;
   limits(): PoolLimits;
+  /** May drop idle connections even if it fails. */
   tryGrant(borrower: Borrower, idleIndex: number): boolean;
   onPatienceEnded(): void;
 };
@@ -67,12 +67,14 @@ export class UnsuitedWaiters {
     const { refusal } = failures;
     const now = this.#deps.clock();
     if (this.#tryGrantKept(borrower)) return;
+    const [oldest] = connections.idle;
+    if (oldest === undefined) return;
     const at = connections.idle.findLastIndex((server) => server.mayServe(borrower));
     const isFull = refusal !== undefined && isTooManyConnections(refusal.error);
     // One attempt to make room. Another application may take it.
     if (at < 0 || (isFull && !failures.hasMadeRoom && connections.openCount > 1)) {
       failures.hasMadeRoom = true;
-      closer.drop(connections.idle[0] as ServerConnection);
+      closer.drop(oldest);
     } else if (!isFull || now - refusal.since >= STALLED_MS) this.#deps.tryGrant(borrower, at);
   }
 
@@ -103,8 +105,8 @@ export class UnsuitedWaiters {
   /** The server may refuse the new connection, so few are at stake at a time, and never the last one. */
   #replaceIdle(): void {
     const { connections, growth, closer, caps } = this.#deps;
-    const server = connections.idle[0] as ServerConnection;
-    if (connections.openingCount >= this.#deps.limits().size / 4) return;
+    const [server] = connections.idle;
+    if (server === undefined || connections.openingCount >= this.#deps.limits().size / 4) return;
     if (connections.openCount > 1 || caps.reachedLimit() !== undefined) closer.drop(server);
     else if (!connections.isOpening) growth.open(server);
   }

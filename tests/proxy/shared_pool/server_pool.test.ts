@@ -579,3 +579,23 @@ test("a connection that is marked as abandoned is not reused", async () => {
   pool.release(server);
   expect(pool.connections.size).toBe(0);
 });
+
+test("waiters are served after temp_buffers rules out the last idle connection", async () => {
+  const { pool } = new Fixture({ size: 5 });
+  const holders = Array.from({ length: 5 }, () => new Client().ask(pool));
+  await settle();
+  const [last, ...leased] = holders.map(({ server }) => server as ServerConnection);
+  const { state, backend } = last as ServerConnection;
+  const unfitFor = (states: readonly object[]) =>
+    Object.assign(new Client(), {
+      fitOf: (each: object) => (states.includes(each) ? "unfit" : "good"),
+    }).ask(pool);
+  const states = leased.map((each) => each.state);
+  const waiters = [unfitFor([state, ...states]), unfitFor(states)];
+  state.canApply = () => false;
+  pool.release(last as ServerConnection);
+  expect(backend.closed).toBe(true);
+  await settle();
+  pool.release(waiters[0]?.server as ServerConnection);
+  expect(waiters[1]?.server?.backend.closed).toBe(false);
+});
