@@ -58,7 +58,7 @@ spec:
             - { name: PGPOOL_PARAMS_TCP_KEEPALIVES_IDLE, value: "10" }
             - { name: PGPOOL_PARAMS_TCP_KEEPALIVES_INTERVAL, value: "5" }
             - { name: PGPOOL_PARAMS_TCP_USER_TIMEOUT, value: 30s }
-            # An instance does not see writes made through the other one.
+            # Reads see commits made through either instance.
             - { name: PGPOOL_PARAMS_READ_CONSISTENCY, value: strict }
             # Application pools never disconnect, so a smart stop does that between transactions.
             - { name: PGPOOL_PARAMS_DISCONNECT_IDLE_ON_SHUTDOWN, value: "on" }

@@ -121,7 +121,7 @@ const FIXES: { readonly [R in RouteReason]?: string } = {
   delayed: CHECK_LAG,
   not_replayed: [
     CHECK_LAG,
-    'With read_consistency = strict, raise wal_fence_timeout above the usual lag, and look for "could not query the WAL position" in the log.',
+    'Raise wal_fence_timeout above the usual lag, and look for "could not query the WAL position" in the log.',
     "With global or session, consider strict, which waits for the standby.",
   ].join("\n"),
   faster_on_primary:

@@ -34,7 +34,7 @@ const HEADER = `# pgpool.conf
 
 # Only the next two settings differ from the defaults.
 
-# Standby reads see every commit made through this pgpool.
+# Standby reads see every acknowledged commit.
 # Without it, reads can be stale, as in Pgpool-II.
 read_consistency = global
 

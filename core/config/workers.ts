@@ -3,7 +3,6 @@
 import { ConfigError } from "../base/errors.ts";
 import { replicates } from "../base/state.ts";
 import { hasSharedPools, limitsAllModes } from "./pool_limits.ts";
-import { consistencyOf } from "./read_consistency.ts";
 import type { Config } from "./schema.ts";
 
 /** The index of a worker, and the number of workers. */
@@ -110,7 +109,6 @@ function singleWorkerReason(config: Config): string | undefined {
   if (replicates({ mode })) return `backend_clustering_mode = ${mode}`;
   if (config.memory_cache_enabled) return "memory_cache_enabled = on";
   if (mode === "raw") return undefined; // one server handles all reads and writes
-  if (consistencyOf(config) === "global") return "read_consistency = global";
   const { disable_load_balance_on_write: onWrite } = config;
   if (onWrite === "dml_adaptive_global") return `disable_load_balance_on_write = ${onWrite}`;
   return undefined;

@@ -127,11 +127,6 @@ export class Backend implements ConnHandler {
     return this.#processId;
   }
 
-  /** Like `processId`, but still valid after a pooled connection is lost. */
-  get lastProcessId(): number {
-    return this.processId;
-  }
-
   /** A `performance.now()` timestamp. */
   get openedAt(): number {
     return this.#openedAt;

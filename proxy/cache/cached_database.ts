@@ -27,8 +27,6 @@ export class CachedCatalog {
   readonly source: ModelSource;
   readonly facts: CacheFacts;
   cacheability = newCacheability();
-  /** The tables that statements read, whether their results can be cached or not. */
-  readonly dependencies = new WeakMap<StatementAnalysis, ReadSet | "anything">();
 
   constructor(model: DatabaseModel, source: ModelSource) {
     this.model = model;
@@ -61,8 +59,6 @@ export class CachedDatabase extends VersionedDependency {
   readonly name: string;
   readonly tables = new Map<string, VersionedDependency>();
   readonly spaces = new Map<string, ResultSpace>();
-  /** The version of the last commit to any of its tables. */
-  lastCommit = 0;
   /** Cleared after DDL. */
   catalog: CachedCatalog | undefined;
   /** Incremented when `catalog` is cleared. */

@@ -63,10 +63,9 @@ export class QueryCache {
   readonly #countMax: number;
   readonly #bytesMax: number;
   readonly #expireMs: number;
-  #enforcesConsistency = false;
   readonly #isStrict: boolean;
   readonly resultMax: number;
-  /** False when it only records changes, for `read_consistency`. */
+  /** False under `read_consistency = strict`, where it only reports writes to other pgpools. */
   readonly cachesResults: boolean;
   #safe: readonly RegExp[] = [];
   #unsafe: readonly RegExp[] = [];
@@ -99,8 +98,7 @@ export class QueryCache {
     // Writes that did not come through pgpool are unknown here.
     this.cachesResults = params.memory_cache_enabled && !this.#isStrict;
     this.store = new ResultStore({ bytesMax: this.#bytesMax, countMax: this.#countMax });
-    // Other pgpools that share memcached publish their changes by unqualified name.
-    this.versions = new TableVersions(this.store, { tracksSchemas: options.shared === undefined });
+    this.versions = new TableVersions(this.store);
     this.standbys = new StandbyProgress(clock);
     this.shared = options.shared?.((dependency) => this.versions.onRemoteChange(dependency));
     this.configure(params);
@@ -108,8 +106,8 @@ export class QueryCache {
 
   /** Called on reload. */
   configure(params: QueryCacheParams): void {
-    this.#enforcesConsistency = params.read_consistency !== "eventual";
-    this.invalidatesOnWrite = params.memqcache_auto_cache_invalidation || this.#enforcesConsistency;
+    this.invalidatesOnWrite =
+      params.memqcache_auto_cache_invalidation || params.read_consistency !== "eventual";
     this.#safe = patterns(params.cache_safe_memqcache_table_list);
     this.#unsafe = patterns(params.cache_unsafe_memqcache_table_list);
     this.versions.clearCacheability();
@@ -162,10 +160,6 @@ export class QueryCache {
     if (!names.values().some((name) => facts?.mayDefineObjects(name))) return false;
     this.versions.invalidate(database, { kind: "database", isDdl: true }, "definition");
     return true;
-  }
-
-  get hasOrphans(): boolean {
-    return this.#orphans.length > 0;
   }
 
   // ---------------------------------------------------------------- results
@@ -228,11 +222,11 @@ export class QueryCache {
   }
 
   /**
-   * Another process may write until the returned function is called. Meanwhile nothing is cached
-   * and no standby is current. Undefined if memcached already tracks those writes.
+   * Another process may write until the returned function is called. Meanwhile nothing is cached.
+   * Undefined if memcached already tracks those writes.
    */
   beginExternalWrites(): (() => void) | undefined {
-    if (this.shared !== undefined && !this.#enforcesConsistency) return undefined;
+    if (this.shared !== undefined) return undefined;
     const database = this.versions.database("");
     const commit = this.versions.beginCommit(database, everything);
     return () => this.versions.endCommit(database, commit);

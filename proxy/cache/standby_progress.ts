@@ -60,11 +60,6 @@ export class StandbyProgress {
   }
   readonly #connections = new WeakMap<object, number>();
 
-  /** The current serial number. An open connection proves that its server has not restarted. */
-  get serial(): number {
-    return this.#serial;
-  }
-
   /**
    * Whether the server has replayed all changes up to `version`, for a connection that has been open since
    * `since`.
@@ -79,51 +74,27 @@ export class StandbyProgress {
     return (this.#positions.at(-1)?.version ?? -1) >= version;
   }
 
-  /**
-   * The next query needed; "nothing" if rate-limited. Without `willSend` the query is deferred and
-   * decided again later.
-   */
-  nextQuery(
-    server: ServerKey,
-    version: number,
-    willSend = true,
-  ): "position" | "replayed" | "nothing" {
+  /** The next query needed; "nothing" if rate-limited. */
+  nextQuery(server: ServerKey, version: number): "position" | "replayed" | "nothing" {
     const now = this.#clock();
     if (!this.hasPosition(version)) {
       if (now - this.#positionQueriedAt < QUERY_INTERVAL_MS) return "nothing";
-      if (willSend) this.#positionQueriedAt = now;
+      this.#positionQueriedAt = now;
       return "position";
     }
     const standby = this.#standby(server);
     if (now - standby.queriedAt < QUERY_INTERVAL_MS) return "nothing";
-    if (willSend) standby.queriedAt = now;
+    standby.queriedAt = now;
     return "replayed";
   }
-
-  /** Whether the known position is so old that a commit should also read a new one. */
-  get isOutdated(): boolean {
-    const since = this.#clock() - QUERY_INTERVAL_MS;
-    return this.#commitQueriedAt <= since && this.#positionQueriedAt <= since;
-  }
-
-  /** A commit reads the position now. */
-  recordCommitQuery(): void {
-    this.#commitQueriedAt = this.#clock();
-  }
-  #commitQueriedAt = Number.NEGATIVE_INFINITY;
 
   /**
    * Records the primary's WAL position covering `version`; undefined if there was no response. The
    * interval starts at the response, to avoid overloading a slow server.
    */
   recordPosition(version: number, position: Progress | undefined): void {
-    this.#positionQueriedAt = this.#clock();
-    this.recordCommitted(version, position);
-  }
-
-  /** For a position queried with a commit, which does not rate-limit reads. */
-  recordCommitted(version: number, position: Progress | undefined): void {
     const at = this.#clock();
+    this.#positionQueriedAt = at;
     if (position === undefined) return;
     const { lsn, timeline } = position;
     const latest = this.#positions.at(-1);
@@ -182,6 +153,5 @@ export class StandbyProgress {
     this.#positions.length = 0;
     this.#standbys.clear();
     this.#positionQueriedAt = Number.NEGATIVE_INFINITY;
-    this.#commitQueriedAt = Number.NEGATIVE_INFINITY;
   }
 }

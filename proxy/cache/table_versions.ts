@@ -40,26 +40,21 @@ export type PendingCommit = Member & {
   readonly changes: Changes;
   /** The catalog used to compute `targets`. */
   readonly catalog: CachedCatalog | undefined;
-  isDone: boolean;
 };
 
 export class TableVersions {
   readonly #store: ResultStore;
-  readonly #tracksSchemas: boolean;
   readonly #databases = new Map<string, CachedDatabase>();
   readonly #everything = new VersionedDependency("");
-  readonly #commitListeners = new Set<() => void>();
+  readonly #pendingCommits = new ChangingSet<PendingCommit>();
   #now = 1;
-  /** The version of the last change that may affect other databases, as DDL can through shared catalogs. */
-  #lastGlobalChange = 1;
   /** The number of removed results, by cause. */
   readonly invalidated: { readonly [C in InvalidationCause]: number } & Record<
     InvalidationCause,
     number
   > = { write: 0, definition: 0, command: 0, failover: 0 };
 
-  constructor(store: ResultStore, { tracksSchemas = true } = {}) {
-    this.#tracksSchemas = tracksSchemas;
+  constructor(store: ResultStore) {
     this.#store = store;
   }
 
@@ -78,21 +73,10 @@ export class TableVersions {
     return this.#now;
   }
 
-  /** The latest version that was or may have been committed. */
-  get committed(): number {
-    return this.#committed;
-  }
-  #committed = 1;
-
   /** The result is valid as long as `database.catalog` stays the same. */
   reads(database: CachedDatabase, keys: Iterable<string>): ReadSet {
     this.#resetIfFull(database);
-    const names = new Set<string>();
-    for (const key of keys) {
-      const name = unqualified(key);
-      if (this.#tracksSchemas && key !== name) names.add(key).add(unknownSchema(name));
-      else names.add(name);
-    }
+    const names = new Set(Array.from(keys, unqualified));
     const tables = [...names].map((name) => database.table(name));
     return { database, tables, dependencies: [...this.commonOf(database), ...tables] };
   }
@@ -105,36 +89,6 @@ export class TableVersions {
       if (version > changedAt) changedAt = version;
     }
     return { reads, sentAt: this.#now, changedAt };
-  }
-
-  /** The latest version among the dependencies. */
-  changedAt({ dependencies }: ReadSet): number {
-    let changedAt = 0;
-    for (const { version } of dependencies) if (version > changedAt) changedAt = version;
-    return changedAt;
-  }
-
-  hasPendingCommit({ dependencies }: ReadSet): boolean {
-    return dependencies.some(({ writers }) => writers > 0);
-  }
-
-  /** The version that a read of unknown tables must see; undefined during a pending commit. */
-  lastChangeIn(database: CachedDatabase): number | undefined {
-    for (const commit of this.#pendingCommits) if (affects(commit, database)) return undefined;
-    return Math.max(database.lastCommit, this.#lastGlobalChange);
-  }
-
-  /** Whether no commit is pending. */
-  get isIdle(): boolean {
-    return this.#pendingCommits.size === 0;
-  }
-  readonly #pendingCommits = new ChangingSet<PendingCommit>();
-
-  /** The writers that are committing changes of these tables. */
-  writersOf(database: CachedDatabase, reads: ReadSet | "anything"): readonly PendingCommit[] {
-    const all = [...this.#pendingCommits];
-    if (reads === "anything") return all.filter((commit) => affects(commit, database));
-    return all.filter(({ targets }) => targets.some((each) => reads.dependencies.includes(each)));
   }
 
   /** Whether no dependency of the read has changed since. */
@@ -153,14 +107,7 @@ export class TableVersions {
     const targets = this.targetsOf(database, changes);
     this.#addWriter(targets);
     const { catalog } = database;
-    const commit: PendingCommit = {
-      database,
-      targets,
-      changes,
-      catalog,
-      isDone: false,
-      indexInSet: -1,
-    };
+    const commit: PendingCommit = { database, targets, changes, catalog, indexInSet: -1 };
     this.#pendingCommits.add(commit);
     return commit;
   }
@@ -191,21 +138,13 @@ export class TableVersions {
     const { changes, targets, catalog } = commit;
     if (includesDdl(changes)) this.invalidate(database, changes, "definition");
     else if (catalog !== database.catalog) this.invalidate(database, inAnySchema(changes), "write");
-    else this.#changeAll(database, targets, "write");
+    else this.#changeAll(targets, "write");
   }
 
   /** The changes were not committed. */
   cancelCommit(commit: PendingCommit): void {
     this.#pendingCommits.delete(commit);
-    commit.isDone = true;
     for (const target of commit.targets) target.writers--;
-    if (this.#commitListeners.size > 0) for (const listener of this.#commitListeners) listener();
-  }
-
-  /** Calls `listener` whenever a pending commit ends, until the returned function is called. */
-  onCommitEnd(listener: () => void): () => void {
-    this.#commitListeners.add(listener);
-    return () => this.#commitListeners.delete(listener);
   }
 
   /** A client of another pgpool has changed this. */
@@ -214,8 +153,6 @@ export class TableVersions {
     if (isEverything) for (const each of this.#databases.values()) invalidateCatalog(each);
     else if (dependency instanceof CachedDatabase) invalidateCatalog(dependency);
     this.#change(dependency, "write");
-    this.#lastGlobalChange = this.#now;
-    this.#committed = this.#now;
   }
 
   /** The dependencies of all results of a database. */
@@ -228,18 +165,11 @@ export class TableVersions {
     if (changes.kind === "all") {
       for (const each of this.#databases.values()) invalidateCatalog(each);
     } else if (changes.kind === "database" && changes.isDdl) invalidateCatalog(database);
-    this.#changeAll(database, this.targetsOf(database, changes), cause);
-    if (includesDdl(changes)) this.#lastGlobalChange = this.#now;
+    this.#changeAll(this.targetsOf(database, changes), cause);
   }
 
-  #changeAll(
-    database: CachedDatabase,
-    targets: readonly VersionedDependency[],
-    cause: InvalidationCause,
-  ): void {
+  #changeAll(targets: readonly VersionedDependency[], cause: InvalidationCause): void {
     for (const target of targets) this.#change(target, cause);
-    database.lastCommit = this.#now;
-    this.#committed = this.#now;
   }
 
   #change(target: VersionedDependency, cause: InvalidationCause): void {
@@ -274,13 +204,7 @@ export class TableVersions {
         if (database.tables.size > TABLES_MAX) return [database];
         const keys = database.catalog.facts.affectedTables(changes.names);
         if (keys === "unknown") return [database];
-        const targets: VersionedDependency[] = [];
-        for (const key of keys) {
-          const name = unqualified(key);
-          targets.push(database.table(name));
-          if (this.#tracksSchemas)
-            targets.push(database.table(key === name ? unknownSchema(name) : key));
-        }
+        const targets = keys.map((key) => database.table(unqualified(key)));
         return keys.length === 1 ? targets : [...new Set(targets)];
       }
     }
@@ -289,21 +213,11 @@ export class TableVersions {
   #resetIfFull(database: CachedDatabase): void {
     if (database.tables.size <= TABLES_MAX) return;
     this.#change(database, "command");
-    this.#committed = this.#now;
     invalidateCatalog(database);
     for (const [name, table] of database.tables)
       if (table.writers === 0) database.tables.delete(name);
   }
 }
-
-/**
- * The dependency for writes that name no schema. A qualified read depends on this and its own key.
- * An unqualified read depends on the bare name, which every write changes.
- */
-const unknownSchema = (name: string): string => `\0${name}`;
-
-const affects = (commit: PendingCommit, database: CachedDatabase): boolean =>
-  commit.database === database || includesDdl(commit.changes);
 
 function invalidateCatalog(database: CachedDatabase): void {
   database.generation++;

@@ -1,4 +1,4 @@
-/** Derives from the model which tables a statement reads and changes, for the query cache and table tracking. */
+/** Derives from the model which tables a statement reads and changes, for the query cache. */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { isPureBody, pureFunctions } from "../../core/sql/analysis/cache_analysis.ts";
@@ -40,11 +40,9 @@ export type RelationTraits = {
   readonly isForeign: boolean;
   /** Whether it has row-level security or reads a setting, so that the result depends on the user. */
   readonly hasRowSecurity: boolean;
-  /** The functions that its views and policies call. */
-  readonly functions: readonly FunctionName[];
   /** Whether results are cached only if cache_safe_memqcache_table_list has the table. */
   readonly needsSafeList: boolean;
-  /** The `tableKey` of each table that is read. Qualified only if the relation's name is. */
+  /** The unqualified name of each table that is read. */
   readonly names: readonly string[];
 };
 
@@ -142,9 +140,7 @@ function traitsOf(model: DatabaseModel, name: RelationName): RelationTraits {
   const read = model.readBy(model.relationsNamed(name));
   const code = read.flatMap((each) => model.codeOfRead(each));
   const called = new Set(code.flatMap((each) => model.functionsOf(each)));
-  const schemaOf = (each: AnyFunction) =>
-    isStored(each) ? model.objects.schemas.get(each.namespace) : "pg_catalog";
-  const names = [...new Set(read.map(name.schema === undefined ? (each) => each.name : keyOf))];
+  const names = [...new Set(read.map((each) => each.name))];
   return {
     isSystem:
       [...homonyms, ...read].some(({ schema }) => isSystemSchema(schema)) ||
@@ -155,7 +151,6 @@ function traitsOf(model: DatabaseModel, name: RelationName): RelationTraits {
     hasRowSecurity:
       read.some(({ hasRowSecurity }) => hasRowSecurity) ||
       called.values().some((each) => each.name.includes("current_setting")),
-    functions: [...called].map((each) => qualifiedName(schemaOf(each), each.name)),
     needsSafeList: read.some(({ kind, isUnlogged }) => kind === "v" || kind === "m" || isUnlogged),
     names,
   };

@@ -38,7 +38,6 @@ import { QueryCache } from "../cache/query_cache.ts";
 import { RecentWrites } from "../cache/recent_writes.ts";
 import { RelationCache } from "../cache/relcache.ts";
 import type { SharedResults } from "../cache/shared_results.ts";
-import { UntrackedWrites } from "../cache/untracked_writes.ts";
 import { PositionConnection } from "../fence/position_connection.ts";
 import { WalFence } from "../fence/wal_fence.ts";
 import type { Client } from "../frontend/client.ts";
@@ -46,7 +45,6 @@ import type { LoginEngine } from "../frontend/client_login.ts";
 import type { ConsoleHandler } from "../frontend/console.ts";
 import type { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
-import { startWriteTracking } from "../frontend/session_start.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { needsRebalancing } from "../routing/balance.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";
@@ -144,12 +142,9 @@ export class ClusterEngine implements LoginEngine {
   readonly commonRequests = new SharedFastPathCache();
   readonly writes: RecentWrites;
   readonly readConsistency: Config["read_consistency"];
-  /** Records changes and reads for the query cache and read_consistency; undefined without both. */
+  /** Records writes for the query cache; undefined if no cache needs them. */
   readonly changes: QueryCache | undefined;
-  readonly untrackedWrites: UntrackedWrites | undefined;
   readonly fence: WalFence;
-  /** Whether the fence enforces read_consistency. Otherwise it only helps reads that wait for a full primary. */
-  readonly fencesReads: boolean;
   control: EngineControl;
   readonly accessValidator: AccessValidator;
   readonly sharedPools: SharedPools;
@@ -243,20 +238,16 @@ export class ClusterEngine implements LoginEngine {
       params: config,
     });
     this.readConsistency = consistencyOf(config);
-    // A worker does not see the writes of the others.
-    this.fencesReads =
-      this.readConsistency === "strict" ||
-      (this.readConsistency === "session" && this.others !== undefined);
     this.fence = this.#newFence();
+    // Under strict nothing is cached, but other pgpools that share memcached must learn of writes.
     this.changes =
-      config.memory_cache_enabled || (this.readConsistency !== "eventual" && !this.fencesReads)
+      config.memory_cache_enabled && (this.readConsistency !== "strict" || options.sharedResults)
         ? new QueryCache({
             params: { ...config, read_consistency: this.readConsistency },
             clock: steadyClock,
             ...(options.sharedResults && { shared: options.sharedResults }),
           })
         : undefined;
-    this.untrackedWrites = this.changes && new UntrackedWrites(this.changes);
     this.control = options.control;
     this.counters = options.counters ?? new Counters(process.loginFailures);
     this.accessValidator = new AccessValidator(
@@ -477,8 +468,6 @@ export class ClusterEngine implements LoginEngine {
     const state = this.draining.viewOf(published);
     this.#state = state;
     this.cancelGuard.observe(published);
-    if (this.untrackedWrites?.tryEnd(state))
-      this.#eachClient((client) => startWriteTracking(client.session, client, this));
     this.writes.recordDelay(longestDelayMs(state));
     // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
     const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);

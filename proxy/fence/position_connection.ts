@@ -13,7 +13,7 @@ const TIMEOUT_MS = 5000;
 const IDLE_TIMEOUT_MS = 60_000;
 const RETRY_MS = 500;
 /** Repeating a rejected login or query would fill the server's log. */
-const DENIED_RETRY_MS = 10_000;
+export const DENIED_RETRY_MS = 10_000;
 
 type Options = {
   readonly node: NodeId;
@@ -33,6 +33,7 @@ export class PositionConnection implements PositionSource {
   #usedAt = 0;
   /** Set from a failure until the next success. */
   #retryAt: number | undefined;
+  #wasDenied = false;
   /** Aborted by `close`. */
   #lifetime = new AbortController();
   roundTripMs: number | undefined;
@@ -43,6 +44,10 @@ export class PositionConnection implements PositionSource {
 
   get serverId(): string | undefined {
     return this.#current?.backend.serverId;
+  }
+
+  get isDenied(): boolean {
+    return this.#wasDenied && performance.now() < (this.#retryAt ?? 0);
   }
 
   get #current(): Connection | undefined {
@@ -61,6 +66,7 @@ export class PositionConnection implements PositionSource {
       const elapsed = performance.now() - sentAt;
       this.roundTripMs = Math.min(this.roundTripMs ?? elapsed, elapsed);
       this.#retryAt = undefined;
+      this.#wasDenied = false;
       return backend.isRetired ? undefined : { row, sentAt, serverId: backend.serverId };
     } catch (error) {
       if (!signal.aborted) this.#onFailure(error);
@@ -101,10 +107,13 @@ export class PositionConnection implements PositionSource {
         `could not query the WAL position of DB node ${node}`,
         {
           detail: reasonOf(error),
-          hint: "Reads use the primary until this query of sr_check_user succeeds.",
+          hint: isRejected
+            ? "Check sr_check_user. Meanwhile each session queries WAL positions on its own connections, which is slower."
+            : "Reads use the primary until this query of sr_check_user succeeds.",
         },
       );
     }
+    this.#wasDenied = isRejected;
     this.#retryAt = performance.now() + (isRejected ? DENIED_RETRY_MS : RETRY_MS);
     this.#disconnect();
   }

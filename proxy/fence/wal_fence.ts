@@ -30,6 +30,8 @@ export interface PositionSource {
   readonly serverId: string | undefined;
   /** The fastest query so far, which excludes queueing. */
   readonly roundTripMs: number | undefined;
+  /** Whether the server has recently rejected the login or the query. */
+  readonly isDenied: boolean;
   tick(): void;
   /** The next query reconnects. */
   close(): void;
@@ -105,6 +107,11 @@ export class WalFence {
   /** The server whose position is polled for this node; undefined while that is unknown. */
   polledServer(node: NodeId): string | undefined {
     return this.#standbys.get(node)?.source.serverId;
+  }
+
+  /** Whether sessions must query the positions on their own connections. */
+  isDenied(node: NodeId): boolean {
+    return this.#primary?.source.isDenied === true || this.#standbyOf(node).source.isDenied;
   }
 
   /** `wait.point` must have a position or be `nextPoint`. */

@@ -101,11 +101,6 @@ export class ClientServers implements ServerEvents {
       session.sendAsync(frame);
   }
 
-  abandoned({ id }: NodeLink): void {
-    const pid = this.#deps.set.backends[id]?.lastProcessId;
-    if (pid) this.#engine.untrackedWrites?.addOrphan(pid);
-  }
-
   checkShutdown(link: NodeLink): void {
     this.#deps.session.guardAsync(this.#reconnect().checkServerAlive(link));
   }

@@ -7,7 +7,6 @@ import type { LoginDeps } from "../auth/startup.ts";
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import type { ServerProbes } from "../backend/server_probes.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
-import type { UntrackedWrites } from "../cache/untracked_writes.ts";
 import type { WalFence } from "../fence/wal_fence.ts";
 import type { ForwardingOptions } from "../session/forwarding/forwarded_requests.ts";
 import type { MessageBudget } from "../session/handler/message_budget.ts";
@@ -31,14 +30,9 @@ export interface EngineServices extends PoolingEngine, RoutingEngine {
   readonly log: Log;
   readonly login: LoginDeps;
   readonly commonRequests: ForwardingOptions["commonRequests"];
-  /**
-   * Records which tables are written and read, for the query cache and for read_consistency;
-   * undefined without both.
-   */
+  /** Records writes for the query cache; undefined if no cache needs them. */
   readonly changes: QueryCache | undefined;
   readonly fence: WalFence;
-  readonly fencesReads: boolean;
-  readonly untrackedWrites: UntrackedWrites | undefined;
   readonly readConsistency: Config["read_consistency"];
   /** Undefined unless there are several workers. */
   readonly others: OtherEngines | undefined;

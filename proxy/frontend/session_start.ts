@@ -72,7 +72,6 @@ export function newSession(
   router.setReadOnlyDefault(main.parameters.get("default_transaction_read_only"));
   router.encoding = encodingIn(main.parameters.get("client_encoding"));
   const transparent = request.replication;
-  const isUntracked = transparent || isReplicated || engine.untrackedWrites?.tryBegin(state);
   const session: Session = new Session({
     ports,
     router,
@@ -82,7 +81,7 @@ export function newSession(
     transparent,
     messageBudget: owner.leases && engine.messageBudget,
     unnamedBudget: releasesConnections ? engine.unnamedBudget : undefined,
-    cache: isUntracked ? undefined : cacheDepsOf(owner, engine),
+    cache: transparent || isReplicated ? undefined : cacheDepsOf(owner, engine),
     fence: transparent ? undefined : fenceDepsOf(owner, engine),
     replication:
       isReplicated && !transparent ? replicationPorts(owner, engine, () => session) : undefined,
@@ -103,26 +102,14 @@ function inUse({ backends }: BackendSet, { nodes }: ClusterState): readonly Back
   return used;
 }
 
-/** Called when the first standby is attached. */
-export function startWriteTracking(
-  session: Session,
-  owner: SessionOwner,
-  engine: EngineServices,
-): void {
-  const deps = cacheDepsOf(owner, engine);
-  if (deps !== undefined && !session.ended) session.requests.startWriteTracking?.(deps);
-}
-
 function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | undefined {
-  const { changes: cache, readConsistency } = engine;
+  const { changes: cache } = engine;
   // Without a connection to the primary, a stale result cannot be detected.
   if (cache === undefined || owner.request.standby !== undefined) return undefined;
   const { backends } = owner.set;
   return {
     cache,
     database: owner.request.database,
-    readConsistency,
-    fence: engine.fence,
     connectionOf: (link) => backends[link.id]?.newest ?? link,
     serverIdOf: ({ id }) => backends[id]?.serverId,
     pidOf: ({ id }) => backends[id]?.processId ?? 0,
@@ -141,10 +128,10 @@ function fenceDepsOf(
   engine: EngineServices,
 ): FencedReadsDeps | undefined {
   const { fence, readConsistency } = engine;
-  if (!engine.fencesReads || request.standby !== undefined) return undefined;
+  if (readConsistency === "eventual" || request.standby !== undefined) return undefined;
   return {
     fence,
-    scope: readConsistency === "strict" ? "strict" : "session",
+    scope: readConsistency,
     connectionTo: (node) => set.backends[node]?.next,
     recordWait: (node, ms, hasPassed) => {
       engine.counters.recordFenceWait(node, ms, hasPassed);

@@ -22,7 +22,6 @@ import type {
   FunctionSessionEffect,
   RelationInfo,
 } from "./catalog_lookups.ts";
-import { isFence } from "./freshness.ts";
 import { isWriter, withIndirectCalls } from "./functions.ts";
 import { standbyProblem, unusedStandbys } from "./primary_reads.ts";
 import type { NodesRoute, Route } from "./routes.ts";
@@ -160,7 +159,7 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
     case "no_standby":
       return noStandbyRule(context);
     case "load_balanced":
-      return isFence(view.freshness) && !route.nodes.includes(primaryOf(cluster))
+      return view.freshness !== undefined && !route.nodes.includes(primaryOf(cluster))
         ? `${loadBalanceRule(context)}; ${setting(params, "read_consistency")}: reads wait for WAL replay, up to ${fenceTimeout(params)}`
         : loadBalanceRule(context);
     case "load_balance_off":
@@ -271,9 +270,7 @@ const fenceTimeout = (params: RoutingParams): string =>
 
 function notReplayedRule({ session, view }: ExplainContext): string {
   const { params } = view.rules;
-  const rule = `${setting(params, "read_consistency")}; node ${session.loadBalanceNode} has not confirmed WAL replay`;
-  if (!isFence(view.freshness)) return rule;
-  const timedOut = `${rule} within ${fenceTimeout(params)}`;
+  const timedOut = `${setting(params, "read_consistency")}; node ${session.loadBalanceNode} has not confirmed WAL replay within ${fenceTimeout(params)}`;
   const mayHaveWritten = session.status !== "I" && !session.readOnlyTransaction;
   return mayHaveWritten ? `${timedOut}, or the transaction may have uncommitted writes` : timedOut;
 }

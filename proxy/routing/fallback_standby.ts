@@ -24,7 +24,7 @@ export function routeToFallback(
     const node = nodes[(first + step) % nodes.length];
     if (node === undefined || node.id === preferred || !isReader(node, session, cluster)) continue;
     if (session.nodesWithoutSettings.has(node.id) || isLagging(cluster, rules, node.id)) continue;
-    const visibility = freshness.ofFallback(node.id, analysis);
+    const visibility = freshness.of(analysis, node.id);
     if (visibility === "fresh") return rules.routes.one(node.id, "other_standby");
     if (typeof visibility === "object")
       return { kind: "lookup", lookups: [], freshness: visibility };

@@ -6,7 +6,7 @@
 import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/base/state.ts";
 import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
 import type { CatalogLookup } from "./catalog_lookups.ts";
-import type { FenceStep, FreshnessLookups } from "./freshness.ts";
+import type { FenceStep } from "./freshness.ts";
 
 export type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
 
@@ -55,8 +55,8 @@ export type LookupRoute = {
   readonly kind: "lookup";
   /** No random number was used before these queries. */
   readonly lookups: readonly CatalogLookup[];
-  /** For `read_consistency`. "ahead": the session must wait for the primary (`isAhead`). */
-  readonly freshness?: FreshnessLookups | FenceStep | "ahead";
+  /** For `read_consistency`. */
+  readonly freshness?: FenceStep;
   /** No node can run the statement correctly, so it fails with this ErrorResponse. */
   readonly rejection?: Uint8Array;
   /** This standby must first join the transaction. */

@@ -93,7 +93,6 @@ function sessionOf(nodes: number, cache?: QueryCache) {
       pidOf: () => 0,
       connectionOf: (link) => link,
       serverIdOf: () => undefined,
-      readConsistency: "eventual",
       majorOf: () => 15,
       recordHit() {},
     },

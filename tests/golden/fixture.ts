@@ -12,10 +12,12 @@ import {
   nodeId,
   replicates,
 } from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
 import { accessCodes } from "../../proxy/cache/catalog_access.ts";
 import type { QueryCache } from "../../proxy/cache/query_cache.ts";
 import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";
 import { RelationCache } from "../../proxy/cache/relcache.ts";
+import { WalFence } from "../../proxy/fence/wal_fence.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { CacheDeps } from "../../proxy/session/cache/session_cache.ts";
 import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
@@ -131,7 +133,7 @@ export type FixtureOptions = {
   readonly mindsQueries?: boolean;
   /** Enables the query cache. */
   readonly cache?: QueryCache | undefined;
-  readonly readConsistency?: CacheDeps["readConsistency"];
+  readonly readConsistency?: Config["read_consistency"];
   /** The process that serves the session on this node. */
   readonly pidOf?: CacheDeps["pidOf"];
   /** Returns the node whose backend has this process id. */
@@ -147,12 +149,11 @@ export type FixtureOptions = {
   readonly onClient?: (bytes: Uint8Array) => void;
 };
 
-function depsOf({ cache, readConsistency, pidOf }: FixtureOptions): CacheDeps | undefined {
+function depsOf({ cache, pidOf }: FixtureOptions): CacheDeps | undefined {
   return (
     cache && {
       cache,
       database: "db",
-      readConsistency: readConsistency ?? "eventual",
       connectionOf: (link) => link,
       serverIdOf: ({ id }) => `server ${id}`,
       pidOf: pidOf ?? (() => 0),
@@ -160,6 +161,23 @@ function depsOf({ cache, readConsistency, pidOf }: FixtureOptions): CacheDeps | 
       recordHit: () => {},
     }
   );
+}
+
+/** A fence without a login of its own, so that the position queries reach the fixture's nodes. */
+function fenceOf({ readConsistency: scope = "eventual" }: FixtureOptions) {
+  if (scope === "eventual") return undefined;
+  const fence = new WalFence({
+    primary: () => nodeId(0),
+    timeoutMs: () => 10,
+    clock: () => 0,
+    sleep: async () => {},
+    connect: () => ({
+      ...{ isDenied: true, serverId: undefined, roundTripMs: undefined },
+      ...{ query: async () => undefined, tick() {}, close() {} },
+    }),
+  });
+  const connectionTo = (node: NodeId) => ({ serverId: `server ${node}`, openedAt: 0 });
+  return { fence, scope, connectionTo, recordWait() {} };
 }
 
 export class Fixture {
@@ -253,6 +271,7 @@ export class Fixture {
       ...given,
       primary: nodeId(0),
       cache: depsOf(options),
+      fence: fenceOf(options),
       replication: ours ? this.#replicationPorts(settings, nodes, mode) : undefined,
       parameters,
       messageBudget: options.messageBudget,

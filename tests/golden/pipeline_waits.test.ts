@@ -205,14 +205,13 @@ test.each([
 
 const cached = (params: Partial<QueryCacheParams>): Partial<FixtureOptions> => ({
   cache: new QueryCache({ params: { ...cacheParams, ...params }, clock: () => 1000 }),
-  readConsistency: params.read_consistency ?? "eventual",
 });
 
 describe.each<readonly [string, () => Partial<FixtureOptions>]>([
   ["the defaults", () => ({})],
   ["a node for each read", () => ({ settings: { statement_level_load_balance: "on" } })],
   ["the query cache", () => cached({})],
-  ["read_consistency", () => cached({ memory_cache_enabled: false, read_consistency: "global" })],
+  ["read_consistency", () => ({ readConsistency: "session" })],
   ...["always", "dml_adaptive_global"].map(
     (value) => [value, () => ({ settings: { disable_load_balance_on_write: value } })] as const,
   ),

@@ -98,7 +98,7 @@ export const loadBalanceParams = {
     values: ["eventual", "session", "global", "strict"],
     context: "restart",
     since: "0.1",
-    brief: "Which commits a standby read must see: none, the session's, all through pgpool, or all",
+    brief: "Which commits a standby read must see: none, the session's, or all (global and strict)",
   },
   load_balance_policy: {
     type: "enum",
@@ -124,7 +124,7 @@ export const loadBalanceParams = {
     unit: "ms",
     context: "reload",
     since: "0.4",
-    brief: "How long a strict read waits for a standby to replay WAL before it uses the primary",
+    brief: "How long a read waits for a standby to replay WAL before it uses the primary",
   },
   disable_load_balance_on_write: {
     type: "enum",

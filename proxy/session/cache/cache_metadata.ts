@@ -5,7 +5,6 @@
  */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { CacheHint } from "../../../core/sql/analysis/cache_analysis.ts";
-import { unqualified } from "../../../core/sql/syntax/parse_tree.ts";
 import {
   cacheSql,
   exitedProcesses,
@@ -150,7 +149,7 @@ export class CacheMetadata {
         !this.#cache.isUnsafe(relation) && this.#cache.isCacheable(relation, traits);
       if (!isForced && !isCacheable) return "never";
       names.add(relation.name);
-      for (const name of traits.names) names.add(unqualified(name));
+      for (const name of traits.names) names.add(name);
     }
     if (!isForced) {
       if (catalog.facts.mayHideCalls(analysis)) return "never";

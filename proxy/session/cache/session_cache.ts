@@ -7,13 +7,11 @@
  * queried on the session's connection; without it nothing is cached.
  */
 
-import type { Config } from "../../../core/config/schema.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import {
   affectsLiterals,
   type CacheHint,
   cacheHintOf,
-  includesDdl,
 } from "../../../core/sql/analysis/cache_analysis.ts";
 import { isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import {
@@ -23,14 +21,11 @@ import {
 } from "../../../core/sql/syntax/parse_time.ts";
 import { isComparableName } from "../../../core/sql/syntax/parse_tree.ts";
 import type { CachedDatabase, ReadSet } from "../../cache/cached_database.ts";
-import { FreshReads, type ReadingSession } from "../../cache/fresh_reads.ts";
 import type { QueryCache } from "../../cache/query_cache.ts";
 import type { CachedResult, ResultSpace } from "../../cache/result_store.ts";
 import type { Fetched, SharedResults } from "../../cache/shared_results.ts";
 import type { ServerKey } from "../../cache/standby_progress.ts";
 import type { ReadMark } from "../../cache/table_versions.ts";
-import type { WalFence } from "../../fence/wal_fence.ts";
-import type { FreshnessLookups } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodeLink, PendingResponse } from "../protocol/pending_response.ts";
 import { commitOf } from "../protocol/transaction_ends.ts";
@@ -54,8 +49,6 @@ export interface CacheDeps {
   serverIdOf(link: NodeLink): string | undefined;
   /** The major version of this node's server; 0 when it is not known. */
   majorOf(link: NodeLink): number;
-  readonly readConsistency: Config["read_consistency"];
-  readonly fence?: WalFence | undefined;
   recordHit(sql: string): void;
 }
 
@@ -69,6 +62,8 @@ export type Lookup = {
   readonly values: string;
   readonly link: NodeLink;
   readonly protocol: Protocol;
+  /** The read has yet to pass the WAL fence, so a miss is looked up again afterwards. */
+  readonly isBeforeFence: boolean;
 };
 
 /** A shared cache request for one message, and its result. */
@@ -94,14 +89,11 @@ export class SessionCache {
   #recorder: ResponseRecorder | undefined;
   #fetch: Fetch | undefined;
   #isClosed = false;
-  #isPendingOnPrimary = false;
   /**
    * The backend PID running the pending statement. In transaction pooling a lost connection belongs
    * to no session.
    */
   #writerPid = 0;
-  /** Set while `read_consistency` is `session` or `global`. */
-  readonly freshness: FreshReads | undefined;
   readonly #postCommit: PostCommitQueries;
 
   constructor(deps: CacheDeps, session: CachedSession, runner: LookupRunner) {
@@ -116,43 +108,12 @@ export class SessionCache {
     );
     this.#changes = new SessionChanges(deps.cache, this.#database, session);
     for (const link of session.responses.links) if (link !== undefined) this.onConnected(link);
-    const { readConsistency: scope } = deps;
-    if (scope === "session" || scope === "global") this.freshness = this.#newFreshness(scope);
-    this.#postCommit = new PostCommitQueries(
-      this.#cache,
-      session,
-      this.#changes,
-      runner.background,
-    );
-  }
-
-  #newFreshness(scope: "session" | "global"): FreshReads {
-    const session: ReadingSession = {
-      serverOf: (node) => this.#serverOf(this.#session.responses.links[node]),
-      openSince: (node) => this.#openSince(this.#session.responses.links[node]),
-      reportsWalPosition: (node) => {
-        const link = this.#session.responses.links[node];
-        return link !== undefined && this.#reportsWalPosition(link);
-      },
-      canQuery: () => this.#session.responses.empty,
-      catalogFor: (analysis) => this.#metadata.catalogFor(analysis),
-      analyzer: this.#session.router,
-      uncommitted: () => this.#changes.uncommitted,
-      keepsSnapshot: () => this.#session.router.lookups.snapshotIsOld,
-      resume: () => this.#session.resume(),
-    };
-    const { fence } = this.#deps;
-    return new FreshReads({ cache: this.#cache, database: this.#database, scope, session, fence });
+    this.#postCommit = new PostCommitQueries(this.#cache, session, runner.background);
   }
 
   /** Whether results are stored. Otherwise the cache only records changes. */
   get cachesResults(): boolean {
     return this.#cache.cachesResults;
-  }
-
-  /** Whether each read must be looked up, or announced to other pgpools. */
-  get mustSeeReads(): boolean {
-    return this.#cache.cachesResults || this.#cache.shared !== undefined;
   }
 
   /** The session has a new connection to this node. */
@@ -203,6 +164,7 @@ export class SessionCache {
     }
     const result = this.#cache.find(space, lookup.key);
     if (result !== undefined) return this.#hit(result, lookup.sql);
+    if (lookup.isBeforeFence) return "pass";
     const verdict = this.#metadata.cacheability(analysis, hint, protocol);
     if (verdict === "stall") return "stall";
     return verdict === "never" ? "pass" : this.#onMiss(lookup, hint, space, verdict);
@@ -226,8 +188,7 @@ export class SessionCache {
   #hit<F extends CacheHit>(found: F, sql: string): F {
     this.#cache.hits++;
     this.#deps.recordHit(sql);
-    this.freshness?.onPrimaryResponse(); // the result may be newer than a standby
-    this.freshness?.onResponsesComplete(); // routed to a standby, but not sent there
+    this.#session.router.fence?.onCacheHit();
     if (this.#session.transaction.isOpen) this.#hasCachedRead = true;
     return found;
   }
@@ -317,26 +278,8 @@ export class SessionCache {
     return router.replaysWal && Math.min(...[link, primaryLink].map(this.#deps.majorOf)) >= 10;
   }
 
-  /** Queries standby progress for routing. The message is retried afterwards. */
-  queryFreshness(request: FreshnessLookups | "ahead", protocol: Protocol): void {
-    if (request === "ahead") {
-      const { waits } = this.#session.ports.recorder;
-      waits.begin();
-      this.freshness?.whenVisible(() => {
-        waits.end();
-        this.#session.resume();
-      });
-      return;
-    }
-    const { lookups, node, catalog } = request;
-    if (catalog !== undefined) return void this.#runner.catalog(catalog, protocol);
-    const link = node === undefined ? undefined : this.#session.responses.links[node];
-    this.#metadata.runLookups(lookups, protocol, link);
-  }
-
   /** Called when a failed lookup has failed its statement. */
   onLookupFailed(): void {
-    this.freshness?.readFailed();
     this.#session.router.catalog.catalogAccess.invalidate();
   }
 
@@ -401,40 +344,13 @@ export class SessionCache {
     this.#postCommit.onSent(analysis);
   }
 
-  /**
-   * Called after a message that may commit was sent to `links`. A check for orphaned writers takes
-   * priority, leaving the WAL position to the next read.
-   */
-  queryWalPosition(links: readonly NodeLink[]): void {
-    const lookups = this.#postCommit;
-    if (!lookups.mayFollow(links) || lookups.checkOrphans()) return;
-    // Catalog reads after DDL write WAL (hint bits, pruning) that an idle primary is slow to flush,
-    // so no standby would reach a position sampled later.
-    const isDue = this.#cache.standbys.isOutdated || includesDdl(this.#changes.uncommitted);
-    const isUseful = this.freshness !== undefined && isDue;
-    if (isUseful && this.#hasStandby()) lookups.queryWalPosition();
-  }
-
-  #hasStandby(): boolean {
-    const { primaryLink, responses } = this.#session;
-    const isOther = (link: NodeLink | undefined) => link !== undefined && link !== primaryLink;
-    return responses.links.some(isOther) && this.#reportsWalPosition(primaryLink);
+  /** Called after a message that may commit was sent to `links`. */
+  checkOrphans(links: readonly NodeLink[]): void {
+    if (this.#changes.areCommitting) this.#postCommit.checkOrphans(links);
   }
 
   #onSentToPrimary(): void {
-    this.#isPendingOnPrimary = true;
     this.#writerPid = this.#deps.pidOf(this.#session.primaryLink);
-  }
-
-  /** Tracking starts mid-session, so any open transaction or pending statement may have written. */
-  assumeUnknownWrites(): void {
-    const { primaryLink, responses, transaction } = this.#session;
-    this.freshness?.onPrimaryResponse();
-    const isRunning = !responses.empty || primaryLink.inSegment;
-    if (!isRunning && !transaction.isOpen) return;
-    this.#onSentToPrimary();
-    this.#postCommit.assumeOpenTransaction();
-    this.#changes.assumeUnknownWrites(isRunning);
   }
 
   /** The client calls a function by its OID. */
@@ -483,15 +399,12 @@ export class SessionCache {
    * Called when no responses are pending. If the transaction has ended, its changes are committed.
    */
   onDrained(): void {
-    this.freshness?.onResponsesComplete();
     const { primaryLink, transaction } = this.#session;
     if (primaryLink.inSegment) return; // the following Sync will commit the work of the segment
     const isIdle = !transaction.isOpen;
     this.#postCommit.onDrained(isIdle);
-    if (this.#isPendingOnPrimary) this.freshness?.onPrimaryResponse();
-    this.#isPendingOnPrimary = false;
+    this.#changes.onDrained(isIdle);
     if (!isIdle) return;
-    this.freshness?.transactionEnded();
     if (this.#hasUncommittedSettings) this.#metadata.spaces.length = 0;
     this.#hasUncommittedSettings = false;
     this.#hasCachedRead = false;

@@ -100,9 +100,6 @@ export class SessionChanges {
     return this.#generation === this.#database.generation ? changes : inAnySchema(changes);
   }
 
-  /** The number of sent statements that may commit a change. */
-  commits = 0;
-
   /** Whether a statement that may commit a change is pending. */
   get areCommitting(): boolean {
     return this.#state.kind === "committing";
@@ -188,13 +185,6 @@ export class SessionChanges {
       this.#session.router.catalog.invalidate();
   }
 
-  /** `mayCommit`: a statement is pending, and may end the transaction. */
-  assumeUnknownWrites(mayCommit: boolean): void {
-    const changes: Changes = { kind: "all" };
-    this.#mayEnd = mayCommit;
-    this.#state = mayCommit ? this.#committing(changes) : { kind: "held", changes };
-  }
-
   /** A function will be called by its OID. */
   onFunctionCall(): void {
     this.#state = this.#nextState({ kind: "all" }, false);
@@ -209,7 +199,6 @@ export class SessionChanges {
   }
 
   #committing(changes: Changes): ChangeState {
-    this.commits++;
     const before = this.#state.kind === "committing" ? this.#state.pendingWrite : undefined;
     if (before !== undefined && covers(before.changes, changes)) {
       return { kind: "committing", changes, pendingWrite: before };

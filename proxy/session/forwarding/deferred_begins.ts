@@ -34,7 +34,7 @@ interface SessionDeps {
   readonly primaryLink: NodeLink;
   readonly responses: Responses;
   readonly out: Outbound;
-  readonly cache: { readonly mustSeeReads: boolean } | undefined;
+  readonly cache: object | undefined;
   readonly router: SessionRouter;
   readonly segment: { readonly isOpen: boolean };
   readonly ended: boolean;

@@ -1,18 +1,21 @@
 /**
  * A session's side of the WAL fence: decides whether a standby may serve the next read, and waits
  * until it may. A statement can be routed several times, so a decision holds until the client or
- * another node sends data.
+ * another node sends data. If sr_check_user cannot query the positions, the session does.
  */
 
 import { CanceledWhileWaiting, NotAccepting } from "../../../core/base/errors.ts";
 import type { ClusterState, NodeId } from "../../../core/base/state.ts";
 import {
+  parsePrimaryPosition,
   parseReplayPosition,
+  primaryPositionSql,
   replayPositionSql,
 } from "../../../core/cluster/servers/fence_positions.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { BACKEND } from "../../../core/wire/codes.ts";
+import { DENIED_RETRY_MS } from "../../fence/position_connection.ts";
 import type { ServerConnection } from "../../fence/replay_positions.ts";
 import type { FencePoint, WalFence } from "../../fence/wal_fence.ts";
 import { primaryOf, redirectOf } from "../../routing/balance.ts";
@@ -26,8 +29,11 @@ import type { WaitingMessage } from "./waiting_message.ts";
 
 export interface FencedReadsDeps {
   readonly fence: WalFence;
-  /** `session`: only commits that this session may have seen count. */
-  readonly scope: "session" | "strict";
+  /**
+   * `session`: only commits that this session may have seen count. `strict`: like `global`,
+   * and reads fail without a primary.
+   */
+  readonly scope: "session" | "global" | "strict";
   /** The connection that would get a statement now, which may be a guess until one is acquired. */
   connectionTo(node: NodeId): ServerConnection | undefined;
   recordWait(node: NodeId, ms: number, hasPassed: boolean): void;
@@ -43,6 +49,7 @@ const STEPS_MAX = 8;
 
 const waitStep: FenceStep = { step: "wait" };
 const acquireStep: FenceStep = { step: "acquire" };
+const positionStep: FenceStep = { step: "position" };
 const checkStep: FenceStep = { step: "check" };
 
 export class FencedReads implements SessionFence {
@@ -53,8 +60,10 @@ export class FencedReads implements SessionFence {
   readonly #waiting: WaitingMessage;
   /** What the standby must have replayed. Undefined until the read begins to wait. */
   #point: FencePoint | undefined;
-  /** `checked`: the position was queried on the read's own connection. */
-  #state: "new" | "waiting" | "passed" | "checked" | "expired" = "new";
+  /** On the session's own connections, `querying` is for the primary and `checked` for the standby. */
+  #state: "new" | "waiting" | "querying" | "passed" | "checked" | "expired" = "new";
+  /** Set when a position query fails on the session's own connection. */
+  #retryAt = 0;
   #steps = 0;
   #decisionCount = 0;
   /** The number of the last decision, if that was "stale". */
@@ -94,8 +103,8 @@ export class FencedReads implements SessionFence {
     return visibility;
   }
 
-  ofFallback(node: NodeId, analysis: StatementAnalysis): Visibility {
-    return this.of(analysis, node);
+  get node(): NodeId | undefined {
+    return this.#node;
   }
 
   get hasWaited(): boolean {
@@ -109,7 +118,7 @@ export class FencedReads implements SessionFence {
 
   /** Even `SELECT 1` is fenced, since it may take the snapshot of an implicit transaction. */
   #decide(analysis: StatementAnalysis | undefined, node: NodeId, now: number): Visibility {
-    const { ports, responses, router } = this.#session;
+    const { ports, primaryLink, responses, router } = this.#session;
     // The snapshot taken now serves all reads of the transaction.
     const keepsSnapshot = router.lookups.snapshotIsOld;
     const link = responses.links[node];
@@ -122,6 +131,11 @@ export class FencedReads implements SessionFence {
     if (position === undefined) {
       if (this.#state === "waiting") return waitStep;
       if (analysis !== undefined && this.#isFasterOnPrimary(analysis, node, now)) return "faster";
+      if (this.#fence.isDenied(node)) {
+        // An older snapshot would report an outdated xmax.
+        const mayQuery = !keepsSnapshot && !primaryLink.inSegment && !primaryLink.lost;
+        return mayQuery && now >= this.#retryAt ? positionStep : "stale";
+      }
       return isPolled && this.#fence.isBehind(node, now) ? "stale" : waitStep;
     }
     // A pending statement on another node may commit, or show later commits.
@@ -136,7 +150,7 @@ export class FencedReads implements SessionFence {
     }
     if (isPolled) return this.#fence.isBehind(node, now) ? "stale" : waitStep;
     // A query on the connection would take the snapshot before the position is known.
-    return this.#state === "checked" || keepsSnapshot ? "stale" : checkStep;
+    return this.#state === "checked" || keepsSnapshot || now < this.#retryAt ? "stale" : checkStep;
   }
 
   get #mayHaveUncommittedWrites(): boolean {
@@ -150,10 +164,11 @@ export class FencedReads implements SessionFence {
     const reader = this.#reader;
     if (reader === undefined || (reader.serverId === serverId && openedAt <= reader.readAt)) return;
     this.#reader = undefined;
-    this.#invalidate();
+    this.invalidate();
   }
 
   #isPolled(node: NodeId, connection: ServerConnection | undefined): boolean {
+    if (this.#fence.isDenied(node)) return false;
     const polled = this.#fence.polledServer(node);
     return connection === undefined || polled === undefined || polled === connection.serverId;
   }
@@ -162,7 +177,7 @@ export class FencedReads implements SessionFence {
   #isFasterOnPrimary(analysis: StatementAnalysis, node: NodeId, now: number): boolean {
     const { ports, primaryLink, router } = this.#session;
     const { cluster, rules, session } = router;
-    if (this.#deps.scope !== "strict" || session.status !== "I") return false;
+    if (this.#deps.scope === "session" || session.status !== "I") return false;
     if (cluster.nodes[primaryOf(cluster)]?.weight === 0) return false;
     if (ports.leases?.wouldWait?.(primaryLink.id) === true) return false;
     return (
@@ -196,6 +211,7 @@ export class FencedReads implements SessionFence {
       this.#state = "expired";
       ports.soon(() => session.resume());
     } else if (step === "wait") this.#wait(link.id);
+    else if (step === "position") this.#queryPrimary(protocol);
     else if (nodes.mayFollow(link.asList, link)) {
       this.#steps++;
       if (step === "acquire") ports.soon(() => session.resume());
@@ -215,7 +231,11 @@ export class FencedReads implements SessionFence {
     this.#steps++;
     const onDone = (hasPassed: boolean) => {
       this.#deps.recordWait(node, fence.clock() - startedAt, hasPassed);
-      if (this.#point === point) this.#state = hasPassed ? "passed" : "expired";
+      if (this.#point === point) {
+        if (hasPassed) this.#state = "passed";
+        else if (fence.isDenied(node)) this.invalidate();
+        else this.#state = "expired";
+      }
       this.#session.onFenceDone();
     };
     fence.wait(node, { point, openedAt, startedAt, onDone });
@@ -238,38 +258,67 @@ export class FencedReads implements SessionFence {
     this.#fence.wait(node, { point, openedAt, startedAt, onDone });
   }
 
+  #queryPrimary(protocol: Protocol): void {
+    const { nodes, primaryLink } = this.#session;
+    if (!nodes.mayFollow(primaryLink.asList, primaryLink)) return;
+    this.#steps++;
+    this.#state = "querying";
+    const onRow = (row?: readonly (string | null)[]) => {
+      if (this.#state !== "querying") return;
+      const position = parsePrimaryPosition(row);
+      this.#point = { position, receivedAt: this.#fence.clock() };
+      this.#state = position === undefined ? "expired" : "passed";
+    };
+    this.#queries.row(primaryLink, primaryPositionSql, protocol, onRow, () =>
+      this.#onQueryFailed(),
+    );
+  }
+
   #checkConnection(link: NodeLink, protocol: Protocol): void {
     const { clock, positions } = this.#fence;
     const [serverId, sentAt] = [this.#deps.connectionTo(link.id)?.serverId, clock()];
     this.#state = "checked";
     const onRow = (row?: readonly (string | null)[]) =>
       positions.record(serverId, parseReplayPosition(row), sentAt);
-    this.#queries.row(link, replayPositionSql, protocol, onRow, onRow);
+    this.#queries.row(link, replayPositionSql, protocol, onRow, () => this.#onQueryFailed());
+  }
+
+  #onQueryFailed(): void {
+    this.#retryAt = this.#fence.clock() + DENIED_RETRY_MS;
+    this.#state = "expired";
   }
 
   // ---------------------------------------------------------------- events
 
   onClientData(): void {
     this.#timed = undefined;
-    if (this.#deps.scope === "strict") this.#invalidate();
+    if (this.#deps.scope !== "session") this.invalidate();
   }
 
   onNodeData(node: NodeId, chunk: Uint8Array): void {
-    if (node !== this.#node || node === this.#session.primaryLink.id) this.#invalidate();
+    const isPrimary = node === this.#session.primaryLink.id;
+    if (isPrimary && this.#state === "querying") return;
+    if (isPrimary || node !== this.#node) this.invalidate();
     if (this.#timed === undefined || chunk[chunk.length - 6] !== BACKEND.ReadyForQuery) return;
     this.#fence.recordRead(this.#timed, node, this.#fence.clock() - this.#sentAt);
     this.#timed = undefined;
   }
 
+  /** The cached result may be newer than the standby. */
+  onCacheHit(): void {
+    this.#steps = 0;
+    this.#timed = undefined;
+    this.invalidate();
+  }
+
   onCancel(): void {
     if (!this.hasWaited || !this.#session.responses.empty) return;
     this.#steps = 0;
-    this.#invalidate();
+    this.invalidate();
     this.#waiting.rejectAndResume(canceled);
   }
 
-  /** The client may know of later commits now. */
-  #invalidate(): void {
+  invalidate(): void {
     this.#point = this.#stale = undefined;
     this.#state = "new";
   }

@@ -99,8 +99,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   #failedBegin: FailedBegin | undefined;
   readonly retryBuffer = new RetryBuffer();
   readonly retainsMessages = false;
-  /** Undefined unless the query cache or `read_consistency` needs write tracking. */
-  cache: SessionCache | undefined;
+  /** Undefined without the query cache. */
+  readonly cache: SessionCache | undefined;
   readonly #transparent: boolean;
   #streamed: StreamedSql | undefined;
   readonly #unnamedBudget: UnnamedBudget | undefined;
@@ -163,20 +163,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       catalog: (args, protocol) => internalQueries.catalog(args, protocol, true),
       background: internalQueries,
     });
-    this.router.freshness = cache.freshness;
     this.responses.reportsReads = true;
     return cache;
-  }
-
-  startWriteTracking(deps: CacheDeps): void {
-    if (this.cache !== undefined || this.#transparent) return;
-    this.catchUp();
-    // The cached routes would bypass tracking.
-    this.fastPath = undefined;
-    this.#extended.stateless.learner.clear();
-    this.router.stateless.invalidate();
-    this.cache = this.#newCache(deps);
-    this.cache.assumeUnknownWrites();
   }
 
   get isMidRequest(): boolean {
@@ -411,7 +399,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   flush(bytes: Uint8Array, from: number, to: number): void {
     this.out.close();
     // The client may learn of a commit before it sends its next bytes.
-    if (this.router.checksFreshness || this.router.rules.tracksWrites) this.segment.epoch++;
+    if (this.router.fence !== undefined || this.router.rules.tracksWrites) this.segment.epoch++;
     if (to === from) return;
     if (!this.segment.isOpen) this.router.session.isRetrying = false;
     const link = this.responses.lastToRespond;
@@ -794,8 +782,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   finished(): void {
     this.#largeUnnamed?.end();
-    if (this.cache !== undefined) this.cache.onClosed();
-    else if (this.primaryLink.queue.size > 0) this.ports.servers.abandoned?.(this.primaryLink);
+    this.cache?.onClosed();
     this.out.flush();
   }
 }

@@ -8,7 +8,6 @@ import type { NodeId } from "../../../core/base/state.ts";
 import type { LookupQuery } from "../../cache/session_catalog.ts";
 import { isModelLookup } from "../../cache/session_model.ts";
 import type { CatalogLookup } from "../../routing/catalog_lookups.ts";
-import { isFenceStep } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute } from "../../routing/routes.ts";
 import {
@@ -118,7 +117,7 @@ export class InternalQueries {
     protocol: Protocol,
     mayTakeSnapshot: boolean,
   ): false {
-    const { cache, nodes, router, transaction } = this.#session;
+    const { nodes, router, transaction } = this.#session;
     if (rejection !== undefined) {
       if (this.#session.responses.empty)
         this.#session.ports.soon(() => this.onRejection?.(rejection));
@@ -129,8 +128,7 @@ export class InternalQueries {
       return this.row(link, lateBegin.sql, protocol, () => transaction.onLateBegin());
     }
     if (freshness === undefined) return this.catalog(lookups, protocol, mayTakeSnapshot);
-    if (isFenceStep(freshness)) router.fence?.run(freshness, protocol);
-    else cache?.queryFreshness(freshness, protocol);
+    router.fence?.run(freshness, protocol);
     return false;
   }
 
@@ -294,7 +292,7 @@ export class InternalQueries {
 
 /** Whether a lookup on a standby would take the transaction's snapshot before the freshness check. */
 const mayTakeStaleSnapshot = (router: SessionRouter): boolean =>
-  router.checksFreshness && router.lookups.snapshotIsOld;
+  router.fence !== undefined && router.lookups.snapshotIsOld;
 
 /** A mere poll uses the standby on which the session reads, which keeps serving while the primary is down. */
 function modelQueryNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId {

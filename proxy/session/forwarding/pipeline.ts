@@ -27,7 +27,7 @@ export type PipelineStage = "block" | "next" | "set" | "cleared" | "ended" | "un
 
 interface SessionDeps {
   readonly primaryLink: NodeLink;
-  readonly cache: { readonly mustSeeReads: boolean } | undefined;
+  readonly cache: object | undefined;
 }
 
 /** A SET that PostgreSQL accepts anywhere in a transaction. */
@@ -92,7 +92,7 @@ export class Pipeline {
     this.#links = links;
     this.#primary = primaryLink;
     this.#stage = stage;
-    this.#usesQueryCache = cache?.mustSeeReads === true;
+    this.#usesQueryCache = cache !== undefined;
   }
 
   /** Whether the last transaction statement that was sent ends a block. */

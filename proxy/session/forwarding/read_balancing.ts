@@ -48,6 +48,6 @@ export function retryOnStandby({
     ports.leases?.wouldWait?.(node) === false;
   if (isFree(router.loadBalanceNode) && router.lookups.tryAvoidPrimary()) return "reroute";
   for (const { id, weight } of router.cluster.nodes)
-    if (weight > 0 && isFree(id)) (router.fence ?? router.freshness)?.retry(id);
+    if (weight > 0 && isFree(id)) router.fence?.retry(id);
   return undefined;
 }

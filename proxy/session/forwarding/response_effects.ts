@@ -321,7 +321,7 @@ export class ResponseEffects implements EffectEvents {
 
   onNotification(link: NodeLink): void {
     // The client may now query for the change that caused the notification.
-    if (link === this.#session.primaryLink) this.#session.cache?.freshness?.onPrimaryResponse();
+    if (link === this.#session.primaryLink) this.#session.router.fence?.invalidate();
   }
 
   onUnsolicitedError(link: NodeLink, frame: Uint8Array): boolean {

@@ -230,6 +230,11 @@ export class SimpleQueries {
       ? router.stateless.decide(analysis, sql, "simple")
       : router.decide(analysis, sql, "simple");
     if (route.kind === "lookup") {
+      const mayHit = isIdle && joined === undefined && this.#split === undefined;
+      const fenced = mayHit ? this.#cached?.fencedLink(route) : undefined;
+      const found =
+        fenced && cache && this.#cached?.query(cache, analysis, sql, fenced.asList, true);
+      if (found === "hit" || found === "stall") return found === "hit";
       return internalQueries.resolveRoute(route, "simple", takesSnapshot(analysis, "Execute"));
     }
     if (route.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {
@@ -321,7 +326,7 @@ export class SimpleQueries {
     this.#send(targets, main, route.otherNodesSql, at, end);
     restoreParameters(session, names.statements.settingRunBy(analysis), targets, "query");
     session.copyIn.expect(pending, analysis, targets);
-    if (isComplete && !session.copyIn.mayRead) cache?.queryWalPosition(targets);
+    if (isComplete && !session.copyIn.mayRead) cache?.checkOrphans(targets);
     if (mayDropNames(analysis)) nodes.blockNext();
     session.nodeTransactions.requestSent();
     return true;

@@ -54,7 +54,7 @@ export function sync(session: SessionContext, at: number, end: number): boolean 
   session.cache?.track(pending);
   if (duringCopy) pending.isRead = "maybe";
   session.out.forwardAll(links, at, end);
-  if (!duringCopy) session.cache?.queryWalPosition(links);
+  if (!duringCopy) session.cache?.checkOrphans(links);
   if (segment.endsTransaction) session.nodes.blockNext();
   if (duringCopy) return true;
   segment.ended(links);

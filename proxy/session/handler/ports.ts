@@ -75,8 +75,6 @@ export interface ServerEvents {
    * arrives asynchronously through `Session.onShutdownChecked`.
    */
   checkShutdown(link: NodeLink): void;
-  /** A session without write tracking has left a statement running on the primary. */
-  abandoned?(link: NodeLink): void;
   /** A statement waits for a primary. `Session.nodesChanged` must be called when there is one. */
   primaryNeeded(): void;
   /** Another node is the primary from now on. */

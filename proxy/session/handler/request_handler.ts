@@ -172,8 +172,6 @@ interface HandlerLifecycle {
   clearRequestCache(): void;
   /** `ports.client` has changed. Returns whether the next output starts at a message boundary. */
   refreshClientSink(): boolean;
-  /** Enables `read_consistency` in a session that started without a standby. */
-  startWriteTracking?(deps: CacheDeps): void;
   /** Whether a request is partly handled, so that no other session could continue it. */
   readonly isMidRequest?: boolean;
   /** Takes over the prepared statements of the client's session on another server. */

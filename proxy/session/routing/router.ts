@@ -24,7 +24,7 @@ import {
 } from "../../routing/balance.ts";
 import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
-import type { SessionFence, TrackedFreshness } from "../../routing/freshness.ts";
+import type { SessionFence } from "../../routing/freshness.ts";
 import { withIndirectCalls } from "../../routing/functions.ts";
 import { onlySetsLocally } from "../../routing/local_settings.ts";
 import { previewRoute, type RoutePreview } from "../../routing/preview.ts";
@@ -159,13 +159,8 @@ export class SessionRouter extends SqlDecoder {
 
   lastRouted: StatementAnalysis | undefined;
 
-  /** One of these enforces `read_consistency`, unless that is `eventual`. */
-  freshness: TrackedFreshness | undefined;
+  /** Undefined if `read_consistency` is `eventual`. */
   fence: SessionFence | undefined;
-
-  get checksFreshness(): boolean {
-    return this.fence !== undefined || this.freshness !== undefined;
-  }
 
   /** Overrides the rules after PGPOOL SET; undefined restores the global ones. */
   useRules(rules: RoutingRules | undefined): void {
@@ -328,12 +323,6 @@ export class SessionRouter extends SqlDecoder {
       this.stateless.invalidate();
       logChoice(this.#log, this.session.loadBalanceNode);
     }
-    if (
-      this.freshness?.isAhead &&
-      route.kind === "nodes" &&
-      route.nodes.some((id) => id === cluster.primary)
-    )
-      return waitForPrimary;
     if (route.kind === "nodes" && route.notBalanced !== undefined) {
       // The function may be called by a view, which the SQL does not reveal.
       if (route.why === "writing_function") {
@@ -367,8 +356,7 @@ export class SessionRouter extends SqlDecoder {
   /** Everything beyond the session on which a decision depends. */
   #view(cluster: ClusterState): RoutingView {
     const { random } = this.#engine;
-    const { catalog } = this;
-    const freshness = this.fence ?? this.freshness;
+    const { catalog, fence: freshness } = this;
     return { cluster, rules: this.rules, random, catalog, writes: this.#writes, freshness };
   }
 
@@ -463,7 +451,7 @@ export class SessionRouter extends SqlDecoder {
       return false;
     const isShow = analysis.statement.kind === "show" && !analysis.multiStatement;
     const hasNoSessionEffect = endsWithTransaction(analysis) || isShow || looksStateless(analysis);
-    return !hasNoSessionEffect || this.writesAffectRouting || this.freshness !== undefined;
+    return !hasNoSessionEffect || this.writesAffectRouting;
   }
 
   /** Like `onSent`, for a stateless statement that may have bypassed this router. */
@@ -621,4 +609,3 @@ export class SessionRouter extends SqlDecoder {
 }
 
 const rejectWithoutPrimary: Route = { kind: "lookup", lookups: [], freshness: { step: "reject" } };
-const waitForPrimary: Route = { kind: "lookup", lookups: [], freshness: "ahead" };

@@ -8,7 +8,7 @@ import { showsPrepared } from "../../../core/sql/analysis/session_objects.ts";
 import type { SessionCatalog } from "../../cache/session_catalog.ts";
 import { primaryOf } from "../../routing/balance.ts";
 import type { FunctionInfo } from "../../routing/catalog_lookups.ts";
-import type { SessionFence, TrackedFreshness, Visibility } from "../../routing/freshness.ts";
+import type { SessionFence, Visibility } from "../../routing/freshness.ts";
 import type { Protocol } from "../../routing/route.ts";
 import type { NodesRoute, Route } from "../../routing/routes.ts";
 import type { RoutingRules } from "../../routing/rules.ts";
@@ -33,7 +33,6 @@ interface Router {
   readonly catalog: SessionCatalog;
   readonly lookups: CatalogQueries;
   readonly rules: RoutingRules;
-  readonly freshness: TrackedFreshness | undefined;
   readonly fence: SessionFence | undefined;
   readonly hasFollowedCluster: boolean;
   readonly logsDecisions: boolean;
@@ -193,16 +192,11 @@ export class StatelessRoutes {
     return session.defaultIsolation === isolationIn(next);
   }
 
-  /** Whether the route to this node, cached under these dependencies, is still valid. */
-  mayReuseRoute(
-    analysis: StatementAnalysis,
-    node: NodeId,
-    dependencies: RouteDependencies,
-  ): boolean {
+  /** Whether a route that was cached under these dependencies is still valid. */
+  mayReuseRoute(dependencies: RouteDependencies): boolean {
     const current = this.#dependencies;
     if (current === undefined || dependencies !== this.#cache.dependencies) return false;
-    const isCurrent = this.#cache.validate(current, this.#engine.relcache.clock());
-    return isCurrent && this.#router.freshness?.isFresh(analysis, node) !== false;
+    return this.#cache.validate(current, this.#engine.relcache.clock());
   }
 
   /** The dependencies of all cached routes. The object is replaced on every invalidation. */
@@ -216,20 +210,16 @@ export class StatelessRoutes {
     return this.#cache.dependenciesOf(analysis, node);
   }
 
-  /** Whether the next such read may use the same node, subject to the freshness check. */
-  #isCacheable({ notBalanced, why, nodes }: NodesRoute): boolean {
-    if (this.#router.freshness === undefined) {
-      // Other sessions may have more function metadata, and the log must give the reason for every
-      // unbalanced read.
-      return notBalanced === undefined || (this.#hasPrivateCache && !this.#router.logsDecisions);
-    }
-    return why === "load_balanced" && nodes[0] !== this.#engine.state.primary;
+  /** Whether the next such read may use the same node, subject to the WAL fence. */
+  #isCacheable({ notBalanced }: NodesRoute): boolean {
+    // Other sessions may have more function metadata, and the log must give the reason for every
+    // unbalanced read.
+    return notBalanced === undefined || (this.#hasPrivateCache && !this.#router.logsDecisions);
   }
 
   #checkFreshness(analysis: StatementAnalysis, { nodes, main }: NodesRoute): Visibility {
-    const { fence, freshness } = this.#router;
     if (nodes.length > 1 || main === primaryOf(this.#engine.state)) return "fresh";
-    return (fence ?? freshness)?.of(analysis, main) ?? "fresh";
+    return this.#router.fence?.of(analysis, main) ?? "fresh";
   }
 
   switchReadNode(from: NodeId, to: NodeId): void {

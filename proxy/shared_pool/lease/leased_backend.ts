@@ -35,10 +35,6 @@ export class LeasedBackend extends Backend {
     return this.lease.server?.backend.processId ?? 0;
   }
 
-  override get lastProcessId(): number {
-    return this.processId || (this.lease.lost?.processId ?? 0);
-  }
-
   /** Only for a lost connection. */
   override get openedAt(): number {
     return this.lease.lost?.openedAt ?? 0;

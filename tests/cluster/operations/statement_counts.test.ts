@@ -233,32 +233,6 @@ test("a lock wait in a separate Parse counts for the statement, and is logged", 
   for (const client of [holder, waiter]) await client.terminate();
 });
 
-test("a write is prepared although the query for its WAL position follows it", async () => {
-  await using own = new Scope();
-  const config = { ...transaction, auto_prepare: true, read_consistency: "global" };
-  const { pgpool, rowsOf } = await start(own, [primary, standby], config);
-  await primary.sql("TRUNCATE writes");
-  const client = await connect(pgpool.tcp);
-  let count = 0;
-  const writes = {
-    x_simple: () => run(client, `INSERT INTO writes AS x_simple VALUES (${++count})`),
-    x_unnamed: () => client.extended("INSERT INTO writes AS x_unnamed VALUES ($1)", [++count]),
-  };
-  for (const [name, write] of Object.entries(writes)) {
-    const preparedCalls = async () => (await rowsOf(name))[0]?.prepared_calls ?? 0;
-    const isLastPrepared = async () => {
-      for (let n = 0; n < ROUNDS; n++) await write();
-      const before = await preparedCalls();
-      await Bun.sleep(60); // the position is queried at most every 50 ms
-      await write();
-      return (await preparedCalls()) > before;
-    };
-    await eventually(isLastPrepared, (isPrepared) => isPrepared);
-    expect(await client.rows("SELECT max(n) FROM writes")).toEqual([{ max: String(count) }]);
-  }
-  await client.terminate();
-});
-
 test("only a statement that the client pipelined has the prepare reason pipelined", async () => {
   await using own = new Scope();
   const pool = { default_pool_size: 1, query_wait_timeout: 1 };

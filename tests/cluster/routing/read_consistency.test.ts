@@ -156,7 +156,7 @@ for (const mode of ["session", "transaction"]) {
 }
 
 describe.each(["session", "transaction"])("two workers in %s mode", (pool_mode) => {
-  test.each(["session", "strict"])(
+  test.each(["session", "global"])(
     "%s: reads see the other worker's writes",
     async (read_consistency) => {
       await using here = new Scope();
@@ -302,7 +302,7 @@ describe("read dependencies", () => {
     async (pool_mode) => {
       await using here = new Scope();
       const pgpool = await start(here, { read_consistency: "global", pool_mode });
-      // Each standby has clients of both kinds. pgpool learns how far a standby is only from reads on it.
+      // Each standby has clients of both kinds.
       const clients: RawClient[] = [];
       for (const node of [1, 1, 2, 2, 1, 1, 2, 2]) clients.push(await readerOf(pgpool, node));
       // A SET in a transaction reaches only one of the standbys. A local one leaves both fit for reads.
@@ -336,164 +336,41 @@ describe("read dependencies", () => {
     },
     60_000,
   );
-
-  test.each([
-    ["others are written", "UPDATE c SET v = v + 1 WHERE k = 0"],
-    ["triggers write others", "UPDATE t SET v = 0"],
-  ])(
-    "reads of a quiet table stay on the standbys while %s",
-    async (_, write) => {
-      const writer = await login(pgpool);
-      let writes = 0;
-      let isOver = false;
-      const writing = (async () => {
-        while (!isOver) {
-          await writer.query(write);
-          writes++;
-        }
-      })();
-      await client.query("SELECT v FROM quiet");
-      const [balanced, missed] = [
-        await routed(pgpool, "load_balanced"),
-        await routed(pgpool, "not_replayed"),
-      ];
-      for (let batch = 0; batch < 25; batch++) {
-        const writesBefore = writes;
-        for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
-        await eventually(() => writes > writesBefore);
-      }
-      isOver = true;
-      await writing;
-      writer.destroy();
-      const stayed = (await routed(pgpool, "load_balanced")) - balanced;
-      expect(stayed).toBeGreaterThan(450);
-      expect((await routed(pgpool, "not_replayed")) - missed).toBeLessThan(50);
-    },
-    60_000,
-  );
 });
 
-test.each(["session", "transaction"])(
-  "in %s mode: the LSN query does not interfere with commits",
-  async (pool_mode) => {
+test.each(["global", "strict"])(
+  "%s: reads see writes that bypass pgpool",
+  async (level) => {
     await using here = new Scope();
-    const pgpool = await start(here, { read_consistency: "global", pool_mode });
+    const pgpool = await start(here, { read_consistency: level });
     const client = await login(pgpool);
-    await client.query("CREATE TABLE w (v int)");
-    await client.query("CREATE PROCEDURE twice() LANGUAGE plpgsql AS 'BEGIN COMMIT; COMMIT; END'");
-    const alone = [
-      "VACUUM w",
-      "CREATE INDEX CONCURRENTLY w_$ ON w (v)",
-      "REINDEX TABLE CONCURRENTLY w",
-      "CREATE DATABASE db_$",
-      "DROP DATABASE db_$",
-      "CALL twice()",
-    ];
-    const chained = [
-      "BEGIN",
-      "INSERT INTO w VALUES (1)",
-      "COMMIT AND CHAIN",
-      "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-      "COMMIT",
-    ];
-    const send = async (sql: string, isSimple: boolean) => {
-      await pause(60); // the position that is known is old by now
-      const { errors } = isSimple ? await client.query(sql) : await client.extended(sql, []);
-      expect([sql, errors]).toEqual([sql, []]);
-    };
-    for (const isSimple of [true, false])
-      for (const sql of alone) await send(sql.replace("$", String(isSimple)), isSimple);
-    for (const sql of chained) await send(sql, true);
-    expect((await client.query("SELECT v FROM w")).rows).toEqual([["1"]]);
-    await client.query("DROP TABLE w; DROP PROCEDURE twice()");
+    for (let v = 2001; v <= 2060; v++) {
+      await primary.sql(`UPDATE t SET v = ${v}`);
+      const sql = "SELECT v FROM t";
+      const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
+      expect(rows).toEqual([[String(v)]]);
+    }
+    await eventually(
+      async () => {
+        // Unflushed WAL, as from page pruning, keeps reads on the primary. A commit flushes it.
+        await primary.sql("UPDATE t SET v = v");
+        for (const standby of standbys) await standby.catchUpWith(primary);
+        const before = await routed(pgpool, "load_balanced");
+        for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
+        return (await routed(pgpool, "load_balanced")) - before;
+      },
+      (balanced) => balanced > 10,
+      { what: "reads on a standby" },
+    );
+    const { columns, rows } = await client.query("SHOW pool_route_stats");
+    const waited = columns.indexOf("waited_ms");
+    const balanced = rows.filter((row) => row[4] === "load_balanced");
+    expect(Math.max(...balanced.map((row) => Number(row[waited])))).toBeGreaterThan(0);
+    await client.query("UPDATE t SET v = 0");
     client.destroy();
   },
   60_000,
 );
-
-test.each(["session", "global"])(
-  "%s: a standby that shows a commit before the primary does is not read",
-  async (level) => {
-    await using here = new Scope();
-    const pgpool = await start(here, { read_consistency: level, backend_weight1: 0 });
-    const [writer, reader] = [await login(pgpool), await login(pgpool)];
-    const [late, early] = standbys;
-    await writer.query("UPDATE t SET v = 0");
-    const read = async (from: string) =>
-      Number((await reader.query(`SELECT v FROM ${from}`)).rows[0]?.[0]);
-    await eventually(
-      async () => {
-        const before = await routed(pgpool, "load_balanced");
-        await read("t");
-        return (await routed(pgpool, "load_balanced")) - before;
-      },
-      (count) => count === 1,
-      { what: "a read on a standby" },
-    );
-    // The primary waits for the first standby before it shows the row; the second does not.
-    await late?.sql("SELECT pg_wal_replay_pause()");
-    await primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'server1'");
-    await primary.reload();
-    try {
-      await writer.query("SET synchronous_commit = remote_apply");
-      const written = writer.query("UPDATE t SET v = 1");
-      await eventually(
-        () => early?.value("SELECT v FROM t"),
-        (v) => v === "1",
-        { what: "the row on a standby" },
-      );
-      const seen: number[] = [];
-      for (let i = 0; i < 60; i++) {
-        seen.push(await read("t"));
-        await pause(5);
-      }
-      await reader.query("BEGIN");
-      await reader.query("CREATE TEMP TABLE here ()");
-      seen.push(await read("t"));
-      await reader.query("COMMIT");
-      expect(seen).toEqual(seen.toSorted((a, b) => a - b));
-      await late?.sql("SELECT pg_wal_replay_resume()");
-      expect((await written).errors).toEqual([]);
-      expect(await read("t")).toBe(1);
-    } finally {
-      await late?.sql("SELECT pg_wal_replay_resume()");
-      await primary.sql("ALTER SYSTEM RESET synchronous_standby_names");
-      await primary.reload();
-      for (const client of [writer, reader]) client.destroy();
-    }
-  },
-  60_000,
-);
-
-test("strict: reads see writes that bypass pgpool", async () => {
-  await using here = new Scope();
-  const pgpool = await start(here, { read_consistency: "strict" });
-  const client = await login(pgpool);
-  for (let v = 2001; v <= 2060; v++) {
-    await primary.sql(`UPDATE t SET v = ${v}`);
-    const sql = "SELECT v FROM t";
-    const { rows } = v % 2 === 0 ? await client.query(sql) : await client.extended(sql, []);
-    expect(rows).toEqual([[String(v)]]);
-  }
-  await eventually(
-    async () => {
-      // Unflushed WAL, as from page pruning, keeps strict reads on the primary. A commit flushes it.
-      await primary.sql("UPDATE t SET v = v");
-      for (const standby of standbys) await standby.catchUpWith(primary);
-      const before = await routed(pgpool, "load_balanced");
-      for (let i = 0; i < 20; i++) await client.query("SELECT v FROM quiet");
-      return (await routed(pgpool, "load_balanced")) - before;
-    },
-    (balanced) => balanced > 10,
-    { what: "reads on a standby" },
-  );
-  const { columns, rows } = await client.query("SHOW pool_route_stats");
-  const waited = columns.indexOf("waited_ms");
-  const balanced = rows.filter((row) => row[4] === "load_balanced");
-  expect(Math.max(...balanced.map((row) => Number(row[waited])))).toBeGreaterThan(0);
-  await client.query("UPDATE t SET v = 0");
-  client.destroy();
-}, 60_000);
 
 test.each([
   ["global", "session"],

@@ -224,6 +224,53 @@ test("only reads that take longer than the fence go to a distant standby", async
   );
 });
 
+test.each([
+  ["global", "session", { sr_check_user: "", backend_flag0: "ALWAYS_PRIMARY" }],
+  ["session", "transaction", { sr_check_user: "", backend_flag0: "ALWAYS_PRIMARY" }],
+  ["global", "transaction", { sr_check_user: "restricted" }],
+])(
+  "%s, %s pooling with %j: the session queries the positions",
+  async (level, mode, config) => {
+    await using here = new Scope();
+    const position = "EXECUTE ON FUNCTION pg_current_wal_insert_lsn()";
+    const user = config.sr_check_user;
+    if (user) await primary.sql(`CREATE ROLE ${user} LOGIN; REVOKE ${position} FROM PUBLIC`);
+    try {
+      await primary.sql(`GRANT ${position} TO app`);
+      await standby.catchUpWith(primary);
+      const pgpool = await start(here, {
+        ...{ read_consistency: level, pool_mode: mode, sr_check_database: "test" },
+        ...config,
+      });
+      const client = await pgpool.loginAllNodes(app);
+      for (let round = 0; round < 3; round++) {
+        await untilOnStandby(client);
+        await using _ = await pauseReplay();
+        const v =
+          level === "global" ? await primary.value(WRITE) : (await rowOf(client, WRITE))?.[0];
+        expect(await rowOf(client)).toEqual([`${v}`, `${primary.port}`]);
+      }
+      await pgpool.logged(/could not query the WAL position/);
+      await client.terminate();
+    } finally {
+      await primary.sql(`GRANT ${position} TO PUBLIC`);
+    }
+  },
+  60_000,
+);
+
+test("session: a read sees a write that a stable function has hidden", async () => {
+  await using here = new Scope();
+  await primary.sql(`CREATE FUNCTION bump() RETURNS int LANGUAGE sql AS '${WRITE}';
+    CREATE FUNCTION hidden() RETURNS int STABLE LANGUAGE sql AS 'SELECT bump()'`);
+  const client = await (await start(here, { read_consistency: "session" })).loginAllNodes(app);
+  await untilOnStandby(client);
+  await using _ = await pauseReplay();
+  const [v] = (await rowOf(client, "/*NO LOAD BALANCE*/ SELECT hidden()")) ?? [];
+  expect(await rowOf(client)).toEqual([`${v}`, `${primary.port}`]);
+  await client.terminate();
+}, 60_000);
+
 test("the fence's connections do not block DROP DATABASE", async () => {
   await using own = new Scope();
   await primary.sql("CREATE DATABASE checks");

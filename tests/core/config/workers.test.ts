@@ -31,7 +31,7 @@ const rows: readonly [string, number, string | undefined][] = [
   ["workers = 2 max_server_connections = 9", 1, "pool_mode = session with max_server_connections"],
   ["workers = 2 max_db_client_connections = 9", 1, "max_db_client_connections = 9"],
   ["workers = 2 memory_cache_enabled = on", 1, "memory_cache_enabled = on"],
-  ["workers = 2 read_consistency = global", 1, "read_consistency = global"],
+  ["workers = 2 read_consistency = global", 2, undefined],
   ["workers = 2 read_consistency = session", 2, undefined],
   ["workers = 2 read_consistency = strict", 2, undefined],
   ["workers = 2 read_consistency = global backend_clustering_mode = raw", 2, undefined],

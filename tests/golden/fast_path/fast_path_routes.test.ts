@@ -1,10 +1,8 @@
 /** Routes are cached per client, while requests are cached across clients. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { QueryCache } from "../../../proxy/cache/query_cache.ts";
 import { NO_TRANSACTION } from "../../../proxy/routing/stage.ts";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
-import { cacheParams } from "../../proxy/cache/cache_params.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { bind, closeOf, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import { fastPathOf } from "./fast_path_of.ts";
@@ -48,33 +46,6 @@ test.each([
   for (let round = 0; round < 10; round++) runAll(round);
   for (let round = 0; round < 4; round++)
     expect(runAll(round)).toEqual({ nodes: [1 + (round % 2)], isFast: true });
-});
-
-test("reads return from another standby once the session's standby has caught up", () => {
-  let now = 0;
-  const params = {
-    ...cacheParams,
-    memory_cache_enabled: false,
-    read_consistency: "global" as const,
-  };
-  const cache = new QueryCache({ params, clock: () => now });
-  const fixture = new Fixture({ nodes: 3, cache, readConsistency: "global", random: () => 0 });
-  const read = () => {
-    run(fixture, query("SELECT n FROM t"));
-    return fixture.statements.at(-1);
-  };
-  for (let time = 0; time < 4; time++) expect(read()).toMatch(/^node 1.*load_balanced/);
-
-  // Another client writes, and only the other standby replays that.
-  const { versions, standbys } = cache;
-  const database = versions.database("db");
-  versions.endCommit(database, versions.beginCommit(database, { kind: "tables", names: ["t"] }));
-  standbys.recordPosition(versions.now, { lsn: 0x10n, timeline: 1 });
-  standbys.recordReplayed("server 2", { lsn: 0x10n, timeline: 1 });
-  expect(read()).toMatch(/^node 2.*other_standby/);
-
-  now += 100;
-  expect(read()).toMatch(/^node 1.*load_balanced/);
 });
 
 test("a Parse is decoded in each client's current encoding", () => {

@@ -119,12 +119,6 @@ describe("a cluster responds like a single PostgreSQL", () => {
   test(
     "with read consistency",
     () => {
-      const readConsistency = "global";
-      const params = {
-        ...cacheParams,
-        memory_cache_enabled: false,
-        read_consistency: readConsistency,
-      } as const;
       fc.assert(
         fc.property(
           fc.constantFrom(2, 3),
@@ -133,8 +127,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
           fc.array(fc.nat(500), { maxLength: 60, size: "max" }),
           fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
           (nodes, shares, script, moves, draws) => {
-            const cache = freshCache(params);
-            check({ nodes, shares, cache, readConsistency }, script, moves, draws);
+            check({ nodes, shares, readConsistency: "global" }, script, moves, draws);
           },
         ),
         { seed, numRuns: Math.ceil(numRuns / 4), includeErrorInReport: true },
@@ -178,7 +171,6 @@ describe("a cluster responds like a single PostgreSQL", () => {
     "with repeated reads, and %s",
     (_, readConsistency, memory_cache_enabled) => {
       const params = { ...cacheParams, memory_cache_enabled, read_consistency: readConsistency };
-      const hasCache = readConsistency === "global" || memory_cache_enabled;
       const turn = fc.oneof({ weight: 3, arbitrary: reading }, block);
       fc.assert(
         fc.property(
@@ -192,7 +184,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
               ...Array<Script>(times).fill(output),
               ...(behind === null ? [] : [[...output, ...behind]]), // at once
             ]);
-            const cache = hasCache ? freshCache(params) : undefined;
+            const cache = memory_cache_enabled ? freshCache(params) : undefined;
             checkInTurn({ nodes, cache, readConsistency }, [...repeated, [copyDone, sync]], draws);
           },
         ),

@@ -1,4 +1,9 @@
 /** The model server's responses to internal queries. */
+
+import {
+  primaryPositionSql,
+  replayPositionSql,
+} from "../../../core/cluster/servers/fence_positions.ts";
 import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
 import { catalogValue } from "../../proxy/catalog/fake_catalogs.ts";
 
@@ -9,6 +14,8 @@ const column =
 export function catalogRow(sql: string, settings: ReadonlyMap<string, string>): readonly string[] {
   if (sql.startsWith("SELECT pg_catalog.has_table_privilege('public'")) return ["t"];
   if (sql.startsWith("SELECT pg_catalog.bool_and(k.contype")) return ["f"]; // no key is deferrable
+  if (sql === primaryPositionSql) return ["0/10", "1", "7", "0/10"];
+  if (sql === replayPositionSql) return ["0/10", "1", "7"];
   const ofModel = catalogValue(sql);
   if (ofModel !== undefined) return [ofModel];
   if (sql.includes("saved_")) return [""]; // the search_path around such a query

@@ -60,15 +60,6 @@ test("a slow server is not polled endlessly", () => {
   expect(progress.nextQuery(standby, 5)).toBe("nothing");
 });
 
-test("a deferred query does not count as sent", () => {
-  const { progress } = fixture();
-  expect(progress.nextQuery(standby, 5, false)).toBe("position");
-  expect(progress.nextQuery(standby, 5)).toBe("position");
-  progress.recordPosition(5, { lsn: 100n, timeline: 1 });
-  expect(progress.nextQuery(standby, 5, false)).toBe("replayed");
-  expect(progress.nextQuery(standby, 5)).toBe("replayed");
-});
-
 test("a restarted standby may have a lower replay LSN", () => {
   const { progress } = fixture();
   progress.recordPosition(5, { lsn: 100n, timeline: 1 });
@@ -86,7 +77,7 @@ test("a newer connection queries again, since the server may have restarted", ()
   const { progress } = fixture();
   progress.recordPosition(5, { lsn: 100n, timeline: 1 });
   progress.recordReplayed(standby, { lsn: 200n, timeline: 1 });
-  const since = progress.serial;
+  const since = progress.since({});
   expect(progress.hasReplayed(standby, 5, since)).toBe(false);
   progress.recordReplayed(standby, { lsn: 200n, timeline: 1 });
   expect(progress.hasReplayed(standby, 5, since)).toBe(true);

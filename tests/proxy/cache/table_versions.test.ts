@@ -172,7 +172,7 @@ test("a lost writer of roles is checked from any database, per process", () => {
   expect(cache.orphans()).toEqual([77, 78]);
   cache.onOrphansExited([77]);
   expect(read("a", ["t"]).mark).toBeDefined();
-  expect(versions.isIdle).toBe(false);
+  expect(another.writers).toBe(1);
 });
 
 test("table names are evicted beyond a limit without making in-flight reads stale", () => {
@@ -194,6 +194,6 @@ test.each(["commit", "invalidate", "targetsOf"])(
       else if (path === "invalidate") versions.invalidate(database, changes, "write");
       else versions.targetsOf(database, changes);
     }
-    expect(database.tables.size).toBe(path === "targetsOf" ? TABLES_MAX + 2 : 0);
+    expect(database.tables.size).toBe(path === "targetsOf" ? TABLES_MAX + 1 : 0);
   },
 );

@@ -6,6 +6,7 @@ import { nodeId } from "../../../core/base/state.ts";
 import { RelationCache } from "../../../proxy/cache/relcache.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
+import type { SessionFence } from "../../../proxy/routing/freshness.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { LookupRoute } from "../../../proxy/routing/routes.ts";
 import { SessionRouter } from "../../../proxy/session/routing/router.ts";
@@ -237,16 +238,17 @@ test("BEGIN is shown for each node, including the rewritten form for a standby",
   ]);
 });
 
+const ignore = () => {};
+const fenceOf = (of: SessionFence["of"]): SessionFence => ({
+  ...{ of, lacksPrimary: () => false, node: undefined, awaitedNode: undefined },
+  ...{ run: ignore, retry: ignore, invalidate: ignore, onCacheHit: ignore, onCancel: ignore },
+  ...{ onClientData: ignore, onNodeData: ignore },
+});
+
 test("a read that another standby serves names the lagging node", () => {
   const router = routerOf({ settings: { read_consistency: "global" }, standbys: 2 });
   const first = router.loadBalanceNode;
-  router.freshness = {
-    retry() {},
-    of: () => "stale",
-    isFresh: () => false,
-    ofFallback: (node) => (node === first ? "stale" : "fresh"),
-    isAhead: false,
-  };
+  router.fence = fenceOf((_, node) => (node === first ? "stale" : "fresh"));
   const sql = "SELECT * FROM t";
   const { route, why } = answering(router, () =>
     router.preview(parser.analysis(sql), sql, "simple"),
@@ -254,7 +256,7 @@ test("a read that another standby serves names the lagging node", () => {
   expect(route).toMatchObject({ nodes: [first === nodeId(1) ? 2 : 1] });
   expect([why.why, why.rule]).toEqual([
     "other_standby",
-    `read_consistency = global; node ${first} has not confirmed WAL replay`,
+    `read_consistency = global; node ${first} has not confirmed WAL replay within wal_fence_timeout = 10ms`,
   ]);
 });
 
@@ -264,12 +266,7 @@ test.each([
   ["faster", "faster_on_primary", "strict; backend_weight0 = 0 would send it to a standby"],
 ] as const)("the rule names the setting if the WAL fence reports %s", (visibility, why, rule) => {
   const router = routerOf({ settings: { read_consistency: "strict", wal_fence_timeout: "25" } });
-  const ignore = () => {};
-  router.fence = {
-    ...{ of: () => visibility, ofFallback: () => visibility, lacksPrimary: () => false },
-    ...{ run: ignore, retry: ignore, onClientData: ignore, onNodeData: ignore, onCancel: ignore },
-    awaitedNode: undefined,
-  };
+  router.fence = fenceOf(() => visibility);
   const sql = "SELECT * FROM t";
   const preview = answering(router, () => router.preview(parser.analysis(sql), sql, "simple"));
   expect(preview).toMatchObject({ why: { why, rule: expect.stringContaining(rule) } });

@@ -953,9 +953,7 @@ describe("the load-balance node", () => {
 describe("a read whose standby lags", () => {
   /** These nodes show what is read. */
   const shownBy = (...nodes: readonly number[]): Freshness => ({
-    retry() {},
     of: (_, node) => (nodes.includes(node) ? "fresh" : "stale"),
-    ofFallback: (node) => (nodes.includes(node) ? "fresh" : "stale"),
   });
   const standbys = clusterOf([{ weight: 0 }, { weight: 1 }, { weight: 1 }, { weight: 1 }]);
   const read = (around: Around) => {

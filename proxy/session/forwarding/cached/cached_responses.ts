@@ -4,6 +4,7 @@
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
+import type { LookupRoute } from "../../../routing/routes.ts";
 import type { SessionCache } from "../../cache/session_cache.ts";
 import { takesSnapshot } from "../../protocol/effects.ts";
 import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
@@ -34,16 +35,35 @@ export class CachedResponses {
     return stateless.isStatelessRead(analysis) && stateless.isIdle;
   }
 
+  /**
+   * The standby of an idle read that is about to pass the WAL fence. A hit needs no fence, so the
+   * cache is searched first.
+   */
+  fencedLink({ freshness }: LookupRoute): NodeLink | undefined {
+    const { router, responses } = this.#session;
+    const node = freshness && freshness.step !== "reject" ? router.fence?.node : undefined;
+    return node === undefined ? undefined : responses.links[node];
+  }
+
   /** Tries to serve a Query from the cache. */
   query(
     cache: SessionCache,
     analysis: StatementAnalysis,
     sql: string,
     links: readonly NodeLink[],
+    isBeforeFence = false,
   ): "hit" | "pass" | "stall" {
     const [link] = links;
     if (link === undefined || links.length > 1 || !this.#session.responses.empty) return "pass";
-    const found = cache.lookUp({ analysis, sql, key: sql, values: "", link, protocol: "simple" });
+    const found = cache.lookUp({
+      analysis,
+      sql,
+      key: sql,
+      values: "",
+      link,
+      protocol: "simple",
+      isBeforeFence,
+    });
     if (found === "pass" || found === "stall") return found;
     this.#session.ports.recorder.statement(sql);
     this.#extended.querySent(analysis);
@@ -64,25 +84,30 @@ export class CachedResponses {
     if (batch === undefined || statement === undefined) return "fallback";
     const { analysis, sql } = statement;
     if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "fallback";
-    const route = this.isIdleRead(analysis)
+    const isIdle = this.isIdleRead(analysis);
+    const route = isIdle
       ? router.stateless.decide(analysis, sql, "extended")
       : router.decide(analysis, sql, "extended");
-    if (route.kind === "lookup") {
-      this.#extended.internalQueries.resolveRoute(
-        route,
-        "extended",
-        takesSnapshot(analysis, "Parse"),
-      );
-      return "lookup";
-    }
-    const [link, another] = route.kind === "nodes" ? session.nodes.linksOf(route.nodes) : [];
+    const isBeforeFence = route.kind === "lookup";
+    const fenced = isBeforeFence && isIdle ? this.fencedLink(route) : undefined;
+    if (isBeforeFence && fenced === undefined) return this.#resolve(route, analysis);
+    const [link, another] = route.kind === "nodes" ? session.nodes.linksOf(route.nodes) : [fenced];
     if (link === undefined || another !== undefined) return "fallback";
     const values = latin1Text(bytes, batch.valuesAt, batch.bindEnd);
     const parts = `${batch.parse === undefined ? "" : "P"}${batch.describes ? "D" : ""}`;
     const key = `${sql}\0${parts}\0${statement.parameterTypes}\0${values}`;
-    const found = cache.lookUp({ analysis, sql, key, values, link, protocol: "extended" });
+    const found = cache.lookUp({
+      analysis,
+      sql,
+      key,
+      values,
+      link,
+      protocol: "extended",
+      isBeforeFence,
+    });
     if (found === "stall") return "lookup";
     if (found === "pass") {
+      if (isBeforeFence) return this.#resolve(route, analysis);
       cache.startRecording();
       return "fallback";
     }
@@ -92,6 +117,15 @@ export class CachedResponses {
     this.end = batch.end;
     this.#respond(found.bytes);
     return "sent";
+  }
+
+  #resolve(route: LookupRoute, analysis: StatementAnalysis): "lookup" {
+    this.#extended.internalQueries.resolveRoute(
+      route,
+      "extended",
+      takesSnapshot(analysis, "Parse"),
+    );
+    return "lookup";
   }
 
   /** The batch's statement, if the query cache may serve it now. */

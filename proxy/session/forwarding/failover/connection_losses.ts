@@ -229,7 +229,6 @@ export class ConnectionLosses {
     if (link.lost) return;
     const session = this.#session;
     session.cache?.onAbandoned();
-    if (session.cache === undefined && link.queue.size > 0) session.ports.servers.abandoned?.(link);
     session.router.onNodeLost(link.id);
     session.ports.servers.dropped(link, message);
     const sentShutdownError = this.#shutdownErrors.has(link);

@@ -8,7 +8,7 @@
  * queries. This path touches about five per-client objects, the general path thirty.
  */
 
-import { isFenceStep, type SessionFence } from "../../../routing/freshness.ts";
+import type { SessionFence } from "../../../routing/freshness.ts";
 import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
 import type { CallTracker } from "../../handler/ports.ts";
 import {
@@ -71,8 +71,6 @@ export class FastPath {
   readonly #policies: Pick<StatementPolicies, "isActive">;
   /** Set only under transaction pooling. */
   readonly #implicitCode: ImplicitCode | undefined;
-  /** The session tracks what its client has read, so it must see every read and response. */
-  readonly #reportsEachRead: boolean;
   readonly #fence: SessionFence | undefined;
   readonly #host: FastPathHost;
   readonly routes: FastPathRoutes;
@@ -84,7 +82,6 @@ export class FastPath {
     readonly tracker: CallTracker | undefined;
     readonly policies: Pick<StatementPolicies, "isActive">;
     readonly implicitCode: ImplicitCode | undefined;
-    readonly reportsEachRead: boolean;
     readonly fence: SessionFence | undefined;
   }) {
     this.#host = options.host;
@@ -94,7 +91,6 @@ export class FastPath {
     this.#tracker = options.tracker;
     this.#policies = options.policies;
     this.#implicitCode = options.implicitCode;
-    this.#reportsEachRead = options.reportsEachRead;
   }
 
   /** Whether only fast-path requests have run since the last validation. */
@@ -182,7 +178,7 @@ export class FastPath {
         this.#forward(cached, diverted, bytes)
       );
     }
-    if (!isFenceStep(visibility) || visibility.step !== "wait") return false;
+    if (visibility.step !== "wait") return false;
     route.node.beforeStatement?.(cached.analysis, cached.sql, true);
     this.#store(cached, route, bytes);
     this.#tracker?.onFastPath(cached, route);
@@ -259,7 +255,6 @@ export class FastPath {
     if (isAcquired) this.#send(route, bytes);
     else this.#state = "waiting";
     if (pendingBegin !== undefined) this.#ackBeginIfReady();
-    if (this.#reportsEachRead) this.catchUp();
     return true;
   }
 

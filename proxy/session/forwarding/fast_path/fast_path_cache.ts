@@ -217,7 +217,7 @@ function routingSignature(
   if (!analysis.isStateless || analysis.statement.kind === "transaction") return undefined;
   // The encoding and the parameter types are checked per client.
   if (parse && !(isAscii(sql) && isBoundAsText(bytes, 0, parse.length))) return undefined;
-  // `cache` affects only freshness, which is checked for each read.
+  // `cache` does not affect the route.
   const inputs = { ...analysis, cache: undefined, lastParameter: undefined };
   return hash("sha256", JSON.stringify([parse === undefined, inputs]), "base64");
 }

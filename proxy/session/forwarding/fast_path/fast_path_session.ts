@@ -27,7 +27,7 @@ import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 /** Whether the query cache or the log needs each request. */
 export const needsEachRequest = ({ cache, ports }: SessionContext): boolean =>
-  cache?.mustSeeReads === true || ports.recorder.areLogged === true;
+  cache !== undefined || ports.recorder.areLogged === true;
 
 export class FastPathSession implements FastPathHost {
   readonly #session: SessionContext;
@@ -94,7 +94,7 @@ export class FastPathSession implements FastPathHost {
 
   isRouteValid(
     cached: FastPathRequest,
-    { links, link, stage, next, dependencies }: FastPathRoute,
+    { links, stage, next, dependencies }: FastPathRoute,
   ): boolean {
     const { responses, router } = this.#session;
     const { analysis } = cached;
@@ -106,7 +106,7 @@ export class FastPathSession implements FastPathHost {
     if (!this.#sender.mayRepeat(analysis, stage)) return false;
     // The rest was checked at the BEGIN, or is part of the stage.
     if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;
-    if (!router.stateless.mayReuseRoute(analysis, link.id, dependencies)) return false;
+    if (!router.stateless.mayReuseRoute(dependencies)) return false;
     return next === NO_TRANSACTION || router.stateless.mayReuseBegin(analysis, next, dependencies);
   }
 
@@ -152,17 +152,16 @@ export class FastPathSession implements FastPathHost {
     bytes: Uint8Array,
     transaction: FastPathTransaction | undefined,
   ): StatementCounter | undefined {
-    const { cache, ports } = this.#session;
+    const { ports } = this.#session;
     const { cached, link, other, reason, mode } = route;
     const sql = sqlOf(cached, bytes);
-    cache?.onSent(cached.analysis, link.asList);
     const beginCounter =
       mode === "after_begin" && transaction && this.#countBegin(transaction, link);
     ports.recorder.statement(sql);
     const bound = analysisOfRequest(cached.analysis, bytes, cached.messages);
     const counter = this.#onSent(link, cached, sql, reason, false, bound);
     const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true, bound));
-    if (cache !== undefined || counter === undefined) return undefined;
+    if (counter === undefined) return undefined;
     return extra === undefined ? counter : new CounterPair(counter, extra);
   }
 

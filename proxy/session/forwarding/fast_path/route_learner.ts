@@ -176,11 +176,11 @@ export class RouteLearner {
    * than reading it again.
    */
   tryQueue(request: StatelessRequest, bytes: Uint8Array): boolean {
-    const { cache, nodes, responses, router, stream } = this.#session;
+    const { nodes, responses, router, stream } = this.#session;
     const { analysis, links, link, reason, stage, next } = request;
     if (!nodes.isPooled || link.connection !== "open" || !stream.isReadingLast) return false;
     if (stage !== NO_TRANSACTION || next !== NO_TRANSACTION) return false;
-    if (cache !== undefined || needsEachRequest(this.#session)) return false;
+    if (needsEachRequest(this.#session)) return false;
     const dependencies = router.stateless.dependenciesOf(analysis, link.id);
     const cached = dependencies && (this.#sharedOf(request, bytes) ?? this.#bindOf(request, bytes));
     if (dependencies === undefined || cached === undefined) return false;
@@ -204,7 +204,7 @@ export class RouteLearner {
   }
 
   get #lazyFastPath(): FastPath {
-    const { cache, commonRequests, nodes, ports, router } = this.#session;
+    const { commonRequests, nodes, ports, router } = this.#session;
     if (this.#fastPath !== undefined) return this.#fastPath;
     const routes = new FastPathRoutes(commonRequests, nodes);
     this.#fastPath = new FastPath({
@@ -214,7 +214,6 @@ export class RouteLearner {
       tracker: ports.tracker,
       policies: ports.policies,
       implicitCode: ports.leases?.state.implicitCode,
-      reportsEachRead: cache !== undefined,
       fence: router.fence,
     });
     return this.#fastPath;

@@ -1,5 +1,6 @@
-/** `read_consistency` in a session, message by message. */
+/** The query cache and `read_consistency` in a session, message by message. */
 import { expect, test } from "bun:test";
+import { primaryPositionSql } from "../../../../core/cluster/servers/fence_positions.ts";
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../../core/wire/frontend.ts";
 import { QueryCache } from "../../../../proxy/cache/query_cache.ts";
@@ -14,12 +15,14 @@ function sceneOf(more: Partial<FixtureOptions> = {}, memory_cache_enabled = fals
   const params = { ...cacheParams, memory_cache_enabled, read_consistency };
   const cache = new QueryCache({ params, clock: () => 0 });
   const sent: string[] = [];
+  const fences = { count: 0 };
   const fixture = new Fixture({
     nodes: 2,
-    cache,
+    cache: memory_cache_enabled ? cache : undefined,
     readConsistency: "global",
     onNode: (node, bytes) => {
       const text = Buffer.from(bytes).toString("latin1");
+      if (text.includes(primaryPositionSql)) fences.count++;
       if (text.includes("FROM t") && !text.includes("pg_catalog")) sent.push(`${node}`);
     },
     ...more,
@@ -28,7 +31,7 @@ function sceneOf(more: Partial<FixtureOptions> = {}, memory_cache_enabled = fals
     fixture.send(Buffer.concat(messages.map(encodeFrontend)));
   };
   const database = cache.versions.database("db");
-  return { cache, database, fixture, send, sent };
+  return { cache, database, fixture, send, sent, fences };
 }
 
 /** As drivers send it. */
@@ -48,7 +51,7 @@ const unit = (sql: string): readonly FrontendMessage[] => [
 
 test("a disconnected writer is tracked by its PID after the connection is gone", () => {
   let pid = 42;
-  const { cache, fixture, send } = sceneOf({ pidOf: () => pid });
+  const { cache, fixture, send } = sceneOf({ pidOf: () => pid }, true);
   send({ kind: "Query", sql: "UPDATE t SET a = 1" });
   pid = 0;
   fixture.session.nodeLost(fixture.session.primaryLink, "lost");
@@ -56,17 +59,27 @@ test("a disconnected writer is tracked by its PID after the connection is gone",
   expect(cache.orphans()).toEqual([42]);
 });
 
-test("a statement parsed before another client's commit still sees it", () => {
-  const { cache, database, fixture, send, sent } = sceneOf();
+test("a Bind that arrives after its Parse passes the fence again", () => {
+  const { fixture, send, fences } = sceneOf();
   const sql = "SELECT n FROM t";
   send({ kind: "Parse", statement: "", sql, parameterTypes: [] }, { kind: "Flush" });
   fixture.settle();
-  expect(sent).toEqual(["1"]);
-  const flux = cache.versions.beginCommit(database, { kind: "tables", names: ["t"] });
-  cache.versions.endCommit(database, flux);
+  expect(fences.count).toBe(1);
   send(...unit(sql).slice(1));
   fixture.settle();
-  expect(sent).toEqual(["1", "0"]);
+  expect(fences.count).toBe(2);
+});
+
+test.each([
+  ["simple", [{ kind: "Query", sql: "SELECT n FROM t" }] as const],
+  ["extended", unit("SELECT n FROM t")],
+])("a cache hit in the %s protocol does not wait for the fence", (_, messages) => {
+  const { cache, fixture, send, fences } = sceneOf({}, true);
+  send(...messages);
+  fixture.settle();
+  fences.count = 0;
+  send(...messages);
+  expect([cache.hits, fences.count, fixture.session.busy]).toEqual([1, 0, false]);
 });
 
 test("the replay LSN is also queried with the query cache on", () => {
@@ -117,7 +130,7 @@ test("a memcached result that one query did not use is not served to the next", 
 
 test("session: cache hits and notifications count as seen", () => {
   const learns = {
-    kept: ({ fixture, send }: ReturnType<typeof sceneOf>) => {
+    hit: ({ fixture, send }: ReturnType<typeof sceneOf>) => {
       send({ kind: "Query", sql: "SELECT n FROM t" });
       fixture.settle();
     },
@@ -135,21 +148,19 @@ test("session: cache hits and notifications count as seen", () => {
   };
   for (const [how, learn] of Object.entries(learns)) {
     const scene = sceneOf({ readConsistency: "session" }, true);
-    const { cache, database, fixture, send, sent } = scene;
-    send({ kind: "Query", sql: "SELECT n FROM t" });
-    fixture.settle();
-    const flux = cache.versions.beginCommit(database, { kind: "tables", names: ["u"] });
-    cache.versions.endCommit(database, flux);
-    cache.standbys.recordPosition(0, undefined); // it is too early to ask for one again
-    const read = () => {
-      sent.length = 0;
-      send({ kind: "Query", sql: "SELECT n FROM t, u" });
+    const { fixture, send, fences } = scene;
+    const fencesOf = (sql: string) => {
+      fences.count = 0;
+      send({ kind: "Query", sql });
       fixture.settle();
-      return [how, ...sent];
+      return [how, fences.count];
     };
-    expect(read()).toEqual([how, "1"]);
+    const uncached = "SELECT n FROM t WHERE now() IS NULL";
+    fencesOf("SELECT n FROM t");
+    fencesOf(uncached);
+    expect(fencesOf(uncached)).toEqual([how, 0]);
     learn(scene);
-    expect(read()).toEqual([how, "0"]);
+    expect(fencesOf(uncached)).toEqual([how, 1]);
   }
 });
 
