@@ -97,7 +97,8 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   readonly input: ClientInput;
   readonly servers: ClientServers;
   readonly cancellation: ClientCancellation;
-  readonly #config: ClientConfig;
+  /** Created by the first PGPOOL command that sets the configuration. */
+  #config: ClientConfig | undefined;
   /** Only the `ChangingSet` of `Clients` uses this. */
   indexInSet = -1;
   #done = false;
@@ -114,7 +115,6 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     this.startedAt = admission.startedAt;
     this.request = request;
     this.slot = admission.slot;
-    this.#config = new ClientConfig(engine, request, source);
     this.idle = new IdleTracker<Client>(this, engine.clients.watched, engine.coarseNow);
     this.recorder = new StatementRecorder(this, engine);
     this.log = new SessionLog(admission.log, this);
@@ -220,7 +220,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     this.leases?.inherit(leases);
     session.requests.inherit?.(previous.session.router);
     session.admission.inherit(previous.session.admission);
-    this.#config.inherit(previous.#config, session.router);
+    if (previous.#config) this.#ensureConfig().inherit(previous.#config, session.router);
     session.observer = this.recorder.observer;
     this.servers.attachAll();
     this.idle.inherit(previous.idle);
@@ -243,18 +243,23 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   // ---------------------------------------------------------------- configuration
 
   get config(): Config {
-    return this.#config.current;
+    return this.#config?.current ?? this.cluster.config;
+  }
+
+  #ensureConfig(): ClientConfig {
+    this.#config ??= new ClientConfig(this.cluster, this.request, this.source);
+    return this.#config;
   }
 
   /** Applies PGPOOL SET and RESET. */
   configure(config: Config): void {
-    this.#config.set(config, this.session.router);
+    this.#ensureConfig().set(config, this.session.router);
     this.session.observer = this.recorder.observer;
   }
 
   /** Applies a reload. `base` is the cluster's previous configuration. */
   reconfigured(base: Config): void {
-    this.#config.reload(base, this.session.router);
+    this.#config?.reload(base, this.session.router);
     this.session.observer = this.recorder.observer;
     this.monitors.applyConfig();
   }
