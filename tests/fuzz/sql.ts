@@ -5,13 +5,14 @@ import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import { sqlFromTokens, sqlWithConstants } from "../core/sql/sql_generators.ts";
 import { loadUncached } from "../core/sql/uncached.ts";
+import { codePoint } from "../unicode.ts";
 import { type Fuzzer, fuzzer } from "./fuzzer.ts";
 
 const parser = StatementParser.load();
 const uncached = loadUncached();
 
 const anyText = fc.oneof(
-  fc.string({ unit: "binary", maxLength: 200 }),
+  fc.string({ unit: codePoint, maxLength: 200 }),
   sqlFromTokens,
   fc.tuple(sqlWithConstants, fc.string(), sqlWithConstants).map((parts) => parts.join("")),
 );

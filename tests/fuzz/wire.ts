@@ -16,6 +16,7 @@ import {
   startupRequest,
 } from "../core/wire/messages.ts";
 import { traceBackend, traceFrontend, traceStartup } from "../core/wire/trace.ts";
+import { codePoint } from "../unicode.ts";
 import { type Fuzzer, fuzzer, mutated } from "./fuzzer.ts";
 
 export const concat = (pieces: readonly Uint8Array[]) => Uint8Array.from(Buffer.concat(pieces));
@@ -120,7 +121,7 @@ export const wireFuzzers: readonly Fuzzer[] = [
     name: "text",
     claim: "any bytes survive being text",
     runs: 40_000,
-    input: mutated(fc.string({ unit: "binary", maxLength: 50 }).map(encodeText)),
+    input: mutated(fc.string({ unit: codePoint, maxLength: 50 }).map(encodeText)),
     check(bytes) {
       deepStrictEqual(encodeText(decodeText(bytes)), bytes);
     },

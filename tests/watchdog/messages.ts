@@ -5,8 +5,9 @@ import { FAILOVER_RESULTS, type NodeInfo } from "../../watchdog/protocol/bodies.
 import type { PoolConfig } from "../../watchdog/protocol/pool_config.ts";
 import { STATE_NAMES } from "../../watchdog/protocol/states.ts";
 import { SERVICE_BYTES, type WatchdogMessage } from "../../watchdog/protocol/wire.ts";
+import { codePoint } from "../unicode.ts";
 
-const text = fc.string({ unit: "binary", maxLength: 20 });
+const text = fc.string({ unit: codePoint, maxLength: 20 });
 /** A body may end with a NUL, but a text in it ends with a quote. */
 const int = fc.integer({ min: -(2 ** 31), max: 2 ** 31 - 1 });
 const count = fc.nat(200);

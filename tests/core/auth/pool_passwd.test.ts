@@ -3,6 +3,7 @@ import fc from "fast-check";
 import type { StoredPassword } from "../../../core/auth/password.ts";
 import { PasswordEntries, updatePasswordFile } from "../../../core/auth/pool_passwd.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
+import { codePoint } from "../../unicode.ts";
 import { lookupPassword } from "./passwords.ts";
 
 const clear = (password: string) => ({ kind: "clear", password: encodeText(password) }) as const;
@@ -142,7 +143,7 @@ describe("updatePasswordFile", () => {
 
   test("written entries round-trip, and others are unchanged", () => {
     const name = fc
-      .string({ unit: "binary", minLength: 1, maxLength: 12 })
+      .string({ unit: codePoint, minLength: 1, maxLength: 12 })
       .filter((n) => !/\n/.test(n));
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 80 }), name, name, (file, user, other) => {

@@ -14,6 +14,7 @@ import {
 import { parseVerifier, type ScramVerifier } from "../../../core/auth/scram_keys.ts";
 import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeText } from "../../../core/wire/text.ts";
+import { codePoint } from "../../unicode.ts";
 import { deriveScramKeys, formatVerifier } from "./passwords.ts";
 
 const salt = Uint8Array.fromBase64("W22ZaJ0SNY7soEsUEjb6gQ==");
@@ -80,7 +81,7 @@ const outcome = (run: () => string): string => {
 /** No message of the protocol can hold a NUL within a password, and HMAC does not see one at its end. */
 const passwords = fc
   .oneof(
-    fc.string({ unit: "binary", minLength: 1, maxLength: 40 }).map(encodeText),
+    fc.string({ unit: codePoint, minLength: 1, maxLength: 40 }).map(encodeText),
     fc.uint8Array({ minLength: 1, maxLength: 40 }),
   )
   .filter((password) => !password.includes(0));

@@ -2,9 +2,10 @@
 
 import fc from "fast-check";
 import type { PcpRequest } from "../../../core/pcp/request.ts";
+import { codePoint } from "../../unicode.ts";
 
 export const text = fc
-  .string({ unit: "binary", maxLength: 30 })
+  .string({ unit: codePoint, maxLength: 30 })
   .map((value) => value.replaceAll("\0", ""));
 const is = <K extends string>(...kinds: readonly [K, ...K[]]) => fc.constantFrom(...kinds);
 /** A trailing space separates the number from the promote option. */

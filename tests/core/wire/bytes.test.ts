@@ -2,6 +2,7 @@ import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { ByteReader, ByteWriter } from "../../../core/wire/bytes.ts";
+import { codePoint } from "../../unicode.ts";
 
 /** One step of writing, and the reading that must give the same value back. */
 type Step = {
@@ -45,7 +46,7 @@ const steps = fc.array(
       (r) => r.uint32(),
     ),
     step(
-      fc.string({ unit: "binary", maxLength: 2000 }).map((text) => text.replaceAll("\0", "")),
+      fc.string({ unit: codePoint, maxLength: 2000 }).map((text) => text.replaceAll("\0", "")),
       (w, v) => w.cstring(v),
       (r) => r.cstring(),
     ),

@@ -15,10 +15,11 @@ import type {
   FrontendPhase,
   StartupRequest,
 } from "../../../core/wire/frontend.ts";
+import { codePoint } from "../../unicode.ts";
 
 /** A string without a zero byte. */
 const text = (maxLength = 40) =>
-  fc.string({ unit: "binary", maxLength }).map((value) => value.replaceAll("\0", ""));
+  fc.string({ unit: codePoint, maxLength }).map((value) => value.replaceAll("\0", ""));
 const name = text(12);
 const nonEmptyName = name.filter((value) => value !== "");
 const bytes = (constraints: fc.IntArrayConstraints = { maxLength: 60 }) =>

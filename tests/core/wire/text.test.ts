@@ -1,10 +1,11 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
+import { codePoint } from "../../unicode.ts";
 
 test("any bytes round-trip through text", () => {
   const mostlyText = fc
-    .array(fc.oneof(fc.string({ unit: "binary" }).map(encodeText), fc.uint8Array()))
+    .array(fc.oneof(fc.string({ unit: codePoint }).map(encodeText), fc.uint8Array()))
     .map((pieces) => Uint8Array.from(pieces.flatMap((piece) => [...piece])));
   fc.assert(
     fc.property(fc.oneof(mostlyText, fc.uint8Array({ maxLength: 8 })), (bytes) => {
@@ -16,7 +17,7 @@ test("any bytes round-trip through text", () => {
 
 test("well-formed text is UTF-8 and nothing else", () => {
   fc.assert(
-    fc.property(fc.string({ unit: "binary" }), (text) => {
+    fc.property(fc.string({ unit: codePoint }), (text) => {
       const bytes = encodeText(text);
       expect(new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes)).toBe(text);
       expect(decodeText(bytes)).toBe(text);

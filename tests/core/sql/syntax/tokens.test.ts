@@ -1,6 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { TokenizedSql, tokensOf } from "../../../../core/sql/syntax/tokens.ts";
+import { codePoint } from "../../../unicode.ts";
 import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
 
 const texts = (sql: string): string[] => tokensOf(sql).map(({ from, to }) => sql.slice(from, to));
@@ -23,7 +24,7 @@ describe("tokensOf", () => {
   test("tokens of any input are consecutive and non-empty", () => {
     fc.assert(
       fc.property(
-        fc.oneof(sqlFromTokens, sqlWithConstants, fc.string({ unit: "binary" })),
+        fc.oneof(sqlFromTokens, sqlWithConstants, fc.string({ unit: codePoint })),
         (sql) => {
           let at = 0;
           for (const { from, to } of tokensOf(sql)) {
