@@ -19,7 +19,10 @@ export type Settings = { readonly [name: string]: string };
 export const rulesOf = (settings: Settings, nodes = 3): RoutingRules =>
   routingRules(configOf(settings, nodes).config);
 
-/** Loads a pgpool.conf with these lines, like the program. */
+/** By the text of the file. Model tests load the same few for thousands of sessions. */
+const loadedConfigs = new Map<string, ReturnType<typeof loadConfig>>();
+
+/** Loads a pgpool.conf with these lines, like the program. The result is shared: do not modify it. */
 export function configOf(settings: Settings, nodes = 3): ReturnType<typeof loadConfig> {
   const backends = Array.from({ length: nodes }, (_, id) => [
     `backend_hostname${id} = 'h${id}'`,
@@ -27,11 +30,15 @@ export function configOf(settings: Settings, nodes = 3): ReturnType<typeof loadC
   ]).flat();
   const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value}'`);
   const text = [...backends, ...lines].join("\n");
-  return loadConfig({
-    file: "/etc/pgpool.conf",
-    readFile: (path) => (path === "/etc/pgpool.conf" ? text : undefined),
-    osHostname: "localhost",
-  });
+  const loaded =
+    loadedConfigs.get(text) ??
+    loadConfig({
+      file: "/etc/pgpool.conf",
+      readFile: (path) => (path === "/etc/pgpool.conf" ? text : undefined),
+      osHostname: "localhost",
+    });
+  loadedConfigs.set(text, loaded);
+  return loaded;
 }
 
 export function clusterOf(
