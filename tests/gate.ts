@@ -21,6 +21,7 @@ import { delimiter, join } from "node:path";
 import {
   afterRetry,
   type Counts,
+  describeRetry,
   failure,
   readReport,
   retryableFiles,
@@ -237,9 +238,11 @@ async function runSequence(steps: readonly Step[]): Promise<CompletedStep[]> {
 async function runAll(stages: readonly Stage[]): Promise<number> {
   const sum = { passed: 0, failed: 0, skipped: 0 };
   const lines: string[] = [];
+  const retries: string[] = [];
   const finish = async ({ step, result: first, ms }: CompletedStep): Promise<void> => {
     const start = performance.now();
-    const result = await retryFailed(step, first);
+    const { result, retried } = await retryFailed(step, first);
+    retries.push(...retried);
     const seconds = ((ms + performance.now() - start) / 1000).toFixed(1);
     const mark = result.failed > 0 ? "✗" : "✓";
     const line = `${mark} ${step.name}: ${totals(result)} (${seconds} s)`;
@@ -262,8 +265,9 @@ async function runAll(stages: readonly Stage[]): Promise<number> {
   console.log(["", "Summary", ...lines].join("\n"));
   if (hasForbiddenSkips) console.log("skipped tests fail the run, because PGPOOL_TEST_SKIPS=fail");
   if (target !== "ok" && target !== "quick") reportOmitted();
-  console.log(totals(sum));
-  if (PGPOOL_TEST_TOTALS) appendFileSync(PGPOOL_TEST_TOTALS, `${totals(sum)}\n`);
+  const ending = [...retries, totals(sum)].join("\n");
+  console.log(ending);
+  if (PGPOOL_TEST_TOTALS) appendFileSync(PGPOOL_TEST_TOTALS, `${ending}\n`);
   return sum.failed > 0 || hasForbiddenSkips ? 1 : 0;
 }
 
@@ -324,27 +328,34 @@ function tests(
         skipped: total("skipped"),
         notes: results.flatMap((result) => result.notes),
         failing: new Map(results.flatMap((result) => [...result.failing])),
+        firstFailures: new Map(results.flatMap((result) => [...(result.firstFailures ?? [])])),
         hasTimeout: results.some((result) => result.hasTimeout),
       };
     },
   };
 }
 
-/** Retries the eligible failed files. Nothing else may run meanwhile. */
-async function retryFailed({ retry }: Step, first: StepResult): Promise<StepResult> {
-  if (retry === undefined) return first;
+/** Retries the eligible failed files, and describes each retry. Nothing else may run meanwhile. */
+async function retryFailed(
+  { retry }: Step,
+  first: StepResult,
+): Promise<{ readonly result: StepResult; readonly retried: readonly string[] }> {
+  if (retry === undefined) return { result: first, retried: [] };
   const files = retryableFiles(first, isRetryable);
   if (files.length === 0 && [...first.failing.keys()].some(isRetryable)) {
     const note =
       "no retry: a test timed out, too many files failed, or one of them is not retryable";
-    return { ...first, notes: [...first.notes, note] };
+    return { result: { ...first, notes: [...first.notes, note] }, retried: [] };
   }
   let result = first;
+  const retried: string[] = [];
   for (const file of files) {
     console.log(`… retrying ${file}`);
-    result = afterRetry(result, file, await retry([file]));
+    const second = await retry([file]);
+    result = afterRetry(result, file, second);
+    retried.push(describeRetry(first, file, second));
   }
-  return result;
+  return { result, retried };
 }
 
 const textOf = (file: string): string => readFileSync(join(root, file), "utf8");

@@ -1,5 +1,12 @@
 import { describe, expect, test } from "bun:test";
-import { afterRetry, readReport, retryableFiles, type StepResult, totals } from "./report.ts";
+import {
+  afterRetry,
+  describeRetry,
+  readReport,
+  retryableFiles,
+  type StepResult,
+  totals,
+} from "./report.ts";
 
 const suite = (file: string, cases: string) =>
   `<testsuite name="${file}" file="${file}" tests="1">${cases}</testsuite>`;
@@ -22,6 +29,7 @@ describe("readReport()", () => {
       skipped: 1,
       notes: ['skipped: b <1> "x"'],
       failing: new Map(),
+      firstFailures: new Map(),
       hasTimeout: false,
     });
   });
@@ -101,11 +109,29 @@ describe("a retry", () => {
     expect(retryableFiles(readReport(xml, { files: ["a"], ok: false }), () => true)).toEqual(files);
   });
 
-  test("that passes counts, and is reported", () => {
-    expect(afterRetry(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual({
-      ...result(11, { b: 1 }),
-      notes: ["flaky: a (2 failed, then passed on retry)"],
-    });
+  test("that passes counts as passed", () => {
+    expect(afterRetry(result(9, { a: 2, b: 1 }), "a", result(5, {}))).toEqual(result(11, { b: 1 }));
+  });
+
+  test.each([
+    ["passed on retry", result(5, {})],
+    ["failed again", result(4, { a: 1 })],
+  ])("is reported with the first failure of its file: %s", (outcome, retry) => {
+    const failed = (file: string, ...names: string[]) => {
+      const cases = names.map(
+        (name) =>
+          `<testcase name="${name}" file="${file}"><failure message="${name} is wrong" /></testcase>`,
+      );
+      return `  <testsuite name="${file}" file="${file}" failures="${names.length}">${cases.join("")}</testsuite>`;
+    };
+    // The step's own notes omit the errors after the fourth.
+    const xml = report("", failed("b", "1", "2", "3", "4"), failed("a", "x", "y"));
+    const first = readReport(xml, { files: ["a", "b"], ok: false });
+    expect(describeRetry(first, "a", retry).split("\n")).toEqual([
+      `retried: a (2 failed, then ${outcome})`,
+      "  a > x",
+      "    | x is wrong",
+    ]);
   });
 
   test("that fails again, skips or runs nothing changes nothing", () => {

@@ -7,6 +7,8 @@ export type StepResult = Counts & {
   readonly notes: readonly string[];
   /** The number of failures in each file with any. */
   readonly failing: ReadonlyMap<string, number>;
+  /** The title and error of the first failed test in each file. */
+  readonly firstFailures?: ReadonlyMap<string, readonly string[]>;
   /** Whether a test hung. A retry could hide a deadlock. */
   readonly hasTimeout?: boolean;
 };
@@ -39,15 +41,26 @@ export function retryableFiles(
 /** The result of `first` after `file` was retried. Its failures count as passed if `retry` has none. */
 export function afterRetry(first: StepResult, file: string, retry: StepResult): StepResult {
   const recovered = first.failing.get(file) ?? 0;
-  if (recovered === 0 || retry.failed > 0 || retry.skipped > 0 || retry.passed === 0) return first;
+  if (recovered === 0 || !hasPassed(retry)) return first;
   return {
     ...first,
     passed: first.passed + recovered,
     failed: first.failed - recovered,
-    notes: [...first.notes, `flaky: ${file} (${recovered} failed, then passed on retry)`],
     failing: new Map([...first.failing].filter(([name]) => name !== file)),
   };
 }
+
+/** The summary of a retry: its outcome, and the failure that caused it. */
+export function describeRetry(first: StepResult, file: string, retry: StepResult): string {
+  const outcome = hasPassed(retry) ? "passed on retry" : "failed again";
+  const cause = first.firstFailures?.get(file) ?? ["no test result was reported"];
+  return [`retried: ${file} (${first.failing.get(file)} failed, then ${outcome})`, ...cause].join(
+    "\n  ",
+  );
+}
+
+const hasPassed = ({ passed, failed, skipped }: Counts): boolean =>
+  passed > 0 && failed === 0 && skipped === 0;
 
 export function totals(counts: Counts): string {
   return `${counts.passed} passed, ${counts.failed} failed, ${counts.skipped} skipped`;
@@ -78,16 +91,20 @@ export function readReport(
   }
   const skips = [...xml.matchAll(/<testcase name="([^"]*)"[^>]*>\s*<skipped/g)];
   const failures = count("failures") + unreported.length;
+  const failedTests = readFailedTests(xml);
   return {
     passed: count("tests") - count("failures") - count("skipped"),
     failed: failures === 0 && !run.ok ? 1 : failures,
     skipped: count("skipped"),
     notes: [
       ...unreported.map((file) => `no tests ran in ${file}`),
-      ...describeFailures(xml),
+      ...describeFailures(failedTests),
       ...skips.map(([, title = ""]) => `skipped: ${unescapeXml(title)}`),
     ],
     failing,
+    firstFailures: new Map(
+      failedTests.toReversed().map(({ file, title, error }) => [file, [title, ...error]]),
+    ),
     hasTimeout: hasTimeout(xml),
   };
 }
@@ -99,15 +116,29 @@ const timeoutPattern =
 const hasTimeout = (xml: string): boolean =>
   [...xml.matchAll(/<failure[^>]*>/g)].some(([tag]) => timeoutPattern.test(tag));
 
-/** CI may keep only the end of the output, so the summary repeats a bounded part of each error. */
-function describeFailures(xml: string): string[] {
+type FailedTest = {
+  readonly file: string;
+  readonly title: string;
+  readonly error: readonly string[];
+};
+
+function readFailedTests(xml: string): FailedTest[] {
   const failures = [...xml.matchAll(/<testcase( [^>]*)>\s*<failure([^>]*)>/g)];
-  return failures.slice(0, maxTitles).flatMap(([, test = "", error = ""], index) => {
+  return failures.map(([, test = "", error = ""]) => {
     const names = ["file", "classname", "name"].map((name) => attribute(test, name));
-    const lines = index < maxErrors ? excerpt(attribute(error, "message")) : [];
-    return [names.filter(Boolean).join(" > "), ...lines.map((line) => `  | ${line}`)];
+    return {
+      file: attribute(test, "file"),
+      title: names.filter(Boolean).join(" > "),
+      error: excerpt(attribute(error, "message")).map((line) => `  | ${line}`),
+    };
   });
 }
+
+/** CI may keep only the end of the output, so the summary repeats a bounded part of each error. */
+const describeFailures = (tests: readonly FailedTest[]): string[] =>
+  tests
+    .slice(0, maxTitles)
+    .flatMap(({ title, error }, index) => (index < maxErrors ? [title, ...error] : [title]));
 
 /** The first and last lines of a text. */
 export function excerpt(text: string, maxLines = 16): string[] {
