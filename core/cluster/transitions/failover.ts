@@ -411,7 +411,8 @@ function* syncStatus(
   {
     statuses,
     rejoinable = [],
-    primary,
+    primary: reportedPrimary,
+    isSearching = false,
     lostPrimary,
     ongoing,
     byOperator,
@@ -419,6 +420,9 @@ function* syncStatus(
   before: ClusterState,
   rules: FailoverRules,
 ): Steps<Outcome> {
+  // The local search may have found the primary while this request was queued.
+  const isStillUp = before.primary !== undefined && statuses.get(before.primary) === "waiting";
+  const primary = reportedPrimary ?? (isStillUp && !isSearching ? before.primary : undefined);
   const changed = [...statuses].filter(([id, reported]) => {
     const node = before.nodes[id];
     if (node === undefined || node.status === "unused" || reported === "unused") return false;

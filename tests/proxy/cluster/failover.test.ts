@@ -446,6 +446,18 @@ describe("the queue of transitions", () => {
     expect(fixture.searches).toBe(0);
   });
 
+  test("a queued status without a primary does not clear one that was found meanwhile", async () => {
+    const fixture = new FailoverQueueFixture();
+    const adopt = (status: "waiting" | "down") => {
+      const statuses = new Map([[nodeId(0), status]]);
+      return fixture.failover.request({ kind: "adopt", statuses, primary: undefined });
+    };
+    await adopt("waiting");
+    expect(fixture.controller.state.primary).toBe(nodeId(0));
+    await adopt("down");
+    expect(fixture.controller.state.primary).toBeUndefined();
+  });
+
   test("a queued follow_primary_command does not run for a former primary or during shutdown", async () => {
     const fixture = new FailoverQueueFixture({ follow_primary_command: "%d follows %m" });
     fixture.primary = 1;
