@@ -12,6 +12,7 @@ import {
   RawClient,
   runCommand,
   Scope,
+  startCluster,
   testNeeding,
   withCluster,
 } from "./harness.ts";
@@ -24,6 +25,31 @@ test("eventually() returns the first matching value", async () => {
       (n) => n === 3,
     ),
   ).toBe(3);
+});
+
+test("servers move to another port if theirs is taken before they start", async () => {
+  const taken: number[] = [];
+  const take = (port: number) => {
+    const listener = Bun.listen({ hostname: "127.0.0.1", port, socket: { data() {} } });
+    scope.defer(() => listener.stop(true));
+    taken.push(port);
+  };
+  /** Takes the first port of each program, which is part of its name. */
+  class ContendedScope extends Scope {
+    readonly #seen = new Set<string>();
+    override start(options: Parameters<Scope["start"]>[0]) {
+      const [, program = "", port] = /^(\w+) on .*?(\d+)$/.exec(options.name) ?? [];
+      if (!this.#seen.has(program)) take(Number(port));
+      this.#seen.add(program);
+      return super.start(options);
+    }
+  }
+  await using scope = new ContendedScope();
+  const { primary, pgpool } = await startCluster(scope);
+  expect(taken).toHaveLength(2);
+  expect(taken).not.toContain(primary.port);
+  expect(taken).not.toContain(pgpool.port);
+  expect(await pgpool.sql("SHOW port")).toEqual([{ port: String(primary.port) }]);
 });
 
 test("eventually() fails at its deadline and reports the last value seen", async () => {

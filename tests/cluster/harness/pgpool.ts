@@ -111,13 +111,25 @@ export class Pgpool {
   static async create(scope: Scope, options: PgpoolOptions): Promise<Pgpool> {
     const program = options.program ?? programUnderTest();
     if (program === undefined) throw new Error("dist/pgpool is missing: run npm run build first");
-    const { port, pcpPort } = options.ports ?? {
-      port: await freePort(),
-      pcpPort: await freePort(),
+    const prepare = async () => {
+      const { port = await freePort(), pcpPort = await freePort() } = options.ports ?? {};
+      const pgpool = new Pgpool(scope, program, options, [port, pcpPort]);
+      pgpool.writeFiles();
+      return pgpool;
     };
-    const pgpool = new Pgpool(scope, program, options, [port, pcpPort]);
-    pgpool.writeFiles();
-    if (options.startLater !== true) await pgpool.start();
+    let pgpool = await prepare();
+    if (options.startLater === true) return pgpool;
+    try {
+      await pgpool.start();
+    } catch (error) {
+      // Only tests respect port reservations, so another program may have taken a port by now.
+      const portInUse = new RegExp(
+        `failed to bind a socket: ".*:(${pgpool.port}|${pgpool.pcpPort})"`,
+      );
+      if (options.ports !== undefined || !portInUse.test(pgpool.log())) throw error;
+      pgpool = await prepare();
+      await pgpool.start();
+    }
     return pgpool;
   }
 

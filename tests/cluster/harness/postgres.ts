@@ -160,7 +160,8 @@ export class Postgres {
   readonly host: string;
   /** Runs a command in the server's network namespace. */
   readonly execPrefix: readonly string[];
-  readonly port: number;
+  /** Final after the first start. */
+  port: number;
   readonly dataDir: string;
   /** The directory of the Unix socket at `path`. */
   readonly socketDir: string;
@@ -189,7 +190,7 @@ export class Postgres {
     await server.#initdb(options.smallWalSegments === true ? smallSegments : []);
     server.configure(options.settings ?? {});
     server.#writeHba(options.hba ?? trustAll);
-    await server.start();
+    await server.#startOnFreePort();
     // The default strategy of PostgreSQL 15 would write all pages to the WAL too.
     const strategy = install.major < 15 ? "" : " STRATEGY FILE_COPY";
     for (const database of options.databases ?? ["test"])
@@ -341,6 +342,18 @@ export class Postgres {
     });
   }
 
+  /** Only tests respect port reservations, so another program may have taken the port by now. */
+  async #startOnFreePort(): Promise<void> {
+    try {
+      await this.start();
+    } catch (error) {
+      if (!/could not bind .*: Address already in use/.test(this.log())) throw error;
+      this.port = await freePort();
+      this.#write("postgresql.conf", `port = ${this.port}\n`, "a");
+      await this.start();
+    }
+  }
+
   /** Stops the server. `fast` ends connections, `smart` waits for them, and `immediate` is a crash. */
   async stop(mode: "smart" | "fast" | "immediate" = "fast"): Promise<void> {
     const signals = { smart: "SIGTERM", fast: "SIGINT", immediate: "SIGQUIT" } as const;
@@ -454,7 +467,7 @@ export class Postgres {
       standby.#write("recovery.conf", `standby_mode = on\nprimary_conninfo = '${source}'\n`, "w");
     else standby.#write("standby.signal", "", "w");
     standby.configure(major < 12 ? settings : { primary_conninfo: source, ...settings });
-    await standby.start();
+    await standby.#startOnFreePort();
     return standby;
   }
 
