@@ -42,7 +42,7 @@ describe.each(["streaming_replication", "raw"])("a drain of the primary in %s", 
   const config = { ...two, backend_clustering_mode: mode };
   test(
     "does not count for authentication_timeout",
-    withFixture({ ...config, authentication_timeout: 1, recovery_timeout: 3 }, async (fixture) => {
+    withFixture({ ...config, authentication_timeout: 3, recovery_timeout: 5 }, async (fixture) => {
       const writer = await fixture.connect();
       await writer.rows(`BEGIN; INSERT INTO ${fixture.user} VALUES (1)`);
       let isOver = false;

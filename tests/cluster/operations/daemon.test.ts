@@ -300,13 +300,18 @@ daemonTest("a missing log directory is created, and SIGUSR1 rotates the log", as
   await pgpool.untilServing();
   const log = join(pgpool.dir, "new/log");
   expect(modes(log)).toEqual({ "first.log": "640" });
-  expect(readFileSync(join(log, "first.log"), "utf8")).toContain("successfully started");
+  await eventually(() =>
+    readFileSync(join(log, "first.log"), "utf8").includes("successfully started"),
+  );
   expect(pgpool.log()).toContain("redirecting log output to logging collector process");
 
   // a client's lines have the number that SHOW pool_processes has, and one session id
-  const processes = await pgpool.show("pool_processes");
   const isBusy = ({ status }: { status?: string | null }) => status !== "Wait for connection";
-  const { pool_pid: pid } = processes.find(isBusy) ?? {};
+  // The previous client's slot stays busy until its connection has been reset.
+  const [{ pool_pid: pid } = {}] = await eventually(
+    async () => (await pgpool.show("pool_processes")).filter(isBusy),
+    (busy) => busy.length === 1,
+  );
   const lines = await eventually(
     () => readFileSync(join(log, "first.log"), "utf8").split("\n"),
     (all) => all.at(-2)?.includes("frontend disconnection") === true,

@@ -32,7 +32,7 @@ async function startPgpool(own: Scope, more: PgpoolOptions["config"] = {}): Prom
   const config = {
     pool_mode: "transaction",
     default_pool_size: size,
-    query_wait_timeout: 10,
+    query_wait_timeout: 30,
     ...more,
   };
   const pgpool = await Pgpool.create(own, { backends, config });

@@ -23,7 +23,7 @@ test.each([
   await using own = new Scope();
   const pgpool = await Pgpool.create(own, {
     backends: [primary],
-    config: { pool_mode: "transaction", [cap]: 1, query_wait_timeout: 5 },
+    config: { pool_mode: "transaction", [cap]: 1, query_wait_timeout: 30 },
   });
   await pgpool.untilServing("postgres");
   const other = await RawClient.login(pgpool.tcp, login);

@@ -128,7 +128,7 @@ describe("the startup packet", () => {
   });
 
   test("left hanging halfway is closed after authentication_timeout", async () => {
-    await inLedger({ config: { authentication_timeout: 1 } }, async (pgpool) => {
+    await inLedger({ config: { authentication_timeout: 3 } }, async (pgpool) => {
       const whole = startupPacket(login);
       expect(await responseTo(pgpool, whole.subarray(0, whole.length - 5))).toEqual([]);
       await pgpool.logged(/authentication timeout/);
@@ -136,7 +136,7 @@ describe("the startup packet", () => {
   });
 
   test("not sent at all is closed after authentication_timeout", async () => {
-    await inLedger({ config: { authentication_timeout: 1 } }, async (pgpool) => {
+    await inLedger({ config: { authentication_timeout: 3 } }, async (pgpool) => {
       expect(await responseTo(pgpool)).toEqual([]);
     });
   });

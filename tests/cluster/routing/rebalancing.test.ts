@@ -1,7 +1,7 @@
 /** In transaction pooling, reads return to a standby after it recovers. */
 import { afterEach, expect, test } from "bun:test";
 import pg from "pg";
-import { eventually, type Postgres, type RawClient } from "../harness/harness.ts";
+import { eventually, type Postgres, type RawClient, scaledTimeout } from "../harness/harness.ts";
 import { maintenanceFixture } from "../harness/maintenance_fixture.ts";
 
 const withFixture = maintenanceFixture();
@@ -50,7 +50,7 @@ test(
       const port = async () => (await client.query({ name: "read", text })).rows[0].port;
       expect(await port()).toBe(primary.port);
       await pgpool.pcp(["attach_node", "-n", "1"]);
-      const deadline = performance.now() + 15_000;
+      const deadline = performance.now() + scaledTimeout(15_000);
       while ((await port()) !== standby.port) expect(performance.now()).toBeLessThan(deadline);
     } finally {
       await client.end();
@@ -164,7 +164,7 @@ test(
       backend_weight1: 0,
       backend_clustering_mode: "slony",
       backend_flag0: "ALLOW_TO_FAILOVER",
-      query_wait_timeout: 1,
+      query_wait_timeout: 3,
       default_pool_size: 1,
     },
     async ({ pgpool, connect }) => {

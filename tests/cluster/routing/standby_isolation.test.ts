@@ -1,7 +1,7 @@
 /** Reads have the isolation level that the client has asked for, whatever the standby's default is. */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import { Pgpool, Postgres, RawClient, Scope } from "../harness/harness.ts";
+import { Pgpool, Postgres, Scope } from "../harness/harness.ts";
 
 const login = { user: "postgres", database: "test" };
 let scope: Scope;
@@ -42,7 +42,7 @@ describe.each([
     [[`SET SESSION CHARACTERISTICS AS TRANSACTION ${modes}`, "BEGIN"]],
   ])("%j", async (texts) => {
     for (const protocol of ["query", "extended"] as const) {
-      await RawClient.session(pgpool.tcp, login, async (client) => {
+      await pgpool.sessionAllNodes(login, async (client) => {
         const count = async () =>
           Number((await client[protocol]("SELECT count(*) FROM t")).rows[0]?.[0]);
         // Later transactions are relayed.
@@ -68,13 +68,13 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
       await pgpool.untilServing();
       const port = "SELECT inet_server_port() AS port";
       const readsOnStandby = () =>
-        RawClient.session(pgpool.tcp, { ...login, database }, async (client) => {
+        pgpool.sessionAllNodes({ ...login, database }, async (client) => {
           expect(await client.rows(port)).toEqual([{ port: String(standby.port) }]);
         });
       // New sessions of a database share their routes.
       await readsOnStandby();
       const parameters = { default_transaction_isolation: "serializable" };
-      await RawClient.session(pgpool.tcp, { ...login, database, parameters }, async (client) => {
+      await pgpool.sessionAllNodes({ ...login, database, parameters }, async (client) => {
         for (const text of [port, port, port, "DISCARD ALL", port, "BEGIN", port, "COMMIT"]) {
           expect([text, (await client.query(text)).errors]).toEqual([text, []]);
           if (text === port) expect((await client.extended(text)).errors).toEqual([]);
@@ -99,7 +99,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     const pgpool = await Pgpool.create(own, { backends, config: { pool_mode } });
     await pgpool.untilServing();
     const portFor = (user: string) =>
-      RawClient.session(pgpool.tcp, { user, database }, async (client) =>
+      pgpool.sessionAllNodes({ user, database }, async (client) =>
         Number((await client.rows("SELECT inet_server_port() AS port"))[0]?.["port"]),
       );
     for (let round = 0; round < 2; round++)
