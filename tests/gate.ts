@@ -180,12 +180,14 @@ function defineTargets(): Record<string, readonly Stage[]> {
   const isQuick = (file: string) => quickFiles.includes(file);
   const serverTests = (name: string, includes: (file: string) => boolean) =>
     tests(name, includes, serverOptions, isMostlyIdle);
-  const withRetry = (step: Step, options = serverOptions): Step => ({
+  const withRetry = (step: Step): Step => ({
     ...step,
-    retry: (files) => bunTest(files, options),
+    retry: (files) => bunTest(files, serverOptions),
   });
-  const repeated = (name: string, files: readonly string[], options: RunOptions) =>
-    withRetry({ name, run: () => bunTest(files, options) }, options);
+  const repeated = (name: string, files: readonly string[], options: RunOptions): Step => ({
+    name,
+    run: () => bunTest(files, options),
+  });
 
   const unit = tests(
     "unit",

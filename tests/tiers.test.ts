@@ -23,11 +23,16 @@ test("the quick tier is not retried", () => {
   expect(quickFiles.filter(isRetryable)).toEqual([]);
 });
 
+test("fewer than 20 files may be retried", () => {
+  expect(files.filter(isRetryable).length).toBeLessThan(20);
+});
+
 test.each([
   ["failover/failover", false],
   ["replication/native_faults", false],
   ["routing/consistency", false],
-  ["protocol/faults_client", true],
+  ["protocol/faults_client", false],
+  ["protocol/newest_server", true],
 ])("isRetryable() of %s is %p", (name, expected) => {
   expect(isRetryable(`tests/cluster/${name}.test.ts`)).toBe(expected);
 });

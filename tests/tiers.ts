@@ -45,29 +45,15 @@ export const workerFiles = cluster(
 );
 
 /**
- * Files that can fail on a loaded machine, as globs with the reason. Do not list a file that checks
- * for lost rows, stale reads or state leaked between clients: a single such failure is a bug.
- * A test that times out is never retried, even if its file is listed.
+ * Files that depend on a download or on the timing of another program, as globs with the reason.
+ * Any other intermittent failure is a bug in pgpool or in the test. A test that times out is never
+ * retried, even if its file is listed.
  */
 export const retryable: Readonly<Record<string, string>> = {
-  "cluster/auth/{auth_query,hba_*,login_delays,login_matrix,login_secrets,pam}":
-    "login timeouts and cache expiry",
-  "cluster/cache/relation_cache": "cache expiry",
-  "cluster/failover/{dns_source,failover_environment,kubernetes,member_source,sample_scripts,stale_check}":
-    "health check timeouts",
-  "cluster/operations/{blocked_clients,daemon,log_reader,upgrade_watchdog,workers_servers}":
-    "signals race with process startup and shutdown",
-  "cluster/operations/{container*,dashboard,doctor,http,readme,setup}":
-    "timeouts of external programs",
-  "cluster/pooling/{deferred_begin,described_statements,migrated_parameters,migrated_statements,transaction_cancels,transaction_caps}":
-    "cancel requests and pool timeouts race with queries",
-  "cluster/protocol/{faults_*,protocol}": "injected faults and cancel requests race with queries",
+  "cluster/operations/container*": "depends on the timing of the container engine",
+  "cluster/operations/dashboard": "depends on the timing of Chromium",
   "cluster/protocol/{newest,oldest}_server": "downloads PostgreSQL",
-  "cluster/routing/{idle_timeouts,internal_quer*,load_balance_delay,modes,rebalancing,replay_positions,routing_*,standby_*}":
-    "a slow standby sends reads to the primary",
-  "cluster/watchdog/{etcd_restart,etcd_secure,etcd_votes,netns_etcd}": "etcd lease expiry",
-  "cluster/watchdog/watchdog_{external,quarantine,secure,setup,unverified_peers,votes}":
-    "heartbeat and election timeouts",
+  "cluster/watchdog/{etcd_secure,etcd_votes,netns_etcd}": "a slow etcd election expires the lease",
   "interop/{auth,config,password,pcp,pgpool_setup,status_file,watchdog_mixed,wd_cli}":
     "depends on the timing of Pgpool-II",
   "interop/{packages,regress}": "downloads packages",
