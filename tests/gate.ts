@@ -117,6 +117,7 @@ async function main(): Promise<number> {
     console.error(`usage: gate.ts ${Object.keys(targets).join("|")} [part of a file path]...`);
     return 2;
   }
+  if (target === "all") Object.assign(process.env, { PGPOOL_TEST_RUNS: "full" });
   installMissing();
   prepareScratch();
   return await runAll(stages);

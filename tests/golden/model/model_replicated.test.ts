@@ -9,6 +9,7 @@ import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import type { NodeLink } from "../../../proxy/session/protocol/pending_response.ts";
+import { scaledRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { check, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
 import {
@@ -28,7 +29,7 @@ import {
 } from "./model_scripts.ts";
 
 /** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
-const numRuns = "FC_RUNS" in process.env ? usualRuns : 150;
+const numRuns = "FC_RUNS" in process.env ? usualRuns : scaledRuns(150);
 
 const cases: readonly (readonly [title: string, script: Script])[] = [
   [

@@ -8,6 +8,7 @@ import type { ClusteringMode } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
 import { traceFrontend } from "../../core/wire/trace.ts";
+import { scaledRuns } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { likeOneServer, responsesOf } from "./model_loss_errors.ts";
 import { Report, randomFraction, seed, timeoutMs, numRuns as usualRuns } from "./model_runner.ts";
@@ -28,7 +29,7 @@ import {
 } from "./model_scripts.ts";
 
 /** Unless FC_RUNS says otherwise, these slow models run fewer times than the others. */
-const numRuns = "FC_RUNS" in process.env ? usualRuns : 150;
+const numRuns = "FC_RUNS" in process.env ? usualRuns : scaledRuns(150);
 const nodes = 3;
 
 type Move =

@@ -28,6 +28,7 @@ import { Failover } from "../../../proxy/cluster/failover.ts";
 import { HealthChecks } from "../../../proxy/cluster/health/health_check.ts";
 import { Reattacher } from "../../../proxy/cluster/health/reattacher.ts";
 import { randomOf } from "../../random.ts";
+import { scaledRuns } from "../../runs.ts";
 
 /** How a lost primary is replaced; or the mode in which there is none. */
 type Method = "command" | "promote" | "promote after fencing" | "native replication";
@@ -629,7 +630,7 @@ describe("servers are reattached automatically after a total outage", () => {
 
 describe("the control plane converges after any server faults", () => {
   const { SIM_RUNS, SIM_SEED } = process.env;
-  const runs = Number(SIM_RUNS ?? 25);
+  const runs = Number(SIM_RUNS ?? scaledRuns(25));
   // The gate asks the same questions each time; for others: SIM_SEED=$RANDOM SIM_RUNS=1000 bun test …
   const first = Number(SIM_SEED ?? 20_261_122);
   const methods = ["command", "promote", "promote after fencing", "native replication"] as const;

@@ -7,6 +7,7 @@ import { parseSynchronousRecord } from "../../../../core/cluster/synchronous/syn
 import { fileRecordStore } from "../../../../proxy/cluster/synchronous/file_record_store.ts";
 import { runSynchronousSteps } from "../../../../proxy/cluster/synchronous/synchronous_steps.ts";
 import { type Rng, rngOf } from "../../../random.ts";
+import { scaledRuns } from "../../../runs.ts";
 
 type Mode = "on" | "strict";
 
@@ -155,9 +156,10 @@ async function simulate(seed: number, mode: Mode): Promise<number> {
 test.each<Mode>(["on", "strict"])(
   "%s: recorded standbys have every acknowledged commit",
   async (mode) => {
+    const runs = scaledRuns(300);
     let protectedSteps = 0;
-    for (let seed = 1; seed <= 300; seed++) protectedSteps += await simulate(seed, mode);
-    expect(protectedSteps).toBeGreaterThan(30_000);
+    for (let seed = 1; seed <= runs; seed++) protectedSteps += await simulate(seed, mode);
+    expect(protectedSteps).toBeGreaterThan(100 * runs);
   },
   120_000,
 );
