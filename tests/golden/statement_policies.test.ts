@@ -224,6 +224,25 @@ describe.each(requests)("%s statements", (_, request) => {
   });
 });
 
+test("repeated write transactions count once in native replication", () => {
+  const writes = [0, 0];
+  const { run, limitTo } = connect({
+    ...modes["native replication"](),
+    onNode(node, bytes) {
+      if (Buffer.from(bytes).includes("UPDATE")) writes[node] = (writes[node] ?? 0) + 1;
+    },
+  });
+  const transaction = ["BEGIN", "UPDATE t SET n = 1", "COMMIT"];
+  const lines = transaction.map((sql) => `Q ${sql}`);
+  run(repeat(20, lines));
+  writes.fill(0);
+  const { limit, outcome } = limitTo(60);
+  run(repeat(100, lines));
+  expect(limit.seen).toEqual(repeat(100, transaction));
+  expect(writes).toEqual([60, 60]);
+  expect(outcome().rejected).toBe(40);
+});
+
 test("a streamed Query counts once", () => {
   const { run, limitTo } = connect({ nodes: 2, wholeSizeMax: 64 });
   const { limit, outcome } = limitTo(60);
