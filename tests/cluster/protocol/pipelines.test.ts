@@ -18,6 +18,7 @@ import { afterAll, beforeAll, test } from "bun:test";
 import fc from "fast-check";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
+import { scaledRuns } from "../../runs.ts";
 import { diagnostics } from "../harness/diagnostics.ts";
 import {
   type ConfigValue,
@@ -36,7 +37,7 @@ import { cleanup, query, type Step, sequence } from "./pipelines_generator.ts";
 import { restore, setUp } from "./pipelines_sql.ts";
 
 const { FC_SEED, FC_RUNS, FC_PATH, FC_DEADLINE_MS } = process.env;
-const runs = Number(FC_RUNS ?? 200);
+const runs = Number(FC_RUNS ?? scaledRuns(200));
 /** The gate asks the same questions each time; others by hand, as above. */
 const seed = Number(FC_SEED ?? 20_261_122);
 /** Conversations at the same time, each in a database of its own. */

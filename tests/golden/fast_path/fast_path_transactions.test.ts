@@ -5,6 +5,7 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
+import { casesForRow } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
@@ -83,7 +84,8 @@ test.each(setUps.filter(({ settings }) => settings?.["load_balance_mode"] === un
     const steps = round(setUp.protocol);
     // The set-ups take turns in the statements, as all pairs would take a minute.
     let at = setUps.indexOf(setUp);
-    for (const event of allEvents) {
+    // Adjacent set-ups differ only in `shares`, and get the same events.
+    for (const event of casesForRow(allEvents, Math.floor(at / 2))) {
       for (const isBeforeResponse of [true, false]) {
         at = (at + 1) % steps.length;
         const [request] = steps[at] as Step;
