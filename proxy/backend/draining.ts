@@ -34,16 +34,18 @@ export const isDraining = ({ nodes }: ClusterState): boolean =>
   nodes.some((node) => node.isDraining === true && node.status === "down");
 
 interface ServingEngine {
-  readonly clients: {
-    /** `leave` returns false while the client still uses the node. */
-    readonly inSession: Iterable<{
-      readonly cluster: object;
-      readonly servers: { leave(node: NodeId): boolean };
-    }>;
+  readonly process: {
+    readonly clients: {
+      /** `leave` returns false while the client still uses the node. */
+      readonly inSession: Iterable<{
+        readonly cluster: object;
+        readonly servers: { leave(node: NodeId): boolean };
+      }>;
+    };
+    readonly slots: { shut(): void; open(): void };
+    readonly busyCount: number;
+    readonly isClosing: boolean;
   };
-  readonly slots: { shut(): void; open(): void };
-  readonly busyCount: number;
-  readonly isClosing: boolean;
   steadyClock(): number;
   publish(state: ClusterState): void;
 }
@@ -110,7 +112,7 @@ export class Draining {
     const standbys = nodes.filter((node) => node !== this.#published.primary);
     const isPromoted = () => standbys.some((node) => node === this.#published.primary);
     const isFree = () =>
-      [...engine.clients.inSession].every(
+      [...engine.process.clients.inSession].every(
         (client) => client.cluster !== engine || nodes.every((id) => client.servers.leave(id)),
       );
     const empty = await this.#waitUntil(isFree, timeoutMs, isPromoted);
@@ -127,14 +129,14 @@ export class Draining {
    */
   async quiesce(timeoutMs: number, signal?: AbortSignal): Promise<Quiesced> {
     const engine = this.#engine;
-    engine.slots.shut();
+    engine.process.slots.shut();
     this.#quiesceCount++;
     const isAborted = () => signal?.aborted === true;
-    const empty = await this.#waitUntil(() => engine.busyCount === 0, timeoutMs, isAborted);
+    const empty = await this.#waitUntil(() => engine.process.busyCount === 0, timeoutMs, isAborted);
     this.#quiesceCount--;
     let released = false;
     const release = () => {
-      if (!released) engine.slots.open();
+      if (!released) engine.process.slots.open();
       released = true;
     };
     return { empty, verify: () => Promise.resolve(undefined), release };
@@ -149,9 +151,13 @@ export class Draining {
     const engine = this.#engine;
     const deadline = engine.steadyClock() + timeoutMs;
     // During an upgrade the old process is already closing, and must still wait.
-    const wasClosing = engine.isClosing;
+    const wasClosing = engine.process.isClosing;
     while (!isEmpty()) {
-      if (engine.isClosing !== wasClosing || engine.steadyClock() >= deadline || shouldStop())
+      if (
+        engine.process.isClosing !== wasClosing ||
+        engine.steadyClock() >= deadline ||
+        shouldStop()
+      )
         return false;
       await sleep(POLL_INTERVAL_MS);
     }

@@ -32,12 +32,14 @@ interface EndpointEngine {
   readonly config: Config;
   readonly state: ClusterState;
   readonly backendDeps: BackendDeps;
-  readonly login: { readonly hba: HbaRules | "broken" | undefined };
+  readonly auth: { readonly login: { readonly hba: HbaRules | "broken" | undefined } };
   readonly control: Pick<EngineControl, "checkPrimary">;
   addressOf(node: NodeId): BackendAddress;
-  serverProcesses(): Iterable<{ readonly node: NodeId }>;
+  readonly connections: {
+    serverProcesses(): Iterable<{ readonly node: NodeId }>;
+    closeRetired(): void;
+  };
   serverReplaced(node: NodeId): void;
-  closeRetired(): void;
 }
 
 const RESOLVE_EVERY_TICKS = 5;
@@ -106,7 +108,7 @@ export class Endpoints {
     signal: AbortSignal,
   ): Promise<Backend> {
     const { backendDeps, config } = this.#engine;
-    const { hba } = this.#engine.login;
+    const { hba } = this.#engine.auth.login;
     const isAnonymous = hba !== "broken" && hba?.requiresServerTrust(login.user) === true;
     const open = isAnonymous ? openAnonymously : openBackend;
     this.#backoffs[node] ??= new LoginBackoff(() => performance.now());
@@ -152,7 +154,7 @@ export class Endpoints {
 
   /** Called once a second. */
   tick(): void {
-    if (++this.#ticks <= this.#sweepUntil) this.#engine.closeRetired();
+    if (++this.#ticks <= this.#sweepUntil) this.#engine.connections.closeRetired();
     if (this.#ticks % RESOLVE_EVERY_TICKS !== 0) return;
     for (const { id } of this.#engine.state.nodes.filter(isLive)) void this.#checkAddress(id);
   }
@@ -202,7 +204,8 @@ export class Endpoints {
   }
 
   #hasConnections(node: NodeId): boolean {
-    for (const process of this.#engine.serverProcesses()) if (process.node === node) return true;
+    for (const process of this.#engine.connections.serverProcesses())
+      if (process.node === node) return true;
     return false;
   }
 }

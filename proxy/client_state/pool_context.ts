@@ -23,7 +23,7 @@ export interface PoolContext {
   readonly engine: {
     readonly config: Config;
     readonly steadyClock: Clock;
-    readonly isClosing: boolean;
+    readonly process: { readonly isClosing: boolean };
   };
   readonly user: string;
   readonly statements: StatementTable;

@@ -42,7 +42,7 @@ export class ClientMoves {
     for (const cluster of clusters)
       for (const { pools, pool } of cluster.sharedPools.all())
         if (!this.#isCurrent(cluster, pools.settings)) pool.recycle();
-    const { pool } = this.#engine.cluster;
+    const { pool } = this.#engine.cluster.process;
     const outdated = pool.removeIdle((set) => !this.#isCurrent(set.cluster, set.identity.pool));
     for (const set of outdated) set.close();
     for (const login of this.#clients.loggingIn) this.#staleLogins.add(login);
@@ -62,7 +62,7 @@ export class ClientMoves {
     const { cluster: main } = this.#engine;
     const now = resolvePool(main.config, { database: pool.name, user: pool.clientUser });
     if (now === undefined || now.connectQuery !== pool.connectQuery) return false;
-    return isSameLogin(now, pool) && main.clusterOf(now.server) === cluster;
+    return isSameLogin(now, pool) && main.process.clusterOf(now.server) === cluster;
   }
 
   #check(client: Client): void {
@@ -107,7 +107,7 @@ export class ClientMoves {
       client.terminate(poolChanged(client, "The database is no longer listed."));
       return;
     }
-    const target = main.clusterOf(request.pool.server);
+    const target = main.process.clusterOf(request.pool.server);
     const blocker =
       requestBlocker ??
       moveBlocker(client, request.pool) ??

@@ -7,6 +7,7 @@ import { isLive } from "../../core/base/state.ts";
 import { adminShutdown, Client } from "../frontend/client.ts";
 import { ClientCounts } from "../frontend/client_counts.ts";
 import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
+import type { ProcessState } from "../frontend/engine_services.ts";
 import type { IdleTracker } from "../frontend/idle_tracker.ts";
 import { areHeldIndefinitely, type Slot, type SlotRecord } from "../slot_pool/slots.ts";
 import type { Conn } from "../transport/conn.ts";
@@ -26,23 +27,11 @@ const NEAR_TIMEOUT_MS = 1500;
 
 type Members<T> = Iterable<T> & { readonly size: number };
 
-type ClientsEngine = Pick<
-  LoginEngine,
-  | "config"
-  | "limits"
-  | "state"
-  | "slots"
-  | "pool"
-  | "loginDelays"
-  | "others"
-  | "pid"
-  | "log"
-  | "clock"
-  | "coarseNow"
-> & {
-  /** The cluster of pgpool.conf, where each login starts. */
-  readonly cluster: LoginEngine;
-};
+type ClientsEngine = Pick<LoginEngine, "config" | "limits" | "state" | "log" | "clock"> &
+  Pick<ProcessState, "slots" | "pool" | "loginDelays" | "others" | "pid" | "coarseNow"> & {
+    /** The cluster of pgpool.conf, where each login starts. */
+    readonly cluster: LoginEngine;
+  };
 
 export class Clients {
   readonly signals: ClientSignals;

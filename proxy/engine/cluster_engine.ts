@@ -1,10 +1,10 @@
 /**
- * The pools, routing rules and caches of one cluster: that of pgpool.conf, or a standalone server.
+ * One cluster: that of pgpool.conf, or a standalone server. It creates the cluster's components, and
+ * passes state changes, reloads and ticks to them.
  * A client uses exactly one, so no catalog data or result can reach it from another.
  */
 
 import type { PgpoolError } from "../../core/base/errors.ts";
-import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
@@ -13,18 +13,16 @@ import { healthyView } from "../../core/cluster/health/unhealthy_standbys.ts";
 import { stalePrimaries } from "../../core/cluster/primary/primary_change.ts";
 import { restartGraceMs } from "../../core/cluster/promotion/promotion_limits.ts";
 import { standaloneConfig } from "../../core/cluster/servers/standalone.ts";
-import { authEntryOf } from "../../core/config/auth_query.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
-import { type PoolServer, serverOf } from "../../core/config/pools/resolve.ts";
+import type { PoolServer } from "../../core/config/pools/resolve.ts";
 import { consistencyOf } from "../../core/config/read_consistency.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { onlyServerOf } from "../../core/config/server_move.ts";
 import type { Limits } from "../../core/config/workers.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
-import { AuthQueryRouter } from "../auth/auth_query_router.ts";
 import type { LoginDeps } from "../auth/startup.ts";
 import { nodeAddress, standaloneAddress } from "../backend/address.ts";
-import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
+import type { BackendAddress, BackendDeps, BackendLogin } from "../backend/backend.ts";
 import { CancelGuard } from "../backend/cancel_guard.ts";
 import type { CancelKey, CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { Draining } from "../backend/draining.ts";
@@ -35,11 +33,9 @@ import type { MonitorConnections } from "../backend/monitor_connections.ts";
 import { ServerProbes } from "../backend/server_probes.ts";
 import type { VersionedDependency } from "../cache/cached_database.ts";
 import { QueryCache } from "../cache/query_cache.ts";
-import { RecentWrites } from "../cache/recent_writes.ts";
 import { RelationCache } from "../cache/relcache.ts";
 import type { SharedResults } from "../cache/shared_results.ts";
-import { PositionConnection } from "../fence/position_connection.ts";
-import { WalFence } from "../fence/wal_fence.ts";
+import type { WalFence } from "../fence/wal_fence.ts";
 import type { Client } from "../frontend/client.ts";
 import type { LoginEngine } from "../frontend/client_login.ts";
 import type { ConsoleHandler } from "../frontend/console.ts";
@@ -47,31 +43,25 @@ import type { LoginDelays } from "../frontend/login_delays.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { StatementParser } from "../parser/parser.ts";
 import { needsRebalancing } from "../routing/balance.ts";
-import { type RoutingRules, routingRules } from "../routing/rules.ts";
-import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_cache.ts";
 import type { MessageBudget } from "../session/handler/message_budget.ts";
 import { SnapshotGate } from "../session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../session/handler/unnamed_budget.ts";
-import { SharedRouteCaches } from "../session/routing/route_cache.ts";
 import type { StatementPolicies } from "../session/statements/statement_policies.ts";
 import { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { AccessValidator } from "../slot_pool/access_validator.ts";
 import type { Gate } from "../slot_pool/gate.ts";
-import { type BackendSet, isComplete, type Pool } from "../slot_pool/pool.ts";
+import type { Pool } from "../slot_pool/pool.ts";
 import type { Slots } from "../slot_pool/slots.ts";
 import { SlowStandbys } from "../slot_pool/slow_standbys.ts";
 import { Counters } from "../stats/counters.ts";
 import type { Meters } from "../stats/meter.ts";
-import { preciseSleep } from "../transport/precise_timer.ts";
 import type { Clients } from "./clients.ts";
+import { type AuthQueryFactory, ClusterAuth } from "./cluster_auth.ts";
+import { ClusterConnections } from "./cluster_connections.ts";
+import { newWalFence } from "./cluster_fence.ts";
+import { ClusterRouting } from "./cluster_routing.ts";
 import { DeadlockSearch } from "./deadlock_search.ts";
-
-/** Creates the auth_query connections and caches of a standalone server. */
-export type AuthQueryFactory = (server: {
-  readonly addressOf: (node: NodeId) => BackendAddress;
-  readonly primary: () => NodeId | undefined;
-}) => LoginDeps["serverPasswords"];
 
 /** What all clusters of a process share (`Engine`). */
 export interface ProcessServices {
@@ -105,8 +95,8 @@ export interface ProcessServices {
   readonly loginDelays: LoginDelays;
   readonly cancelKeys: CancelKeys<Cancellable>;
   readonly console: ConsoleHandler | undefined;
-  readonly answer: LoginEngine["answer"];
-  readonly redact: LoginEngine["redact"];
+  readonly answer: LoginEngine["process"]["answer"];
+  readonly redact: (sql: string) => string;
   clusterOf(server: PoolServer | undefined): ClusterEngine;
   cancel(key: CancelKey, log: Log): Promise<boolean>;
   broadcastInvalidation(analysis: PoolEffects): void;
@@ -122,25 +112,18 @@ export type ClusterOptions = {
   readonly sharedResults?: (onChanged: (dependency: VersionedDependency) => void) => SharedResults;
 };
 
-/**
- * A longer session may have reloaded its role after ALTER ROLE, hiding the change from
- * `AccessValidator`. Its connections are not reused; reconnecting is comparatively cheap.
- */
-const LONG_SESSION_MS = 60_000;
-
 export class ClusterEngine implements LoginEngine {
   /** Undefined for the cluster of pgpool.conf. */
   server: PoolServer | undefined;
   #isRetired = false;
   readonly #hostList: HostList | undefined;
   config: Config;
-  login: LoginDeps;
-  rules: RoutingRules;
+  limits: Limits;
+  backendDeps: BackendDeps;
+  readonly auth: ClusterAuth;
+  readonly routing: ClusterRouting;
+  readonly connections: ClusterConnections;
   readonly relcache: RelationCache;
-  /** Undefined unless enable_shared_relcache is on. */
-  readonly sharedRoutes: SharedRouteCaches | undefined;
-  readonly commonRequests = new SharedFastPathCache();
-  readonly writes: RecentWrites;
   readonly readConsistency: Config["read_consistency"];
   /** Records writes for the query cache; undefined if no cache needs them. */
   readonly changes: QueryCache | undefined;
@@ -164,53 +147,28 @@ export class ClusterEngine implements LoginEngine {
   #state: ClusterState;
   readonly deadlocks: DeadlockSearch = new DeadlockSearch(this);
 
-  // Shared with the other clusters.
-  readonly #process: ProcessServices;
+  /** Shared with the other clusters. */
+  readonly process: ProcessServices;
+  // The process's values, for the pools and connections of this cluster.
   readonly parser: StatementParser;
   readonly log: Log;
   readonly clock: Clock;
   readonly timeOfDay: Clock;
   readonly steadyClock: Clock;
-  readonly random: Random;
-  readonly pid: number;
-  readonly others: OtherEngines | undefined;
-  readonly clients: Clients;
-  readonly slots: Slots;
-  readonly pool: Pool;
   readonly gate: Gate;
   readonly meters: Meters;
-  readonly messageBudget: MessageBudget;
-  readonly unnamedBudget: UnnamedBudget;
-  readonly policies: StatementPolicies;
-  readonly loginDelays: LoginDelays;
-  readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly console: ConsoleHandler | undefined;
-  readonly answer: LoginEngine["answer"];
-  readonly redact: LoginEngine["redact"];
 
   constructor(process: ProcessServices, options: ClusterOptions) {
-    this.#process = process;
+    this.process = process;
     this.parser = process.parser;
     this.log = process.log;
     this.clock = process.clock;
     this.timeOfDay = process.timeOfDay;
     this.steadyClock = process.steadyClock;
-    this.random = process.random;
-    this.pid = process.pid;
-    this.others = process.others;
-    this.clients = process.clients;
-    this.slots = process.slots;
-    this.pool = process.pool;
     this.gate = process.gate;
     this.meters = process.meters;
-    this.messageBudget = process.messageBudget;
-    this.unnamedBudget = process.unnamedBudget;
-    this.policies = process.policies;
-    this.loginDelays = process.loginDelays;
-    this.cancelKeys = process.cancelKeys;
-    this.console = process.console;
-    this.answer = process.answer;
-    this.redact = process.redact;
+    this.limits = process.limits;
+    this.backendDeps = process.backendDeps;
 
     const { clock, steadyClock, log } = process;
     const { server } = options;
@@ -218,8 +176,8 @@ export class ClusterEngine implements LoginEngine {
     if (server && server.hosts.length > 1) this.#hostList = new HostList(server, steadyClock, log);
     const config = this.#currentConfig();
     this.config = config;
-    this.login = this.#currentLogin();
-    this.rules = routingRules(config);
+    this.auth = new ClusterAuth(process, this);
+    this.connections = new ClusterConnections(process, this);
     this.relcache = new RelationCache({
       sizeMax: config.relcache_size,
       expireMs: config.relcache_expire * 1000,
@@ -231,14 +189,14 @@ export class ClusterEngine implements LoginEngine {
       onDdl: (database) => process.broadcastDdl(database, this),
       onExternalDdl: (database) => this.changes?.onExternalDdl(database),
     });
-    this.sharedRoutes = config.enable_shared_relcache ? new SharedRouteCaches() : undefined;
-    this.writes = new RecentWrites({
-      clock,
-      sizeMax: config.track_table_mutation_table_size,
-      params: config,
+    this.routing = new ClusterRouting(process, {
+      config,
+      state: options.state,
+      relcache: this.relcache,
+      nodeOfPid: (pid) => this.connections.nodeOfPid(pid),
     });
     this.readConsistency = consistencyOf(config);
-    this.fence = this.#newFence();
+    this.fence = newWalFence(this, process.srCheckLogin);
     // Under strict nothing is cached, but other pgpools that share memcached must learn of writes.
     this.changes =
       config.memory_cache_enabled && (this.readConsistency !== "strict" || options.sharedResults)
@@ -261,23 +219,7 @@ export class ClusterEngine implements LoginEngine {
   }
 
   get monitorConnections(): MonitorConnections | undefined {
-    return this.server === undefined ? this.#process.monitorConnections : undefined;
-  }
-
-  #newFence(): WalFence {
-    const open = async (node: NodeId, signal: AbortSignal) => {
-      const login = this.#process.srCheckLogin?.();
-      if (!login?.user) throw new AuthenticationFailed("sr_check_user is not set");
-      return await this.endpoints.open(node, login, signal);
-    };
-    return new WalFence({
-      primary: () => this.#state.primary,
-      timeoutMs: () => this.config.wal_fence_timeout,
-      connect: (node, sql) =>
-        new PositionConnection({ node, sql, open: (signal) => open(node, signal), log: this.log }),
-      clock: () => performance.now(), // the clock of `Backend.openedAt`
-      sleep: preciseSleep,
-    });
+    return this.server === undefined ? this.process.monitorConnections : undefined;
   }
 
   get state(): ClusterState {
@@ -295,7 +237,7 @@ export class ClusterEngine implements LoginEngine {
   }
 
   get isBlocked(): boolean {
-    return this.server === undefined && this.slots.isBlocked;
+    return this.server === undefined && this.process.slots.isBlocked;
   }
 
   addressOf(node: NodeId): BackendAddress {
@@ -304,70 +246,7 @@ export class ClusterEngine implements LoginEngine {
   }
 
   #eachClient(work: (client: Client) => void): void {
-    this.clients.each((client) => client.cluster === this && work(client));
-  }
-
-  // ---------------------------------------------------------------- process services
-
-  get limits(): Limits {
-    return this.#process.limits;
-  }
-
-  get backendDeps(): BackendDeps {
-    return this.#process.backendDeps;
-  }
-
-  get coarseNow(): number {
-    return this.#process.coarseNow;
-  }
-
-  get isClosing(): boolean {
-    return this.#process.isClosing;
-  }
-
-  get busyCount(): number {
-    return this.#process.busyCount;
-  }
-
-  clusterOf(server: PoolServer | undefined): ClusterEngine {
-    return this.#process.clusterOf(server);
-  }
-
-  cancel(key: CancelKey, log: Log): Promise<boolean> {
-    return this.#process.cancel(key, log);
-  }
-
-  broadcastInvalidation(analysis: PoolEffects): void {
-    this.#process.broadcastInvalidation(analysis);
-  }
-
-  // ---------------------------------------------------------------- backends
-
-  /** Whether a client may use these connections now. */
-  isUsable({ backends, loginInfo, isRetired, cluster }: BackendSet): boolean {
-    // A reload may have given the pool another server.
-    if (isRetired || cluster !== this) return false;
-    // Only that server is checked before reuse, so another server's parameters may be stale.
-    if (loginInfo !== undefined && loginInfo.node !== primaryOrMain(this.#state)) return false;
-    if (loginInfo?.migrations?.hasStale(backends)) return false;
-    return isComplete(backends, this.#state, (node) => this.slowStandbys.isSlow(node));
-  }
-
-  release(set: BackendSet): void {
-    set.cluster = this;
-    const now = this.clock();
-    const isLong = now - set.acquiredAt >= LONG_SESSION_MS;
-    const isOutdated =
-      set.isOutdated || isLong || set.loginInfo === undefined || set.hasUserChanged;
-    if (this.isClosing || isOutdated || !this.isUsable(set) || !this.pool.release(set, now)) {
-      this.discard(set);
-      return;
-    }
-    const lost = ({ node }: Backend) => {
-      this.discard(set);
-      this.control.lost(node, "shutdown", "an idle connection was closed by the server");
-    };
-    for (const backend of set.backends) backend?.watchIdle(lost);
+    this.process.clients.each((client) => client.cluster === this && work(client));
   }
 
   serverReplaced(node: NodeId): void {
@@ -379,76 +258,17 @@ export class ClusterEngine implements LoginEngine {
     if (node === primaryOrMain(this.#state)) {
       // The new server may lack the last commits, or have other OIDs.
       this.changes?.clear("failover");
-      this.onExternalDdl(undefined);
+      this.relcache.invalidate(undefined);
       this.sharedPools.clearLoginCache();
     }
-    this.closeRetired();
-  }
-
-  closeRetired(): void {
-    for (const set of this.pool.removeIdle((each) => each.isRetired)) set.close();
-    for (const { pool } of this.sharedPools.all()) pool.closer.closeRetired();
-    this.#eachClient((client) => client.servers.closeRetired());
-  }
-
-  /** The names under which clients use a server's database. */
-  poolNamesOf(database: string): ReadonlySet<string> {
-    const names = new Set<string>();
-    for (const { identity } of this.#sets())
-      if (identity.database === database) names.add(identity.pool.name);
-    for (const { pools } of this.sharedPools.all())
-      if (pools.database === database) names.add(pools.name);
-    return names;
+    this.connections.closeRetired();
   }
 
   /** Roles may have changed. */
   invalidateAccess(): void {
     this.accessValidator.invalidate();
     this.sharedPools.invalidateAccess();
-    this.login.serverPasswords?.invalidate();
-  }
-
-  /** DDL ran elsewhere in a database (undefined: all). */
-  onExternalDdl(database: string | undefined): void {
-    this.relcache.invalidate(database);
-  }
-
-  discard(set: BackendSet): void {
-    this.pool.remove(set);
-    set.close();
-  }
-
-  /**
-   * The node on which this pid serves a pgpool connection. If pids collide across hosts the primary
-   * wins, since clients see its pids.
-   */
-  nodeOfPid(pid: number): NodeId | undefined {
-    const preferred = primaryOrMain(this.#state);
-    let found: NodeId | undefined;
-    for (const { node, pid: processId } of this.serverProcesses()) {
-      if (processId !== pid) continue;
-      if (node === preferred) return preferred;
-      found ??= node;
-    }
-    return found ?? (this.server ? undefined : this.others?.nodeOfPid(pid));
-  }
-
-  /** The server processes of pgpool's connections. */
-  *serverProcesses(): Generator<{ readonly node: NodeId; readonly pid: number }> {
-    yield* this.sharedPools.processes();
-    for (const { backends } of this.#sets()) {
-      for (const backend of backends) {
-        if (backend === undefined || backend.closed) continue;
-        yield { node: backend.node, pid: backend.processId };
-      }
-    }
-  }
-
-  *#sets(): Generator<BackendSet> {
-    for (const { set, cluster } of this.clients.loggingIn)
-      if (cluster === this && set !== undefined) yield set;
-    for (const { set, cluster } of this.clients.inSession) if (cluster === this) yield set;
-    for (const set of this.pool.idle()) if (set.cluster === this) yield set;
+    this.auth.login.serverPasswords?.invalidate();
   }
 
   /** Undefined while memory_cache_enabled is off. */
@@ -467,8 +287,8 @@ export class ClusterEngine implements LoginEngine {
     const publishedBefore = this.draining.published;
     const state = this.draining.viewOf(published);
     this.#state = state;
+    this.routing.publish(state);
     this.cancelGuard.observe(published);
-    this.writes.recordDelay(longestDelayMs(state));
     // A drained node goes down twice: for sessions when the drain starts, and when it is detached.
     const hasMoved = movesWrites(before, state) || movesWrites(publishedBefore, published);
     // A standby that has served in place of a primary replays the rest of its WAL at its promotion.
@@ -480,8 +300,7 @@ export class ClusterEngine implements LoginEngine {
     const deposed = stalePrimaries(publishedBefore, published, this.config.backends);
     const lost = goneNodes(healthyView(publishedBefore), healthyView(published));
     const gone = [...drained, ...lost, ...deposed];
-    const unusable = this.pool.removeIdle((set) => set.cluster === this && !this.isUsable(set));
-    for (const set of unusable) set.close();
+    this.connections.closeUnusable();
     this.sharedPools.publish(state);
     if (before.primary !== state.primary) this.sharedPools.clearLoginCache();
     for (const { id } of gone) this.slowStandbys.clear(id);
@@ -509,11 +328,8 @@ export class ClusterEngine implements LoginEngine {
 
   /** Called on becoming leader: recent writes through other pgpools are unknown. */
   startCold(): void {
-    this.writes.startCold();
     this.changes?.onExternalWrites();
-    const { track_table_mutation_cold_start_duration: duration } = this.config;
-    if (!this.rules.tracksWrites || duration === 0) return;
-    this.log.write("LOG", `track_table_mutation: global cold start for ${duration} ms`);
+    this.routing.startCold(this.config);
   }
 
   // ---------------------------------------------------------------- slow standbys
@@ -544,44 +360,19 @@ export class ClusterEngine implements LoginEngine {
   reconfigure(): void {
     const config = this.#currentConfig();
     this.config = config;
-    this.login = this.#currentLogin();
-    this.rules = routingRules(config);
-    this.writes.configure(config);
+    this.limits = this.process.limits;
+    this.backendDeps = this.process.backendDeps;
+    this.auth.reconfigure();
+    this.routing.reconfigure(config);
     this.fence.disconnect(); // the addresses or the login may have changed
     this.changes?.configure({ ...config, read_consistency: this.readConsistency });
   }
 
   #currentConfig(): Config {
-    const { config } = this.#process;
+    const { config } = this.process;
     // Running sessions cannot change their clustering mode.
     return this.server === undefined || this.#isRetired ? config : standaloneConfig(config);
   }
-
-  #currentLogin(): LoginDeps {
-    const login = this.#localLogin();
-    this.#authQuery = login.serverPasswords;
-    if (this.#authQuery === undefined || this.config.auth_query_server === "database") return login;
-    const serverPasswords = new AuthQueryRouter(this.#authQuery, (database) => {
-      const { config } = this.#process;
-      const entry = authEntryOf(config, database);
-      const cluster = entry && this.#process.clusterOf(serverOf(config, entry));
-      return cluster && { key: cluster.server?.key, passwords: cluster.#authQuery };
-    });
-    return { ...login, serverPasswords };
-  }
-  /** Runs lookups on this cluster's primary, also for the clients of other clusters. */
-  #authQuery: LoginDeps["serverPasswords"];
-
-  #localLogin(): LoginDeps {
-    const { login } = this.#process;
-    if (this.server === undefined) return login;
-    const serverPasswords = this.#process.createAuthQuery?.({
-      addressOf: (node) => this.addressOf(node),
-      primary: () => primaryOrMain(this.#state),
-    });
-    return { ...login, serverPasswords, lastVerifier: this.#lastVerifier };
-  }
-  readonly #lastVerifier = {};
 
   /** Called once a second. */
   tick(): void {
@@ -597,15 +388,6 @@ export class ClusterEngine implements LoginEngine {
     this.slowStandbys.stop();
     this.fence.disconnect();
   }
-}
-
-/** The maximum replication delay of live standbys that measure it by time. */
-function longestDelayMs(state: ClusterState): number {
-  let longest = 0;
-  for (const node of state.nodes) {
-    if (isLive(node) && node.delayByTime && node.delay > longest) longest = node.delay;
-  }
-  return longest / 1000;
 }
 
 const isLiveIn = (state: ClusterState, id: NodeId): boolean => {

@@ -32,7 +32,7 @@ const BACKOFF_TICKS = 5;
 interface SearchingEngine extends NodeAccess {
   readonly state: ClusterState;
   readonly log: Log;
-  readonly clients: { readonly inSession: Iterable<Client> };
+  readonly process: { readonly clients: { readonly inSession: Iterable<Client> } };
   readonly snapshots: { readonly isAwaited: boolean };
 }
 
@@ -65,7 +65,7 @@ export class DeadlockSearch {
   /** The latest comes first, since it has probably closed the cycle. */
   #waitingClients(): WaitingClient[] {
     const waiting: WaitingClient[] = [];
-    for (const client of this.#engine.clients.inSession) {
+    for (const client of this.#engine.process.clients.inSession) {
       const wait = client.activeSession?.nodeWait;
       if (wait === undefined || wait.ticks < WAITED_TICKS) continue;
       const pids = pidsOf(client);
@@ -113,7 +113,7 @@ export class DeadlockSearch {
     const committing = waiting.filter(isIn("commits"));
     if (committing.length === 0) return [];
     const nodes = nodesOf(waiting);
-    const withoutSnapshot = [...this.#engine.clients.inSession]
+    const withoutSnapshot = [...this.#engine.process.clients.inSession]
       .filter((client) => client.activeSession?.nodeWait?.turn.phase === "awaits_snapshot")
       .map((client) => ({ pids: pidsOf(client), cancellable: [] }));
     if (withoutSnapshot.length === 0) return [];

@@ -43,7 +43,8 @@ import type { Conn } from "../transport/conn.ts";
 import { reclaimMemory } from "../transport/garbage.ts";
 import { randomBytes } from "../util/random_bytes.ts";
 import { Clients } from "./clients.ts";
-import type { AuthQueryFactory, ClusterEngine, ProcessServices } from "./cluster_engine.ts";
+import type { AuthQueryFactory } from "./cluster_auth.ts";
+import type { ClusterEngine, ProcessServices } from "./cluster_engine.ts";
 import { Clusters } from "./clusters.ts";
 import { CompiledCode } from "./compiled_code.ts";
 import { sampleHolders } from "./holder_samples.ts";
@@ -250,20 +251,21 @@ export class Engine implements ProcessServices {
   invalidatePools({ vacates, altersRoles }: PoolEffects): void {
     for (const database of vacates)
       for (const cluster of this.clusters)
-        for (const name of cluster.poolNamesOf(database)) this.expireConnections(name);
+        for (const name of cluster.connections.poolNamesOf(database)) this.expireConnections(name);
     if (vacates.includes(this.config.sr_check_database)) this.cluster.fence.disconnect();
     if (altersRoles) for (const cluster of this.clusters) cluster.invalidateAccess();
   }
 
   /** A client of `origin` ran DDL in a database (undefined: all). */
   broadcastDdl(database: string | undefined, origin: ClusterEngine): void {
-    for (const cluster of this.clusters) if (cluster !== origin) cluster.onExternalDdl(database);
+    for (const cluster of this.clusters)
+      if (cluster !== origin) cluster.relcache.invalidate(database);
     this.#onDdl?.(database);
   }
 
   /** Another engine ran DDL in a database (undefined: all). */
   onExternalDdl(database: string | undefined): void {
-    for (const cluster of this.clusters) cluster.onExternalDdl(database);
+    for (const cluster of this.clusters) cluster.relcache.invalidate(database);
   }
 
   /** Closes idle connections to a database (undefined: all) now, and active ones on release. */

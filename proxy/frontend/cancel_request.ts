@@ -5,13 +5,13 @@ import { decodePeerMessage, encodePeerResponse } from "../../core/wire/peer_sign
 import type { CancelKey } from "../backend/cancel_keys.ts";
 import { reasonOf } from "../backend/connection.ts";
 import type { Conn } from "../transport/conn.ts";
-import type { LoginServices } from "./engine_services.ts";
+import type { ProcessState } from "./engine_services.ts";
 import { sendToPeer } from "./peer_connection.ts";
 import { type PeerEngine, peersOf, respondToPeer } from "./peer_signals.ts";
 
 /** Resolves once the request is delivered: the client may then safely send its next statement. */
 export async function handleCancelRequest(
-  engine: LoginServices & PeerEngine,
+  engine: ProcessState & PeerEngine,
   conn: Pick<Conn, "send">,
   { processId, secretKey }: CancelKey,
   log: Log,

@@ -14,7 +14,6 @@ import {
 } from "../../core/config/client_errors.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
-import type { CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import { isDenied } from "../backend/login_refused.ts";
 import { encodeLoginResponse } from "../backend/login_response.ts";
 import type { SessionEnd } from "../session/handler/ports.ts";
@@ -29,7 +28,7 @@ import { QueryWaitTimeout } from "../shared_pool/queue/acquire_errors.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { BackendSet } from "../slot_pool/pool.ts";
 import { SessionRelease } from "../slot_pool/session_release.ts";
-import type { Slot, SlotActivity, Slots } from "../slot_pool/slots.ts";
+import type { Slot, SlotActivity } from "../slot_pool/slots.ts";
 import { Meter } from "../stats/meter.ts";
 import { type Channel, ChannelClosed } from "../transport/channel.ts";
 import { type Conn, noopHandler } from "../transport/conn.ts";
@@ -50,15 +49,14 @@ import { StatementRecorder } from "./statement_recorder.ts";
 
 /** Engine services for logged-in clients. */
 export interface ClientServices extends PortsEngine<Client> {
-  readonly isClosing: boolean;
-  readonly slots: Slots;
-  readonly cancelKeys: CancelKeys<Cancellable>;
-  readonly clients: {
-    readonly watched: ChangingSet<IdleTracker<Client>>;
-    readonly signals: ClientDirectory;
-    readonly unreservedSlots: number;
-    remove(client: Client): void;
-    replace(previous: Client, next: Client): void;
+  readonly process: PortsEngine<Client>["process"] & {
+    readonly clients: {
+      readonly watched: ChangingSet<IdleTracker<Client>>;
+      readonly signals: ClientDirectory;
+      readonly unreservedSlots: number;
+      remove(client: Client): void;
+      replace(previous: Client, next: Client): void;
+    };
   };
 }
 
@@ -115,7 +113,11 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     this.startedAt = admission.startedAt;
     this.request = request;
     this.slot = admission.slot;
-    this.idle = new IdleTracker<Client>(this, engine.clients.watched, engine.coarseNow);
+    this.idle = new IdleTracker<Client>(
+      this,
+      engine.process.clients.watched,
+      engine.process.coarseNow,
+    );
     this.recorder = new StatementRecorder(this, engine);
     this.log = new SessionLog(admission.log, this);
     this.monitors = new ClientMonitors(this, engine);
@@ -209,7 +211,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     leases.end();
     this.set.close();
 
-    engine.clients.replace(this, next);
+    engine.process.clients.replace(this, next);
     conn.handler = next.input;
     conn.resume();
     for (const chunk of unread) next.input.onData(chunk);
@@ -233,11 +235,11 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     session.tick();
     session.adjustIdleTimers(idle.tick());
     const isLongIdle =
-      cluster.coarseNow - idle.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
+      cluster.process.coarseNow - idle.lastReceivedAt >= REQUEST_CACHE_TTL_MS && !session.busy;
     if (isLongIdle) session.requests.clearRequestCache();
     this.leases?.tick(this.request.standby === undefined ? live : []);
-    if (cluster.isClosing) this.disconnectIfIdle();
-    this.#release?.tick(cluster.coarseNow);
+    if (cluster.process.isClosing) this.disconnectIfIdle();
+    this.#release?.tick(cluster.process.coarseNow);
   }
 
   // ---------------------------------------------------------------- configuration
@@ -362,7 +364,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   }
 
   onReleased(): void {
-    this.cluster.clients.remove(this);
+    this.cluster.process.clients.remove(this);
     // A pooled connection may still refer to its last client.
     this.session.router.statements.clear();
   }

@@ -4,7 +4,6 @@ import type { Log } from "../../core/base/ports.ts";
 import { CommitOutcomeUnknown } from "../../core/cluster/synchronous/commit_waits.ts";
 import {
   type CancelKey,
-  type CancelKeys,
   type Cancellable,
   cancelOn,
   orphanedStatements,
@@ -17,7 +16,7 @@ import type { ClientServers } from "./client_servers.ts";
 import type { EngineServices } from "./engine_services.ts";
 
 interface CancellationDeps {
-  readonly engine: EngineServices & { readonly cancelKeys: CancelKeys<Cancellable> };
+  readonly engine: EngineServices;
   readonly session: Session;
   readonly set: BackendSet;
   readonly leases: Pick<ClientLeases, "isWaiting" | "hasInternalWork" | "cancelWait"> | undefined;
@@ -41,14 +40,14 @@ export class ClientCancellation implements Cancellable {
   }
 
   issueKey(model: CancelKey): CancelKey {
-    this.#key = this.#deps.engine.cancelKeys.issue(model, this);
+    this.#key = this.#deps.engine.process.cancelKeys.issue(model, this);
     return this.#key;
   }
 
   /** A client keeps its key when it moves to another server. */
   inherit(previous: ClientCancellation): void {
     this.#key = previous.#key;
-    if (this.#key !== undefined) this.#deps.engine.cancelKeys.transfer(this.#key, this);
+    if (this.#key !== undefined) this.#deps.engine.process.cancelKeys.transfer(this.#key, this);
   }
 
   /** A driver that times out may disconnect before its cancel request arrives. */
@@ -56,8 +55,8 @@ export class ClientCancellation implements Cancellable {
     if (this.#key === undefined) return;
     const { engine, servers } = this.#deps;
     const running = end.kind === "terminate" ? [] : servers.runningBackends();
-    if (running.length === 0) engine.cancelKeys.revoke(this.#key);
-    else engine.cancelKeys.revokeLater(this.#key, orphanedStatements(running, engine));
+    if (running.length === 0) engine.process.cancelKeys.revoke(this.#key);
+    else engine.process.cancelKeys.revokeLater(this.#key, orphanedStatements(running, engine));
   }
 
   /** Cancels the statement that is running, or waits for a server. */

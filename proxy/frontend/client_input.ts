@@ -8,8 +8,7 @@ import { type PausedClient, PausedMessages } from "./paused_messages.ts";
 
 interface InputDeps extends PausedClient {
   readonly engine: {
-    readonly coarseNow: number;
-    readonly isClosing: boolean;
+    readonly process: { readonly isClosing: boolean; readonly coarseNow: number };
     readonly gate: Gate;
     readonly clock: () => number;
   };
@@ -31,11 +30,11 @@ export class ClientInput implements ConnHandler {
 
   onData(chunk: Uint8Array): void {
     const { engine, idle, monitors, lifecycle, meter, session } = this.#deps;
-    idle.onClientData(engine.coarseNow);
+    idle.onClientData(engine.process.coarseNow);
     monitors.onClientData();
     try {
       // A busy client may never be idle at a tick.
-      if (engine.isClosing && lifecycle.disconnectIfIdle()) return;
+      if (engine.process.isClosing && lifecycle.disconnectIfIdle()) return;
       const paused = engine.gate.isAnyPaused ? this.ensurePausedMessages() : this.pausedMessages;
       if (paused?.tryBuffer(chunk)) return;
       meter.fromClient(chunk);

@@ -51,8 +51,8 @@ import { rejectUnlisted } from "./unlisted_database.ts";
 
 /** The engine's list of clients (`Clients`). */
 interface ClientList {
-  readonly watched: ClientServices["clients"]["watched"];
-  readonly signals: ClientServices["clients"]["signals"];
+  readonly watched: ClientServices["process"]["clients"]["watched"];
+  readonly signals: ClientServices["process"]["clients"]["signals"];
   readonly counts: ClientCounts;
   /** Free slots excluding reserved_connections; negative if oversubscribed. */
   readonly unreservedSlots: number;
@@ -73,8 +73,10 @@ interface ClientList {
 }
 
 export interface LoginEngine extends LoginServices, ClientServices {
-  readonly clients: ClientList;
-  clusterOf(server: LoginEngine["server"]): LoginEngine;
+  readonly process: ClientServices["process"] & {
+    readonly clients: ClientList;
+    clusterOf(server: LoginEngine["server"]): LoginEngine;
+  };
 }
 
 /** Poll interval while new clients are blocked. */
@@ -129,9 +131,9 @@ export class ClientLogin implements ConnHandler {
     this.startedAt = engine.clock();
     this.since = this.startedAt;
     this.source = new ClientSource(
-      engine.slots.reserve(this),
+      engine.process.slots.reserve(this),
       this.startedAt,
-      engine.clients.nextNumber(),
+      engine.process.clients.nextNumber(),
     );
     this.#log = engine.log.as(this.source, this.source);
   }
@@ -167,7 +169,8 @@ export class ClientLogin implements ConnHandler {
 
   /** `received` arrived together with a PROXY protocol header. */
   #accept(received: Uint8Array | undefined): void {
-    const { config, others } = this.#engine;
+    const { config } = this.#engine;
+    const { others } = this.#engine.process;
     const needsSlot = !hasSharedPools(config) && this.#isFull;
     if (needsSlot) {
       if (others === undefined) {
@@ -222,15 +225,16 @@ export class ClientLogin implements ConnHandler {
   /** Returns false when there is no session to serve: for a cancel request or an unknown protocol. */
   async #login(channel: Channel): Promise<boolean> {
     let engine = this.#engine;
-    const first = await firstRequest(channel, engine.login.tls);
-    if (first.kind === "cancel") await handleCancelRequest(engine, channel.conn, first, this.#log);
+    const first = await firstRequest(channel, engine.auth.login.tls);
+    if (first.kind === "cancel")
+      await handleCancelRequest(engine.process, channel.conn, first, this.#log);
     if (first.kind !== "session") return false;
     const { request: startup } = first;
     const isConsole = isForConsole(startup, engine);
     let request = isConsole ? undefined : resolveRequest(engine.config, startup);
-    engine = engine.clusterOf(request?.pool.server);
+    engine = engine.process.clusterOf(request?.pool.server);
     this.#engine = engine;
-    const refusal = request && engine.clients.counts.refusalFor(request.pool);
+    const refusal = request && engine.process.clients.counts.refusalFor(request.pool);
     this.#identify(startup, request);
     if (refusal !== undefined) throw refusal;
     // An operator may have to resume the clients for whom the shutdown waits.
@@ -240,7 +244,7 @@ export class ClientLogin implements ConnHandler {
       await this.#awaitLoginDelay(startup);
       this.isOperator = true;
       // Another client may take the reserved slot and its pid, which KILL_CLIENT would then match.
-      this.source.pid = engine.slots.newVirtualPid();
+      this.source.pid = engine.process.slots.newVirtualPid();
       const onActivity = () => {
         this.consoleActivityAt = engine.clock();
       };
@@ -263,10 +267,10 @@ export class ClientLogin implements ConnHandler {
     }
     if (request === undefined) {
       await this.#awaitLoginDelay(startup);
-      return await rejectUnlisted(engine.login, channel, startup, this.#authenticator);
+      return await rejectUnlisted(engine.auth.login, channel, startup, this.#authenticator);
     }
     this.request = request;
-    engine = engine.clusterOf(request.pool.server);
+    engine = engine.process.clusterOf(request.pool.server);
     this.#engine = engine;
     await this.#awaitPrimary();
     if (mainNode(engine.state) === undefined) throw allNodesDown();
@@ -286,7 +290,7 @@ export class ClientLogin implements ConnHandler {
   #identify(startup: ClientStartup, request: StartupRequest | undefined): void {
     this.startup = startup;
     this.request = request;
-    if (request !== undefined) this.#engine.clients.counts.add(request.pool);
+    if (request !== undefined) this.#engine.process.clients.counts.add(request.pool);
     this.source.user = startup.user;
     this.source.database = startup.database;
     const { applicationName } = request ?? startup;
@@ -314,7 +318,7 @@ export class ClientLogin implements ConnHandler {
   async #loginPaused(channel: Channel, request: StartupRequest): Promise<boolean> {
     const engine = this.#engine;
     await this.#awaitLoginDelay(request.client);
-    this.#authenticator = await Authenticator.begin(engine.login, channel, request.client);
+    this.#authenticator = await Authenticator.begin(engine.auth.login, channel, request.client);
     const cached = cachedLoginFor(request, engine);
     if (cached === undefined) return false;
     const { pools, access, login } = cached;
@@ -336,7 +340,7 @@ export class ClientLogin implements ConnHandler {
   async #acquireSharedSlot(): Promise<void> {
     const engine = this.#engine;
     const { signal } = this.#abort;
-    const { clients } = engine;
+    const { clients } = engine.process;
     const untilOpen = async () => {
       while (engine.isBlocked) {
         await engine.stateChanged(BLOCKED_POLL_MS);
@@ -436,7 +440,7 @@ export class ClientLogin implements ConnHandler {
     const isSameLogin =
       current?.key === request.key && current.pool.password === request.pool.password;
     if (isSameLogin && request.standby === undefined)
-      this.#engine = this.#engine.clusterOf(current.pool.server);
+      this.#engine = this.#engine.process.clusterOf(current.pool.server);
   }
 
   async #acquireSet(
@@ -445,19 +449,21 @@ export class ClientLogin implements ConnHandler {
     slot: Slot,
   ): Promise<BackendSet> {
     const engine = this.#engine;
-    const { pool, accessValidator } = engine;
+    const { pool } = engine.process;
+    const { accessValidator } = engine;
     while (!request.replication) {
       const set = pool.acquire(request.key, slot.index, engine.clock());
       if (set === undefined) break;
       this.set = set;
       const isAlive = !set.needsCheck || (await this.#checkIdle(set));
-      const isCurrent = isAlive && engine.isUsable(set) && (await accessValidator.isCurrent(set));
+      const isCurrent =
+        isAlive && engine.connections.isUsable(set) && (await accessValidator.isCurrent(set));
       // The check may have found a migration.
-      if (isCurrent && engine.isUsable(set)) {
+      if (isCurrent && engine.connections.isUsable(set)) {
         if (await this.#reuse(authenticator, set)) return set;
         break;
       }
-      engine.discard(set);
+      engine.connections.discard(set);
       this.set = undefined;
     }
     pool.evictIfFull(slot.index)?.close();
@@ -467,7 +473,8 @@ export class ClientLogin implements ConnHandler {
   }
 
   async #checkIdle(set: BackendSet): Promise<boolean> {
-    const { config, log, pool } = this.#engine;
+    const { config, log } = this.#engine;
+    const { pool } = this.#engine.process;
     set.needsCheck = false;
     const checks = set.backends.map((each) => each && checkIdle(each, config, log));
     if (!(await Promise.all(checks)).includes(false)) return true;
@@ -487,7 +494,7 @@ export class ClientLogin implements ConnHandler {
     } finally {
       if (!isAccepted) {
         this.set = undefined;
-        this.#engine.release(set);
+        this.#engine.connections.release(set);
       }
     }
   }
@@ -503,7 +510,7 @@ export class ClientLogin implements ConnHandler {
     const log = this.#log;
     const client = new Client(engine, { conn, source, log, startedAt, request, slot, access });
     channel.onClosed = undefined;
-    engine.clients.admit(this, client);
+    engine.process.clients.admit(this, client);
     client.session.run(() => client.begin(channel));
   }
 
@@ -519,18 +526,19 @@ export class ClientLogin implements ConnHandler {
 
   /** Whether only reserved_connections are left. */
   get #isFull(): boolean {
-    const { config, clients } = this.#engine;
+    const { config } = this.#engine;
+    const { clients } = this.#engine.process;
     return config.reserved_connections > 0 && clients.unreservedSlots < 0;
   }
 
   async #findSlot(): Promise<void> {
-    if (!(await this.#engine.clients.findSlot(this))) throw onlyReservedLeft();
+    if (!(await this.#engine.process.clients.findSlot(this))) throw onlyReservedLeft();
   }
 
   /** Waits after failed logins of this user from the same address. */
   async #awaitLoginDelay({ user }: ClientStartup): Promise<void> {
     const origin = originOf(user, this.peer);
-    this.#attempt ??= await this.#engine.loginDelays.begin(origin, this.#abort.signal);
+    this.#attempt ??= await this.#engine.process.loginDelays.begin(origin, this.#abort.signal);
   }
 
   /** `sqlstate` is undefined on success. */
@@ -539,7 +547,11 @@ export class ClientLogin implements ConnHandler {
     this.#attempt = undefined;
     if (attempt === undefined) return;
     const hasAnswered = this.#channel?.hasResponded === true;
-    this.#engine.loginDelays.end(attempt, { hasResponded: hasAnswered, sqlstate }, this.#log);
+    this.#engine.process.loginDelays.end(
+      attempt,
+      { hasResponded: hasAnswered, sqlstate },
+      this.#log,
+    );
   }
 
   /** Waits while the database is paused. Rejects if it is disabled. */
@@ -562,7 +574,7 @@ export class ClientLogin implements ConnHandler {
   }
 
   async #awaitSlot(): Promise<Slot> {
-    const { slots } = this.#engine;
+    const { slots } = this.#engine.process;
     if (slots.freeCount === 0) requireFreeDescriptor();
     const waitStart = this.#engine.clock();
     const acquired = slots.acquire(this.#abort.signal, this, waitStart);
@@ -597,7 +609,7 @@ export class ClientLogin implements ConnHandler {
     this.source.pid = slot.pid;
     this.#waitedMs = Math.max(0, waitedMs);
     this.#engine.meters.waits.add(this.#waitedMs / 1000);
-    this.#engine.clients.onSlotAcquired(slot, this);
+    this.#engine.process.clients.onSlotAcquired(slot, this);
   }
 
   // ---------------------------------------------------------------- rejection
@@ -646,9 +658,9 @@ export class ClientLogin implements ConnHandler {
 
   /** Releases whatever the login has acquired so far. */
   #release(): void {
-    if (this.set !== undefined) this.#engine.discard(this.set);
+    if (this.set !== undefined) this.#engine.connections.discard(this.set);
     if (this.#sharedPools !== undefined) this.#sharedPools.clientCount--;
-    this.#engine.clients.remove(this);
+    this.#engine.process.clients.remove(this);
   }
 }
 

@@ -36,20 +36,23 @@ interface PortsClient {
 }
 
 export interface PortsEngine<Client> extends EngineServices {
-  /** Handles SHOW pool_* and PGPOOL commands. */
-  answer(client: Client, analysis: StatementAnalysis): AdminResponse;
+  readonly process: EngineServices["process"] &
+    PeerEngine & {
+      /** Handles SHOW pool_* and PGPOOL commands. */
+      answer(client: Client, analysis: StatementAnalysis): AdminResponse;
+    };
 }
 
 /** A class, because closures would take a quarter of an idle client's memory. */
 export class ClientPorts<Client extends PortsClient> implements SessionPorts {
   readonly #owner: Client;
-  readonly #engine: PortsEngine<Client> & PeerEngine;
+  readonly #engine: PortsEngine<Client>;
   readonly #monitors: PortsClient["monitors"];
   readonly leases: ClientLeases | undefined;
   readonly recorder: StatementEvents;
   readonly ownPid: OwnPid | undefined;
 
-  constructor(owner: Client, engine: PortsEngine<Client> & PeerEngine, ownPid: OwnPid | undefined) {
+  constructor(owner: Client, engine: PortsEngine<Client>, ownPid: OwnPid | undefined) {
     this.#owner = owner;
     this.#engine = engine;
     this.#monitors = owner.monitors;
@@ -79,7 +82,7 @@ export class ClientPorts<Client extends PortsClient> implements SessionPorts {
   }
 
   get policies(): StatementPolicies {
-    return this.#engine.policies;
+    return this.#engine.process.policies;
   }
 
   get needsWarnings(): boolean {
@@ -95,7 +98,7 @@ export class ClientPorts<Client extends PortsClient> implements SessionPorts {
   }
 
   executeCommand(_sql: string, analysis: StatementAnalysis): AdminResponse {
-    return this.#engine.answer(this.#owner, analysis);
+    return this.#engine.process.answer(this.#owner, analysis);
   }
 
   async onMismatch(links: readonly NodeLink[], why: string): Promise<boolean> {
@@ -105,12 +108,16 @@ export class ClientPorts<Client extends PortsClient> implements SessionPorts {
 
   roleOfClient(pid: number): Promise<Role | undefined> {
     const server = serverDigest(this.#engine.server);
-    return new PeerDirectory(this.#engine).roleOfClient({ pid, server });
+    return new PeerDirectory(this.#engine.process).roleOfClient({ pid, server });
   }
 
   signalClient(pid: number, role: Role, signal: SignalFunction): Promise<boolean> {
     const server = serverDigest(this.#engine.server);
-    return new PeerDirectory(this.#engine).signalClient({ pid, server }, roleDigest(role), signal);
+    return new PeerDirectory(this.#engine.process).signalClient(
+      { pid, server },
+      roleDigest(role),
+      signal,
+    );
   }
 
   logError(error: unknown): void {

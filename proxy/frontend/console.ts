@@ -36,8 +36,11 @@ export type ConsoleHandler = (text: string, operator: Operator) => Promise<Uint8
 
 type ConsoleDeps = {
   readonly config: Config;
-  readonly login: LoginDeps;
-  readonly console: ConsoleHandler | undefined;
+  readonly auth: { readonly login: LoginDeps };
+  readonly process: {
+    readonly console: ConsoleHandler | undefined;
+    readonly cancelKeys: CancelKeys<Cancellable>;
+  };
 };
 
 const names: readonly string[] = ["pgbouncer", "pgpool"];
@@ -46,7 +49,10 @@ const names: readonly string[] = ["pgbouncer", "pgpool"];
  * Whether the client asks for the console and is one of its users. For all other users the name is
  * an ordinary database, except in PgBouncer mode.
  */
-export function isForConsole(request: ClientStartup, { config, console }: ConsoleDeps): boolean {
+export function isForConsole(
+  request: ClientStartup,
+  { config, process: { console } }: ConsoleDeps,
+): boolean {
   if (console === undefined || !names.includes(request.database)) return false;
   // A `replication` rule in pool_hba.conf must not grant access to the console.
   if (request.physicalReplication) return false;
@@ -65,7 +71,10 @@ function isProcessOwner({ conn }: Channel, user: string, config: Config): boolea
 }
 
 /** No server checks a console login. It needs no password only if pgpool has no credential either. */
-async function isAnonymous(user: string, { login, config }: ConsoleDeps): Promise<boolean> {
+async function isAnonymous(
+  user: string,
+  { auth: { login }, config }: ConsoleDeps,
+): Promise<boolean> {
   if (login.credentialOf(user) !== undefined || login.hasPasswordSource === true) return false;
   return config.sr_check_password === "" && !(await hasOwnIdentity(config));
 }
@@ -83,7 +92,7 @@ const parametersOf = (config: Config) => ({
 });
 
 /** No server has this database, so auth_query runs in another one. */
-function loginDepsOf({ login }: ConsoleDeps): LoginDeps {
+function loginDepsOf({ auth: { login } }: ConsoleDeps): LoginDeps {
   const { serverPasswords } = login;
   if (serverPasswords === undefined) return login;
   const elsewhere = ({ user }: { readonly user: string }) => ({ user, database: CONSOLE_LOOKUP });
@@ -111,7 +120,7 @@ type ConsoleLogin = {
 export async function serveConsole(
   channel: Channel,
   request: ClientStartup,
-  deps: ConsoleDeps & { readonly cancelKeys: CancelKeys<Cancellable> },
+  deps: ConsoleDeps,
   { pid, signal, admit, onActivity }: ConsoleLogin,
 ): Promise<void> {
   const { user } = request;
@@ -135,7 +144,7 @@ export async function serveConsole(
   const isReadOnly = !isOwner && !deps.config.admin_users.includes(user);
   let command: AbortController | undefined;
   signal.addEventListener("abort", () => command?.abort(signal.reason));
-  const key = deps.cancelKeys.issue(
+  const key = deps.process.cancelKeys.issue(
     { processId: pid, secretKey: new Uint8Array(SECRET_SIZE) },
     { cancel: async () => command?.abort(new CanceledWhileWaiting("clients")) },
   );
@@ -157,7 +166,7 @@ export async function serveConsole(
       }
     }
   } finally {
-    deps.cancelKeys.revoke(key);
+    deps.process.cancelKeys.revoke(key);
   }
 }
 /** The length of a cancel key that all versions of the protocol allow. */
@@ -179,7 +188,7 @@ const ready = () => readyForQuery("I");
 async function execute(
   text: string,
   operator: Operator,
-  { console }: ConsoleDeps,
+  { process: { console } }: ConsoleDeps,
 ): Promise<Uint8Array> {
   try {
     return (await console?.(text, operator)) ?? new Uint8Array();

@@ -1,10 +1,10 @@
 /** Engine services for sessions and logins. */
 
-import type { Log } from "../../core/base/ports.ts";
+import type { Log, Random } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
-import type { CancelKey } from "../backend/cancel_keys.ts";
+import type { CancelKey, CancelKeys, Cancellable } from "../backend/cancel_keys.ts";
 import type { ServerProbes } from "../backend/server_probes.ts";
 import type { QueryCache } from "../cache/query_cache.ts";
 import type { WalFence } from "../fence/wal_fence.ts";
@@ -21,62 +21,69 @@ import type { BackendSet, Pool } from "../slot_pool/pool.ts";
 import type { Slots } from "../slot_pool/slots.ts";
 import type { SlowStandbys } from "../slot_pool/slow_standbys.ts";
 import type { Counters } from "../stats/counters.ts";
-import type { Meters } from "../stats/meter.ts";
 import type { ConsoleHandler } from "./console.ts";
 import type { LoginDelays } from "./login_delays.ts";
 import type { OtherEngines } from "./other_engines.ts";
 
-export interface EngineServices extends PoolingEngine, RoutingEngine {
+/** The services that all clusters of a process share. */
+export interface ProcessState {
+  readonly pid: number;
+  /** Undefined unless there are several workers. */
+  readonly others: OtherEngines | undefined;
+  readonly pool: Pool;
+  readonly slots: Slots;
+  readonly cancelKeys: CancelKeys<Cancellable>;
+  readonly loginDelays: LoginDelays;
+  readonly messageBudget: MessageBudget;
+  readonly unnamedBudget: UnnamedBudget;
+  readonly policies: StatementPolicies;
+  readonly random: Random;
+  /** Undefined if there is no console. */
+  readonly console: ConsoleHandler | undefined;
+  /** `clock()` at the last tick; cheap enough to read per chunk. */
+  readonly coarseNow: number;
+  readonly isClosing: boolean;
+  /** Removes passwords for logging. */
+  redact(sql: string): string;
+  /**
+   * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
+   * ROLE.
+   */
+  broadcastInvalidation(analysis: PoolEffects): void;
+  /** Forwards a cancel request to the nodes that are running this client's statement. */
+  cancel(key: CancelKey, log: Log): Promise<boolean>;
+}
+
+export interface EngineServices extends PoolingEngine {
+  readonly process: ProcessState;
   readonly log: Log;
-  readonly login: LoginDeps;
-  readonly commonRequests: ForwardingOptions["commonRequests"];
+  readonly auth: { readonly login: LoginDeps };
+  readonly routing: RoutingEngine & Pick<ForwardingOptions, "commonRequests">;
+  readonly connections: {
+    /** Whether a client may be given these connections now. */
+    isUsable(set: BackendSet): boolean;
+    /** Returns the connections to the pool. */
+    release(set: BackendSet): void;
+    /** Closes these connections. */
+    discard(set: BackendSet): void;
+  };
   /** Records writes for the query cache; undefined if no cache needs them. */
   readonly changes: QueryCache | undefined;
   readonly fence: WalFence;
   readonly readConsistency: Config["read_consistency"];
-  /** Undefined unless there are several workers. */
-  readonly others: OtherEngines | undefined;
-  readonly pool: Pool;
   readonly slowStandbys: SlowStandbys;
   /** The nodes and SQLSTATEs for which a failed internal query has been logged. */
   readonly loggedQueryFailures: Set<string>;
   readonly snapshots: SnapshotGate;
   readonly replicaChunks: ChunkCount;
   readonly counters: Counters;
-  readonly meters: Meters;
-  readonly messageBudget: MessageBudget;
-  readonly unnamedBudget: UnnamedBudget;
-  readonly policies: StatementPolicies;
   readonly servers: ServerProbes;
-  /** `clock()` at the last tick; cheap enough to read per chunk. */
-  readonly coarseNow: number;
-
-  /** Removes passwords for logging. */
-  redact(sql: string): string;
-  /** Whether a client may be given these connections now. */
-  isUsable(set: BackendSet): boolean;
-  /** Returns the connections to the pool. */
-  release(set: BackendSet): void;
-  /** Closes these connections. */
-  discard(set: BackendSet): void;
-  /**
-   * Invalidates pooled connections in all workers, for statements such as DROP DATABASE or ALTER
-   * ROLE.
-   */
-  broadcastInvalidation(analysis: PoolEffects): void;
   /** Resolves on the next cluster change or after `timeoutMs`. */
   stateChanged(timeoutMs: number): Promise<void>;
 }
 
 export interface LoginServices extends EngineServices {
-  readonly pid: number;
-  readonly slots: Slots;
   /** Whether new clients must wait for online recovery or a drain. */
   readonly isBlocked: boolean;
   readonly sharedPools: SharedPools;
-  readonly loginDelays: LoginDelays;
-  /** Undefined if there is no console. */
-  readonly console: ConsoleHandler | undefined;
-  /** Forwards a cancel request to the nodes that are running this client's statement. */
-  cancel(key: CancelKey, log: Log): Promise<boolean>;
 }

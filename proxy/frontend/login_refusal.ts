@@ -31,7 +31,7 @@ export function rejectClient(
     return;
   }
   logError(log, withSettingNames(error, engine.config), from);
-  engine.login.serverPasswords?.invalidate(startup?.user);
+  engine.auth.login.serverPasswords?.invalidate(startup?.user);
   engine.counters.refused(sqlstateOf(error));
   conn.handler = noopHandler;
   if (!(error instanceof ForeignPacket))

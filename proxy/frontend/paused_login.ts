@@ -13,7 +13,7 @@ import type { LoginServices } from "./engine_services.ts";
 export function authenticatesDuringPause(
   conn: Conn,
   request: StartupRequest,
-  { gate, config, login }: LoginServices,
+  { gate, config, auth: { login } }: LoginServices,
 ): boolean {
   const { name, authUser, clientUser } = request.pool;
   if (!gate.isPaused(name) || gate.isDisabled(name) || !usesSharedPool(config, request))
@@ -28,7 +28,7 @@ export function authenticatesDuringPause(
 /** Undefined if the login needs a server. */
 export function cachedLoginFor(
   request: StartupRequest,
-  { gate, state, login, sharedPools }: LoginServices,
+  { gate, state, auth: { login }, sharedPools }: LoginServices,
 ) {
   const { pool } = request;
   const node = state.mode === "raw" ? primaryOrMain(state) : state.primary;

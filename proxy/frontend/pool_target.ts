@@ -14,19 +14,20 @@ import type { EngineServices } from "./engine_services.ts";
  */
 export function withStandby(request: StartupRequest, engine: EngineServices): StartupRequest {
   if (request.pool.target !== "standby") return request;
-  const { state, rules, slowStandbys } = engine;
+  const { state, slowStandbys } = engine;
+  const { rules } = engine.routing;
   const standbys = state.nodes.filter(
     (node) => isLive(node) && !node.noLoadBalance && isHotStandby(state, node.id),
   );
   const preferred = standbys.filter(
     ({ id, weight }) => weight > 0 && !isLagging(state, rules, id) && !slowStandbys.isSlow(id),
   );
-  let ticket = engine.random() * preferred.reduce((sum, { weight }) => sum + weight, 0);
+  let ticket = engine.process.random() * preferred.reduce((sum, { weight }) => sum + weight, 0);
   for (const { id, weight } of preferred) {
     ticket -= weight;
     if (ticket < 0) return { ...request, standby: id };
   }
-  const fallback = standbys[Math.floor(engine.random() * standbys.length)];
+  const fallback = standbys[Math.floor(engine.process.random() * standbys.length)];
   if (fallback !== undefined) return { ...request, standby: fallback.id };
   throw new NotAccepting(`no standby is available for database "${request.pool.name}"`, {
     detail: "A database with target=standby never uses the primary.",
@@ -57,20 +58,20 @@ export function rulesFor({ pool }: StartupRequest, rules: RoutingRules): Routing
 
 /** Omits `sharedRoutes` for a pool with a target, since other pools route differently. */
 export function routingEngineFor(request: StartupRequest, engine: EngineServices): RoutingEngine {
-  if (request.pool.target === "any") return engine;
-  const { parser, relcache, writes, random } = engine;
+  if (request.pool.target === "any") return engine.routing;
+  const { parser, relcache, writes, random } = engine.routing;
   return {
     ...{ parser, relcache, writes, random },
     get state() {
       return standbyView(engine.state, request.standby);
     },
     get rules() {
-      return rulesFor(request, engine.rules);
+      return rulesFor(request, engine.routing.rules);
     },
     get coarseNow() {
-      return engine.coarseNow;
+      return engine.process.coarseNow;
     },
     nodeOfPid: () => undefined,
-    redact: (sql) => engine.redact(sql),
+    redact: (sql) => engine.process.redact(sql),
   };
 }

@@ -28,7 +28,7 @@ const neverPooled = new Set(["template0", "template1", "postgres", "regression"]
  * plane, because the login fails before `openNode` could.
  */
 export async function beginLogin(
-  { login, control }: LoginServices,
+  { auth: { login }, control }: LoginServices,
   channel: Channel,
   request: StartupRequest,
   begun?: Authenticator,
@@ -101,7 +101,7 @@ export async function openSet(
       !neverPooled.has(request.database) &&
       // Otherwise only the server could check the next client's password.
       (demand === "trust" || secret !== undefined);
-    const hasSamePassword = passwordValidator(engine.login, request.pool, secret);
+    const hasSamePassword = passwordValidator(engine.auth.login, request.pool, secret);
     const withStandbyTimeout = <T>(responses: Promise<T>) =>
       replicates(state) ? responses : slowStandbys.awaitResponses(responses, backends, needed);
     const loginInfo = mayPool

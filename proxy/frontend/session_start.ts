@@ -64,7 +64,7 @@ export function newSession(
     reset: set.useCount === 1 || resetQueriesOf(config, false).dropsTempTables,
     startsSerializable:
       owner.leases?.login.isSerializable ?? backends.some(({ refusesReads }) => refusesReads),
-    balanceSeed: owner.leases && engine.random(),
+    balanceSeed: owner.leases && engine.process.random(),
     releasesConnections,
     log: owner.log,
   });
@@ -75,12 +75,12 @@ export function newSession(
   const session: Session = new Session({
     ports,
     router,
-    commonRequests: engine.commonRequests,
+    commonRequests: engine.routing.commonRequests,
     nodes: backends.map(({ node, conn }) => ({ id: node, sink: conn })),
     primary: main.node,
     transparent,
-    messageBudget: owner.leases && engine.messageBudget,
-    unnamedBudget: releasesConnections ? engine.unnamedBudget : undefined,
+    messageBudget: owner.leases && engine.process.messageBudget,
+    unnamedBudget: releasesConnections ? engine.process.unnamedBudget : undefined,
     cache: transparent || isReplicated ? undefined : cacheDepsOf(owner, engine),
     fence: transparent ? undefined : fenceDepsOf(owner, engine),
     replication:
@@ -117,7 +117,7 @@ function cacheDepsOf(owner: SessionOwner, engine: EngineServices): CacheDeps | u
     recordHit: (sql) => {
       owner.monitors.tracker?.onCacheHit();
       if (!owner.config.log_per_node_statement) return;
-      const detail = `query result fetched from cache. statement: ${engine.redact(sql)}`;
+      const detail = `query result fetched from cache. statement: ${engine.process.redact(sql)}`;
       owner.log.write("LOG", "fetch from memory cache", { detail });
     },
   };

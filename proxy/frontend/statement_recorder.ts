@@ -81,7 +81,7 @@ export class StatementRecorder implements StatementEvents {
       log: this.#client.log,
       config: () => this.#client.config,
       pidOf: (node) => this.#pidOf(node),
-      redact: (text) => this.#engine.redact(text),
+      redact: (text) => this.#engine.process.redact(text),
     });
     return this.#messages;
   }
@@ -100,7 +100,7 @@ export class StatementRecorder implements StatementEvents {
     const { meter, config, log } = this.#client;
     meter.recordQuery();
     this.waits.statement();
-    if (config.log_statement) log.write("LOG", `statement: ${this.#engine.redact(sql)}`);
+    if (config.log_statement) log.write("LOG", `statement: ${this.#engine.process.redact(sql)}`);
   }
 
   sent(
@@ -135,7 +135,7 @@ export class StatementRecorder implements StatementEvents {
     )
       set.markOutdated();
     if (analysis.poolEffects === noPoolEffects) return;
-    this.#engine.broadcastInvalidation(analysis.poolEffects);
+    this.#engine.process.broadcastInvalidation(analysis.poolEffects);
     // In transaction pooling the client's set is not pooled.
     if (analysis.poolEffects.altersRoles && leases === undefined) set.markOutdated();
   }
@@ -163,7 +163,7 @@ export class StatementRecorder implements StatementEvents {
     const { log_per_node_statement, notice_per_node_statement, client_min_messages } =
       client.config;
     if (!log_per_node_statement && !notice_per_node_statement) return;
-    const redacted = this.#engine.redact(sql);
+    const redacted = this.#engine.process.redact(sql);
     const text = label === "" ? redacted : `${label}: ${redacted}`;
     if (log_per_node_statement) client.log.write("LOG", nodeLine(node, this.#pidOf(node), text));
     if (notice_per_node_statement && isSentToClient("NOTICE", client_min_messages)) {
@@ -175,7 +175,7 @@ export class StatementRecorder implements StatementEvents {
   unparsable(sql: string): void {
     const { log, conn } = this.#client;
     // Redact first: a truncated password would not be recognized.
-    const text = this.#engine.redact(sql.slice(0, 100 * UNPARSABLE_LOGGED_MAX));
+    const text = this.#engine.process.redact(sql.slice(0, 100 * UNPARSABLE_LOGGED_MAX));
     const isLong = sql.length > UNPARSABLE_LOGGED_MAX;
     const redacted = isLong ? text.slice(0, UNPARSABLE_LOGGED_MAX) : text;
     const rest = isLong ? `… (${sql.length} characters)` : "";
@@ -194,7 +194,7 @@ export class StatementRecorder implements StatementEvents {
       log.write("LOG", `Error message from backend: ${node} ${messageField}`);
       return;
     }
-    const context = `${node} backend pid: ${this.#pidOf(id)} statement: "${this.#engine.redact(sent)}"`;
+    const context = `${node} backend pid: ${this.#pidOf(id)} statement: "${this.#engine.process.redact(sent)}"`;
     const text = "pool_send_and_wait: Error or notice message from backend: :";
     log.write("LOG", `${text} ${context} ${messageField}`);
   }

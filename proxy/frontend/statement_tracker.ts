@@ -226,7 +226,9 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
   #log(calls: readonly Call[], elapsedMs: number, waitMs: number): void {
     const nodes = new Set(calls.flatMap(({ node, servedBy }) => node ?? servedBy ?? []));
     // Redact first: a truncated password would not be recognized.
-    const texts = [...new Set(calls.map(({ sql }) => sql))].map((sql) => this.#engine.redact(sql));
+    const texts = [...new Set(calls.map(({ sql }) => sql))].map((sql) =>
+      this.#engine.process.redact(sql),
+    );
     const text = texts.join("; ");
     const label = calls.every(({ prepares }) => prepares) ? "prepare" : "statement";
     const fields = [

@@ -64,7 +64,7 @@ async function choosePools(
   let acquireId: number | undefined;
   for (let polls = 0; ; polls++) {
     const open = users().filter(({ pools, engine, name }) => {
-      const isStopping = engine.isClosing || engine.gate.isPaused(name);
+      const isStopping = engine.process.isClosing || engine.gate.isPaused(name);
       return pools[node]?.connections.hasOpen === true && !isStopping;
     });
     const ready =

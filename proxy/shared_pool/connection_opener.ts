@@ -28,7 +28,9 @@ import { ServerConnection } from "./server_connection.ts";
 export interface OpeningEngine extends NodeOpener {
   readonly state: ClusterState;
   readonly accessValidator: AccessValidator;
-  readonly login: Pick<LoginDeps, "credentialOf" | "serverPasswords" | "hasPasswordSource">;
+  readonly auth: {
+    readonly login: Pick<LoginDeps, "credentialOf" | "serverPasswords" | "hasPasswordSource">;
+  };
   readonly slowStandbys: SlowStandbys;
   /** Monotonic milliseconds. */
   readonly steadyClock: Clock;
@@ -90,7 +92,7 @@ export class ConnectionOpener {
       { ...this.#login, secretFor: captureSecret },
       signal,
     );
-    const hasSamePassword = passwordValidator(engine.login, this.#login.pool, secret);
+    const hasSamePassword = passwordValidator(engine.auth.login, this.#login.pool, secret);
     const { dbname: database } = this.#login.pool;
     const opened = {
       node,
@@ -153,7 +155,8 @@ export class ConnectionOpener {
   }
 
   #configuredSecret(rejected: BackendSecret | undefined): BackendSecret | undefined {
-    const { config, login, server } = this.#deps.engine;
+    const { config, server } = this.#deps.engine;
+    const { login } = this.#deps.engine.auth;
     const { name, clientUser, user } = this.#login.pool;
     const current = resolvePool(config, { database: name, user: clientUser });
     const isSameLogin = current?.user === user && current.server?.key === server?.key;

@@ -157,7 +157,7 @@ export class SharedPools {
     const { state, config } = this.#engine;
     const now = this.#engine.clock();
     for (const { pools, pool } of this.all()) {
-      if (this.#engine.isClosing) closeSpare(pool, pools.clientCount);
+      if (this.#engine.process.isClosing) closeSpare(pool, pools.clientCount);
       pool.tick();
       pool.listenConnections.tick(state, config);
       if (pool.connections.leasedCount > 0)

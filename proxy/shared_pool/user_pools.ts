@@ -56,8 +56,8 @@ export interface PoolingEngine extends OpeningEngine {
   readonly gate: Gate;
   /** This engine's share of the configured limits. */
   readonly limits: Limits;
-  /** Whether new clients are rejected. */
-  readonly isClosing: boolean;
+  /** `isClosing`: new clients are rejected. */
+  readonly process: { readonly isClosing: boolean };
   readonly meters: Meters;
   readonly clock: Clock;
   readonly timeOfDay: Clock;
@@ -223,7 +223,7 @@ export class UserPools {
         clock: () => deps.engine.steadyClock(),
         capsOf: (pool) => deps.caps.of(pool),
         isServing: () => deps.isServing(node),
-        keepsMin: () => this.clientCount > 0 && !deps.engine.isClosing,
+        keepsMin: () => this.clientCount > 0 && !deps.engine.process.isClosing,
         isStandby: () =>
           this.settings.target !== "standby" && node !== primaryOrMain(deps.engine.state),
         open: () => this.#open(node),
@@ -487,7 +487,7 @@ export class UserPools {
     if (this.#access !== undefined && from.settings.password !== this.settings.password)
       this.#access = {
         ...this.#access,
-        secret: configuredSecret(this.settings, this.engine.login),
+        secret: configuredSecret(this.settings, this.engine.auth.login),
       };
     this.#mustReauthenticate = true;
   }

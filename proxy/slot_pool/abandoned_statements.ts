@@ -10,14 +10,16 @@ import { type CancelDeps, cancelOn } from "../backend/cancel_keys.ts";
 
 export interface AbandonDeps extends CancelDeps {
   readonly state: ClusterState;
-  readonly isClosing: boolean;
   readonly config: Config;
-  readonly slots: { readonly waitingCount: number };
-  readonly clients: { readonly unreservedSlots: number };
+  readonly process: {
+    readonly isClosing: boolean;
+    readonly slots: { readonly waitingCount: number };
+    readonly clients: { readonly unreservedSlots: number };
+  };
 }
 
 /** With reserved_connections a login is rejected instead of waiting, so a slot must be free before. */
-const isSlotNeeded = ({ config, slots, clients }: AbandonDeps): boolean =>
+const isSlotNeeded = ({ config, process: { slots, clients } }: AbandonDeps): boolean =>
   slots.waitingCount > 0 || (config.reserved_connections > 0 && clients.unreservedSlots <= 0);
 
 type Cancellation = {
@@ -47,7 +49,8 @@ export class AbandonedStatements {
   /** Called once a second. */
   tick(now: number, deps: AbandonDeps, log: Log): void {
     const mustCancel = now >= this.#cancelAt || (this.#yieldsSlot && isSlotNeeded(deps));
-    const { state, isClosing } = deps;
+    const { state } = deps;
+    const { isClosing } = deps.process;
     for (const backend of this.#running) {
       const node = state.nodes[backend.node];
       // A failed server may never close the connection.

@@ -31,10 +31,9 @@ interface EndedClient {
 
 interface ReleaseDeps extends AbandonDeps {
   clock(): number;
-  readonly coarseNow: number;
+  readonly process: AbandonDeps["process"] & { readonly coarseNow: number };
   readonly accessValidator: AccessValidator;
-  release(set: BackendSet): void;
-  discard(set: BackendSet): void;
+  readonly connections: { release(set: BackendSet): void; discard(set: BackendSet): void };
 }
 
 export class SessionRelease {
@@ -47,7 +46,7 @@ export class SessionRelease {
   constructor(client: EndedClient, deps: ReleaseDeps) {
     this.#client = client;
     this.#deps = deps;
-    this.#deadline = deps.coarseNow + RESET_TIMEOUT_MS;
+    this.#deadline = deps.process.coarseNow + RESET_TIMEOUT_MS;
   }
 
   /**
@@ -130,8 +129,8 @@ export class SessionRelease {
     const { set, session, leases } = this.#client;
     try {
       session.run(() => leases?.end());
-      if (isReusable) this.#deps.release(set);
-      else this.#deps.discard(set);
+      if (isReusable) this.#deps.connections.release(set);
+      else this.#deps.connections.discard(set);
     } finally {
       this.#client.onReleased();
     }

@@ -19,7 +19,7 @@ export function reportOf(engine: Engine, detail: ReportDetail): WorkerReport {
     holders: view.holders(),
     loginDelays: view.loginDelays(),
     usage: { ...counts.usage, residentBytes: process.memoryUsage.rss() },
-    servers: [...engine.cluster.serverProcesses()],
+    servers: [...engine.cluster.connections.serverProcesses()],
   };
   if (detail === "brief") return brief;
   const processes = view.processes();

@@ -61,7 +61,8 @@ export class DeferredInspection {
 
   #mayDefer(node: NodeId): boolean {
     const { host, pool } = this.#client;
-    if (this.#readsOnStandby || host.input.awaitsMove || pool.engine.isClosing) return false;
+    if (this.#readsOnStandby || host.input.awaitsMove || pool.engine.process.isClosing)
+      return false;
     // The query cache must know of temporary tables before the next read.
     if (pool.engine.config.memory_cache_enabled) return false;
     const { cluster } = host.session.router;

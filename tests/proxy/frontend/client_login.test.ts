@@ -243,7 +243,7 @@ function useHba(engine: Engine, text: string): void {
   const readFile = () => ({ reason: "there is none" });
   const file = parseHba(text, { path: "pool_hba.conf", readFile, tlsEnabled: true });
   if (!file.ok) throw new Error(file.messages.map(({ message }) => message).join());
-  engine.cluster.login = { ...engine.cluster.login, hba: new HbaRules(file.rules) };
+  engine.cluster.auth.login = { ...engine.cluster.auth.login, hba: new HbaRules(file.rules) };
 }
 
 test("a client is admitted where its rule is trust, until the rules change", async () => {
@@ -282,7 +282,7 @@ describe("a client on an encrypted connection", () => {
 
   test("gets the connections of an earlier client", async () => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.login = { ...engine.cluster.login, tls };
+    engine.cluster.auth.login = { ...engine.cluster.auth.login, tls };
     expect(await entering(engine, false)).toBe("SR");
     expect([engine.pool.size, [...engine.pool.idle()].length]).toEqual([1, 0]);
     await end();
@@ -294,7 +294,7 @@ describe("a client on an encrypted connection", () => {
     ["hostnossl all all all trust", "SE", "SE"],
   ])("matches its rule: %s", async (rule, without, withCertificate) => {
     const { engine, end } = await fixtureOf();
-    engine.cluster.login = { ...engine.cluster.login, tls };
+    engine.cluster.auth.login = { ...engine.cluster.auth.login, tls };
     useHba(engine, rule);
     expect(await entering(engine, false)).toBe(without);
     expect(await entering(engine, true)).toBe(withCertificate);

@@ -24,7 +24,11 @@ test.each([
       this.isOutdated = true;
     },
   };
-  const engine = { steadyClock: () => 0, counters: new Counters(), broadcastInvalidation() {} };
+  const engine = {
+    steadyClock: () => 0,
+    counters: new Counters(),
+    process: { broadcastInvalidation() {} },
+  };
   const notes = new StatementRecorder(
     { config: configOf({}, 1).config, set, leases, monitors: {} } as unknown as Arguments[0],
     engine as unknown as Arguments[1],

@@ -13,7 +13,7 @@ async function pollsBeforeQuery(stateAt: (poll: number) => Poll, isExhausted = f
       connections: Object.assign([{ acquireId }], { hasOpen: true, idleCount }),
       capacity: { isExhausted },
     };
-    const engine = { isClosing: false, gate: { isPaused: () => false } };
+    const engine = { process: { isClosing: false }, gate: { isPaused: () => false } };
     const settings = { mode: "session" };
     return [{ pools: [pool], pool: () => pool, engine, settings, runQuery: async () => [] }];
   };

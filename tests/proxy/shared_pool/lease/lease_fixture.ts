@@ -77,7 +77,12 @@ export class LeaseFixture {
         this.events.push(`${severity} ${sqlstate}`),
     };
     const deps = {
-      engine: { parser, steadyClock: () => 0, config: { custom_setting_list: [] } },
+      engine: {
+        parser,
+        steadyClock: () => 0,
+        process: { isClosing: false },
+        config: { custom_setting_list: [] },
+      },
       user: "u",
       isolation: { record() {} },
     };
