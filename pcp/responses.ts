@@ -12,15 +12,15 @@ import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts"
 import { productVersion } from "../core/base/version.ts";
 import { usesTransactionPooling } from "../core/config/pool_modes.ts";
 import { PcpError } from "../core/pcp/frame.ts";
+import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
+import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
+import { requireInteger } from "../core/pcp/request.ts";
 import {
   CACHE_TAG,
   type OverviewShared,
   SHARED_TAG,
   type StatusDetails,
-} from "../core/pcp/overview.ts";
-import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
-import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
-import { requireInteger } from "../core/pcp/request.ts";
+} from "../core/pcp/status.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
 /** The frames of a response. */

@@ -1,7 +1,7 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
 import { setTimeout as delay } from "node:timers/promises";
 import { parseProgress } from "../../core/cluster/recovery/recovery_progress.ts";
-import { overviewOf } from "../../core/pcp/overview.ts";
+import { overviewOf } from "../../core/pcp/status.ts";
 import type { PcpClient } from "../../pcp/client.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import type { Progress } from "../cli/progress.ts";

@@ -3,15 +3,15 @@
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
+import { decodeProcessRecord } from "../../core/pcp/records.ts";
+import { nodesOf } from "../../core/pcp/reply_records.ts";
 import {
   type Overview,
   type OverviewCache,
   type OverviewNode,
   type OverviewShared,
   overviewOf,
-} from "../../core/pcp/overview.ts";
-import { decodeProcessRecord } from "../../core/pcp/records.ts";
-import { nodesOf } from "../../core/pcp/reply_records.ts";
+} from "../../core/pcp/status.ts";
 import { type PcpClient, PcpFailure } from "../../pcp/client.ts";
 import {
   type Command,

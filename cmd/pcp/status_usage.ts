@@ -1,6 +1,6 @@
 /** The pool table, pinned clients and read routing of `pgpool pcp status`. */
 
-import type { Overview } from "../../core/pcp/overview.ts";
+import type { Overview } from "../../core/pcp/status.ts";
 import { formatTable } from "../cli/table.ts";
 
 const POOLS_SHOWN = 10;

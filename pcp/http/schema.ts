@@ -1,8 +1,6 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 
 import { z } from "zod";
-import { holderStates } from "../../core/admin/holder.ts";
-import { isolationWork } from "../../core/admin/isolation.ts";
 import {
   blockCommandText,
   DURATION_PATTERN,
@@ -11,9 +9,11 @@ import {
   unblockCommandText,
 } from "../../core/admin/statement_blocks.ts";
 import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
+import { summarySchema, time } from "../../core/admin/summary_schema.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 
 export type { StatementRow, StatementSort, Statements } from "../../core/admin/statement_report.ts";
+export type { NodeSummary, PoolSummary } from "../../core/admin/summary_schema.ts";
 
 const nodeId = z.int().min(0).max(127).describe("node ID");
 const database = z.string().min(1);
@@ -207,158 +207,9 @@ export type ActionInput<N extends ActionName> = z.input<(typeof actions)[N]["inp
 
 // --- Dashboard ---
 
-const time = z.number().describe("milliseconds since the epoch");
 const count = z.number();
 
-const nodeSchema = z.object({
-  node_id: count,
-  hostname: z.string(),
-  port: count,
-  status: z.enum(["unused", "waiting", "up", "down", "quarantine"]),
-  available: z.boolean().describe("whether the server is attached and responds"),
-  role: z.enum(["primary", "standby", "main", "replica"]),
-  weight: count.describe("load balancing weight, 0 to 1"),
-  delay: count.nullable().describe("null if unknown"),
-  delay_unit: z.enum(["bytes", "seconds"]),
-  replication_state: z.string(),
-  replication_sync_state: z.string(),
-  last_status_change: time,
-  statements: count.describe("total since startup"),
-  errors: count,
-  connections: count,
-  connections_in_use: count,
-  wal_fence: z
-    .object({ waits: count, wait_seconds: count, timeouts: count })
-    .describe("waits of reads for this node to replay WAL, since startup"),
-});
-
-const histogramSchema = z.object({
-  bounds: z.array(count).readonly().describe("seconds"),
-  counts: z.array(count).readonly(),
-  sum: count,
-});
-
-const poolSchema = z.object({
-  database: z.string(),
-  user: z.string(),
-  node_id: count.nullable().describe("null for client slots and for a standalone server"),
-  server: z.string().nullable().describe("standalone server"),
-  size: count.describe("without the reserve; num_init_children for client slots"),
-  in_use: count.describe("includes pinned connections"),
-  idle: count,
-  pinned: count,
-  waiting: count,
-  longest_wait_seconds: count,
-  waits: count.describe("total since startup, like the following counters"),
-  wait_seconds: count,
-  timeouts: count,
-});
-export type OverviewPool = z.infer<typeof poolSchema>;
-
-const holderSchema = poolSchema
-  .pick({ database: true, user: true, node_id: true, server: true })
-  .extend({
-    state: z.enum(holderStates),
-    seconds: count.describe("connection time in about the last ten minutes"),
-    share: count.describe("of the pool's connection time, from 0 to 1"),
-    pin_reason: z.string().nullable(),
-    application: z.string().nullable(),
-    pid: count.nullable().describe("one of the sampled clients"),
-    query: z.string().nullable(),
-    query_id: z.string().nullable().describe("as in the statement statistics"),
-  });
-
-const lockSchema = z.object({
-  node_id: count,
-  waiting: count.nullable().describe("server processes behind the head"),
-  lock: z.string().nullable().describe("null if the node could not be checked"),
-  database: z.string().nullable(),
-  pid: count.nullable().describe("the server process at the head of the chain"),
-  user: z.string().nullable(),
-  application: z.string().nullable(),
-  state: z.string().nullable(),
-  transaction_seconds: count.nullable(),
-  terminate: z.string().nullable().describe("the statement that ends the chain"),
-  note: z.string().nullable(),
-});
-
-const isolationSchema = z.object({
-  pools: z
-    .array(
-      z.object({
-        database: z.string(),
-        user: z.string(),
-        totals: z.record(z.enum(isolationWork), count).describe("since startup, on all nodes"),
-      }),
-    )
-    .readonly(),
-  causes: z
-    .array(
-      z.object({
-        database: z.string(),
-        user: z.string(),
-        work: z.enum(isolationWork),
-        count,
-        recent: count.describe("count in about the last ten minutes"),
-        reason: z.string(),
-        description: z.string(),
-        fix: z.string(),
-        function: z.string().nullable(),
-        via: z.string().nullable().describe("what runs the function, such as a trigger"),
-        query: z.string().nullable().describe("without constants, and truncated"),
-      }),
-    )
-    .readonly()
-    .describe("at most 50"),
-});
-
-const readsSchema = z.object({
-  standby: count,
-  primary: count,
-  reasons: z
-    .array(z.object({ reason: z.string(), count, text: z.string() }))
-    .readonly()
-    .describe("why reads used the primary, most frequent first"),
-});
-
-export const overviewSchema = z.object({
-  version: z.string(),
-  started_at: time,
-  now: time,
-  port: count.describe("SQL port"),
-  mode: z.string(),
-  ongoing: z.string().nullable().describe("operation in progress, such as failover"),
-  paused: z.array(z.string()).readonly().describe("databases; `*` is all of them"),
-  nodes: z.array(nodeSchema).readonly(),
-  clients: z.object({
-    places: count,
-    connecting: count,
-    active: count,
-    idle: count,
-    idle_in_transaction: count,
-    waiting: count,
-    longest_wait_seconds: count,
-  }),
-  queries: count.describe("total since startup, like the following counters"),
-  transactions: count,
-  received_bytes: count,
-  sent_bytes: count,
-  requests: histogramSchema.describe("request latency"),
-  own: histogramSchema.describe("request processing time in pgpool"),
-  waits: histogramSchema.describe("time waiting for a client slot or a pooled connection"),
-  pools: z.array(poolSchema).readonly().describe("busiest first"),
-  pins: z
-    .array(z.object({ reason: z.string(), clients: count }))
-    .readonly()
-    .describe("pinned clients, most frequent reason first"),
-  reads: readsSchema.describe("totals since startup; load_balanced counts by current node role"),
-  isolation: isolationSchema.describe("work to isolate clients, highest recent cost first"),
-  holders: z
-    .array(holderSchema)
-    .readonly()
-    .describe("who held the connections of full pools, longest time first"),
-  locks: z.array(lockSchema).readonly().describe("lock chains, while statements are stalled"),
-  cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
+export const overviewSchema = summarySchema.extend({
   watchdog: z
     .object({
       quorum: z.boolean(),
@@ -368,21 +219,8 @@ export const overviewSchema = z.object({
         .readonly(),
     })
     .nullable(),
-  events: z
-    .array(
-      z.object({
-        at: time,
-        node_id: count.nullable(),
-        text: z.string(),
-        cause: z.string().nullable(),
-        failover: z.boolean().describe("a node went out of service, or the primary changed"),
-      }),
-    )
-    .readonly()
-    .describe("oldest first"),
 });
 export type Overview = z.infer<typeof overviewSchema>;
-export type OverviewNode = z.infer<typeof nodeSchema>;
 
 const sessionSchema = z.object({
   client: count.describe("client ID (pool_pid)"),

@@ -6,10 +6,10 @@ import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/base/st
 import { productVersion } from "../../core/base/version.ts";
 import { RecoveryFailed } from "../../core/cluster/recovery/recovery.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
-import { SHARED_TAG } from "../../core/pcp/overview.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
+import { SHARED_TAG } from "../../core/pcp/status.ts";
 import { AT, cluster } from "../core/admin/views.ts";
 import { Fixture, type Peer, type ServiceCall } from "./fixture.ts";
 

@@ -1,6 +1,6 @@
 /** The cluster diagram: pgpools at the top, then the primary or main node, then the other nodes. */
 
-import type { Overview, OverviewNode } from "../schema.ts";
+import type { NodeSummary, Overview } from "../schema.ts";
 import { svg } from "./dom.ts";
 import { bytes, formatCount } from "./units.ts";
 
@@ -19,7 +19,7 @@ export function diagram(
   overview: Overview,
   rates: ReadonlyMap<number, number>,
   availableWidth: number,
-  onNode: (node: OverviewNode) => void,
+  onNode: (node: NodeSummary) => void,
 ): SVGElement {
   const width = Math.max(WIDTH_MIN, availableWidth);
   const perRow = Math.floor((width - 2 * MARGIN + GAP.x) / (BOX.width + GAP.x));
@@ -47,7 +47,7 @@ export function diagram(
   const primaryY = pgpoolRows * rowHeight;
   if (primaries.length > 0) edges.push(edge(`M${middle} ${primaryY - GAP.y}V${primaryY}`));
   rowPositions(primaries.length, width, primaryY).forEach((position, at) => {
-    boxes.push(nodeBox(primaries[at] as OverviewNode, position, rates, maxRate, onNode));
+    boxes.push(nodeBox(primaries[at] as NodeSummary, position, rates, maxRate, onNode));
   });
   standbyRows.forEach((row, at) => {
     const y = (rows + at) * rowHeight;
@@ -105,19 +105,19 @@ const statusClasses: { readonly [status: string]: string } = {
   unused: "",
 };
 
-const statusText = ({ status, available }: OverviewNode): string =>
+const statusText = ({ status, available }: NodeSummary): string =>
   !available && (status === "up" || status === "waiting") ? "unreachable" : status;
 
 /** The API reports every node but the primary as a standby, even a primary that has stopped. */
-export const roleText = ({ role, available }: OverviewNode): string =>
+export const roleText = ({ role, available }: NodeSummary): string =>
   role === "standby" && !available ? "unknown" : role;
 
 function nodeBox(
-  node: OverviewNode,
+  node: NodeSummary,
   position: Point,
   rates: ReadonlyMap<number, number>,
   maxRate: number,
-  onNode: (node: OverviewNode) => void,
+  onNode: (node: NodeSummary) => void,
 ): SVGElement {
   const { node_id, hostname, port } = node;
   const role = roleText(node);
@@ -191,7 +191,7 @@ const text = (content: string, y: number, kind: string, right?: number): SVGElem
 const truncate = (name: string): string =>
   name.length <= 24 ? name : `${name.slice(0, 11)}…${name.slice(-12)}`;
 
-export function lagText({ delay, delay_unit }: OverviewNode): string {
+export function lagText({ delay, delay_unit }: NodeSummary): string {
   if (delay === null) return "lag unknown";
   return delay_unit === "bytes" ? `lag ${bytes(delay)}` : `lag ${Number(delay.toPrecision(2))} s`;
 }

@@ -1,12 +1,12 @@
 /** The dialog with a node's details and actions. */
 
-import type { OverviewNode } from "../schema.ts";
+import type { NodeSummary } from "../schema.ts";
 import { type Confirmation, confirmAction, showDetails } from "./actions.ts";
 import { lagText, roleText } from "./diagram.ts";
 import { h } from "./dom.ts";
 import { formatCount, formatTime } from "./units.ts";
 
-export function showNode(node: OverviewNode, refresh: () => void): void {
+export function showNode(node: NodeSummary, refresh: () => void): void {
   const { node_id, status, hostname, port } = node;
   const role = roleText(node);
   const details: readonly (readonly [string, string])[] = [
@@ -30,7 +30,7 @@ export function showNode(node: OverviewNode, refresh: () => void): void {
   showDetails(`Node ${node_id}`, details, buttons);
 }
 
-function nodeActions({ node_id, role, status, available }: OverviewNode): readonly Confirmation[] {
+function nodeActions({ node_id, role, status, available }: NodeSummary): readonly Confirmation[] {
   const input = { node_id };
   const isLive = status === "up" || status === "waiting";
   const recover: Confirmation = {

@@ -1,6 +1,6 @@
 /** Which pools are full. */
 
-import type { Overview, OverviewPool } from "../schema.ts";
+import type { Overview, PoolSummary } from "../schema.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { counted, milliseconds } from "./units.ts";
 import { badge, emptyState, meter, note, type Tone } from "./widgets.ts";
@@ -22,10 +22,10 @@ export function renderPools({ pools }: Overview): void {
 }
 
 /** Clients also wait below the pool's size, when a limit shared with other pools is reached. */
-const isFull = ({ size, in_use, waiting }: OverviewPool): boolean =>
+const isFull = ({ size, in_use, waiting }: PoolSummary): boolean =>
   waiting > 0 || (size > 0 && in_use >= size);
 
-function poolItem(pool: OverviewPool): HTMLElement {
+function poolItem(pool: PoolSummary): HTMLElement {
   const { user, database, server, node_id, size, in_use, pinned, idle, waiting } = pool;
   const key = (tone: Tone, text: string) => h("span", { class: `key ${tone}` }, text);
   return h(
@@ -59,7 +59,7 @@ function poolItem(pool: OverviewPool): HTMLElement {
   );
 }
 
-function waitTotals({ waits, wait_seconds, timeouts }: OverviewPool): HTMLElement | undefined {
+function waitTotals({ waits, wait_seconds, timeouts }: PoolSummary): HTMLElement | undefined {
   if (waits === 0) return undefined;
   const mean = milliseconds((wait_seconds * 1000) / waits);
   return note(

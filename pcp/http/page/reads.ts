@@ -1,6 +1,6 @@
 /** Why reads go to the primary, and how long they wait for standbys. */
 
-import type { Overview, OverviewNode } from "../schema.ts";
+import type { NodeSummary, Overview } from "../schema.ts";
 import { byId, h, replaceContent } from "./dom.ts";
 import { counted, milliseconds, percent } from "./units.ts";
 import { emptyState, meter, note } from "./widgets.ts";
@@ -30,7 +30,7 @@ export function renderReads({ reads: { primary, standby, reasons }, nodes }: Ove
   );
 }
 
-function fenceItems({ node_id, wal_fence }: OverviewNode): readonly HTMLElement[] {
+function fenceItems({ node_id, wal_fence }: NodeSummary): readonly HTMLElement[] {
   if (wal_fence.waits === 0) return [];
   const { waits, wait_seconds, timeouts } = wal_fence;
   const mean = milliseconds((1000 * wait_seconds) / waits);

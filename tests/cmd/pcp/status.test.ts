@@ -4,8 +4,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { bytes, createStatusCommand, duration, screenText } from "../../../cmd/pcp/status.ts";
 import { formatTime } from "../../../core/base/time.ts";
-import { overviewOf } from "../../../core/pcp/overview.ts";
 import { decodeProcessRecord, type NodeRecord } from "../../../core/pcp/records.ts";
+import { overviewOf } from "../../../core/pcp/status.ts";
 
 const at = 1_795_367_283;
 const node = (change: Partial<NodeRecord>): NodeRecord => ({
