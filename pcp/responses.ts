@@ -1,26 +1,17 @@
 /** Builds PCP responses about nodes, processes, health checks and settings. */
 
-import { pinsOf, poolUsageOf } from "../core/admin/pool_usage.ts";
-import { readRoutesOf } from "../core/admin/read_routes.ts";
 import { healthCheckStatsById } from "../core/admin/show_nodes.ts";
 import { showPoolPools } from "../core/admin/show_processes.ts";
 import { showPoolStatus } from "../core/admin/show_status.ts";
 import { statementReport, statementsQuery } from "../core/admin/statement_report.ts";
+import { summarize } from "../core/admin/summary.ts";
 import type { Table } from "../core/admin/table.ts";
 import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
-import { productVersion } from "../core/base/version.ts";
-import { usesTransactionPooling } from "../core/config/pool_modes.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { requireInteger } from "../core/pcp/request.ts";
-import {
-  CACHE_TAG,
-  type OverviewShared,
-  SHARED_TAG,
-  type StatusDetails,
-} from "../core/pcp/status.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
 /** The frames of a response. */
@@ -114,48 +105,10 @@ const texts = (row: Table["rows"][number]): readonly string[] => row.map((value)
 export const poolStatus = (view: AdminView): Frames =>
   encodeArray("pool_status", showPoolStatus(view).rows.map(texts));
 
-/**
- * An extension to Pgpool-II's protocol: the version, start time, and recent events as (time, node,
- * text) triples. The query cache adds a triple with node `cache` and JSON text. Transaction pooling
- * adds a similar one. A final field, which older clients ignore, has `StatusDetails` as JSON.
- */
+/** An extension to Pgpool-II's protocol: the version, and the status summary as JSON. */
 export function status(services: PcpServices): Frames {
-  const view = services.view();
-  const { startedAt, cluster } = view;
-  const cache = view.cache();
-  const seconds = (ms: number) => String(Math.floor(ms / 1000));
-  const history = services.events();
-  const events = history.flatMap(({ at, node, text }) => [
-    seconds(at),
-    node === undefined ? "" : String(node),
-    text,
-  ]);
-  const stats = [...taggedJson(CACHE_TAG, cache), ...taggedJson(SHARED_TAG, poolingStats(view))];
-  const fields = [productVersion, seconds(startedAt), cluster.mode, ...events, ...stats];
-  const details: StatusDetails = {
-    pools: poolUsageOf(view, Date.now()),
-    pins: pinsOf(view),
-    reads: readRoutesOf(view),
-    causes: history.map(({ cause }) => cause ?? null),
-  };
-  return [encodeTexts("s", [...fields, JSON.stringify(details)])];
-}
-
-const taggedJson = (mark: string, stats: object | undefined): readonly string[] =>
-  stats === undefined ? [] : ["", mark, JSON.stringify(stats)];
-
-function poolingStats(view: AdminView): OverviewShared | undefined {
-  const pools = view.serverPools();
-  if (pools.length === 0 && !usesTransactionPooling(view.config)) return undefined;
-  const sum = (key: "inUse" | "idle" | "waiting", id?: number) =>
-    pools
-      .filter(({ server, node }) => id === undefined || (server === undefined && node === id))
-      .reduce((total, pool) => total + pool[key], 0);
-  const nodes = view.cluster.nodes.map(({ id }) => ({
-    inUse: sum("inUse", id),
-    idle: sum("idle", id),
-  }));
-  return { clients: view.pooledClients().length, waiting: sum("waiting"), nodes };
+  const summary = summarize(services.view(), Date.now(), services.events());
+  return [encodeTexts("s", [summary.version, JSON.stringify(summary)])];
 }
 
 /** JSON records: the totals, then each statement. One document could exceed the frame size limit. */

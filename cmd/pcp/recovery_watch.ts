@@ -1,7 +1,7 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
 import { setTimeout as delay } from "node:timers/promises";
 import { parseProgress } from "../../core/cluster/recovery/recovery_progress.ts";
-import { overviewOf } from "../../core/pcp/status.ts";
+import { decodeSummary } from "../../core/pcp/status.ts";
 import type { PcpClient } from "../../pcp/client.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import type { Progress } from "../cli/progress.ts";
@@ -20,7 +20,7 @@ export async function watchRecovery(
     client = await open();
     while (!signal.aborted) {
       const { texts } = await client.request({ kind: "status" });
-      const last = overviewOf([], [], texts).events.findLast((event) => event.node === node);
+      const last = decodeSummary(texts)?.events.findLast(({ node_id }) => node_id === node);
       const found = last && parseProgress(last.text);
       if (found !== undefined && !signal.aborted) progress.show(found.step, found.share);
       // Rejects only on abort, which ends the loop.

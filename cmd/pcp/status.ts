@@ -1,17 +1,12 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
+import { isSlotPool, type StatusSummary } from "../../core/admin/summary_schema.ts";
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
 import { decodeProcessRecord } from "../../core/pcp/records.ts";
 import { nodesOf } from "../../core/pcp/reply_records.ts";
-import {
-  type Overview,
-  type OverviewCache,
-  type OverviewNode,
-  type OverviewShared,
-  overviewOf,
-} from "../../core/pcp/status.ts";
+import { type PcpStatus, type ProbedNode, statusOf } from "../../core/pcp/status.ts";
 import { type PcpClient, PcpFailure } from "../../pcp/client.ts";
 import {
   type Command,
@@ -137,91 +132,98 @@ async function renderStatus(
   const warn = (line: string) => call.err(`${line}\n`);
   const client = await connectPcp(values, screen.deps, { warn });
   try {
-    const overview = await fetchOverview(client);
-    if (values.json) return `${JSON.stringify(snakeCased(overview))}\n`;
-    return screenText(overview, screen);
+    const status = await fetchStatus(client);
+    return values.json ? `${JSON.stringify(snakeCased(status))}\n` : screenText(status, screen);
   } finally {
     client.close();
   }
 }
 
-async function fetchOverview(client: PcpClient): Promise<Overview> {
+async function fetchStatus(client: PcpClient): Promise<PcpStatus> {
   const nodes = nodesOf(await client.request({ kind: "node_info", argument: "-1" }));
   const { records } = await client.request({ kind: "process_info", argument: "0" });
-  return overviewOf(nodes, records.map(decodeProcessRecord), await fetchStatus(client));
+  return statusOf(nodes, records.map(decodeProcessRecord), await requestSummary(client));
 }
 
-/**
- * Events, cache statistics and other extensions. Must be the last request, because Pgpool-II closes
- * the connection on it.
- */
-async function fetchStatus(client: PcpClient): Promise<readonly string[] | undefined> {
+/** Must be the last request, because Pgpool-II closes the connection on it. */
+async function requestSummary(client: PcpClient): Promise<readonly string[]> {
   try {
     return (await client.request({ kind: "status" })).texts;
   } catch (error) {
-    if (error instanceof PcpFailure) return undefined;
+    if (error instanceof PcpFailure) return [];
     throw error;
   }
 }
 
 const EVENTS_SHOWN = 10;
+const OTHER_VERSION =
+  "shared pools, reads and events are not shown: the running pgpool is another version";
 
 /** Ends with a newline. */
-export function screenText(overview: Overview, screen: Pick<Screen, "now" | "colors">): string {
-  const { server, sessions, pool, shared } = overview;
+export function screenText(status: PcpStatus, screen: Pick<Screen, "now" | "colors">): string {
+  const { version, summary } = status;
   const now = screen.now();
-  const header =
-    server === undefined
-      ? "Pgpool-II"
-      : `pgpool ${server.version}, ${server.mode}, up ${duration(now / 1000 - server.startedAt)}`;
-  const activities = sessions.byActivity.map(
-    ({ activity, count }) => `${count} ${activity.toLowerCase()}`,
-  );
+  const product = version === undefined ? "Pgpool-II" : `pgpool ${version}`;
+  const state = summary && `, ${summary.mode}, up ${duration((now - summary.started_at) / 1000)}`;
   const sections = [
-    `${header}    ${formatTime(now)}`,
-    nodeTable(overview.nodes, screen.colors),
-    ...(overview.pools.length === 0 ? [] : [poolTable(overview)]),
-    [
-      `sessions   ${sessions.busy} of ${sessions.places}${listed(activities)}`,
-      ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
-        return `           ${count} ${printable(user)} in ${printable(database)}`;
-      }),
-      ...(shared && pool.used === 0
-        ? []
-        : [
-            `pool       session mode: ${pool.inUse} in use, ${pool.used - pool.inUse} idle, limit ${pool.places}`,
-          ]),
-      ...(shared ? [transactionPoolLine(shared)] : []),
-      ...pinLines(overview),
-      ...readLines(overview),
-      ...(overview.cache === undefined ? [] : [cacheLine(overview.cache)]),
-    ].join("\n"),
-    ...(server === undefined ? [] : [eventLines(overview)]),
+    `${product}${state ?? ""}    ${formatTime(now)}`,
+    nodeTable(status.nodes, screen.colors),
+    ...(summary?.pools.length ? [poolTable(summary)] : []),
+    [...slotLines(status), ...(summary ? summaryLines(summary) : [])].join("\n"),
+    ...(version === undefined ? [] : [summary ? eventLines(summary) : OTHER_VERSION]),
   ];
   return `${sections.join("\n\n")}\n`;
 }
 
-function transactionPoolLine({ clients, waiting, nodes }: OverviewShared): string {
-  const inUse = nodes.reduce((sum, node) => sum + node.inUse, 0);
-  const idle = nodes.reduce((sum, node) => sum + node.idle, 0);
-  return `pool       transaction mode: ${inUse} in use, ${idle} idle; ${clients} clients, ${waiting} waiting`;
+function slotLines({ sessions, pool, summary }: PcpStatus): readonly string[] {
+  const activities = sessions.byActivity.map(
+    ({ activity, count }) => `${count} ${activity.toLowerCase()}`,
+  );
+  const lines = [
+    `sessions   ${sessions.busy} of ${sessions.places}${listed(activities)}`,
+    ...sessions.byOwner.slice(0, EVENTS_SHOWN).map(({ database, user, count }) => {
+      return `           ${count} ${printable(user)} in ${printable(database)}`;
+    }),
+  ];
+  if (summary && summary.clients.shared !== null && pool.used === 0) return lines;
+  const usage = `${pool.inUse} in use, ${pool.used - pool.inUse} idle, limit ${pool.places}`;
+  return [...lines, `pool       session mode: ${usage}`];
 }
 
-function cacheLine({ hits, misses, entries, bytes: size, forgotten }: OverviewCache): string {
-  const lookups = hits + misses;
-  const ratio = lookups === 0 ? 0 : Math.round((100 * hits) / lookups);
-  const invalidatedCount = Object.values(forgotten).reduce((sum, count) => sum + count, 0);
-  return `cache      ${entries} results in ${bytes(size)}, hit ratio ${ratio} % of ${lookups} reads, ${invalidatedCount} invalidated`;
+const summaryLines = (summary: StatusSummary): readonly string[] => [
+  ...sharedPoolLines(summary),
+  ...pinLines(summary),
+  ...readLines(summary),
+  ...cacheLines(summary),
+];
+
+function sharedPoolLines({ clients, pools }: StatusSummary): readonly string[] {
+  if (clients.shared === null) return [];
+  const shared = pools.filter((pool) => !isSlotPool(pool));
+  const sum = (key: "in_use" | "idle" | "waiting") =>
+    shared.reduce((total, pool) => total + pool[key], 0);
+  return [
+    `pool       transaction mode: ${sum("in_use")} in use, ${sum("idle")} idle; ${clients.shared} clients, ${sum("waiting")} waiting`,
+  ];
+}
+
+function cacheLines({ cache }: StatusSummary): readonly string[] {
+  if (cache === null) return [];
+  const lookups = cache.hits + cache.misses;
+  const ratio = lookups === 0 ? 0 : Math.round((100 * cache.hits) / lookups);
+  return [
+    `cache      ${cache.entries} results in ${bytes(cache.bytes)}, hit ratio ${ratio} % of ${lookups} reads, ${cache.invalidated} invalidated`,
+  ];
 }
 
 const listed = (parts: readonly string[]): string =>
   parts.length === 0 ? "" : `: ${parts.join(", ")}`;
 
-function eventLines({ events }: Overview): string {
+function eventLines({ events }: StatusSummary): string {
   if (events.length === 0) return "no events since startup";
   const latest = events.slice(-EVENTS_SHOWN).reverse();
   const lines = latest.map(({ at, text, cause }) => {
-    return `${formatTime(at * 1000)}  ${text}${cause === undefined ? "" : ` (${printable(cause)})`}`;
+    return `${formatTime(at)}  ${text}${cause === null ? "" : ` (${printable(cause)})`}`;
   });
   return ["last events", ...lines].join("\n");
 }
@@ -231,7 +233,7 @@ const nodeColumns = [
   ...["connections", "since"],
 ];
 
-function nodeTable(nodes: readonly OverviewNode[], colors: boolean): string {
+function nodeTable(nodes: readonly ProbedNode[], colors: boolean): string {
   const text = formatTable({ columns: nodeColumns, rows: nodes.map(nodeCells) });
   if (!colors) return text;
   const headLines = 2;
@@ -244,7 +246,7 @@ function nodeTable(nodes: readonly OverviewNode[], colors: boolean): string {
     .join("\n");
 }
 
-function nodeCells(node: OverviewNode): readonly string[] {
+function nodeCells(node: ProbedNode): readonly string[] {
   const role = node.pgRole === node.role || node.pgRole === "unknown" ? "" : ` (is ${node.pgRole})`;
   const states = [node.replicationState, node.replicationSyncState].filter((state) => state !== "");
   return [
@@ -261,7 +263,7 @@ function nodeCells(node: OverviewNode): readonly string[] {
   ];
 }
 
-function delayText({ delay, delayByTime }: OverviewNode): string {
+function delayText({ delay, delayByTime }: ProbedNode): string {
   if (delay === Number.POSITIVE_INFINITY) return "unknown";
   return delayByTime ? `${(delay / 1_000_000).toFixed(3)} s` : bytes(delay);
 }
@@ -271,7 +273,7 @@ const yellow = "\x1b[33m";
 const red = "\x1b[31m";
 
 /** Green: up, with the expected role. Red: down. Yellow: the rest. */
-function colorOf({ status, pgStatus, role, pgRole }: OverviewNode): string {
+function colorOf({ status, pgStatus, role, pgRole }: ProbedNode): string {
   if (status === "down") return red;
   const agrees = pgRole === role || pgRole === "unknown";
   return status === "up" && pgStatus !== "down" && agrees ? green : yellow;

@@ -1,6 +1,6 @@
 /** The pool table, pinned clients and read routing of `pgpool pcp status`. */
 
-import type { Overview } from "../../core/pcp/status.ts";
+import type { StatusSummary } from "../../core/admin/summary_schema.ts";
 import { formatTable } from "../cli/table.ts";
 
 const POOLS_SHOWN = 10;
@@ -17,20 +17,20 @@ const poolColumns = [
 const waitText = (seconds: number): string =>
   seconds < 1 ? `${(seconds * 1000).toFixed(1)} ms` : `${seconds.toFixed(1)} s`;
 
-export function poolTable({ pools }: Overview): string {
+export function poolTable({ pools }: StatusSummary): string {
   const rows = pools
     .slice(0, POOLS_SHOWN)
     .map((pool) =>
       [
         pool.database,
         pool.user,
-        pool.server ?? pool.node ?? "all",
-        `${pool.inUse} of ${pool.size}`,
+        pool.server ?? pool.node_id ?? "all",
+        `${pool.in_use} of ${pool.size}`,
         pool.pinned,
         pool.idle,
-        pool.waiting === 0 ? 0 : `${pool.waiting} (${waitText(pool.longestWaitSeconds)})`,
+        pool.waiting === 0 ? 0 : `${pool.waiting} (${waitText(pool.longest_wait_seconds)})`,
         pool.waits,
-        pool.waits === 0 ? "" : waitText(pool.waitSeconds / pool.waits),
+        pool.waits === 0 ? "" : waitText(pool.wait_seconds / pool.waits),
         pool.timeouts,
       ].map((cell) => printable(String(cell))),
     );
@@ -39,13 +39,12 @@ export function poolTable({ pools }: Overview): string {
   return omitted === 0 ? table : `${table}\n(${omitted} more with --json)`;
 }
 
-export function pinLines({ pins }: Overview): readonly string[] {
+export function pinLines({ pins }: StatusSummary): readonly string[] {
   const parts = pins.map(({ reason, clients }) => `${clients} by ${printable(reason)}`);
   return parts.length === 0 ? [] : [`pinned     ${parts.join(", ")}`];
 }
 
-export function readLines({ reads }: Overview): readonly string[] {
-  if (reads === undefined) return [];
+export function readLines({ reads }: StatusSummary): readonly string[] {
   const total = reads.primary + reads.standby;
   if (total === 0) return [];
   const share = (count: number) => `${Math.round((100 * count) / total)} %`;

@@ -3,6 +3,7 @@
 import { roleOf } from "../base/state.ts";
 import { productVersion } from "../base/version.ts";
 import { isAvailable } from "../cluster/health/readiness.ts";
+import { usesTransactionPooling } from "../config/pool_modes.ts";
 import { connectionsOf, waitersOf } from "./clients.ts";
 import type { ClusterEvent } from "./events.ts";
 import {
@@ -63,6 +64,7 @@ export function summarize(
             misses: cache.selects,
             entries: cache.entries,
             bytes: cache.usedSize,
+            invalidated: Object.values(cache.forgotten).reduce((total, count) => total + count, 0),
           },
     events: events.map(({ at, node, text, cause, isFailover }) => ({
       at,
@@ -187,6 +189,7 @@ function countsOf(view: AdminView, now: number): StatusSummary["clients"] {
   const countByStatus = (activity: string) =>
     all.filter(({ status }) => status === activity).length;
   const waiting = waitersOf(view, now);
+  const hasSharedPools = view.serverPools().length > 0 || usesTransactionPooling(view.config);
   return {
     places: processes.length,
     connecting: countByStatus("Connecting"),
@@ -195,5 +198,6 @@ function countsOf(view: AdminView, now: number): StatusSummary["clients"] {
     idle_in_transaction: countByStatus("Idle in transaction"),
     waiting: waiting.reduce((sum, { count }) => sum + count, 0),
     longest_wait_seconds: Math.max(0, ...waiting.map(({ longestMs }) => longestMs)) / 1000,
+    shared: hasSharedPools ? view.pooledClients().length : null,
   };
 }

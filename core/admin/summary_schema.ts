@@ -52,6 +52,10 @@ const poolSchema = z.object({
 });
 export type PoolSummary = z.infer<typeof poolSchema>;
 
+/** Whether the row describes client slots rather than a shared pool. */
+export const isSlotPool = ({ node_id, server }: PoolSummary): boolean =>
+  node_id === null && server === null;
+
 const holderSchema = poolSchema
   .pick({ database: true, user: true, node_id: true, server: true })
   .extend({
@@ -135,6 +139,7 @@ export const summarySchema = z.object({
     idle_in_transaction: count,
     waiting: count,
     longest_wait_seconds: count,
+    shared: count.nullable().describe("clients of shared pools; null without such pools"),
   }),
   queries: count.describe("total since startup, like the following counters"),
   transactions: count,
@@ -155,7 +160,9 @@ export const summarySchema = z.object({
     .readonly()
     .describe("who held the connections of full pools, longest time first"),
   locks: z.array(lockSchema).readonly().describe("lock chains, while statements are stalled"),
-  cache: z.object({ hits: count, misses: count, entries: count, bytes: count }).nullable(),
+  cache: z
+    .object({ hits: count, misses: count, entries: count, bytes: count, invalidated: count })
+    .nullable(),
   events: z
     .array(
       z.object({

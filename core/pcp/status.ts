@@ -1,17 +1,15 @@
 /**
- * Data for `pgpool pcp status`. Nodes, sessions and pooled connections come from requests that
- * Pgpool-II also supports; recent events and the rest come from a pgpool-specific request.
+ * Data for `pgpool pcp status`. Nodes and client slots come from requests that Pgpool-II also
+ * supports. The rest is the status summary.
  */
 
-import { z } from "zod";
+import { type StatusSummary, summarySchema } from "../admin/summary_schema.ts";
 import { type NodeRecord, type ProcessRecord, roleNames, statusName } from "./records.ts";
 
-export type Overview = Omit<StatusDetails, "causes"> & {
+export type PcpStatus = {
   /** Undefined for Pgpool-II. */
-  readonly server:
-    | { readonly version: string; readonly startedAt: number; readonly mode: string }
-    | undefined;
-  readonly nodes: readonly OverviewNode[];
+  readonly version: string | undefined;
+  readonly nodes: readonly ProbedNode[];
   readonly sessions: {
     /** Client slots (num_init_children). */
     readonly places: number;
@@ -26,18 +24,11 @@ export type Overview = Omit<StatusDetails, "causes"> & {
   };
   /** The sets of server connections in the pool. */
   readonly pool: { readonly places: number; readonly used: number; readonly inUse: number };
-  /**
-   * Undefined without transaction pooling. These connections count in `nodes`, but not in
-   * `sessions` or `pool`.
-   */
-  readonly shared?: OverviewShared | undefined;
-  /** Undefined when the query cache is off, and for Pgpool-II. */
-  readonly cache: OverviewCache | undefined;
-  /** The oldest first; empty for Pgpool-II. */
-  readonly events: readonly OverviewEvent[];
+  /** Undefined for Pgpool-II, and for a version of pgpool with another format. */
+  readonly summary: StatusSummary | undefined;
 };
 
-export type OverviewNode = {
+export type ProbedNode = {
   readonly id: number;
   readonly hostname: string;
   readonly port: number;
@@ -57,96 +48,26 @@ export type OverviewNode = {
   readonly connectionsInUse: number;
 };
 
-/** Sent in an event's node field to tag the cache statistics. */
-export const CACHE_TAG = "cache";
-/** Likewise for the transaction pool statistics. */
-export const SHARED_TAG = "shared";
+/** `texts` is the response to the status request: the version, then the summary. */
+export const decodeSummary = (texts: readonly string[]): StatusSummary | undefined =>
+  summarySchema.safeParse(JSON.parse(texts[1] ?? "null")).data;
 
-const count = z.number().catch(0);
-
-const sharedStats = z.object({
-  clients: count,
-  waiting: count,
-  /** By node id. */
-  nodes: z.array(z.object({ inUse: count, idle: count })).catch([]),
-});
-
-export type OverviewShared = Readonly<z.infer<typeof sharedStats>>;
-
-/**
- * Query cache statistics. Values that another release omits default to 0. All but `entries` and
- * `bytes` are counters since startup. `forgotten` counts invalidations by cause.
- */
-const cacheStatistics = z
-  .object({
-    ...{ hits: count, selects: count, entries: count, usedSize: count },
-    ...{ evicted: count, expired: count, forgotten: z.record(z.string(), count).catch({}) },
-  })
-  .transform(({ hits, selects: misses, entries, usedSize: bytes, ...rest }) => {
-    return { hits, misses, entries, bytes, ...rest };
-  });
-
-export type OverviewCache = Readonly<z.infer<typeof cacheStatistics>>;
-
-const listOf = <T extends z.ZodType>(item: T) => z.array(item).readonly().catch([]);
-
-/** See `PoolUsage`, `PinCount` and `ReadRoutes`. Empty for Pgpool-II and older releases. */
-const statusDetails = z.object({
-  pools: listOf(
-    z.object({
-      ...{ database: z.string(), user: z.string() },
-      ...{ node: z.number().optional(), server: z.string().optional() },
-      ...{ size: count, inUse: count, idle: count, pinned: count, waiting: count },
-      ...{ longestWaitSeconds: count, waits: count, waitSeconds: count, timeouts: count },
-    }),
-  ),
-  pins: listOf(z.object({ reason: z.string(), clients: count })),
-  reads: z
-    .object({
-      standby: count,
-      primary: count,
-      reasons: listOf(z.object({ reason: z.string(), count, text: z.string() })),
-    })
-    .optional(),
-  /** One for each event. */
-  causes: listOf(z.string().nullable()),
-});
-
-export type StatusDetails = Readonly<z.infer<typeof statusDetails>>;
-
-/** `at` is in seconds since the epoch. */
-type OverviewEvent = {
-  readonly at: number;
-  readonly node: number | undefined;
-  readonly text: string;
-  readonly cause?: string | undefined;
-};
-
-/** `own` is the response to the pgpool-specific status request; undefined for Pgpool-II. */
-export function overviewOf(
+/** `texts` is empty for Pgpool-II, which lacks the status request. */
+export function statusOf(
   nodes: readonly NodeRecord[],
   processes: readonly ProcessRecord[],
-  own: readonly string[] | undefined,
-): Overview {
+  texts: readonly string[],
+): PcpStatus {
   const places = new Set(processes.map((row) => row.get("pool_pid")));
   const sets = new Map(processes.map((row) => [setOf(row), row]));
   const used = [...sets.values()].filter(isUsed);
-  const [version = "", startedAt = "", mode = "", ...events] = own ?? [];
-  const shared = sharedStats.optional().parse(taggedJson(events, SHARED_TAG));
-  const details = events.length % 3 === 1 ? events.pop() : undefined;
-  const { pools, pins, reads, causes } = statusDetails.parse(JSON.parse(details ?? "{}"));
+  const summary = decodeSummary(texts);
   return {
-    server: own && { version, startedAt: Number(startedAt), mode },
-    nodes: nodes.map((node, id) => overviewNode(node, id, processes, shared?.nodes[id])),
+    version: texts[0],
+    nodes: nodes.map((node, id) => probedNode(node, id, processes, summary)),
     sessions: { places: places.size, ...sessionsOf(processes) },
     pool: { places: sets.size, used: used.length, inUse: used.filter(isConnected).length },
-    shared,
-    cache: cacheStatistics.optional().parse(taggedJson(events, CACHE_TAG)),
-    events: eventsOf(events).map((event, at) => ({ ...event, cause: causes[at] ?? undefined })),
-    // --json prints undefined keys as null, and omits missing ones.
-    pools: pools.map((pool) => ({ ...pool, node: pool.node, server: pool.server })),
-    pins,
-    reads,
+    summary,
   };
 }
 
@@ -155,16 +76,18 @@ const setOf = (row: ProcessRecord): string => `${row.get("pool_pid")} ${row.get(
 const isUsed = (row: ProcessRecord): boolean => row.get("database") !== "";
 const isConnected = (row: ProcessRecord): boolean => row.get("pool_connected") === "1";
 
-function overviewNode(
+function probedNode(
   node: NodeRecord,
   id: number,
   processes: readonly ProcessRecord[],
-  shared = { inUse: 0, idle: 0 },
-): OverviewNode {
+  summary: StatusSummary | undefined,
+): ProbedNode {
   const own = processes.filter(
     (row) =>
       isUsed(row) && row.get("backend_id") === String(id) && row.get("pool_backendpid") !== "0",
   );
+  // The process records lack the connections of shared pools.
+  const all = summary?.nodes.find(({ node_id }) => node_id === id);
   const { hostname, port, weight, delay, delayByTime, lastStatusChange } = node;
   return {
     id,
@@ -180,8 +103,8 @@ function overviewNode(
     replicationState: node.replicationState ?? "",
     replicationSyncState: node.replicationSyncState ?? "",
     lastStatusChange,
-    pooledConnections: own.length + shared.inUse + shared.idle,
-    connectionsInUse: own.filter(isConnected).length + shared.inUse,
+    pooledConnections: all?.connections ?? own.length,
+    connectionsInUse: all?.connections_in_use ?? own.filter(isConnected).length,
   };
 }
 
@@ -215,19 +138,4 @@ function countEach(values: readonly string[]): ReadonlyMap<string, number> {
   const counts = new Map<string, number>();
   for (const value of values) counts.set(value, (counts.get(value) ?? 0) + 1);
   return counts;
-}
-
-function taggedJson(texts: readonly string[], tag: string): unknown {
-  const at = texts.indexOf(tag);
-  return at % 3 === 1 ? JSON.parse(texts[at + 1] ?? "{}") : undefined;
-}
-
-function eventsOf(texts: readonly string[]): readonly OverviewEvent[] {
-  const events: OverviewEvent[] = [];
-  for (let at = 0; at + 2 < texts.length; at += 3) {
-    const [time = "", node = "", text = ""] = texts.slice(at, at + 3);
-    if (node === CACHE_TAG || node === SHARED_TAG) continue;
-    events.push({ at: Number(time), node: node === "" ? undefined : Number(node), text });
-  }
-  return events;
 }

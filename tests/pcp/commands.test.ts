@@ -9,7 +9,7 @@ import { PcpError } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
-import { SHARED_TAG } from "../../core/pcp/status.ts";
+import { decodeSummary } from "../../core/pcp/status.ts";
 import { AT, cluster } from "../core/admin/views.ts";
 import { Fixture, type Peer, type ServiceCall } from "./fixture.ts";
 
@@ -258,21 +258,22 @@ describe("information requests", () => {
     const reply = await ask(new Fixture({ services: { events: () => events } }), {
       kind: "status",
     });
-    const at = AT / 1000;
-    const own = [productVersion, String(at), "streaming_replication"];
-    const received = [String(at), "1", "node 1 is down, was up", String(at + 1), "", "no primary"];
-    expect(reply?.texts.slice(0, -1)).toEqual([...own, ...received]);
-    expect(JSON.parse(reply?.texts.at(-1) ?? "")).toMatchObject({
-      pools: [{ database: "app", user: "ann", size: 2, inUse: 1 }],
-      causes: [null, null],
+    expect(reply?.texts[0]).toBe(productVersion);
+    expect(decodeSummary(reply?.texts ?? [])).toMatchObject({
+      started_at: AT,
+      mode: "streaming_replication",
+      pools: [{ database: "app", user: "ann", size: 2, in_use: 1 }],
+      events: [
+        { at: AT, node_id: 1, text: "node 1 is down, was up", cause: null },
+        { at: AT + 1999, node_id: null, text: "no primary", cause: null },
+      ],
     });
   });
 
   test("the status reports transaction pooling before the first client", async () => {
     const fixture = new Fixture({ config: { pool_mode: "transaction" } });
     const texts = (await ask(fixture, { kind: "status" }))?.texts ?? [];
-    expect(texts).toContain(SHARED_TAG);
-    expect(JSON.parse(texts[texts.indexOf(SHARED_TAG) + 1] ?? "")).toMatchObject({ clients: 0 });
+    expect(decodeSummary(texts)?.clients.shared).toBe(0);
   });
 
   test("watchdog, by node id", async () => {

@@ -3,9 +3,13 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { bytes, createStatusCommand, duration, screenText } from "../../../cmd/pcp/status.ts";
+import { summarize } from "../../../core/admin/summary.ts";
+import type { AdminView } from "../../../core/admin/view.ts";
+import { nodeId } from "../../../core/base/state.ts";
 import { formatTime } from "../../../core/base/time.ts";
 import { decodeProcessRecord, type NodeRecord } from "../../../core/pcp/records.ts";
-import { overviewOf } from "../../../core/pcp/status.ts";
+import { statusOf } from "../../../core/pcp/status.ts";
+import { view } from "../../core/admin/views.ts";
 
 const at = 1_795_367_283;
 const node = (change: Partial<NodeRecord>): NodeRecord => ({
@@ -36,13 +40,18 @@ const processes = [0, 1].flatMap((backend) => [
   place(13, 0, backend, "Wait for connection", "app/ann"),
   place(13, 1, backend, "Wait for connection"),
 ]);
-const own = ["1.2.3", String(at - 90_061), "streaming_replication"];
-const events = [String(at), "2", "node 2 (db:5432) is down, was up"];
+/** The response to the status request. */
+function response(changes: Partial<AdminView> = {}): readonly string[] {
+  const events = [{ at: at * 1000, node: nodeId(2), text: "node 2 (db:5432) is down, was up" }];
+  const summary = summarize({ ...view, startedAt: (at - 90_061) * 1000, ...changes }, 0, events);
+  const reads = { standby: 0, primary: 0, reasons: [] };
+  return ["1.2.3", JSON.stringify({ ...summary, nodes: [], pools: [], reads })];
+}
 
-describe("an overview", () => {
-  const overview = overviewOf(nodes, processes, [...own, ...events]);
+describe("the status", () => {
+  const status = statusOf(nodes, processes, response());
   test("counts sessions once, however many sets and nodes they have", () => {
-    expect(overview.sessions).toEqual({
+    expect(status.sessions).toEqual({
       places: 3,
       busy: 2,
       byActivity: [
@@ -53,8 +62,8 @@ describe("an overview", () => {
     });
   });
   test("counts sets once, and each node's connections", () => {
-    expect(overview.pool).toEqual({ places: 6, used: 4, inUse: 2 });
-    const counts = overview.nodes.map((one) => [one.pooledConnections, one.connectionsInUse]);
+    expect(status.pool).toEqual({ places: 6, used: 4, inUse: 2 });
+    const counts = status.nodes.map((one) => [one.pooledConnections, one.connectionsInUse]);
     expect(counts).toEqual([
       [4, 2],
       [4, 2],
@@ -62,19 +71,22 @@ describe("an overview", () => {
     ]);
   });
   test("of Pgpool-II has neither a start time nor events", () => {
-    const theirs = overviewOf(nodes, processes, undefined);
-    expect([theirs.server, theirs.events]).toEqual([undefined, []]);
+    const theirs = statusOf(nodes, processes, []);
+    expect([theirs.version, theirs.summary]).toEqual([undefined, undefined]);
     expect(screenText(theirs, { now: () => at * 1000, colors: false })).not.toContain("events");
   });
-  test("has the statistics of the query cache, and 0 for those that another release does not send", () => {
-    const sent = { hits: 30, selects: 10, entries: 4, usedSize: 2048, forgotten: { command: 2 } };
-    const cache = ["", "cache", JSON.stringify({ ...sent, parts: [] })];
-    const shown = overviewOf(nodes, processes, [...own, ...events, ...cache]);
-    expect(shown.cache).toEqual({
-      ...{ hits: 30, misses: 10, entries: 4, bytes: 2048, evicted: 0, expired: 0 },
-      forgotten: { command: 2 },
+  test("of 0.6.0 has its nodes and version, and says what is missing", () => {
+    const older = statusOf(nodes, processes, ["0.6.0", String(at), "raw", "{}"]);
+    const text = screenText(older, { now: () => at * 1000, colors: false });
+    expect(text).toMatch(/^pgpool 0\.6\.0 .*db:5432.*not shown: .* another version\n$/s);
+  });
+  test("has the statistics of the query cache", () => {
+    const cache = () => ({
+      ...{ hits: 30, selects: 10, entries: 4, usedSize: 2048, forgotten: { command: 2 } },
+      ...{ hashEntries: 0, usedHashEntries: 0, freeSize: 0, fragmentSize: 0 },
+      ...{ added: 6, evicted: 0, expired: 0 },
     });
-    expect(shown.events).toHaveLength(1);
+    const shown = statusOf(nodes, processes, response({ cache }));
     const text = screenText(shown, { now: () => at * 1000, colors: false });
     expect(text).toContain(
       "cache      4 results in 2.0 kB, hit ratio 75 % of 40 reads, 2 invalidated",
@@ -82,7 +94,7 @@ describe("an overview", () => {
   });
   test("of a server before 4.3 includes connected clients", () => {
     const old = decodeProcessRecord("11 app ann 1 1 3 0 1 0 900 1".split(" "));
-    expect(overviewOf([], [old], undefined).sessions).toMatchObject({
+    expect(statusOf([], [old], []).sessions).toMatchObject({
       busy: 1,
       byActivity: [{ activity: "connected", count: 1 }],
     });
@@ -90,8 +102,8 @@ describe("an overview", () => {
 });
 
 test("the screen", () => {
-  const overview = overviewOf(nodes, processes, [...own, ...events]);
-  const text = screenText(overview, { now: () => at * 1000, colors: false });
+  const status = statusOf(nodes, processes, response());
+  const text = screenText(status, { now: () => at * 1000, colors: false });
   const now = formatTime(at * 1000);
   expect(text).toBe(`pgpool 1.2.3, streaming_replication, up 1 d 01:01:01    ${now}
 
@@ -112,14 +124,14 @@ ${now}  node 2 (db:5432) is down, was up
 
 test("control characters in names are replaced", () => {
   const evil = place(11, 0, 0, "Idle", "a\x1b[2J/b\n", "1");
-  const text = screenText(overviewOf(nodes, [evil], undefined), { now: () => 0, colors: false });
+  const text = screenText(statusOf(nodes, [evil], []), { now: () => 0, colors: false });
   expect(text).toContain("1 b? in a?[2J\n");
 });
 
 test("on a terminal a node that is down is red, a degraded one yellow, the others green", () => {
   const doubtful = node({ role: 2, pgRole: "standby" });
-  const overview = overviewOf([...nodes, doubtful], [], undefined);
-  const text = screenText(overview, { now: () => 0, colors: true });
+  const status = statusOf([...nodes, doubtful], [], []);
+  const text = screenText(status, { now: () => 0, colors: true });
   const colours = text.split("\x1b[").flatMap((part) => {
     const [, colour, id] = /^(3\d)m (\d)/.exec(part) ?? [];
     return colour === undefined ? [] : [`${id} ${colour}`];
