@@ -25,7 +25,7 @@ const LOOKUP_TIMEOUT_MS = 10_000;
 export type WorkloadResult = Workload | "other_version";
 
 /** By node, the number of processes that wait for a lock. Infinite if the server is full. */
-export type LockWaiterCounts = ReadonlyMap<number | undefined, number>;
+export type LockWaiterCounts = ReadonlyMap<number, number>;
 
 export async function readWorkload(pgpool: Backend): Promise<WorkloadResult> {
   const [row] = await queryRows(pgpool, "SHOW pool_workload");
@@ -62,10 +62,11 @@ export async function analyzeWorkload(
     }
   }
   // A lock has its own advice, and a larger pool would not help.
-  const pools = workload.pools.filter(
-    ({ server, node, size }) => server !== undefined || (lockWaiters.get(node) ?? 0) < size / 2,
+  const pools = workload.summary.pools.filter(
+    ({ node_id, size }) => node_id === null || (lockWaiters.get(node_id) ?? 0) < size / 2,
   );
-  return [...workloadAdvice({ ...workload, pools }, login.user, checked), ...ofCatalogs];
+  const summary = { ...workload.summary, pools };
+  return [...workloadAdvice({ ...workload, summary }, login.user, checked), ...ofCatalogs];
 }
 
 /** Omits built-in and extension functions, which users should not alter. */

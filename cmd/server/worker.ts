@@ -392,7 +392,12 @@ const localShowCommands: readonly string[] = [
   "pool_cache_stats",
 ];
 
-const clientShowCommands: readonly string[] = ["pool_processes", "pool_pools", "pool_clients"];
+const clientShowCommands: readonly string[] = [
+  "pool_processes",
+  "pool_pools",
+  "pool_clients",
+  "pool_workload",
+];
 
 const needsStatements = ({ statement }: StatementAnalysis): boolean =>
   statement.kind === "show" && ["pool_statements", "pool_workload"].includes(statement.name);

@@ -2,11 +2,14 @@
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { isolationWork } from "./isolation.ts";
-import { type IsolationCount, recentCost } from "./isolation_counts.ts";
+import { recentCost } from "./isolation_counts.ts";
 import { isolationReasons } from "./isolation_reasons.ts";
-import type { Workload } from "./workload.ts";
+import { poolKey } from "./pool_usage.ts";
+import type { StatusSummary } from "./summary_schema.ts";
 
-type Pool = Workload["isolation"][number];
+type Isolation = StatusSummary["isolation"];
+type Cause = Isolation["causes"][number];
+type Pool = Isolation["pools"][number] & { readonly causes: readonly Cause[] };
 
 /** Smaller samples are dominated by manual queries. */
 const RECENT_MIN = 500;
@@ -19,20 +22,28 @@ const SOURCE_SHARE_MIN = 0.1;
 const SOURCES_MAX = 3;
 const QUERY_LENGTH_MAX = 100;
 
-const sumRecent = (counts: readonly IsolationCount[]): number =>
+/** Each pool with its own causes, by `poolKey` of its database and user. */
+export function isolationByPool({ pools, causes }: Isolation): ReadonlyMap<string, Pool> {
+  const groups = Map.groupBy(causes, poolKey);
+  return new Map(
+    pools.map((pool) => [poolKey(pool), { ...pool, causes: groups.get(poolKey(pool)) ?? [] }]),
+  );
+}
+
+const sumRecent = (counts: readonly Cause[]): number =>
   counts.reduce((sum, { recent }) => sum + recent, 0);
 
 const perTransaction = (value: number, pool: Pool): number =>
-  value / Math.max(1, pool.recentTransactions);
+  value / Math.max(1, pool.recent_transactions);
 
 /** The counts of each reason that deserves advice, the costliest first. */
 function significantReasons(pool: Pool) {
-  return [...Map.groupBy(pool.counts, ({ reason }) => reason)]
+  return [...Map.groupBy(pool.causes, ({ reason }) => reason)]
     .map(([reason, counts]) => {
       return { reason, counts, overhead: perTransaction(recentCost(counts), pool) };
     })
     .filter(({ reason, counts, overhead }) => {
-      const isSustained = counts.some(({ activeMinutes }) => activeMinutes > BURST_MINUTES_MAX);
+      const isSustained = counts.some(({ active_minutes }) => active_minutes > BURST_MINUTES_MAX);
       if (isolationReasons[reason].isBursty && !isSustained) return false;
       return sumRecent(counts) >= RECENT_MIN && overhead >= OVERHEAD_MIN;
     })
@@ -57,7 +68,7 @@ export function isolationAdvice(pool: Pool, user: string): readonly Advice[] {
       message: `${name} needs ${ratesOf(counts, pool)} per 100 transactions (${reason})`,
       fix: [
         ...subjects.map((subject) => `${subject} ${description}.`),
-        ...(pool.isRedacted ? [hidden] : []),
+        ...(pool.redacted ? [hidden] : []),
         fix,
       ].join("\n"),
     };
@@ -65,7 +76,7 @@ export function isolationAdvice(pool: Pool, user: string): readonly Advice[] {
 }
 
 /** Such as `98 probes and 98 resets`. */
-function ratesOf(counts: readonly IsolationCount[], pool: Pool): string {
+function ratesOf(counts: readonly Cause[], pool: Pool): string {
   return isolationWork
     .flatMap((work) => {
       const recent = sumRecent(counts.filter((count) => count.work === work));
@@ -75,7 +86,7 @@ function ratesOf(counts: readonly IsolationCount[], pool: Pool): string {
     .join(" and ");
 }
 
-function mainSources(counts: readonly IsolationCount[]): string[] {
+function mainSources(counts: readonly Cause[]): string[] {
   const costMin = recentCost(counts) * SOURCE_SHARE_MIN;
   return [...Map.groupBy(counts, sourceOf)]
     .map(([source, group]) => ({ source, cost: recentCost(group) }))
@@ -85,8 +96,8 @@ function mainSources(counts: readonly IsolationCount[]): string[] {
     .map(({ source }) => source);
 }
 
-function sourceOf({ function: name, via, query }: IsolationCount): string {
-  if (name !== "") return printableLine(`Function ${name}${via && `, run by ${via},`}`);
-  if (via !== "") return printableLine(`The ${via}`);
-  return query && `Statement "${printableLine(query, QUERY_LENGTH_MAX)}"`;
+function sourceOf({ function: name, via, query }: Cause): string {
+  if (name !== null) return printableLine(`Function ${name}${via ? `, run by ${via},` : ""}`);
+  if (via !== null) return printableLine(`The ${via}`);
+  return query === null ? "" : `Statement "${printableLine(query, QUERY_LENGTH_MAX)}"`;
 }

@@ -1,7 +1,7 @@
 /** The rules by which `pgpool doctor` names the stored code that pins clients. */
 import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
-import type { Workload } from "./workload.ts";
+import type { PoolSummary } from "./summary_schema.ts";
 
 export const COMPUTED_SETTING_PIN = "set_config() of a computed name";
 export const TOO_MANY_SETTINGS_PIN = "too many custom settings";
@@ -16,9 +16,9 @@ const AVOID_STATE =
   "Avoid that session state, or give these clients pool_mode = session with user_pool_mode_list.";
 
 /** Reported from the first pinned client on, since each client that runs the code will be pinned. */
-export function codePinAdvice(pools: Workload["pools"]): readonly Advice[] {
-  return pools.flatMap(({ user, database, pinReasons }) =>
-    pinReasons.flatMap((reason): Advice[] => {
+export function codePinAdvice(pools: readonly PoolSummary[]): readonly Advice[] {
+  return pools.flatMap(({ user, database, pin_reasons }) =>
+    pin_reasons.flatMap((reason): Advice[] => {
       const [, state, code] = /^(.+?) in (.+)/.exec(reason) ?? [];
       if (code === undefined) return [];
       const message = `${code} pins clients of user "${user}" and database "${database}": ${state}`;

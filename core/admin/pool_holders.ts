@@ -13,7 +13,7 @@ export const totalSeconds = (holders: readonly HolderTime[]): number =>
   holders.reduce((sum, { seconds }) => sum + seconds, 0);
 
 /** Sums the time of each group, the longest first. Its first holder supplies the other fields. */
-export const sumHoldersBy = <T extends HolderTime>(
+const sumHoldersBy = <T extends HolderTime>(
   holders: readonly T[],
   keyOf: (holder: T) => string,
 ): T[] =>

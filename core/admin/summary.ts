@@ -14,16 +14,18 @@ import {
 } from "./isolation_counts.ts";
 import { isolationReasons } from "./isolation_reasons.ts";
 import { withShares } from "./pool_holders.ts";
-import { type PoolUsage, pinsOf, poolUsageOf } from "./pool_usage.ts";
+import { pinsOf, poolKey, poolUsageOf } from "./pool_usage.ts";
 import { readRoutesOf } from "./read_routes.ts";
 import { lockRowsOf } from "./show_locks.ts";
 import type { NodeSummary, PoolSummary, StatusSummary } from "./summary_schema.ts";
 import type { AdminView, DatabaseTraffic, Histogram, PoolHolder, PoolId } from "./view.ts";
 
+/** `rowsMax` limits the lists of holders and of causes of isolation work. */
 export function summarize(
   current: AdminView,
   now: number,
   events: readonly ClusterEvent[],
+  rowsMax = 50,
 ): StatusSummary {
   const processes = current.processes();
   const pooled = current.pooledClients();
@@ -50,11 +52,11 @@ export function summarize(
     requests: histogramJson(times.requests),
     own: histogramJson(times.overhead),
     waits: histogramJson(times.waits),
-    pools: poolUsageOf(view, now).map(poolJson),
+    pools: poolsOf(view, now),
     pins: pinsOf(view),
     reads: readRoutesOf(view),
-    isolation: isolationJson(view.isolation()),
-    holders: holdersJson(view.holders()),
+    isolation: isolationJson(view.isolation(), rowsMax),
+    holders: holdersJson(view.holders(), rowsMax),
     locks: lockRowsOf(view),
     cache:
       cache === undefined
@@ -89,24 +91,32 @@ const poolIdJson = (pool: PoolId) => ({
   server: pool.server ?? null,
 });
 
-const poolJson = (pool: PoolUsage): PoolSummary => ({
-  ...poolIdJson(pool),
-  size: pool.size,
-  in_use: pool.inUse,
-  idle: pool.idle,
-  pinned: pool.pinned,
-  waiting: pool.waiting,
-  longest_wait_seconds: pool.longestWaitSeconds,
-  waits: pool.waits,
-  wait_seconds: pool.waitSeconds,
-  timeouts: pool.timeouts,
-});
+function poolsOf(view: AdminView, now: number): readonly PoolSummary[] {
+  const { databases } = view.times();
+  const ownerOf = ({ database, user }: PoolId) => poolKey({ database, user });
+  const pinned = Map.groupBy(
+    view.pooledClients().filter(({ pinReason }) => pinReason !== undefined),
+    ownerOf,
+  );
+  return poolUsageOf(view, now).map((pool) => ({
+    ...poolIdJson(pool),
+    size: pool.size,
+    in_use: pool.inUse,
+    idle: pool.idle,
+    pinned: pool.pinned,
+    waiting: pool.waiting,
+    longest_wait_seconds: pool.longestWaitSeconds,
+    waits: pool.waits,
+    wait_seconds: pool.waitSeconds,
+    timeouts: pool.timeouts,
+    query_seconds: (databases.get(pool.database)?.queryMs ?? 0) / 1000,
+    pin_reasons: [...new Set(pinned.get(ownerOf(pool))?.flatMap((each) => each.pinReason ?? []))],
+  }));
+}
 
-const HOLDERS_MAX = 50;
-
-const holdersJson = (holders: readonly PoolHolder[]): StatusSummary["holders"] =>
+const holdersJson = (holders: readonly PoolHolder[], rowsMax: number): StatusSummary["holders"] =>
   withShares(holders)
-    .slice(0, HOLDERS_MAX)
+    .slice(0, rowsMax)
     .map((holder) => ({
       ...poolIdJson(holder),
       state: holder.state,
@@ -117,22 +127,29 @@ const holdersJson = (holders: readonly PoolHolder[]): StatusSummary["holders"] =
       pid: holder.pid || null,
       query: holder.query || null,
       query_id: holder.queryId || null,
+      redacted: holder.isRedacted ?? false,
     }));
 
-const CAUSES_MAX = 50;
-
-const isolationJson = (pools: readonly PoolIsolation[]): StatusSummary["isolation"] => ({
-  pools: costliestPools(pools).map((pool) => {
-    return { database: pool.database, user: pool.user, totals: totalsOf(pool) };
-  }),
+const isolationJson = (
+  pools: readonly PoolIsolation[],
+  rowsMax: number,
+): StatusSummary["isolation"] => ({
+  pools: costliestPools(pools).map((pool) => ({
+    database: pool.database,
+    user: pool.user,
+    totals: totalsOf(pool),
+    recent_transactions: Math.round(pool.recentTransactions),
+    redacted: pool.isRedacted ?? false,
+  })),
   causes: costliestCauses(pools)
-    .slice(0, CAUSES_MAX)
+    .slice(0, rowsMax)
     .map((cause) => ({
       database: cause.database,
       user: cause.user,
       work: cause.work,
       count: cause.count,
       recent: Math.round(cause.recent),
+      active_minutes: cause.activeMinutes,
       reason: cause.reason,
       description: isolationReasons[cause.reason].description,
       fix: isolationReasons[cause.reason].fix,

@@ -3,9 +3,12 @@
 import { z } from "zod";
 import { holderStates } from "./holder.ts";
 import { isolationWork } from "./isolation.ts";
+import type { IsolationCount } from "./isolation_counts.ts";
+import { isolationReasons } from "./isolation_reasons.ts";
 
 export const time = z.number().describe("milliseconds since the epoch");
 const count = z.number();
+const redacted = z.boolean().describe("whether sources are hidden from the user; false over HTTP");
 
 const nodeSchema = z.object({
   node_id: count,
@@ -49,6 +52,8 @@ const poolSchema = z.object({
   waits: count.describe("total since startup, like the following counters"),
   wait_seconds: count,
   timeouts: count,
+  query_seconds: count.describe("of all users of the database"),
+  pin_reasons: z.array(z.string()).readonly().describe("of the pinned clients"),
 });
 export type PoolSummary = z.infer<typeof poolSchema>;
 
@@ -67,7 +72,9 @@ const holderSchema = poolSchema
     pid: count.nullable().describe("one of the sampled clients"),
     query: z.string().nullable(),
     query_id: z.string().nullable().describe("as in the statement statistics"),
+    redacted,
   });
+export type HolderSummary = z.infer<typeof holderSchema>;
 
 const lockSchema = z.object({
   node_id: count,
@@ -90,6 +97,8 @@ const isolationSchema = z.object({
         database: z.string(),
         user: z.string(),
         totals: z.record(z.enum(isolationWork), count).describe("since startup, on all nodes"),
+        recent_transactions: count.describe("of the database, in about the last ten minutes"),
+        redacted,
       }),
     )
     .readonly(),
@@ -101,7 +110,8 @@ const isolationSchema = z.object({
         work: z.enum(isolationWork),
         count,
         recent: count.describe("count in about the last ten minutes"),
-        reason: z.string(),
+        active_minutes: count.describe("recent minutes with such work"),
+        reason: z.enum(Object.keys(isolationReasons) as IsolationCount["reason"][]),
         description: z.string(),
         fix: z.string(),
         function: z.string().nullable(),
@@ -110,7 +120,7 @@ const isolationSchema = z.object({
       }),
     )
     .readonly()
-    .describe("at most 50"),
+    .describe("at most 50 over HTTP"),
 });
 
 const readsSchema = z.object({

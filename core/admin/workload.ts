@@ -1,40 +1,24 @@
 /**
- * SHOW pool_workload: a summary of the statistics for `pgpool doctor`. It is served over SQL because
- * PCP and HTTP are optional, and need another password.
+ * SHOW pool_workload: the status summary and an analysis of the statement statistics, for `pgpool
+ * doctor`. It is served over SQL because PCP and HTTP are optional, and need another password.
  */
 
 import { z } from "zod";
 import { hasPrimary } from "../base/state.ts";
 import { resolvePool } from "../config/pools/resolve.ts";
-import { holderStates } from "./holder.ts";
-import { isolationWork } from "./isolation.ts";
-import { costliestPools, type IsolationCount } from "./isolation_counts.ts";
-import { isolationReasons } from "./isolation_reasons.ts";
-import { poolKey, poolUsageOf } from "./pool_usage.ts";
+import { poolKey } from "./pool_usage.ts";
 import { primaryCallsOf } from "./statement_report.ts";
+import { summarize } from "./summary.ts";
+import { summarySchema } from "./summary_schema.ts";
 import type { Table } from "./table.ts";
 import type { AdminView, StatementView } from "./view.ts";
 
 const count = z.number();
 const text = z.string();
 
-const isolationCount = z.object({
-  work: z.enum(isolationWork),
-  // Another version may report other reasons.
-  reason: z.enum(Object.keys(isolationReasons) as IsolationCount["reason"][]).catch("unknown"),
-  ...{ function: text, via: text, query: text, count, recent: count, activeMinutes: count },
-});
-
-const holder = z.object({
-  state: z.enum(holderStates).catch("internal"),
-  ...{ pinReason: text, application: text, query: text, clientUser: text, pid: count },
-  ...{ queryId: text, seconds: count, isRedacted: z.boolean().optional() },
-});
-
 export const workloadSchema = z.object({
-  uptimeSeconds: count,
-  /** Since startup, also without track_statements. */
-  queries: count,
+  /** Without events, which only administrators may see. */
+  summary: summarySchema,
   isTracking: z.boolean(),
   calls: count,
   /** Calls of statements that the user may not see. */
@@ -50,26 +34,8 @@ export const workloadSchema = z.object({
   unprepared: z.array(z.object({ query: text, calls: count, meanMs: count })),
   /** Calls with the prepare reason `cache_full`. */
   cacheFullCalls: count,
-  pools: z.array(
-    z.object({
-      ...{ server: text.optional(), node: count.optional(), database: text, user: text },
-      ...{ size: count, inUse: count, pinned: count, pinReasons: z.array(text) },
-      ...{ waiting: count, longestWaitSeconds: count },
-      ...{ waits: count, waitSeconds: count, timeouts: count },
-      /** Of all users of the database. */
-      querySeconds: count,
-      holders: z.array(holder).optional(),
-    }),
-  ),
   /** The shared pools of the cluster, by their names on the server. */
   logins: z.array(z.object({ database: text, user: text })),
-  /** See `PoolIsolation`. */
-  isolation: z.array(
-    z.object({
-      ...{ database: text, user: text, recentTransactions: count },
-      ...{ counts: z.array(isolationCount).readonly(), isRedacted: z.boolean().optional() },
-    }),
-  ),
 });
 export type Workload = z.infer<typeof workloadSchema>;
 
@@ -79,6 +45,8 @@ export const showPoolWorkload = (view: AdminView): Table => ({
 });
 
 const LIST_LENGTH_MAX = 100;
+/** Advice is per pool, so the rows of one busy pool must not displace those of others. */
+const SUMMARY_ROWS_MAX = 10_000;
 
 export const totalCalls = (items: readonly { readonly calls: number }[]): number =>
   items.reduce((sum, { calls }) => sum + calls, 0);
@@ -100,17 +68,14 @@ export function workloadOf(view: AdminView, now: number): Workload {
   const statements = view.statements();
   const reads = statements.filter(({ isRead }) => isRead);
   return {
-    uptimeSeconds: (now - view.startedAt) / 1000,
-    queries: [...view.times().databases.values()].reduce((sum, { queries }) => sum + queries, 0),
+    summary: summarize(view, now, [], SUMMARY_ROWS_MAX),
     isTracking: view.base.track_statements,
     calls: totalCalls(statements),
     hiddenCalls: view.hiddenCalls?.() ?? 0,
     ...routesOf(view, reads),
     unprepared: unpreparedOf(view, statements),
     cacheFullCalls: statements.reduce((sum, { cacheFullCalls }) => sum + cacheFullCalls, 0),
-    pools: poolsOf(view, now),
     logins: loginsOf(view),
-    isolation: costliestPools(view.isolation()).slice(0, LIST_LENGTH_MAX),
   };
 }
 
@@ -159,25 +124,4 @@ function loginsOf(view: AdminView): Workload["logins"] {
   });
   const distinct = new Map(logins.map((each) => [poolKey(each), each]));
   return [...distinct.values()].slice(0, LIST_LENGTH_MAX);
-}
-
-function poolsOf(view: AdminView, now: number): Workload["pools"] {
-  const { databases } = view.times();
-  const pinned = view.pooledClients().filter(({ pinReason }) => pinReason !== undefined);
-  const holders = Map.groupBy(view.holders(), poolKey);
-  return poolUsageOf(view, now)
-    .filter((pool) => pool.waits + pool.waiting + pool.pinned > 0)
-    .slice(0, LIST_LENGTH_MAX)
-    .map((pool) => {
-      const reasons = pinned
-        .filter(({ database, user }) => database === pool.database && user === pool.user)
-        .flatMap(({ pinReason }) => pinReason ?? []);
-      const querySeconds = (databases.get(pool.database)?.queryMs ?? 0) / 1000;
-      return {
-        ...pool,
-        pinReasons: [...new Set(reasons)],
-        querySeconds,
-        holders: holders.get(poolKey(pool)),
-      };
-    });
 }

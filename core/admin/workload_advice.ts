@@ -4,8 +4,15 @@ import { printableLine } from "../base/printable.ts";
 import type { Advice } from "../cluster/diagnosis/diagnosis.ts";
 import { primaryReasonText, type RouteReason } from "../routing/reasons.ts";
 import { blockCommandAdvice, describeHolders, dominantCause } from "./holder_advice.ts";
-import { isBusyWithIsolation, isolationAdvice } from "./isolation_advice.ts";
+import { isBusyWithIsolation, isolationAdvice, isolationByPool } from "./isolation_advice.ts";
 import { codePinAdvice } from "./pin_advice.ts";
+import { poolKey } from "./pool_usage.ts";
+import {
+  type HolderSummary,
+  isSlotPool,
+  type PoolSummary,
+  type StatusSummary,
+} from "./summary_schema.ts";
 import { totalCalls, type Workload } from "./workload.ts";
 
 /** Smaller samples are dominated by migrations and manual queries. */
@@ -36,8 +43,8 @@ export type FunctionUsage = Workload["functions"][number];
 /** `signatures` are its user-defined VOLATILE overloads in pg_proc. */
 export type CheckedFunction = FunctionUsage & { readonly signatures: readonly string[] };
 
-const isActive = ({ queries, uptimeSeconds }: Workload): boolean =>
-  queries >= Math.max(CALLS_MIN, uptimeSeconds * QUERIES_PER_SECOND_MIN);
+const isActive = ({ summary: { queries, now, started_at } }: Workload): boolean =>
+  queries >= Math.max(CALLS_MIN, ((now - started_at) / 1000) * QUERIES_PER_SECOND_MIN);
 
 const percent = (part: number, total: number): string => `${Math.round((100 * part) / total)}%`;
 
@@ -53,11 +60,7 @@ export function workloadAdvice(
   user: string,
   functions: readonly CheckedFunction[],
 ): readonly Advice[] {
-  const advice = [
-    ...workload.isolation.flatMap((pool) => isolationAdvice(pool, user)),
-    ...codePinAdvice(workload.pools),
-    ...workload.pools.flatMap((pool) => poolAdvice(pool, workload, user)),
-  ];
+  const advice = summaryAdvice(workload.summary, user);
   if (isActive(workload)) {
     const volatile = functions.filter(({ signatures }) => signatures.length > 0);
     advice.push(
@@ -136,7 +139,6 @@ function reasonAdvice(
   return reasons.flatMap(({ reason, calls, query }): readonly Advice[] => {
     const unexplained = reason === "writing_function" ? calls - volatileCalls : calls;
     if (unexplained < reads * REASON_SHARE_MIN) return [];
-    // A server of another version may report a reason that is in neither table.
     const text = primaryReasonText(reason as RouteReason);
     const fix = FIXES[reason as RouteReason];
     const isHarmless = fix === undefined || reason === "faster_on_primary";
@@ -182,25 +184,45 @@ function cacheFullAdvice({ cacheFullCalls, calls }: Workload): readonly Advice[]
   ];
 }
 
-type Pool = Workload["pools"][number];
+/** The advice that needs no statement statistics. */
+function summaryAdvice({ pools, holders, isolation }: StatusSummary, user: string): Advice[] {
+  const isolationWork = isolationByPool(isolation);
+  const keyOf = (pool: PoolSummary | HolderSummary) =>
+    JSON.stringify([pool.server, pool.node_id, pool.database, pool.user]);
+  const holdersByPool = Map.groupBy(holders, keyOf);
+  return [
+    ...[...isolationWork.values()].flatMap((pool) => isolationAdvice(pool, user)),
+    ...codePinAdvice(pools),
+    ...pools.flatMap((pool) => {
+      const work = isolationWork.get(poolKey({ database: pool.database, user: pool.user }));
+      const isBusy = work !== undefined && isBusyWithIsolation(work);
+      return poolAdvice(pool, holdersByPool.get(keyOf(pool)) ?? [], isBusy, user);
+    }),
+  ];
+}
 
-function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly Advice[] {
-  const { size, pinned, pinReasons, holders = [] } = pool;
+function poolAdvice(
+  pool: PoolSummary,
+  holders: readonly HolderSummary[],
+  hasIsolationLoad: boolean,
+  user: string,
+): readonly Advice[] {
+  const { size, pinned } = pool;
   const congestion = congestionOf(pool);
   const clients = `user "${pool.user}" and database "${pool.database}"`;
-  const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node}`}`;
+  const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node_id}`}`;
   const advise = (message: string, fix: string): Advice[] => [
     { impact: "load", message, fix: [...describeHolders(holders, user), fix].join("\n") },
   ];
   if (pinned > 0 && pinned >= size * (congestion ? CONGESTED_PINNED_SHARE_MIN : PINNED_SHARE_MIN)) {
-    const reasons = pinReasons.slice(0, EXAMPLES_MAX).join(", ");
+    const reasons = pool.pin_reasons.slice(0, EXAMPLES_MAX).join(", ");
     return advise(
       `${pinned} of ${size} connections are pinned in ${name}${reasons && `: ${reasons}`}`,
       "SHOW pool_clients lists the clients. Avoid that session state, set kept_connection_timeout, or raise the pool size.",
     );
   }
   if (congestion === undefined) return [];
-  if (pool.node === undefined) {
+  if (isSlotPool(pool)) {
     return advise(
       `too few client slots (${size}) for ${clients}: ${congestion}`,
       "Raise num_init_children, or set pool_mode = transaction.",
@@ -209,8 +231,7 @@ function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly
   const cause = dominantCause(holders);
   if (cause !== undefined)
     return advise(`${name} is filled by ${cause.subject}: ${congestion}`, cause.fix);
-  const work = isolation.find((each) => each.database === pool.database && each.user === pool.user);
-  if (work !== undefined && isBusyWithIsolation(work)) {
+  if (hasIsolationLoad) {
     return advise(
       `${name} is busy with isolation work: ${congestion}`,
       "Fix the causes above first. More connections do not reduce this work.",
@@ -226,14 +247,14 @@ function poolAdvice(pool: Pool, { isolation }: Workload, user: string): readonly
 }
 
 /** The evidence that clients wait too long, if there is any. */
-function congestionOf(pool: Pool): string | undefined {
-  const { waits, waitSeconds, timeouts, waiting, longestWaitSeconds } = pool;
-  const isCostly = waitSeconds >= Math.max(WAIT_SECONDS_MIN, pool.querySeconds * WAIT_SHARE_MIN);
+function congestionOf(pool: PoolSummary): string | undefined {
+  const { waits, wait_seconds, timeouts, waiting, longest_wait_seconds } = pool;
+  const isCostly = wait_seconds >= Math.max(WAIT_SECONDS_MIN, pool.query_seconds * WAIT_SHARE_MIN);
   if (isCostly && (waits >= WAITS_MIN || timeouts > 0))
-    return `clients waited ${Math.round(waitSeconds)} s since startup (waits: ${waits}, timeouts: ${timeouts})`;
+    return `clients waited ${Math.round(wait_seconds)} s since startup (waits: ${waits}, timeouts: ${timeouts})`;
   // Client slots are shared by all pools.
-  const isFull = pool.node === undefined || pool.inUse >= pool.size;
-  if (isFull && longestWaitSeconds >= CURRENT_WAIT_SECONDS_MIN)
-    return `${waiting} waiting now, for up to ${Math.round(longestWaitSeconds)} s`;
+  const isFull = isSlotPool(pool) || pool.in_use >= pool.size;
+  if (isFull && longest_wait_seconds >= CURRENT_WAIT_SECONDS_MIN)
+    return `${waiting} waiting now, for up to ${Math.round(longest_wait_seconds)} s`;
   return undefined;
 }

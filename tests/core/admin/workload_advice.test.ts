@@ -1,26 +1,41 @@
 import { expect, test } from "bun:test";
-import type { HolderTime } from "../../../core/admin/holder.ts";
 import { type IsolationCount, NO_SOURCE } from "../../../core/admin/isolation_counts.ts";
+import { summarize } from "../../../core/admin/summary.ts";
+import type { PoolSummary, StatusSummary } from "../../../core/admin/summary_schema.ts";
+import type { AdminView, PoolHolder } from "../../../core/admin/view.ts";
 import type { Workload } from "../../../core/admin/workload.ts";
 import { functionsToCheck, workloadAdvice } from "../../../core/admin/workload_advice.ts";
+import { nodeId } from "../../../core/base/state.ts";
+import { AT, view } from "./views.ts";
+
+const summaryWith = (changes: Partial<AdminView>) =>
+  summarize({ ...view, ...changes }, AT + 600_000, []);
 
 const healthy: Workload = {
+  summary: { ...summaryWith({}), queries: 12_000, pools: [] },
   logins: [],
-  ...{ uptimeSeconds: 600, queries: 12_000, isTracking: true, calls: 12_000, hiddenCalls: 0 },
-  ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [], pools: [] },
-  isolation: [],
+  ...{ isTracking: true, calls: 12_000, hiddenCalls: 0 },
+  ...{ reads: 10_000, standbyReads: 5000, functions: [], unprepared: [] },
   cacheFullCalls: 0,
   reasons: [{ reason: "load_balanced", calls: 5000, query: "SELECT $1" }],
 };
 
-const pool = (changes: Partial<Workload["pools"][number]>) => ({
+type Changes = Partial<Workload> &
+  Partial<Pick<StatusSummary, "now" | "queries" | "pools" | "holders" | "isolation">>;
+
+const id = { database: "shop", user: "app" };
+const pool = (changes: Partial<PoolSummary>) => ({
   pools: [
     {
-      ...{ node: 0, database: "shop", user: "app", size: 10, inUse: 10, pinned: 0 },
-      ...{ pinReasons: ["temporary table"], waiting: 0, longestWaitSeconds: 0 },
-      ...{ waits: 0, waitSeconds: 0, timeouts: 0, querySeconds: 100, ...changes },
+      ...{ ...id, node_id: 0, server: null, size: 10, in_use: 10, idle: 0, pinned: 0 },
+      ...{ pin_reasons: ["temporary table"], waiting: 0, longest_wait_seconds: 0 },
+      ...{ waits: 0, wait_seconds: 0, timeouts: 0, query_seconds: 100, ...changes },
     },
   ],
+});
+const heldBy = (holders: readonly PoolHolder[]) => ({
+  ...pool(waitingNow),
+  holders: summaryWith({ holders: () => holders }).holders,
 });
 const reason = (name: string, calls: number) => ({
   standbyReads: 0,
@@ -39,13 +54,15 @@ const isolation = (changes: Partial<IsolationCount>, isRedacted = false) => {
     ...{ work: "inspection", reason: "dynamic_statement", ...NO_SOURCE },
     ...{ count: 90_000, recent: 5000, activeMinutes: 0, ...changes },
   };
-  const id = { database: "shop", user: "app" };
-  return { isolation: [{ ...id, recentTransactions: 10_000, counts: [count], isRedacted }] };
+  const pools = [{ ...id, recentTransactions: 10_000, counts: [count], isRedacted }];
+  return { isolation: summaryWith({ isolation: () => pools }).isolation };
 };
-const waitingNow = { waiting: 3, longestWaitSeconds: 2 };
+const waitingNow = { waiting: 3, longest_wait_seconds: 2 };
 
-function adviceFor(changes: Partial<Workload>): readonly string[] {
-  const workload = { ...healthy, ...changes };
+function adviceFor(changes: Changes): readonly string[] {
+  // Only `reads` exists in both.
+  const summary = { ...healthy.summary, ...changes, reads: healthy.summary.reads };
+  const workload = { ...healthy, ...changes, summary };
   const functions = functionsToCheck(workload).map((usage) => ({
     ...usage,
     signatures: usage.name === "price" ? ["public.price(integer)"] : [],
@@ -55,19 +72,19 @@ function adviceFor(changes: Partial<Workload>): readonly string[] {
   );
 }
 
-test.each<[string, Partial<Workload>]>([
+test.each<[string, Changes]>([
   ["a healthy system", {}],
   ["few reads", { ...calling("price", 999), reads: 999 }],
-  ["a nearly idle system", { ...calling("price", 9000), uptimeSeconds: 86_400 }],
+  ["a nearly idle system", { ...calling("price", 9000), now: AT + 86_400_000 }],
   ["an idle system without tracking", { isTracking: false, queries: 20 }],
   ["a rarely called function", calling("price", 999)],
   ["a minor reason", reason("not_a_read", 2499)],
   ["few unprepared statements", unprepared(2999)],
   ["slow unprepared statements", unprepared(9000, 500)],
   ["a statement cache that is rarely full", { cacheFullCalls: 1199 }],
-  ["short waits", pool({ waits: 9000, waitSeconds: 9, waiting: 3, longestWaitSeconds: 0.1 })],
-  ["an old burst", pool({ waits: 900, waitSeconds: 60, timeouts: 1, querySeconds: 9000 })],
-  ["waits for a pool that is not full", pool({ ...waitingNow, inUse: 0 })],
+  ["short waits", pool({ waits: 9000, wait_seconds: 9, waiting: 3, longest_wait_seconds: 0.1 })],
+  ["an old burst", pool({ waits: 900, wait_seconds: 60, timeouts: 1, query_seconds: 9000 })],
+  ["waits for a pool that is not full", pool({ ...waitingNow, in_use: 0 })],
   ["some pinned clients", pool({ pinned: 7 })],
   ["isolation work that has ended", isolation({ recent: 499 })],
   ["occasional probes", isolation({ work: "probe", recent: 2000 })],
@@ -78,7 +95,7 @@ test.each<[string, Partial<Workload>]>([
   expect(adviceFor(changes)).toEqual([]);
 });
 
-test.each<[RegExp, Partial<Workload>]>([
+test.each<[RegExp, Changes]>([
   [
     /price .* 40% of reads .*ALTER FUNCTION public.price\(integer\) STABLE/s,
     calling("price", 4000),
@@ -90,10 +107,10 @@ test.each<[RegExp, Partial<Workload>]>([
   [/^note: 90% .*higher latency.*backend_weight to 0/s, reason("faster_on_primary", 9000)],
   [/50% .*auto_prepare.*6000 calls: SELECT " \[2J"/s, unprepared(6000, 1, 'SELECT\n"\x1b[2J"')],
   [/^load: 25% .*cache is full\nRaise max_prepared_statements/, { cacheFullCalls: 3000 }],
-  [/too small \(size 10\): clients waited 30 s/, pool({ waits: 100, waitSeconds: 30 })],
-  [/timeouts: 1/, pool({ waits: 1, waitSeconds: 120, timeouts: 1 })],
+  [/too small \(size 10\): clients waited 30 s/, pool({ waits: 100, wait_seconds: 30 })],
+  [/timeouts: 1/, pool({ waits: 1, wait_seconds: 120, timeouts: 1 })],
   [/too small .* 3 waiting now/, pool(waitingNow)],
-  [/num_init_children/, pool({ ...waitingNow, node: undefined })],
+  [/num_init_children/, pool({ ...waitingNow, node_id: null })],
   [/8 of 10 connections are pinned .*: temporary table/, pool({ pinned: 8 })],
   [/5 of 10 connections are pinned/, pool({ ...waitingNow, pinned: 5 })],
   [/track_statements is off/, { isTracking: false }],
@@ -130,7 +147,8 @@ test("reports isolation work, not the pool size, as the cause of a busy pool", (
 });
 
 test("lists the holders of a full pool, and reports idle transactions as the cause", () => {
-  const holder = (seconds: number, changes: Partial<HolderTime>): HolderTime => ({
+  const holder = (seconds: number, changes: Partial<PoolHolder>): PoolHolder => ({
+    ...{ ...id, node: nodeId(0) },
     ...{ state: "idle_in_transaction", pinReason: "", application: "web", clientUser: "app" },
     ...{ query: "TABLE carts", queryId: "", pid: 7, seconds, ...changes },
   });
@@ -140,7 +158,7 @@ test("lists the holders of a full pool, and reports idle transactions as the cau
     holder(29, { state: "pinned", pinReason: "LISTEN", application: "jobs" }),
     holder(1, { state: "active" }),
   ];
-  expect(adviceFor(pool({ ...waitingNow, holders }))[0]?.split("\n")).toEqual([
+  expect(adviceFor(heldBy(holders))[0]?.split("\n")).toEqual([
     expect.stringContaining("is filled by idle transactions: 3 waiting now"),
     "Connection time while the pool was full (SHOW pool_holders):",
     "  70% idle in transaction after: TABLE carts",
@@ -153,14 +171,15 @@ test("lists the holders of a full pool, and reports idle transactions as the cau
 });
 
 test("shows the block command only for a dominant active statement that needs no force", () => {
-  const advice = (...changes: Partial<HolderTime>[]) => {
+  const advice = (...changes: Partial<PoolHolder>[]) => {
     const holders = changes.map(
-      (each): HolderTime => ({
+      (each): PoolHolder => ({
+        ...{ ...id, node: nodeId(0) },
         ...{ state: "active", pinReason: "", application: "web", clientUser: "app", pid: 7 },
         ...{ query: "TABLE carts", queryId: "a1", seconds: 10, ...each },
       }),
     );
-    return adviceFor(pool({ ...waitingNow, holders })).join();
+    return adviceFor(heldBy(holders)).join();
   };
   expect(advice({}, { application: "jobs" }, { queryId: "b2" })).toMatch(/block_statement .* a1/);
   for (const other of [
