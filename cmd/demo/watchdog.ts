@@ -3,6 +3,7 @@
  * delegate IP. Each pgpool runs in a network namespace. Without namespaces all three listen on
  * loopback, and the demo prints what it skips.
  */
+
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
 import {
   appendFileSync,
@@ -15,6 +16,7 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import { SqlClient } from "../cli/sql_client.ts";
 import { colorize, type DemoContext, heading, printLogTail, run, waitFor } from "./context.ts";
 import { HostNetwork, netnsUnavailableReason } from "./network.ts";
@@ -198,11 +200,10 @@ function printInfo(cluster: Cluster, id: number): void {
 
 const RESPONSE_TIMEOUT_MS = 1000;
 
-async function withTimeout<T>(promise: Promise<T>): Promise<T> {
-  const timeout = delay(RESPONSE_TIMEOUT_MS).then(() => {
-    throw new Error(`no response within ${RESPONSE_TIMEOUT_MS / 1000} s`);
-  });
-  return await Promise.race([promise, timeout]);
+async function inTime<T extends object>(work: Promise<T>): Promise<T> {
+  const result = await withTimeoutOr<T | undefined>(work, RESPONSE_TIMEOUT_MS, undefined);
+  if (result === undefined) throw new Error(`no response within ${RESPONSE_TIMEOUT_MS / 1000} s`);
+  return result;
 }
 
 async function connectAnywhere({ context, network }: Cluster): Promise<SqlClient> {
@@ -213,7 +214,7 @@ async function connectAnywhere({ context, network }: Cluster): Promise<SqlClient
   let last: unknown;
   for (const target of targets) {
     try {
-      return await withTimeout(SqlClient.connect(target, login));
+      return await inTime(SqlClient.connect(target, login));
     } catch (error) {
       last = error;
     }
@@ -254,7 +255,7 @@ class Writer {
     for (let number = 1; !this.#stopping && !this.#cluster.context.signal.aborted; ) {
       try {
         sql ??= await connectAnywhere(this.#cluster);
-        await withTimeout(sql.query(`INSERT INTO visits VALUES (${number})`));
+        await inTime(sql.query(`INSERT INTO visits VALUES (${number})`));
         this.acked.push({ number, at: performance.now() });
         number++;
       } catch {

@@ -10,7 +10,7 @@ import {
   type ScramKeys,
   scramKeySize,
 } from "../../core/auth/scram_keys.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 
 /**
  * The pool counts as exhausted after two such intervals with no result. One alone could be a

@@ -10,7 +10,7 @@ import {
   ldapName,
   ldapSettings,
 } from "../../core/auth/ldap.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 
 type LdapRequest = {
   readonly options: HbaOptions;

@@ -1,5 +1,5 @@
 /** Closes a connection to make room on a full server, which counts it until its process has ended. */
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import type { Backend } from "./backend.ts";
 
 const EXIT_TIMEOUT_MS = 1000;

@@ -1,4 +1,6 @@
 /** Asks a server which of its processes may be waiting for a synchronous standby. */
+
+import { withTimeout } from "../../core/base/timer.ts";
 import {
   type CommitReport,
   type CommitState,
@@ -7,7 +9,6 @@ import {
 import type { Backend, BackendDeps } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
-import { withTimeout } from "./server_probes.ts";
 
 export const PROBE_TIMEOUT_MS = 3000;
 

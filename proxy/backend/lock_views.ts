@@ -1,10 +1,10 @@
 /** Queries lock waits on separate connections, because the sessions' connections are busy. */
 import type { NodeId } from "../../core/base/state.ts";
+import { withTimeout } from "../../core/base/timer.ts";
 import type { LockWait } from "../../core/routing/deadlocks.ts";
 import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
 import { openBackend } from "./backend_login.ts";
 import { queryRows } from "./backend_query.ts";
-import { withTimeout } from "./server_probes.ts";
 
 const QUERY_TIMEOUT_MS = 5000;
 

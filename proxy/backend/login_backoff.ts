@@ -4,7 +4,7 @@
  */
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Clock } from "../../core/base/ports.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 
 const CANNOT_CONNECT_NOW = "57P03";
 /** A login waits for a retry that is due this soon, instead of failing with a stale error. */

@@ -6,7 +6,7 @@
  * time distinguishes them.
  */
 import type { NodeId } from "../../core/base/state.ts";
-import { clampDelay } from "../../core/base/timer.ts";
+import { withTimeout } from "../../core/base/timer.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
 import type { Backend, BackendAddress, BackendDeps } from "./backend.ts";
 import { acceptsConnections } from "./backend_login.ts";
@@ -88,24 +88,4 @@ export async function startTimeOf(backend: Backend): Promise<number> {
 export async function acceptsWrites(backend: Backend, timeoutMs?: number): Promise<boolean> {
   const [row] = await queryRows(backend, "SELECT pg_catalog.pg_is_in_recovery()", timeoutMs);
   return row?.[0] === "f";
-}
-
-/** `work` must stop when its signal is aborted. */
-export async function withTimeout<T>(
-  timeoutMs: number,
-  work: (signal: AbortSignal) => Promise<T>,
-  outer?: AbortSignal,
-): Promise<T> {
-  const timeout = new AbortController();
-  const timer = setTimeout(
-    () => timeout.abort(new Error(`no response within ${timeoutMs} ms`)),
-    clampDelay(timeoutMs),
-  );
-  try {
-    return await work(
-      outer === undefined ? timeout.signal : AbortSignal.any([outer, timeout.signal]),
-    );
-  } finally {
-    clearTimeout(timer);
-  }
 }

@@ -3,7 +3,7 @@ import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import { CatalogDialect } from "./catalog_dialect.ts";
 import { CatalogsUnreadable } from "./catalog_errors.ts";
 import type { CatalogQuery } from "./catalog_read.ts";

@@ -6,13 +6,14 @@
 import { BackendUnavailable, type PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type NodeId, replicates } from "../../core/base/state.ts";
+import { withTimeout } from "../../core/base/timer.ts";
 import type { StartupRequest } from "../auth/startup.ts";
 import { type Backend, changedParameters } from "../backend/backend.ts";
 import { openBackend } from "../backend/backend_login.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { isDraining } from "../backend/draining.ts";
 import { IdentityReplaced, queryLoginIdentity, replacedObject } from "../backend/login_identity.ts";
-import { acceptsWrites, withTimeout } from "../backend/server_probes.ts";
+import { acceptsWrites } from "../backend/server_probes.ts";
 import type { NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
 import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";

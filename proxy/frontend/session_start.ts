@@ -3,6 +3,7 @@
 import { BackendUnavailable, NotAccepting } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, primaryOrMain, replicates } from "../../core/base/state.ts";
+import { withTimeout } from "../../core/base/timer.ts";
 import { standbyView } from "../../core/cluster/servers/standby_target.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
@@ -11,7 +12,6 @@ import { openBackend } from "../backend/backend_login.ts";
 import { queryRows } from "../backend/backend_query.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { resetQueriesOf } from "../backend/reset_queries.ts";
-import { withTimeout } from "../backend/server_probes.ts";
 import { primaryOf } from "../routing/balance.ts";
 import type { CacheDeps } from "../session/cache/session_cache.ts";
 import type { FencedReadsDeps } from "../session/forwarding/fenced_reads.ts";

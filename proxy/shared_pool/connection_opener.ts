@@ -5,6 +5,7 @@ import type { BackendSecret } from "../../core/auth/exchange.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
 import type { Clock, Log } from "../../core/base/ports.ts";
 import { type ClusterState, type NodeId, primaryOrMain } from "../../core/base/state.ts";
+import { withTimeout } from "../../core/base/timer.ts";
 import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
 import { configuredSecret, passwordValidator, usesPasswordSource } from "../auth/forced_user.ts";
 import type { LoginDeps } from "../auth/startup.ts";
@@ -17,7 +18,6 @@ import {
   type Role,
 } from "../backend/login_identity.ts";
 import { isDenied, noPassword } from "../backend/login_refused.ts";
-import { withTimeout } from "../backend/server_probes.ts";
 import type { PoolState } from "../client_state/pool_state.ts";
 import type { AccessValidator } from "../slot_pool/access_validator.ts";
 import { type NodeOpener, openNode } from "../slot_pool/open_node.ts";

@@ -3,12 +3,12 @@
 import type { ServerPoolView } from "../../core/admin/view.ts";
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, isLive, type NodeId } from "../../core/base/state.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import type { PoolSettings } from "../../core/config/pools/resolve.ts";
 import type { Backend } from "../backend/backend.ts";
 import { cancelOn } from "../backend/cancel_keys.ts";
 import { backendViewOf } from "../backend/process_view.ts";
 import { PoolStates } from "../client_state/pool_state.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
 import { queryCatalog, withBackgroundConnection } from "./catalog_query.ts";
 import { ConnectionCaps } from "./connection_caps.ts";
 import { LoginCapacity } from "./login/login_capacity.ts";

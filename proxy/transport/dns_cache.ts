@@ -5,7 +5,7 @@
  */
 import { isIP } from "node:net";
 import type { Log } from "../../core/base/ports.ts";
-import { withTimeoutOr } from "../util/timeout.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import { resolveHost } from "./address.ts";
 import type { Transport } from "./conn.ts";
 

@@ -3,7 +3,7 @@
 import { once } from "node:events";
 import { connect } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
-import { clampDelay } from "../../core/base/timer.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import { checkIdentity, clockShiftMs } from "../election/handover.ts";
 import type { BackendView, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";
@@ -331,10 +331,6 @@ async function waitForListener(host: string, port: number, timeoutMs: number): P
   while (!(await isListening()) && performance.now() < end) await delay(POLL_MS);
 }
 
-/** Waits for the work, at most this long, and ignores errors. */
-async function waitAtMost(work: Promise<void>, timeoutMs: number): Promise<void> {
-  const { promise: timeout, resolve } = Promise.withResolvers<void>();
-  const timer = setTimeout(resolve, clampDelay(timeoutMs));
-  await Promise.race([work.catch(() => {}), timeout]);
-  clearTimeout(timer);
-}
+/** Ignores errors. */
+const waitAtMost = (work: Promise<void>, timeoutMs: number): Promise<void> =>
+  withTimeoutOr(work, timeoutMs, undefined).catch(() => {});

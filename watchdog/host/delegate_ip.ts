@@ -8,7 +8,7 @@ import { existsSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import { clampDelay } from "../../core/base/timer.ts";
+import { clampDelay, withTimeoutOr } from "../../core/base/timer.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { STRICT_LEASE } from "../election/node.ts";
 import { viewNetworkIfPossible } from "./interfaces.ts";
@@ -242,7 +242,7 @@ export class DelegateIp {
       if (!isFree) {
         const message = `waiting for ${other} process to exit before starting ${name}`;
         this.#log.write("LOG", message);
-        if (!(await waitAtMost(before, this.#jobTimeoutMs))) {
+        if ((await withTimeoutOr<unknown>(before, this.#jobTimeoutMs, "late")) === "late") {
           this.#log.write("WARNING", `starting the ${name} anyway`, {
             detail: `${other} process does not exited in time`,
           });
@@ -357,7 +357,7 @@ export class DelegateIp {
       this.#guard = undefined;
       const ended = new Promise<void>((resolve) => guard.once("exit", () => resolve()));
       guard.stdin?.end();
-      await waitAtMost(ended, this.#jobTimeoutMs);
+      await withTimeoutOr(ended, this.#jobTimeoutMs, undefined);
     } else if (code === 0 || !hasAddress(address)) {
       this.#log.write("LOG", `successfully released the delegate IP:"${address}"`, {
         detail: "'if_down_cmd' returned with success",
@@ -402,12 +402,4 @@ export class DelegateIp {
     this.#guard?.stdin?.end("released\n");
     this.#guard = undefined;
   }
-}
-
-async function waitAtMost(work: Promise<void>, timeoutMs: number): Promise<boolean> {
-  const { promise: waited, resolve } = Promise.withResolvers<boolean>();
-  const timer = setTimeout(() => resolve(false), clampDelay(timeoutMs));
-  const isDone = await Promise.race([work.then(() => true), waited]);
-  clearTimeout(timer);
-  return isDone;
 }

@@ -4,13 +4,13 @@
  */
 import { networkInterfaces } from "node:os";
 import type { NodeId } from "../../../core/base/state.ts";
+import { withTimeoutOr } from "../../../core/base/timer.ts";
 import {
   isLocalHost,
   isSameServer,
   type ResolvedAddress,
 } from "../../../core/cluster/servers/server_address.ts";
 import { resolveHost } from "../../transport/address.ts";
-import { withTimeoutOr } from "../../util/timeout.ts";
 
 export type Address = { readonly host: string; readonly port: number };
 type NodeAddress = { readonly id: NodeId; readonly hostname: string; readonly port: number };

@@ -2,6 +2,8 @@
  * The server connection that a pool's idle listeners share. It is taken over from the first
  * listener, so it needs no login and counts toward all connection limits.
  */
+
+import { withTimeoutOr } from "../../../core/base/timer.ts";
 import { decodeBackend } from "../../../core/wire/backend.ts";
 import { backendBodySizeMax, type Frame, FrameDecoder } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -9,7 +11,6 @@ import { refused } from "../../backend/backend_login.ts";
 import { reasonOf } from "../../backend/connection.ts";
 import { type SessionSettings, settingsOf } from "../../backend/session_settings.ts";
 import type { ConnHandler } from "../../transport/conn.ts";
-import { withTimeoutOr } from "../../util/timeout.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import { Backpressure, BLOCKING_TIMEOUT_MS } from "./backpressure.ts";
 import {

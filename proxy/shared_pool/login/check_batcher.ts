@@ -2,7 +2,7 @@
  * Lets concurrent logins share an access check. A login joins only a check that has not reached the
  * server, so it sees every change that was committed before it arrived.
  */
-import { withTimeoutOr } from "../../util/timeout.ts";
+import { withTimeoutOr } from "../../../core/base/timer.ts";
 
 /** A check on a hung connection delays the next one by no more than this. */
 const EXCLUSIVE_MS = 1000;
