@@ -35,7 +35,7 @@ import { backendViewOf, processViewOf } from "../backend/process_view.ts";
 import { Client } from "../frontend/client.ts";
 import type { ClientLogin } from "../frontend/client_login.ts";
 import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
-import type { BackendSet } from "../slot_pool/pool.ts";
+import type { BackendSet } from "../slot_pool/backend_set.ts";
 import type { Slot } from "../slot_pool/slots.ts";
 import type { Engine } from "./engine.ts";
 import { hostOf, loginViewOf, portOf, replicationOf } from "./login_view.ts";

@@ -6,7 +6,8 @@ import type { Backend } from "../backend/backend.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import type { OtherEngines } from "../frontend/other_engines.ts";
 import type { SharedPools } from "../shared_pool/shared_pools.ts";
-import { type BackendSet, isComplete, type Pool } from "../slot_pool/pool.ts";
+import { type Pool } from "../slot_pool/pool.ts";
+import { type BackendSet, isComplete } from "../slot_pool/backend_set.ts";
 import type { SlowStandbys } from "../slot_pool/slow_standbys.ts";
 import type { Clients } from "./clients.ts";
 

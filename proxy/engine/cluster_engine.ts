@@ -50,6 +50,7 @@ import type { StatementPolicies } from "../session/statements/statement_policies
 import { SharedPools } from "../shared_pool/shared_pools.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
 import { AccessValidator } from "../slot_pool/access_validator.ts";
+import { type BackendSet, isComplete } from "../slot_pool/backend_set.ts";
 import type { Gate } from "../slot_pool/gate.ts";
 import type { Pool } from "../slot_pool/pool.ts";
 import type { Slots } from "../slot_pool/slots.ts";

@@ -26,7 +26,7 @@ import {
 } from "../shared_pool/lease/client_leases.ts";
 import { QueryWaitTimeout } from "../shared_pool/queue/acquire_errors.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
-import { BackendSet } from "../slot_pool/pool.ts";
+import { BackendSet } from "../slot_pool/backend_set.ts";
 import { SessionRelease } from "../slot_pool/session_release.ts";
 import type { Slot, SlotActivity } from "../slot_pool/slots.ts";
 import { Meter } from "../stats/meter.ts";

@@ -11,7 +11,7 @@ import {
 import type { SessionEnd } from "../session/handler/ports.ts";
 import { cancelledWithoutPrimary, type Session } from "../session/session.ts";
 import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
-import type { BackendSet } from "../slot_pool/pool.ts";
+import type { BackendSet } from "../slot_pool/backend_set.ts";
 import type { ClientServers } from "./client_servers.ts";
 import type { EngineServices } from "./engine_services.ts";
 

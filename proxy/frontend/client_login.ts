@@ -21,7 +21,7 @@ import { checkIdle } from "../backend/idle_check.ts";
 import type { SharedAccess } from "../shared_pool/lease/client_leases.ts";
 import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
 import type { UserPools } from "../shared_pool/user_pools.ts";
-import type { BackendSet } from "../slot_pool/pool.ts";
+import type { BackendSet } from "../slot_pool/backend_set.ts";
 import {
   awaitPrimary,
   isFailoverPending,

@@ -13,9 +13,9 @@ import {
   type LoginIdentity,
   queryLoginIdentity,
 } from "../backend/login_identity.ts";
+import { BackendSet } from "../slot_pool/backend_set.ts";
 import { openNode } from "../slot_pool/open_node.ts";
 import { connectAllNodes, ParallelConnect } from "../slot_pool/parallel_connect.ts";
-import { BackendSet } from "../slot_pool/pool.ts";
 import type { Channel } from "../transport/channel.ts";
 import { requireFreeDescriptor } from "../util/resource_exhaustion.ts";
 import type { EngineServices, LoginServices } from "./engine_services.ts";

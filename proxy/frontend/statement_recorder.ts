@@ -23,7 +23,7 @@ import type { NodeLink } from "../session/protocol/pending_response.ts";
 import { fieldOf } from "../session/protocol/server_frames.ts";
 import type { Session } from "../session/session.ts";
 import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
-import type { BackendSet } from "../slot_pool/pool.ts";
+import type { BackendSet } from "../slot_pool/backend_set.ts";
 import { InternalQueryWaits } from "../stats/internal_query_waits.ts";
 import type { Meter } from "../stats/meter.ts";
 import type { Conn } from "../transport/conn.ts";

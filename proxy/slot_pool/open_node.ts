@@ -15,7 +15,7 @@ import type { Endpoints } from "../backend/endpoints.ts";
 import type { EngineControl } from "../backend/engine_control.ts";
 import { needsWarnings, openWithWarnings } from "../backend/warning_level.ts";
 import { resourceExhausted } from "../util/resource_exhaustion.ts";
-import type { BackendSet } from "./pool.ts";
+import type { BackendSet } from "./backend_set.ts";
 
 /** Reuses the secret of the existing connections. */
 async function secretOf({

@@ -8,7 +8,7 @@ import { IDLE, type NodeLink } from "../session/protocol/pending_response.ts";
 import type { Session } from "../session/session.ts";
 import { type AbandonDeps, AbandonedStatements } from "./abandoned_statements.ts";
 import type { AccessValidator } from "./access_validator.ts";
-import type { BackendSet } from "./pool.ts";
+import type { BackendSet } from "./backend_set.ts";
 import { Reset } from "./reset.ts";
 
 const RESET_TIMEOUT_MS = 10_000;

@@ -17,7 +17,7 @@ import type { PoolLoad, PoolLoads } from "../../routing/adaptive_balance.ts";
 import type { PooledConnections } from "../../session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
-import { BackendSet } from "../../slot_pool/pool.ts";
+import { BackendSet } from "../../slot_pool/backend_set.ts";
 import { Listener } from "../listen/listener.ts";
 import type { ServerConnection } from "../server_connection.ts";
 import type { ServerPool } from "../server_pool.ts";

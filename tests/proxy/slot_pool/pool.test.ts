@@ -3,7 +3,8 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import type { NodeStatus } from "../../../core/base/state.ts";
-import { BackendSet, isComplete, Pool } from "../../../proxy/slot_pool/pool.ts";
+import { BackendSet, isComplete } from "../../../proxy/slot_pool/backend_set.ts";
+import { Pool } from "../../../proxy/slot_pool/pool.ts";
 import { requestOf } from "../frontend/requests.ts";
 import { clusterOf, configOf } from "../routing/rules.ts";
 
