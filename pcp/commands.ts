@@ -3,13 +3,13 @@
  * Pgpool-II.
  */
 
-import { parseConsoleCommand } from "../core/admin/console_command.ts";
-import type { AdminView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import { type BackendNode, type NodeId, nodeId, STATUS_NUMBERS } from "../core/base/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeTexts } from "../core/pcp/reply.ts";
 import { type PcpRequest, replyTypeCode, requireInteger } from "../core/pcp/request.ts";
+import { parseConsoleCommand } from "../core/reports/console/command.ts";
+import type { AdminView } from "../core/reports/view/view.ts";
 import { executeConsoleCommand } from "./console.ts";
 import {
   blockedStatements,

@@ -1,15 +1,15 @@
 /** Executes the commands of the PgBouncer-compatible admin console. */
 
+import { resolvePool } from "../core/config/pools/resolve.ts";
 import {
   CONSOLE_HELP,
   type ConsoleCommand,
   ConsoleError,
   parseConsoleCommand,
-} from "../core/admin/console_command.ts";
-import { consoleTable } from "../core/admin/console_show.ts";
-import { blockTable } from "../core/admin/statement_blocks.ts";
-import { encodeTypedTable } from "../core/admin/table.ts";
-import { resolvePool } from "../core/config/pools/resolve.ts";
+} from "../core/reports/console/command.ts";
+import { consoleTable } from "../core/reports/console/show.ts";
+import { blockTable } from "../core/reports/console/statement_blocks.ts";
+import { encodeTypedTable } from "../core/reports/show/table.ts";
 import { commandComplete, noticeResponse } from "../core/wire/backend.ts";
 import type { PcpServices } from "./services.ts";
 

@@ -1,17 +1,17 @@
 /** Builds PCP responses about nodes, processes, health checks and settings. */
 
-import { healthCheckStatsById } from "../core/admin/show_nodes.ts";
-import { showPoolPools } from "../core/admin/show_processes.ts";
-import { showPoolStatus } from "../core/admin/show_status.ts";
-import { statementReport, statementsQuery } from "../core/admin/statement_report.ts";
-import { summarize } from "../core/admin/summary.ts";
-import type { Table } from "../core/admin/table.ts";
-import type { AdminView } from "../core/admin/view.ts";
 import { type BackendNode, roleOf, STATUS_NUMBERS } from "../core/base/state.ts";
 import { PcpError } from "../core/pcp/frame.ts";
 import { encodeNodeRecord, type NodeRecord, roleNames } from "../core/pcp/records.ts";
 import { encodeArray, encodeTexts } from "../core/pcp/reply.ts";
 import { requireInteger } from "../core/pcp/request.ts";
+import { healthCheckStatsById } from "../core/reports/show/nodes.ts";
+import { showPoolPools } from "../core/reports/show/processes.ts";
+import { showPoolStatus } from "../core/reports/show/status.ts";
+import type { Table } from "../core/reports/show/table.ts";
+import { statementReport, statementsQuery } from "../core/reports/view/statement_report.ts";
+import { summarize } from "../core/reports/view/summary.ts";
+import type { AdminView } from "../core/reports/view/view.ts";
 import type { NodeProbe, PcpServices } from "./services.ts";
 
 /** The frames of a response. */

@@ -1,15 +1,15 @@
 /** The interface between PCP and the rest of the program: data to show, and actions. cmd/ implements it. */
 
-import type { ActivitySample } from "../core/admin/activity.ts";
-import type { DatabaseAction } from "../core/admin/console_command.ts";
-import type { ConsoleInfo } from "../core/admin/console_show.ts";
-import type { ClusterChanges, ClusterEvent } from "../core/admin/events.ts";
-import type { BlockRequest, StatementBlock } from "../core/admin/statement_blocks.ts";
-import type { AdminView, StatementView } from "../core/admin/view.ts";
 import type { StopMode } from "../core/base/ports.ts";
 import type { NodeId } from "../core/base/state.ts";
-import type { PromoteOptions } from "../core/cluster/transitions/control.ts";
+import type { PromoteOptions } from "../core/failover/transitions/control.ts";
 import type { PcpScope } from "../core/pcp/request.ts";
+import type { DatabaseAction } from "../core/reports/console/command.ts";
+import type { ConsoleInfo } from "../core/reports/console/show.ts";
+import type { BlockRequest, StatementBlock } from "../core/reports/console/statement_blocks.ts";
+import type { ActivitySample } from "../core/reports/view/activity.ts";
+import type { ClusterChanges, ClusterEvent } from "../core/reports/view/events.ts";
+import type { AdminView, StatementView } from "../core/reports/view/view.ts";
 
 /** The live status of a PostgreSQL server. */
 export type NodeProbe = {

@@ -11,11 +11,11 @@ const ROOT = join(import.meta.dir, "..");
  */
 const LAYERS: Record<string, string> = {
   core: `base wire sql/syntax sql/rewrite sql/analysis/code sql/analysis log auth config/*
-    cluster/* routing admin pcp`,
-  proxy: `util transport/* parser stats backend/* auth/* cluster/* fence routing catalog cache
-    session/protocol session/statements session/routing session/cache session/handler
-    session/forwarding/* session/replication/* session
-    slot_pool client_state/* shared_pool/* frontend engine workers`,
+    failover/* reports/* pcp`,
+  proxy: `util transport/* parser stats server/* auth/* failover/* routing/* catalog/* query_cache
+    session/protocol session/statements session/router session/query_cache session/handler
+    session/forwarding/* session/native/* session
+    pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,
   cmd: `cli server/process server/auth server/upgrade server/watchdog server
@@ -75,16 +75,16 @@ test("no file imports a higher layer", () => {
   expect(violations).toEqual([]);
 });
 
-/** The interface of `client_state`. Its other modules are private. */
+/** The interface of `isolation`. Its other modules are private. */
 const CLIENT_STATE_INTERFACE = [
   "client_state",
   "connection_setup",
   "connection_state",
   "pool_state",
-].map((name) => `proxy/client_state/${name}.ts`);
+].map((name) => `proxy/isolation/${name}.ts`);
 
-test("other layers import only the interface of client_state", () => {
-  const isInside = (file: string) => file.startsWith("proxy/client_state/");
+test("other layers import only the interface of isolation", () => {
+  const isInside = (file: string) => file.startsWith("proxy/isolation/");
   const violations = sources
     .filter((file) => !isInside(file))
     .flatMap((file) =>
@@ -95,18 +95,16 @@ test("other layers import only the interface of client_state", () => {
   expect(violations).toEqual([]);
 });
 
-/** The modules of `client_state` share some fields, which TypeScript cannot hide from the pool. */
+/** The modules of `isolation` share some fields, which TypeScript cannot hide from the pool. */
 test("the pool uses no field of client state", () => {
   const fields = ["client_state", "connection_state"]
-    .flatMap((name) => [
-      ...read(`proxy/client_state/${name}.ts`).matchAll(/^export class .*?^}/gms),
-    ])
+    .flatMap((name) => [...read(`proxy/isolation/${name}.ts`).matchAll(/^export class .*?^}/gms)])
     .flatMap(([body]) =>
       [...body.matchAll(/^ {2}(?:readonly )?(\w+)(?::| =) /gm)].map(([, name]) => name),
     );
   expect(fields).toContain("planOrigin");
   const access = new RegExp(`\\b(?:state|connection)\\??\\.(?:${fields.join("|")})\\b`);
-  const pool = sources.filter((file) => file.startsWith("proxy/shared_pool/"));
+  const pool = sources.filter((file) => file.startsWith("proxy/pool/shared/"));
   expect(pool.filter((file) => access.test(read(file)))).toEqual([]);
 });
 
@@ -121,8 +119,8 @@ test.each([
 });
 
 test.each([
-  ["proxy/slot_pool/a.ts", "proxy/engine/b.ts"],
-  ["proxy/slot_pool/a.ts", "proxy/unlisted/b.ts"],
+  ["proxy/pool/a.ts", "proxy/engine/b.ts"],
+  ["proxy/pool/a.ts", "proxy/unlisted/b.ts"],
   ["core/pcp/a.ts", "proxy/util/b.ts"],
   ["watchdog/a.ts", "proxy/util/b.ts"],
   ["cmd/a.ts", "tests/b.ts"],

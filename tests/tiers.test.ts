@@ -29,7 +29,7 @@ test("fewer than 20 files may be retried", () => {
 
 test.each([
   ["failover/failover", false],
-  ["replication/native_faults", false],
+  ["native/native_faults", false],
   ["routing/consistency", false],
   ["protocol/faults_client", false],
   ["protocol/newest_server", true],

@@ -10,7 +10,7 @@ export const quickFiles: readonly string[] = [
   ...cluster(
     "auth/login",
     "auth/tls",
-    "cache/query_cache",
+    "query_cache/query_cache",
     "failover/failover_commands",
     "failover/recovery",
     "operations/from_url",
@@ -19,7 +19,7 @@ export const quickFiles: readonly string[] = [
     "pooling/pooling",
     "pooling/transaction_settings",
     "protocol/pipelines",
-    "replication/native",
+    "native/native",
     "routing/load_balance",
     "watchdog/watchdog",
   ),

@@ -5,7 +5,6 @@
 import { existsSync, readFileSync } from "node:fs";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { Impact } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { hasAuthUser } from "../../core/config/auth_query.ts";
 import { expiryWarnings } from "../../core/config/certificate_expiry.ts";
 import { serverRule } from "../../core/config/checks.ts";
@@ -13,8 +12,9 @@ import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import { examineConfig, type Loaded, toMessage } from "../../core/config/load.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
+import type { Impact } from "../../core/failover/diagnosis/diagnosis.ts";
 import { pcpConfWarnings } from "../../core/pcp/conf_warnings.ts";
-import { readBackendPasswordFile } from "../../proxy/backend/passwords/file.ts";
+import { readBackendPasswordFile } from "../../proxy/server/passwords/file.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import { type ConfigInput, configSource, unreadableFile } from "../cli/load_config.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";

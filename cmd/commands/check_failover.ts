@@ -1,38 +1,38 @@
 /** Queries the servers as built-in promotion would, without changing them. */
 import { setTimeout } from "node:timers/promises";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
+import { type Config, isUsed } from "../../core/config/schema.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import {
   assessFailover,
   SUPERUSER_HINT,
   suspensionAdvice,
-} from "../../core/cluster/diagnosis/failover_coverage.ts";
-import type { FailoverServer } from "../../core/cluster/diagnosis/failover_server.ts";
+} from "../../core/failover/diagnosis/failover_coverage.ts";
+import type { FailoverServer } from "../../core/failover/diagnosis/failover_server.ts";
 import {
   WAL_STALL_HINT,
   WalStallDetector,
   walStallMessage,
-} from "../../core/cluster/primary/wal_stall.ts";
-import { STUCK_PROMOTION_HINT } from "../../core/cluster/promotion/promotion_limits.ts";
-import { slotAdvice } from "../../core/cluster/replication/slot_faults.ts";
-import type { SlotServer } from "../../core/cluster/replication/slots.ts";
-import { type Config, isUsed } from "../../core/config/schema.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
-import {
-  classifyFailure,
-  type ProbeDeps,
-  reasonOf,
-  withBackend,
-} from "../../proxy/backend/connection.ts";
+} from "../../core/failover/primary/wal_stall.ts";
+import { STUCK_PROMOTION_HINT } from "../../core/failover/promotion/promotion_limits.ts";
+import { slotAdvice } from "../../core/failover/replication/slot_faults.ts";
+import type { SlotServer } from "../../core/failover/replication/slots.ts";
 import {
   promotionLogin,
   queryPrimaryInfo,
   queryWalActivity,
   reportOf,
-} from "../../proxy/cluster/promotion/promotion_queries.ts";
-import { hasPendingPromotion } from "../../proxy/cluster/promotion/promotion_replay.ts";
-import { queryServer } from "../../proxy/cluster/promotion/switchover_queries.ts";
-import { querySlotServer } from "../../proxy/cluster/replication/slot_queries.ts";
+} from "../../proxy/failover/promotion/promotion_queries.ts";
+import { hasPendingPromotion } from "../../proxy/failover/promotion/promotion_replay.ts";
+import { queryServer } from "../../proxy/failover/promotion/switchover_queries.ts";
+import { querySlotServer } from "../../proxy/failover/replication/slot_queries.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
+import {
+  classifyFailure,
+  type ProbeDeps,
+  reasonOf,
+  withBackend,
+} from "../../proxy/server/connection.ts";
 
 type CheckedServer = FailoverServer &
   SlotServer & { readonly isWalStalled: boolean; readonly isPromotionPending: boolean };

@@ -4,7 +4,6 @@ import { randomBytes } from "node:crypto";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import {
   type AuthQuerySpec,
   authEntryOf,
@@ -18,16 +17,13 @@ import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { DatabaseEntry } from "../../core/config/pools/pools_file.ts";
 import { serverOf } from "../../core/config/pools/resolve.ts";
 import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import { hintFor } from "../../proxy/auth/auth_query.ts";
 import { applyRoleSearchPath } from "../../proxy/auth/search_path.ts";
-import { nodeAddress, standaloneAddress } from "../../proxy/backend/address.ts";
-import type {
-  BackendAddress,
-  BackendAuthMethod,
-  BackendDeps,
-} from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
-import { BackendTlsFailed } from "../../proxy/backend/backend_tls.ts";
+import { nodeAddress, standaloneAddress } from "../../proxy/server/address.ts";
+import type { BackendAddress, BackendAuthMethod, BackendDeps } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
+import { BackendTlsFailed } from "../../proxy/server/backend_tls.ts";
 import {
   classifyFailure,
   type InternalLogin,
@@ -35,8 +31,8 @@ import {
   reasonOf,
   withBackend,
   withServer,
-} from "../../proxy/backend/connection.ts";
-import { PasswordSource } from "../../proxy/backend/passwords/source.ts";
+} from "../../proxy/server/connection.ts";
+import { PasswordSource } from "../../proxy/server/passwords/source.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import { readHbaFile } from "../server/auth/hba_file.ts";
 import { readTlsFiles } from "../server/auth/tls_files.ts";

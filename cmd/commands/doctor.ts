@@ -2,17 +2,17 @@
 import { accessSync, constants, rmSync, statSync } from "node:fs";
 import { dirname } from "node:path";
 import { type NodeId, replicates } from "../../core/base/state.ts";
+import { looksLikeUrl } from "../../core/config/connection_url.ts";
+import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
 import {
   type Advice,
   diagnose,
   type Impact,
   sortBySeverity,
-} from "../../core/cluster/diagnosis/diagnosis.ts";
-import { lockAdvice } from "../../core/cluster/diagnosis/lock_chains.ts";
-import { looksLikeUrl } from "../../core/config/connection_url.ts";
-import { type BackendConfig, type Config, isUsed } from "../../core/config/schema.ts";
-import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/backend/connection.ts";
-import { readLockReport } from "../../proxy/cluster/health/lock_queries.ts";
+} from "../../core/failover/diagnosis/diagnosis.ts";
+import { lockAdvice } from "../../core/failover/diagnosis/lock_chains.ts";
+import { readLockReport } from "../../proxy/failover/health/lock_queries.ts";
+import { type InternalLogin, type ProbeDeps, withBackend } from "../../proxy/server/connection.ts";
 import { workDirectory } from "../cli/default_paths.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { rejectUrl, setFlag } from "../cli/load_config.ts";

@@ -1,22 +1,22 @@
 /** `pgpool doctor --compare` reads every table and sequence on every node, without blocking writes. */
 import { setTimeout as delay } from "node:timers/promises";
 import { BackendRefused } from "../../core/auth/client.ts";
+import { isUsed } from "../../core/config/schema.ts";
 import {
   type Contents,
   describeDifferences,
   differingObjects,
   type ObjectSummary,
-} from "../../core/cluster/diagnosis/comparison.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
-import { isUsed } from "../../core/config/schema.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+} from "../../core/failover/diagnosis/comparison.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 import {
   type InternalLogin,
   type ProbeDeps,
   reasonOf,
   withBackend,
-} from "../../proxy/backend/connection.ts";
+} from "../../proxy/server/connection.ts";
 
 /** Equal values must print alike on all nodes, and row security must not hide rows silently. */
 const SETTINGS = `

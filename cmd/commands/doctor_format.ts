@@ -1,5 +1,5 @@
 /** The text and JSON output of `pgpool doctor`. */
-import type { Advice, Impact } from "../../core/cluster/diagnosis/diagnosis.ts";
+import type { Advice, Impact } from "../../core/failover/diagnosis/diagnosis.ts";
 
 const titles: { readonly [I in Impact]: string } = {
   outage: "Outage",

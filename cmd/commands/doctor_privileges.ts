@@ -1,13 +1,14 @@
 /** The part of `pgpool doctor` that checks whether the users of the shared pools may read the catalogs. */
+
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import {
   describeMissing,
   type MissingPrivileges,
   missingPrivilegesSql,
   preventsScan,
-} from "../../core/admin/catalog_privileges.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+} from "../../core/reports/isolation/catalog_privileges.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 
 const PRIVILEGES_QUERY = `SELECT ${missingPrivilegesSql("$1::name")} WHERE to_regrole(quote_ident($1)) IS NOT NULL`;
 

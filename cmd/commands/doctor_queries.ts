@@ -1,8 +1,8 @@
 /** The queries of `pgpool doctor` about a PostgreSQL server. They need no privileges. */
 import { BackendRefused } from "../../core/auth/client.ts";
-import type { ServerInfo } from "../../core/cluster/diagnosis/diagnosis.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+import type { ServerInfo } from "../../core/failover/diagnosis/diagnosis.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 
 const SERVER_INFO_QUERY = `
   SELECT current_setting('server_version_num'),

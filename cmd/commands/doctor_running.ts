@@ -1,24 +1,24 @@
 /** The part of `pgpool doctor` that inspects the running pgpool and logs in through it. */
 
-import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import { printableLine } from "../../core/base/printable.ts";
 import { formatTimeWithZone } from "../../core/base/time.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
 import { isFailoverExternal } from "../../core/config/external_failover.ts";
 import { examineConfig } from "../../core/config/load.ts";
 import type { Config } from "../../core/config/schema.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
+import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
-import { pgpoolAddress } from "../../proxy/backend/address.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+import { pgpoolAddress } from "../../proxy/server/address.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 import {
   type InternalLogin,
   type ProbeDeps,
   reasonOf,
   withServer,
-} from "../../proxy/backend/connection.ts";
+} from "../../proxy/server/connection.ts";
 import { type ConfigLocation, configSource, pidFileOf } from "../cli/load_config.ts";
 import { readPidFile } from "../cli/pid_file.ts";
 import { type RuntimeState, readRuntimeState } from "../server/process/runtime_state.ts";

@@ -1,23 +1,23 @@
 /** The part of `pgpool doctor` that reads the running pgpool's statistics and checks the catalogs. */
 
-import { type Workload, workloadSchema } from "../../core/admin/workload.ts";
+import { printableLine } from "../../core/base/printable.ts";
+import { isUsed } from "../../core/config/schema.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import {
   type CheckedFunction,
   type FunctionUsage,
   functionsToCheck,
   workloadAdvice,
-} from "../../core/admin/workload_advice.ts";
-import { printableLine } from "../../core/base/printable.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
-import { isUsed } from "../../core/config/schema.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+} from "../../core/reports/advice/workload.ts";
+import { type Workload, workloadSchema } from "../../core/reports/view/workload.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 import {
   type InternalLogin,
   type ProbeDeps,
   reasonOf,
   withBackend,
-} from "../../proxy/backend/connection.ts";
+} from "../../proxy/server/connection.ts";
 import { privilegeAdvice } from "./doctor_privileges.ts";
 
 const LOOKUP_TIMEOUT_MS = 10_000;

@@ -2,16 +2,16 @@
 import { createHash, randomBytes } from "node:crypto";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { applicationNames } from "../../core/cluster/diagnosis/application_names.ts";
-import type { Advice } from "../../core/cluster/diagnosis/diagnosis.ts";
+import type { Section } from "../../core/config/from_urls.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { applicationNames } from "../../core/failover/diagnosis/application_names.ts";
+import type { Advice } from "../../core/failover/diagnosis/diagnosis.ts";
 import {
   assessFailover,
   isFencingSafe,
   SUPERUSER_HINT,
-} from "../../core/cluster/diagnosis/failover_coverage.ts";
-import type { Section } from "../../core/config/from_urls.ts";
-import type { Config } from "../../core/config/schema.ts";
-import type { ProbeDeps } from "../../proxy/backend/connection.ts";
+} from "../../core/failover/diagnosis/failover_coverage.ts";
+import type { ProbeDeps } from "../../proxy/server/connection.ts";
 import { usesBuiltInPromotion } from "./check_failover.ts";
 import { readPlannedServers } from "./init_standbys.ts";
 

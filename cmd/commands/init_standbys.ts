@@ -1,9 +1,9 @@
 /** `pgpool init --new-standbys`: servers that `pgpool rejoin` will create. */
 import { ConfigError } from "../../core/base/errors.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { withNewStandbys } from "../../core/cluster/diagnosis/new_standbys.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
-import type { ProbeDeps } from "../../proxy/backend/connection.ts";
+import { withNewStandbys } from "../../core/failover/diagnosis/new_standbys.ts";
+import type { ProbeDeps } from "../../proxy/server/connection.ts";
 import { readFailoverServers } from "./check_failover.ts";
 
 /** Queries the existing servers, and predicts the reports of the new ones. */

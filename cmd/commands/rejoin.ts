@@ -1,6 +1,6 @@
 /** `pgpool rejoin` makes a data directory on this host a streaming standby. */
 import { join, resolve } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { type Command, defineCommand, usageError, type Values } from "../cli/options.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { Progress } from "../cli/progress.ts";

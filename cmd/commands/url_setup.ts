@@ -5,25 +5,25 @@ import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { Lineage, NodeId } from "../../core/base/state.ts";
-import { supersedes } from "../../core/cluster/primary/primary.ts";
-import { serverOf } from "../../core/cluster/primary/primary_record.ts";
-import { serverIdSql, standbyTimelineSql } from "../../core/cluster/servers/timeline.ts";
 import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import { PASSWORD_SOURCES } from "../../core/config/password_source.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
 import { tryParseBool } from "../../core/config/value.ts";
-import type { Backend } from "../../proxy/backend/backend.ts";
-import { queryRows } from "../../proxy/backend/backend_query.ts";
+import { supersedes } from "../../core/failover/primary/primary.ts";
+import { serverOf } from "../../core/failover/primary/primary_record.ts";
+import { serverIdSql, standbyTimelineSql } from "../../core/failover/servers/timeline.ts";
+import { isInRecovery, srCheckLogin } from "../../proxy/failover/health/probes.ts";
+import type { Backend } from "../../proxy/server/backend.ts";
+import { queryRows } from "../../proxy/server/backend_query.ts";
 import {
   classifyFailure,
   ProbeTimeout,
   reasonOf,
   withBackend,
-} from "../../proxy/backend/connection.ts";
-import { lineageOf } from "../../proxy/backend/server_identity.ts";
-import { isInRecovery, srCheckLogin } from "../../proxy/cluster/health/probes.ts";
+} from "../../proxy/server/connection.ts";
+import { lineageOf } from "../../proxy/server/server_identity.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { fileProblem } from "../cli/file_problem.ts";
 import type { Invocation } from "../cli/options.ts";

@@ -2,11 +2,11 @@
 
 import { ConfigError } from "../../core/base/errors.ts";
 import { type Config, isUsed } from "../../core/config/schema.ts";
-import { backendLoginOf, reasonOf } from "../../proxy/backend/connection.ts";
-import { isDenied } from "../../proxy/backend/login_refused.ts";
-import { hasOwnIdentity } from "../../proxy/backend/own_identity.ts";
-import { openAnonymously } from "../../proxy/backend/server_trust.ts";
-import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
+import { srCheckLogin } from "../../proxy/failover/health/probes.ts";
+import { backendLoginOf, reasonOf } from "../../proxy/server/connection.ts";
+import { isDenied } from "../../proxy/server/login_refused.ts";
+import { hasOwnIdentity } from "../../proxy/server/own_identity.ts";
+import { openAnonymously } from "../../proxy/server/server_trust.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
 import type { TestedServers } from "./url_setup.ts";

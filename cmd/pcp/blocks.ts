@@ -1,14 +1,14 @@
 /** `pgpool pcp` commands that block, unblock and list statements. Unlike pcp_*, they fail with 1. */
 
+import { printableLine } from "../../core/base/printable.ts";
+import type { PcpReply } from "../../core/pcp/reply.ts";
+import type { PcpRequest } from "../../core/pcp/request.ts";
 import {
   blockCommandText,
   blockTable,
   type StatementBlock,
   unblockCommandText,
-} from "../../core/admin/statement_blocks.ts";
-import { printableLine } from "../../core/base/printable.ts";
-import type { PcpReply } from "../../core/pcp/reply.ts";
-import type { PcpRequest } from "../../core/pcp/request.ts";
+} from "../../core/reports/console/statement_blocks.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import {
   type Command,

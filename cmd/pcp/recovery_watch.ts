@@ -1,6 +1,6 @@
 /** Shows the progress of online recovery for pcp_recovery_node. */
 import { setTimeout as delay } from "node:timers/promises";
-import { parseProgress } from "../../core/cluster/recovery/recovery_progress.ts";
+import { parseProgress } from "../../core/failover/recovery/recovery_progress.ts";
 import { decodeSummary } from "../../core/pcp/status.ts";
 import type { PcpClient } from "../../pcp/client.ts";
 import { PcpFailure } from "../../pcp/client.ts";

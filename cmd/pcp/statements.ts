@@ -1,15 +1,15 @@
 /** `pgpool pcp statements` shows the statement statistics of a running server. */
 
-import { statementTable } from "../../core/admin/show_statements.ts";
+import { printableLine } from "../../core/base/printable.ts";
+import type { PcpReply } from "../../core/pcp/reply.ts";
+import { statementTable } from "../../core/reports/show/statements.ts";
 import {
   STATEMENT_ROWS_MAX,
   STATEMENT_SORT_KEYS,
   type Statements,
   statementsQuery,
   TRACKING_OFF,
-} from "../../core/admin/statement_report.ts";
-import { printableLine } from "../../core/base/printable.ts";
-import type { PcpReply } from "../../core/pcp/reply.ts";
+} from "../../core/reports/view/statement_report.ts";
 import { PcpFailure } from "../../pcp/client.ts";
 import { type Command, defineCommand, usageError } from "../cli/options.ts";
 import { formatTable } from "../cli/table.ts";

@@ -1,12 +1,12 @@
 /** `pgpool pcp status` shows nodes, sessions, pool and last events of a running server on one screen. */
 
-import { isSlotPool, type StatusSummary } from "../../core/admin/summary_schema.ts";
 import { formatTime } from "../../core/base/time.ts";
 import { clampDelay } from "../../core/base/timer.ts";
 import { snakeCased } from "../../core/pcp/json.ts";
 import { decodeProcessRecord } from "../../core/pcp/records.ts";
 import { nodesOf } from "../../core/pcp/reply_records.ts";
 import { type PcpStatus, type ProbedNode, statusOf } from "../../core/pcp/status.ts";
+import { isSlotPool, type StatusSummary } from "../../core/reports/view/summary_schema.ts";
 import { type PcpClient, PcpFailure } from "../../pcp/client.ts";
 import {
   type Command,

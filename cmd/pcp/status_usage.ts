@@ -1,6 +1,6 @@
 /** The pool table, pinned clients and read routing of `pgpool pcp status`. */
 
-import type { StatusSummary } from "../../core/admin/summary_schema.ts";
+import type { StatusSummary } from "../../core/reports/view/summary_schema.ts";
 import { formatTable } from "../cli/table.ts";
 
 const POOLS_SHOWN = 10;

@@ -3,8 +3,8 @@
  * running on the standbys, where the other reads its timeline from pg_stat_activity.
  */
 import { setTimeout as delay } from "node:timers/promises";
-import type { WaitingServer } from "../../core/cluster/recovery/rejoin_start.ts";
-import type { Conninfo } from "../../core/cluster/servers/conninfo.ts";
+import type { WaitingServer } from "../../core/failover/recovery/rejoin_start.ts";
+import type { Conninfo } from "../../core/failover/servers/conninfo.ts";
 import type { Programs } from "./programs.ts";
 
 const PREFIX = "SELECT pg_catalog.pg_sleep(1) -- pgpool rejoin is waiting: ";

@@ -1,14 +1,18 @@
-/** `pgpool rejoin --before-start`. core/cluster/recovery/rejoin_start.ts makes the decision. */
+/** `pgpool rejoin --before-start`. core/failover/recovery/rejoin_start.ts makes the decision. */
 import { existsSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
-import { decideStart, describePeers, type Peer } from "../../core/cluster/recovery/rejoin_start.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
+import {
+  decideStart,
+  describePeers,
+  type Peer,
+} from "../../core/failover/recovery/rejoin_start.ts";
 import {
   type Conninfo,
   serversOf,
   withServerAddress,
-} from "../../core/cluster/servers/conninfo.ts";
+} from "../../core/failover/servers/conninfo.ts";
 import { Announcement } from "./announcement.ts";
 import { CONTROL_FILE, readDataDirectory } from "./data_directory.ts";
 import { isInside } from "./files.ts";

@@ -1,7 +1,7 @@
 /** Takes a base backup beside the old data, on the same file systems, and then swaps it in. */
 import { chmodSync, existsSync, statSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { CONTROL_FILE } from "./data_directory.ts";
 import {
   copyDurably,

@@ -2,7 +2,7 @@
 import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
 import { readOptional } from "./files.ts";
 import { requireStopped } from "./server.ts";

@@ -7,9 +7,9 @@ import {
   segmentStart,
   type Target,
   type WalScan,
-} from "../../core/cluster/recovery/rejoin.ts";
-import { formatLsn, parseLsn } from "../../core/cluster/servers/lsn.ts";
-import type { WalPosition } from "../../core/cluster/servers/timeline.ts";
+} from "../../core/failover/recovery/rejoin.ts";
+import { formatLsn, parseLsn } from "../../core/failover/servers/lsn.ts";
+import type { WalPosition } from "../../core/failover/servers/timeline.ts";
 import { entriesOf, readOptional } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 

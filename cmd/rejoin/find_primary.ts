@@ -1,23 +1,27 @@
 /** Finds the primary among the hosts of a URL, which may be PostgreSQL servers or pgpools. */
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
+import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
 import {
   newestPrimary,
   parseHistory,
   RejoinFailed,
   type Source,
-} from "../../core/cluster/recovery/rejoin.ts";
-import { describePeers, type Peer, primariesOf } from "../../core/cluster/recovery/rejoin_start.ts";
+} from "../../core/failover/recovery/rejoin.ts";
+import {
+  describePeers,
+  type Peer,
+  primariesOf,
+} from "../../core/failover/recovery/rejoin_start.ts";
 import {
   type Conninfo,
   parseConninfo,
   serversOf,
   withServerAddress,
-} from "../../core/cluster/servers/conninfo.ts";
-import { parseLsn } from "../../core/cluster/servers/lsn.ts";
-import { idleReplayLsnSql, primaryTimelineSql } from "../../core/cluster/servers/timeline.ts";
-import { fencedPrimaryOf } from "../../core/cluster/synchronous/synchronous_fencing.ts";
-import { invalidUrl, parseConnectionUrl } from "../../core/config/connection_url.ts";
+} from "../../core/failover/servers/conninfo.ts";
+import { parseLsn } from "../../core/failover/servers/lsn.ts";
+import { idleReplayLsnSql, primaryTimelineSql } from "../../core/failover/servers/timeline.ts";
+import { fencedPrimaryOf } from "../../core/failover/synchronous/synchronous_fencing.ts";
 import { queryWaitingServers } from "./announcement.ts";
 import { errorOutput, type Programs } from "./programs.ts";
 

@@ -2,7 +2,7 @@
 import { execFileSync } from "node:child_process";
 import { chownSync, mkdirSync, realpathSync, statSync } from "node:fs";
 import { delimiter, join } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { canRun, serverOwner } from "../setup/owner.ts";
 import { majorOf } from "../setup/postgres_finder.ts";

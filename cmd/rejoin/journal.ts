@@ -6,7 +6,7 @@ import { Buffer } from "node:buffer";
 import { existsSync, lstatSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { z } from "zod";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { parsePid } from "../cli/pid_file.ts";
 import { CONTROL_FILE } from "./data_directory.ts";

@@ -1,8 +1,8 @@
 /** Where a server stores its files, and which of them are its own rather than the cluster's. */
 import { existsSync, lstatSync, realpathSync, rmdirSync, symlinkSync, unlinkSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { clusterNames } from "../../core/cluster/recovery/data_files.ts";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { clusterNames } from "../../core/failover/recovery/data_files.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { attempt, entriesOf, isLink, makeDirectory, readOptional, sync } from "./files.ts";
 
 /** Holds an incomplete copy in each location. Base backups skip names with this prefix. */

@@ -1,7 +1,7 @@
 /** Finds data that replication does not copy, and that therefore exists in one data directory only. */
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
-import { isDatabaseFile } from "../../core/cluster/recovery/data_files.ts";
+import { isDatabaseFile } from "../../core/failover/recovery/data_files.ts";
 import { entriesOf } from "./files.ts";
 import { contentsOf } from "./layout.ts";
 

@@ -1,4 +1,4 @@
-/** Gathers the facts from which core/cluster/recovery/rejoin.ts chooses the method. */
+/** Gathers the facts from which core/failover/recovery/rejoin.ts chooses the method. */
 
 import {
   completePlan,
@@ -7,8 +7,8 @@ import {
   RejoinFailed,
   type RejoinPlan,
   type Source,
-} from "../../core/cluster/recovery/rejoin.ts";
-import { parseLsn } from "../../core/cluster/servers/lsn.ts";
+} from "../../core/failover/recovery/rejoin.ts";
+import { parseLsn } from "../../core/failover/servers/lsn.ts";
 import { type DataDirectory, readDataDirectory, scanWal } from "./data_directory.ts";
 import type { Job } from "./job.ts";
 import { logicalSlotsOf, scanDatabases } from "./local_data.ts";

@@ -3,8 +3,8 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { resolve } from "node:path";
 import { createInterface } from "node:readline";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
-import { type Conninfo, formatConninfo } from "../../core/cluster/servers/conninfo.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
+import { type Conninfo, formatConninfo } from "../../core/failover/servers/conninfo.ts";
 import { attempt } from "./files.ts";
 
 type RunOptions = {

@@ -7,7 +7,7 @@ import {
   forkOf,
   fullCopyLoss,
   requireSameCluster,
-} from "../../core/cluster/recovery/rejoin.ts";
+} from "../../core/failover/recovery/rejoin.ts";
 import { checkCopy, copy, removeAbandonedCopy } from "./copy.ts";
 import { removeLockFiles } from "./crash_leftovers.ts";
 import { CONTROL_FILE } from "./data_directory.ts";

@@ -1,12 +1,12 @@
 /** The standby's replication settings, and their counterparts on the primary. */
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import {
   type Conninfo,
   formatConninfo,
   parseConninfo,
   withDefaultDbname,
   withServerAddress,
-} from "../../core/cluster/servers/conninfo.ts";
+} from "../../core/failover/servers/conninfo.ts";
 import { literal } from "../../core/sql/syntax/quoting.ts";
 import { nameInPgpool, type Primary } from "./find_primary.ts";
 import { errorOutput, type Programs } from "./programs.ts";

@@ -1,8 +1,8 @@
 /** Rewinds a data directory with pg_rewind, and keeps the server's own files. */
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
-import { parseLsn } from "../../core/cluster/servers/lsn.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
+import { parseLsn } from "../../core/failover/servers/lsn.ts";
 import { type DataDirectory, readDataDirectory, segmentsAt } from "./data_directory.ts";
 import { entriesOf, isInside, readOptional, remove, writeDurably } from "./files.ts";
 import type { Job } from "./job.ts";

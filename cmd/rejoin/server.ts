@@ -1,7 +1,7 @@
 /** Controls the local PostgreSQL server, with the options that it was last started with. */
 import { existsSync, readlinkSync, realpathSync, rmSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import { isAlive, parsePid } from "../cli/pid_file.ts";
 import { entriesOf, isInside, readOptional, writeDurably } from "./files.ts";
 import { errorOutput, type Programs } from "./programs.ts";

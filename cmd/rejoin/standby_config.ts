@@ -1,7 +1,7 @@
 /** Writes standby.signal and the standby's settings in postgresql.auto.conf. */
 import { join } from "node:path";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
-import { formatConninfo } from "../../core/cluster/servers/conninfo.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
+import { formatConninfo } from "../../core/failover/servers/conninfo.ts";
 import { readOptional, writeDurably } from "./files.ts";
 import type { Job } from "./job.ts";
 import type { Replication } from "./replication.ts";

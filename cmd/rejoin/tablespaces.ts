@@ -1,6 +1,6 @@
 /** Compares the primary's storage locations with this server's. */
 import { existsSync, realpathSync } from "node:fs";
-import { RejoinFailed } from "../../core/cluster/recovery/rejoin.ts";
+import { RejoinFailed } from "../../core/failover/recovery/rejoin.ts";
 import type { Job } from "./job.ts";
 import { layoutOf, linkedLocations } from "./layout.ts";
 import { isRunning } from "./server.ts";

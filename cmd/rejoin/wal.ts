@@ -1,7 +1,7 @@
 /** Finds WAL on the primary and in the archive, with the server's own archive commands. */
 import { existsSync, renameSync } from "node:fs";
 import { join } from "node:path";
-import { forkOf, segmentName, segmentStart } from "../../core/cluster/recovery/rejoin.ts";
+import { forkOf, segmentName, segmentStart } from "../../core/failover/recovery/rejoin.ts";
 import type { DataDirectory } from "./data_directory.ts";
 import { remove } from "./files.ts";
 import type { Job } from "./job.ts";

@@ -1,5 +1,5 @@
 /** Finds the end of a stopped server's WAL. */
-import { formatLsn, parseLsn, WAL_PAGE_BYTES } from "../../core/cluster/servers/lsn.ts";
+import { formatLsn, parseLsn, WAL_PAGE_BYTES } from "../../core/failover/servers/lsn.ts";
 import { type DataDirectory, pageAddress, segmentsAt } from "./data_directory.ts";
 import type { Programs } from "./programs.ts";
 

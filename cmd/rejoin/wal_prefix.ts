@@ -2,7 +2,7 @@
 import { createHash } from "node:crypto";
 import { createReadStream } from "node:fs";
 import { buffer } from "node:stream/consumers";
-import { segmentName } from "../../core/cluster/recovery/rejoin.ts";
+import { segmentName } from "../../core/failover/recovery/rejoin.ts";
 import { type DataDirectory, segmentsAt } from "./data_directory.ts";
 import type { Job } from "./job.ts";
 import type { Server } from "./server.ts";

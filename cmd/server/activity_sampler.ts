@@ -1,5 +1,5 @@
 /** Records activity in the background, so that the dashboard's plots are filled when it opens. */
-import { type ActivityHistory, SAMPLE_INTERVAL_MS } from "../../core/admin/activity.ts";
+import { type ActivityHistory, SAMPLE_INTERVAL_MS } from "../../core/reports/view/activity.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
 
 /** Runs until the process exits, and does not delay the exit. */

@@ -1,15 +1,15 @@
 /** The blocked statements of this pgpool. Engines and older processes get a copy on each change. */
 
+import type { Log } from "../../core/base/ports.ts";
+import { formatTimeWithZone } from "../../core/base/time.ts";
+import { clampDelay } from "../../core/base/timer.ts";
 import {
   type BlockRequest,
   InvalidBlock,
   newBlock,
   type StatementBlock,
-} from "../../core/admin/statement_blocks.ts";
-import type { PoolHolder, StatementView } from "../../core/admin/view.ts";
-import type { Log } from "../../core/base/ports.ts";
-import { formatTimeWithZone } from "../../core/base/time.ts";
-import { clampDelay } from "../../core/base/timer.ts";
+} from "../../core/reports/console/statement_blocks.ts";
+import type { PoolHolder, StatementView } from "../../core/reports/view/view.ts";
 
 type BlockListDeps = {
   readonly statements: () => Promise<readonly StatementView[]>;

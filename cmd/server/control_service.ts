@@ -12,7 +12,7 @@ import { toErrorResponse } from "../../core/wire/backend.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { handleConsoleQuery } from "../../pcp/console.ts";
 import type { PcpServices } from "../../pcp/services.ts";
-import { reasonOf } from "../../proxy/backend/connection.ts";
+import { reasonOf } from "../../proxy/server/connection.ts";
 import { nodeTransport } from "../../proxy/transport/node.ts";
 import {
   CONTROL_SUFFIX,

@@ -3,30 +3,30 @@
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP } from "node:net";
-import { ActivityHistory } from "../../core/admin/activity.ts";
-import { ConsoleError } from "../../core/admin/console_command.ts";
-import type { ConsoleInfo } from "../../core/admin/console_show.ts";
-import { EventHistory } from "../../core/admin/events.ts";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log, ProcessControl } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { clampDelay } from "../../core/base/timer.ts";
+import type { Config } from "../../core/config/schema.ts";
 import {
   ADMIN_WAIT_MS,
   type AdminResult,
   type PromoteOptions,
-} from "../../core/cluster/transitions/control.ts";
-import type { Config } from "../../core/config/schema.ts";
+} from "../../core/failover/transitions/control.ts";
 import { SALT_SIZE } from "../../core/pcp/auth.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import type { PcpScope } from "../../core/pcp/request.ts";
+import { ConsoleError } from "../../core/reports/console/command.ts";
+import type { ConsoleInfo } from "../../core/reports/console/show.ts";
+import { ActivityHistory } from "../../core/reports/view/activity.ts";
+import { EventHistory } from "../../core/reports/view/events.ts";
 import { PcpServer, pcpAddresses } from "../../pcp/server.ts";
 import type { NodeProbe, PcpServices } from "../../pcp/services.ts";
-import { classifyFailure, type ProbeDeps } from "../../proxy/backend/connection.ts";
-import type { ControlPlane } from "../../proxy/cluster/control_plane.ts";
-import { probeNode } from "../../proxy/cluster/health/probes.ts";
-import type { OnlineRecovery } from "../../proxy/cluster/recovery.ts";
 import type { ClientService } from "../../proxy/engine/client_service.ts";
+import type { ControlPlane } from "../../proxy/failover/control_plane.ts";
+import { probeNode } from "../../proxy/failover/health/probes.ts";
+import type { OnlineRecovery } from "../../proxy/failover/recovery.ts";
+import { classifyFailure, type ProbeDeps } from "../../proxy/server/connection.ts";
 import { resolveHost } from "../../proxy/transport/address.ts";
 import type { Transport } from "../../proxy/transport/conn.ts";
 import { openListeners } from "../../proxy/transport/listener.ts";

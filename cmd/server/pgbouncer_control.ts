@@ -1,11 +1,11 @@
 /** Signals and console commands in PgBouncer mode, where they have PgBouncer's meaning. */
 
 import { existsSync } from "node:fs";
-import { ConsoleError } from "../../core/admin/console_command.ts";
 import { ConfigError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { ConfigMessage } from "../../core/config/conf_file.ts";
 import { consoleOrigin } from "../../core/config/pgbouncer_mode.ts";
+import { ConsoleError } from "../../core/reports/console/command.ts";
 import type { PgbouncerCommands } from "../../pcp/services.ts";
 import { errorDetails, type ServerControl } from "./process/control.ts";
 import { onInterrupt } from "./process/interrupt.ts";

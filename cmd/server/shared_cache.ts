@@ -2,9 +2,9 @@
 import { randomBytes } from "node:crypto";
 import type { Log } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { Memcached } from "../../proxy/cache/memcached.ts";
-import { SharedResults } from "../../proxy/cache/shared_results.ts";
 import type { EngineOptions } from "../../proxy/engine/engine.ts";
+import { Memcached } from "../../proxy/query_cache/memcached.ts";
+import { SharedResults } from "../../proxy/query_cache/shared_results.ts";
 
 /** Warns if the query cache is enabled but other settings prevent its use. */
 export function warnOfUnusedCache(config: Config, log: Log): void {

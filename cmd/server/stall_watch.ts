@@ -1,6 +1,7 @@
 /** Tells the lock monitor whether any process has stalled statements. */
-import type { LockMonitor } from "../../proxy/cluster/health/lock_monitor.ts";
+
 import type { ClientService } from "../../proxy/engine/client_service.ts";
+import type { LockMonitor } from "../../proxy/failover/health/lock_monitor.ts";
 
 const INTERVAL_MS = 1000;
 

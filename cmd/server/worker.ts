@@ -3,25 +3,25 @@
  * backend status and writes the log.
  */
 
-import { mergedView } from "../../core/admin/merged_view.ts";
-import type { StatementView } from "../../core/admin/view.ts";
 import type { Log, LogSeverity } from "../../core/base/ports.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import { directoryOf, resolvePath } from "../../core/config/path.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { createLog, logSettingsOf } from "../../core/log/log.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
+import { mergedView } from "../../core/reports/view/merged_view.ts";
+import type { StatementView } from "../../core/reports/view/view.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { AuthQuery } from "../../proxy/auth/auth_query.ts";
-import { backendLoginOf } from "../../proxy/backend/connection.ts";
-import { MonitorConnections } from "../../proxy/backend/monitor_connections.ts";
-import { srCheckLogin } from "../../proxy/cluster/health/probes.ts";
-import { promotionLogin } from "../../proxy/cluster/promotion/promotion_queries.ts";
 import { activityCounters } from "../../proxy/engine/activity.ts";
 import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
+import { srCheckLogin } from "../../proxy/failover/health/probes.ts";
+import { promotionLogin } from "../../proxy/failover/promotion/promotion_queries.ts";
+import { backendLoginOf } from "../../proxy/server/connection.ts";
+import { MonitorConnections } from "../../proxy/server/monitor_connections.ts";
 import { adoptDescriptor } from "../../proxy/transport/bun.ts";
 import type { Conn, RawSockets } from "../../proxy/transport/conn.ts";
 import { withDnsCache } from "../../proxy/transport/dns_cache.ts";

@@ -18,7 +18,7 @@ import {
 import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { replicates } from "../../core/base/state.ts";
-import { recoveryFunctionsSql } from "../../core/cluster/recovery/recovery_functions.ts";
+import { recoveryFunctionsSql } from "../../core/failover/recovery/recovery_functions.ts";
 import { classicNames } from "../cli/classic_names.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { SqlClient } from "../cli/sql_client.ts";

@@ -4,11 +4,11 @@
  */
 
 import { existsSync } from "node:fs";
+import { refuseUnsupportedVariables } from "../../core/config/libpq_security.ts";
 import {
   recoveryExtensionSql,
   recoveryFunctionsSql,
-} from "../../core/cluster/recovery/recovery_functions.ts";
-import { refuseUnsupportedVariables } from "../../core/config/libpq_security.ts";
+} from "../../core/failover/recovery/recovery_functions.ts";
 import { findAccountSync } from "../cli/account.ts";
 import { CommandFailure } from "../cli/failure.ts";
 import { type Command, defineCommand } from "../cli/options.ts";

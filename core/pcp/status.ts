@@ -3,7 +3,7 @@
  * supports. The rest is the status summary.
  */
 
-import { type StatusSummary, summarySchema } from "../admin/summary_schema.ts";
+import { type StatusSummary, summarySchema } from "../reports/view/summary_schema.ts";
 import { type NodeRecord, type ProcessRecord, roleNames, statusName } from "./records.ts";
 
 export type PcpStatus = {

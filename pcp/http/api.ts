@@ -4,7 +4,6 @@
  */
 
 import { z } from "zod";
-import { statementReport, statementsQuery } from "../../core/admin/statement_report.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { frameOf, replySplitter } from "../../core/pcp/frame.ts";
 import {
@@ -19,6 +18,7 @@ import {
   watchdogJson,
 } from "../../core/pcp/json.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
+import { statementReport, statementsQuery } from "../../core/reports/view/statement_report.ts";
 import { executePcpCommand, type PcpCommand } from "../commands.ts";
 import type { PcpServices } from "../services.ts";
 import { overviewOf, sessionsOf } from "./overview.ts";

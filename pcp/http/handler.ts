@@ -1,20 +1,20 @@
 /** Authenticates and routes HTTP requests. */
 
-import type { ProcessInfo } from "../../core/admin/metrics.ts";
-import { metricsOf } from "../../core/admin/metrics.ts";
-import { metricsText, metricsType } from "../../core/admin/metrics_text.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import {
   healthProbes,
   type ServingState,
   unhealthyReason,
-} from "../../core/cluster/health/readiness.ts";
+} from "../../core/failover/health/readiness.ts";
 import {
   authenticateHttp,
   type HttpAccess,
   type HttpCredentials,
 } from "../../core/pcp/http_access.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
+import type { ProcessInfo } from "../../core/reports/metrics/metrics.ts";
+import { metricsOf } from "../../core/reports/metrics/metrics.ts";
+import { metricsText, metricsType } from "../../core/reports/metrics/text_format.ts";
 import type { PcpServices } from "../services.ts";
 import { errorResponse, handleApi } from "./api.ts";
 import { securityHeaders, textResponse } from "./text_response.ts";

@@ -1,11 +1,11 @@
 /** Builds the dashboard's overview and session list, as defined in schema.ts. */
 
-import { type Client, clientsOf, WAITING_FOR_SERVER } from "../../core/admin/clients.ts";
-import { summarize } from "../../core/admin/summary.ts";
-import type { AdminView } from "../../core/admin/view.ts";
 import { truncateBytes } from "../../core/base/truncate.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
 import { decodeWatchdogInfo } from "../../core/pcp/watchdog_info.ts";
+import { type Client, clientsOf, WAITING_FOR_SERVER } from "../../core/reports/view/clients.ts";
+import { summarize } from "../../core/reports/view/summary.ts";
+import type { AdminView } from "../../core/reports/view/view.ts";
 import type { PcpServices } from "../services.ts";
 import type { Overview, SessionRow, Sessions } from "./schema.ts";
 

@@ -1,19 +1,23 @@
 /** Schemas of the JSON API. Types, validation, `GET /api` and the manual are derived from them. */
 
 import { z } from "zod";
+import type { PcpRequest } from "../../core/pcp/request.ts";
 import {
   blockCommandText,
   DURATION_PATTERN,
   QUERY_ID_PATTERN,
   statementBlockSchema,
   unblockCommandText,
-} from "../../core/admin/statement_blocks.ts";
-import { statementsQuery, statementsSchema } from "../../core/admin/statement_report.ts";
-import { summarySchema, time } from "../../core/admin/summary_schema.ts";
-import type { PcpRequest } from "../../core/pcp/request.ts";
+} from "../../core/reports/console/statement_blocks.ts";
+import { statementsQuery, statementsSchema } from "../../core/reports/view/statement_report.ts";
+import { summarySchema, time } from "../../core/reports/view/summary_schema.ts";
 
-export type { StatementRow, StatementSort, Statements } from "../../core/admin/statement_report.ts";
-export type { NodeSummary, PoolSummary } from "../../core/admin/summary_schema.ts";
+export type {
+  StatementRow,
+  StatementSort,
+  Statements,
+} from "../../core/reports/view/statement_report.ts";
+export type { NodeSummary, PoolSummary } from "../../core/reports/view/summary_schema.ts";
 
 const nodeId = z.int().min(0).max(127).describe("node ID");
 const database = z.string().min(1);

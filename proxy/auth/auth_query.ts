@@ -19,10 +19,10 @@ import { type AuthQuerySpec, authQuerySpecOf, ROLES_QUERY } from "../../core/con
 import { usesPgpoolErrors } from "../../core/config/client_errors.ts";
 import { redactQuoted } from "../../core/log/redact.ts";
 import { encodeText } from "../../core/wire/text.ts";
-import type { Backend } from "../backend/backend.ts";
-import { queryRows } from "../backend/backend_query.ts";
-import { BackendTlsFailed } from "../backend/backend_tls.ts";
-import { openAs, type ProbeDeps, reasonOf } from "../backend/connection.ts";
+import type { Backend } from "../server/backend.ts";
+import { queryRows } from "../server/backend_query.ts";
+import { BackendTlsFailed } from "../server/backend_tls.ts";
+import { openAs, type ProbeDeps, reasonOf } from "../server/connection.ts";
 import { applyRoleSearchPath } from "./search_path.ts";
 
 /** A user's password as stored on the server. */

@@ -1,8 +1,8 @@
 /** The search path of a custom auth_query. */
 import { ROLES_QUERY } from "../../core/config/auth_query.ts";
 import { DEFAULT_AUTH_QUERY } from "../../core/config/parameters/params_session.ts";
-import type { Backend } from "../backend/backend.ts";
-import { queryRows } from "../backend/backend_query.ts";
+import type { Backend } from "../server/backend.ts";
+import { queryRows } from "../server/backend_query.ts";
 
 /**
  * Uses the role's setting, or else its own schema, followed by public. A database owner must not be

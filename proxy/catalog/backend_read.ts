@@ -1,5 +1,5 @@
-import type { Backend } from "../backend/backend.ts";
-import { queryRows } from "../backend/backend_query.ts";
+import type { Backend } from "../server/backend.ts";
+import { queryRows } from "../server/backend_query.ts";
 import { type CatalogQuery, inOwnTransaction } from "./catalog_read.ts";
 
 /** Runs catalog queries on an idle connection, with this statement_timeout. */

@@ -1,7 +1,7 @@
 /** Classifies the errors of catalog queries. */
 import type { BackendRefused } from "../../core/auth/client.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
-import { isPermissionDenied } from "../backend/internal_query.ts";
+import { isPermissionDenied } from "../server/internal_query.ts";
 
 /** The SQLSTATE classes of conflicts, insufficient resources, lock timeouts and cancellations. */
 export const isTransient = ({ code = "" }: BackendRefused): boolean => /^(40|53|55|57)/.test(code);

@@ -1,5 +1,5 @@
 /** SQL fragments for the queries that read the catalogs. They rely on the search_path of catalog_read.ts. */
-import { codeCatalogs } from "../../core/admin/catalog_privileges.ts";
+import { codeCatalogs } from "../../core/reports/isolation/catalog_privileges.ts";
 
 /** The OIDs of the objects that initdb creates end below this. */
 export const FIRST_USER_OID = 16384;

@@ -2,7 +2,7 @@
  * A checksum of all rows that the `CodeVersion` is computed from. It also changes with temporary
  * objects and ordinary tables, but needs no joins, which take most of the time to plan and execute.
  */
-import { codeCatalogs, relationCatalogs } from "../../core/admin/catalog_privileges.ts";
+import { codeCatalogs, relationCatalogs } from "../../core/reports/isolation/catalog_privileges.ts";
 import { FIRST_USER_OID, isUserObject } from "./catalog_filters.ts";
 
 /** Skips rows that cannot affect the version. Other catalogs are read in full. */

@@ -1,6 +1,7 @@
 /** The effect on session state of calling each function, and of reading or writing each relation. */
-import type { IsolationCause } from "../../core/admin/isolation.ts";
+
 import { isCustomName } from "../../core/base/setting_names.ts";
+import type { IsolationCause } from "../../core/reports/isolation/isolation.ts";
 import { pinningFunctions, writingFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import {
   keyOfState,

@@ -1,5 +1,5 @@
 /** The call graph of a database: which relations and functions reach which code. */
-import type { IsolationCause } from "../../core/admin/isolation.ts";
+import type { IsolationCause } from "../../core/reports/isolation/isolation.ts";
 import {
   type Access,
   type Reference,

@@ -1,5 +1,5 @@
 /** What a function or a stored expression does itself, without the code that it calls. */
-import type { IsolationReason } from "../../core/admin/isolation.ts";
+import type { IsolationReason } from "../../core/reports/isolation/isolation.ts";
 import type { UntrackedState } from "../../core/sql/analysis/code/untracked_state.ts";
 import type { CodeAnalysis } from "../../core/sql/analysis/code_analysis.ts";
 

@@ -1,10 +1,11 @@
 /** The queries that show whether the catalogs have changed since a model was read. They cost much less than a new one. */
+
+import { isCustomName } from "../../core/base/setting_names.ts";
 import {
   lacksEnumLabels,
   type MissingPrivileges,
   missingPrivilegesSql,
-} from "../../core/admin/catalog_privileges.ts";
-import { isCustomName } from "../../core/base/setting_names.ts";
+} from "../../core/reports/isolation/catalog_privileges.ts";
 import { pinningFunctions } from "../../core/sql/analysis/builtin_functions.ts";
 import { analyzeCode } from "../../core/sql/analysis/code_analysis.ts";
 import { inHex } from "../../core/sql/syntax/any_encoding.ts";

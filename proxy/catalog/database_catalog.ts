@@ -1,9 +1,10 @@
 /** The models of one database, and the generation of everything that is derived from its catalogs. */
-import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
+
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
 import { withTimeoutOr } from "../../core/base/timer.ts";
+import type { MissingPrivileges } from "../../core/reports/isolation/catalog_privileges.ts";
 import { CatalogDialect } from "./catalog_dialect.ts";
 import { CatalogsUnreadable } from "./catalog_errors.ts";
 import type { CatalogQuery } from "./catalog_read.ts";

@@ -6,7 +6,7 @@ import { isDeepStrictEqual } from "node:util";
 import { BackendRefused } from "../../core/auth/client.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
-import { isPermissionDenied } from "../backend/internal_query.ts";
+import { isPermissionDenied } from "../server/internal_query.ts";
 import type { CatalogDialect } from "./catalog_dialect.ts";
 import { isUnsupported } from "./catalog_errors.ts";
 import { type CatalogQuery, type CatalogRead, runRead } from "./catalog_read.ts";

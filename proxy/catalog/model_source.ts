@@ -8,10 +8,13 @@
  * `unreadable` says which statements pin their client.
  */
 import { setTimeout } from "node:timers/promises";
-import { type MissingPrivileges, preventsScan } from "../../core/admin/catalog_privileges.ts";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { isCustomName } from "../../core/base/setting_names.ts";
-import { isPermissionDenied } from "../backend/internal_query.ts";
+import {
+  type MissingPrivileges,
+  preventsScan,
+} from "../../core/reports/isolation/catalog_privileges.ts";
+import { isPermissionDenied } from "../server/internal_query.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import type { CatalogDialect } from "./catalog_dialect.ts";
 import { isTransient } from "./catalog_errors.ts";

@@ -2,7 +2,7 @@
  * Finds the settings that cached plans can embed. A plan contains the results of IMMUTABLE functions
  * and the values of date and time literals, and either can depend on a setting.
  */
-import type { IsolationCause, IsolationReason } from "../../core/admin/isolation.ts";
+import type { IsolationCause, IsolationReason } from "../../core/reports/isolation/isolation.ts";
 import { type Causes, type CodeGraph, type CodeNode, type CodeUnit, nodeOf } from "./code_graph.ts";
 import type { SettingName } from "./code_properties.ts";
 import { type SettingClasses, settingClass, settingClassOf } from "./setting_classes.ts";

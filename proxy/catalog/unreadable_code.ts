@@ -2,8 +2,9 @@
  * Finds the statements that may run code that a user may not read. It relies on pg_depend, which every
  * user of a shared pool can read, and which lists the objects of the other catalogs.
  */
-import type { MissingPrivileges } from "../../core/admin/catalog_privileges.ts";
+
 import { isCustomName } from "../../core/base/setting_names.ts";
+import type { MissingPrivileges } from "../../core/reports/isolation/catalog_privileges.ts";
 import { extensionOf, FIRST_USER_OID, nameKey, nameOfObject, rowsOf } from "./catalog_filters.ts";
 import { type CatalogRead, queryJson } from "./catalog_read.ts";
 import { SETTINGS_MAX, type SettingName } from "./code_properties.ts";

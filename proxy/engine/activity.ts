@@ -1,6 +1,6 @@
 /** Reads the counters for the activity history and the lock monitor. It runs often, so it builds no client views. */
-import type { ActivityCounters } from "../../core/admin/activity.ts";
-import type { Histogram } from "../../core/admin/view.ts";
+import type { ActivityCounters } from "../../core/reports/view/activity.ts";
+import type { Histogram } from "../../core/reports/view/view.ts";
 import type { Engine } from "./engine.ts";
 import { replicationOf } from "./login_view.ts";
 import { waitingClients } from "./waiting_clients.ts";

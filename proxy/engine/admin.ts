@@ -1,8 +1,16 @@
 /**
- * Supplies core/admin with the engine's slots, connections and counters, for SHOW pool_* and PGPOOL
+ * Supplies core/reports with the engine's slots, connections and counters, for SHOW pool_* and PGPOOL
  * SHOW, SET and RESET.
  */
 
+import type { NodeId } from "../../core/base/state.ts";
+import { compatibleVersion } from "../../core/base/version.ts";
+import {
+  type AdminCommand,
+  type AdminResponse,
+  executeAdmin,
+  isPoolShowName,
+} from "../../core/reports/show/response.ts";
 import {
   redactClient,
   redactHolders,
@@ -12,13 +20,7 @@ import {
   redactProcess,
   type Viewer,
   visibleStatements,
-} from "../../core/admin/privacy.ts";
-import {
-  type AdminCommand,
-  type AdminResponse,
-  executeAdmin,
-  isPoolShowName,
-} from "../../core/admin/response.ts";
+} from "../../core/reports/view/privacy.ts";
 import type {
   AdminView,
   ConsoleClientView,
@@ -26,17 +28,15 @@ import type {
   PooledClientView,
   PoolView,
   ProcessView,
-} from "../../core/admin/view.ts";
-import { totalCalls } from "../../core/admin/workload.ts";
-import type { NodeId } from "../../core/base/state.ts";
-import { compatibleVersion } from "../../core/base/version.ts";
+} from "../../core/reports/view/view.ts";
+import { totalCalls } from "../../core/reports/view/workload.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import { backendViewOf, processViewOf } from "../backend/process_view.ts";
-import { Client } from "../frontend/client.ts";
-import type { ClientLogin } from "../frontend/client_login.ts";
-import type { ClientLeases } from "../shared_pool/lease/client_leases.ts";
-import type { BackendSet } from "../slot_pool/backend_set.ts";
-import type { Slot } from "../slot_pool/slots.ts";
+import { Client } from "../client/connection/client.ts";
+import type { ClientLogin } from "../client/login/client_login.ts";
+import type { BackendSet } from "../pool/backend_set.ts";
+import type { ClientLeases } from "../pool/shared/lease/client_leases.ts";
+import type { Slot } from "../pool/slots/slots.ts";
+import { backendViewOf, processViewOf } from "../server/process_view.ts";
 import type { Engine } from "./engine.ts";
 import { hostOf, loginViewOf, portOf, replicationOf } from "./login_view.ts";
 import { waitingClients } from "./waiting_clients.ts";

@@ -4,9 +4,9 @@ import { type ErrorCondition, PgpoolError } from "../../core/base/errors.ts";
 import { resolvePool } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { StartupRequest } from "../auth/startup.ts";
-import type { ClientWait } from "../frontend/client.ts";
-import type { ClientTimeouts } from "../frontend/client_timeouts.ts";
-import { QueryWaitTimeout } from "../shared_pool/queue/acquire_errors.ts";
+import type { ClientWait } from "../client/connection/client.ts";
+import type { ClientTimeouts } from "../client/connection/client_timeouts.ts";
+import { QueryWaitTimeout } from "../pool/shared/queue/acquire_errors.ts";
 
 type Limits = Pick<
   Config,

@@ -6,11 +6,11 @@
 
 import { mainNode } from "../../core/base/state.ts";
 import { type PoolSettings, resolvePool } from "../../core/config/pools/resolve.ts";
-import type { Client } from "../frontend/client.ts";
-import type { ClientLogin, LoginEngine } from "../frontend/client_login.ts";
-import { moveBlocker, moveReadiness, poolChanged } from "../frontend/client_move.ts";
-import { resolveRequest } from "../frontend/pool_request.ts";
-import { sharedStartup } from "../shared_pool/login/startup_settings.ts";
+import type { Client } from "../client/connection/client.ts";
+import { moveBlocker, moveReadiness, poolChanged } from "../client/connection/client_move.ts";
+import type { ClientLogin, LoginEngine } from "../client/login/client_login.ts";
+import { resolveRequest } from "../client/login/pool_request.ts";
+import { sharedStartup } from "../pool/shared/login/startup_settings.ts";
 
 /** Polling keeps the end of a transaction free of a check that almost never applies. */
 const POLL_INTERVAL_MS = 5;

@@ -3,19 +3,19 @@
  * engine in this process, or several in worker processes (`workers/`).
  */
 
-import type { ActivityCounters } from "../../core/admin/activity.ts";
-import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
-import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
 import type { Config } from "../../core/config/schema.ts";
+import type { Drained, Quiesced } from "../../core/failover/transitions/control.ts";
+import type { DatabaseAction } from "../../core/reports/console/command.ts";
+import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
+import type { ActivityCounters } from "../../core/reports/view/activity.ts";
+import type { AdminView, StatementView } from "../../core/reports/view/view.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
-import type { BackendDeps } from "../backend/backend.ts";
-import type { CancelKey } from "../backend/cancel_keys.ts";
-import type { QueryCache } from "../cache/query_cache.ts";
-import type { Gate } from "../slot_pool/gate.ts";
+import type { Gate } from "../pool/gate.ts";
+import type { QueryCache } from "../query_cache/query_cache.ts";
+import type { BackendDeps } from "../server/backend.ts";
+import type { CancelKey } from "../server/cancel_keys.ts";
 import type { AcceptedSocket, Conn, RawSockets } from "../transport/conn.ts";
 import { activityCounters } from "./activity.ts";
 import { adminView } from "./admin.ts";

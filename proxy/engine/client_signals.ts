@@ -1,14 +1,14 @@
 /** Carries out pg_cancel_backend() and pg_terminate_backend() for a client in any worker. */
 import type { SignalFunction } from "../../core/sql/analysis/signal_calls.ts";
-import { cancelOn } from "../backend/cancel_keys.ts";
-import type { Role } from "../backend/login_identity.ts";
-import { adminShutdown, type Client } from "../frontend/client.ts";
+import { adminShutdown, type Client } from "../client/connection/client.ts";
 import {
   type ClientAddress,
   type ClientDirectory,
   roleDigest,
   serverDigest,
-} from "../frontend/other_engines.ts";
+} from "../client/signals/other_engines.ts";
+import { cancelOn } from "../server/cancel_keys.ts";
+import type { Role } from "../server/login_identity.ts";
 
 type LocalClients = { readonly inSession: Iterable<Client> };
 type Engine = { readonly others: ClientDirectory | undefined };

@@ -4,12 +4,12 @@
 
 import { TooManyClients } from "../../core/base/errors.ts";
 import { isLive } from "../../core/base/state.ts";
-import { adminShutdown, Client } from "../frontend/client.ts";
-import { ClientCounts } from "../frontend/client_counts.ts";
-import { ClientLogin, type LoginEngine } from "../frontend/client_login.ts";
-import type { ProcessState } from "../frontend/engine_services.ts";
-import type { IdleTracker } from "../frontend/idle_tracker.ts";
-import { areHeldIndefinitely, type Slot, type SlotRecord } from "../slot_pool/slots.ts";
+import { adminShutdown, Client } from "../client/connection/client.ts";
+import type { IdleTracker } from "../client/connection/idle_tracker.ts";
+import type { ProcessState } from "../client/engine_services.ts";
+import { ClientCounts } from "../client/login/client_counts.ts";
+import { ClientLogin, type LoginEngine } from "../client/login/client_login.ts";
+import { areHeldIndefinitely, type Slot, type SlotRecord } from "../pool/slots/slots.ts";
 import type { Conn } from "../transport/conn.ts";
 import { ChangingSet } from "../util/changing_set.ts";
 import { ClientGrowth } from "./client_growth.ts";

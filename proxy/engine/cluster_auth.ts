@@ -5,7 +5,7 @@ import { type PoolServer, serverOf } from "../../core/config/pools/resolve.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { AuthQueryRouter } from "../auth/auth_query_router.ts";
 import type { LoginDeps } from "../auth/startup.ts";
-import type { BackendAddress } from "../backend/backend.ts";
+import type { BackendAddress } from "../server/backend.ts";
 
 /** Creates the auth_query connections and caches of a standalone server. */
 export type AuthQueryFactory = (server: {

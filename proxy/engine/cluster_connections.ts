@@ -2,13 +2,13 @@ import type { Clock } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { primaryOrMain } from "../../core/base/state.ts";
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
-import type { Backend } from "../backend/backend.ts";
-import type { EngineControl } from "../backend/engine_control.ts";
-import type { OtherEngines } from "../frontend/other_engines.ts";
-import type { SharedPools } from "../shared_pool/shared_pools.ts";
-import { type Pool } from "../slot_pool/pool.ts";
-import { type BackendSet, isComplete } from "../slot_pool/backend_set.ts";
-import type { SlowStandbys } from "../slot_pool/slow_standbys.ts";
+import type { OtherEngines } from "../client/signals/other_engines.ts";
+import { type BackendSet, isComplete } from "../pool/backend_set.ts";
+import type { SharedPools } from "../pool/shared/shared_pools.ts";
+import type { Pool } from "../pool/slots/pool.ts";
+import type { SlowStandbys } from "../pool/slow_standbys.ts";
+import type { Backend } from "../server/backend.ts";
+import type { EngineControl } from "../server/engine_control.ts";
 import type { Clients } from "./clients.ts";
 
 interface ConnectionProcess {

@@ -4,10 +4,10 @@ import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import type { BackendLogin } from "../backend/backend.ts";
-import type { Endpoints } from "../backend/endpoints.ts";
-import { PositionConnection } from "../fence/position_connection.ts";
-import { WalFence } from "../fence/wal_fence.ts";
+import { PositionConnection } from "../routing/fence/position_connection.ts";
+import { WalFence } from "../routing/fence/wal_fence.ts";
+import type { BackendLogin } from "../server/backend.ts";
+import type { Endpoints } from "../server/endpoints.ts";
 import { preciseSleep } from "../transport/precise_timer.ts";
 
 interface FencedCluster {

@@ -4,13 +4,13 @@ import type { Clock, Log, Random } from "../../core/base/ports.ts";
 import type { ClusterState } from "../../core/base/state.ts";
 import { isLive } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { RecentWrites } from "../cache/recent_writes.ts";
-import type { RelationCache } from "../cache/relcache.ts";
+import type { RelationCache } from "../catalog/lookups/relcache.ts";
 import type { StatementParser } from "../parser/parser.ts";
+import { RecentWrites } from "../routing/recent_writes.ts";
 import { type RoutingRules, routingRules } from "../routing/rules.ts";
 import { SharedFastPathCache } from "../session/forwarding/fast_path/fast_path_cache.ts";
-import { SharedRouteCaches } from "../session/routing/route_cache.ts";
-import type { RoutingEngine } from "../session/routing/router.ts";
+import { SharedRouteCaches } from "../session/router/route_cache.ts";
+import type { RoutingEngine } from "../session/router/router.ts";
 
 interface RoutingProcess {
   readonly parser: StatementParser;

@@ -1,7 +1,8 @@
 /** The cluster of pgpool.conf and the standalone servers in use. */
-import { standaloneState } from "../../core/cluster/servers/standalone.ts";
+
 import type { PoolServer } from "../../core/config/pools/resolve.ts";
-import type { EngineControl } from "../backend/engine_control.ts";
+import { standaloneState } from "../../core/failover/servers/standalone.ts";
+import type { EngineControl } from "../server/engine_control.ts";
 import { ClusterEngine, type ClusterOptions, type ProcessServices } from "./cluster_engine.ts";
 
 /** An unused server is kept at least this long, with its caches and its list of failed hosts. */

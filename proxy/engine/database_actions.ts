@@ -1,9 +1,9 @@
 /** Executes an admin command on one database or all. */
 
-import { ConsoleError, type DatabaseAction } from "../../core/admin/console_command.ts";
-import { adminShutdown, type Client } from "../frontend/client.ts";
-import { isUnfinished } from "../frontend/paused_messages.ts";
-import type { Gate } from "../slot_pool/gate.ts";
+import { ConsoleError, type DatabaseAction } from "../../core/reports/console/command.ts";
+import { adminShutdown, type Client } from "../client/connection/client.ts";
+import { isUnfinished } from "../client/connection/paused_messages.ts";
+import type { Gate } from "../pool/gate.ts";
 import type { Engine } from "./engine.ts";
 
 const POLL_INTERVAL_MS = 25;

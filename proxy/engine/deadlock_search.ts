@@ -1,11 +1,14 @@
 /**
- * Resolves cross-node deadlocks in native replication (core/routing/deadlocks.ts). When sessions
+ * Resolves cross-node deadlocks in native replication (proxy/server/deadlocks.ts). When sessions
  * wait long on different nodes, it queries lock waits and cancels one statement per cycle. In
  * snapshot isolation it also finds deadlocks that involve the snapshot gate.
  */
 
 import type { Log } from "../../core/base/ports.ts";
 import { type ClusterState, type NodeId, replicates } from "../../core/base/state.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
+import type { Client } from "../client/connection/client.ts";
+import { additionalLogin } from "../pool/open_node.ts";
 import {
   confirmedBy,
   type Deadlock,
@@ -13,12 +16,9 @@ import {
   findCommitDeadlocks,
   findDeadlocks,
   type WaitingSession,
-} from "../../core/routing/deadlocks.ts";
-import { errorResponse } from "../../core/wire/backend.ts";
-import { LockViews, type NodeAccess } from "../backend/lock_views.ts";
-import type { Client } from "../frontend/client.ts";
-import type { NodeWait, TurnPhase } from "../session/replication/node_wait.ts";
-import { additionalLogin } from "../slot_pool/open_node.ts";
+} from "../server/deadlocks.ts";
+import { LockViews, type NodeAccess } from "../server/lock_views.ts";
+import type { NodeWait, TurnPhase } from "../session/native/node_wait.ts";
 import { asError } from "../transport/delivery.ts";
 
 /** One to two seconds; PostgreSQL's default deadlock_timeout is one. */

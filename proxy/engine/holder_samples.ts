@@ -1,13 +1,14 @@
 /** Samples who holds the connections of full pools. Acquire and release record nothing. */
-import { type Holder, type HolderState, NO_SOURCE } from "../../core/admin/holder.ts";
-import type { PoolHolder } from "../../core/admin/view.ts";
+
 import { printableLine } from "../../core/base/printable.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import { type Holder, type HolderState, NO_SOURCE } from "../../core/reports/view/holder.ts";
+import type { PoolHolder } from "../../core/reports/view/view.ts";
 import { type Fingerprint, fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
-import { Client } from "../frontend/client.ts";
-import type { Borrower } from "../shared_pool/borrower.ts";
-import { Lease } from "../shared_pool/lease/lease.ts";
+import { Client } from "../client/connection/client.ts";
+import type { Borrower } from "../pool/shared/borrower.ts";
+import { Lease } from "../pool/shared/lease/lease.ts";
 import { statementFingerprint } from "../stats/statement_stats.ts";
 import type { ClusterEngine } from "./cluster_engine.ts";
 

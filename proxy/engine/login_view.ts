@@ -1,5 +1,5 @@
 /** Describes a client's connection for SHOW. */
-import type { LoginView } from "../../core/admin/view.ts";
+import type { LoginView } from "../../core/reports/view/view.ts";
 import type { ClientStartup } from "../auth/startup.ts";
 import type { Conn, PeerAddress } from "../transport/conn.ts";
 

@@ -1,5 +1,5 @@
 /** Lists the waiting clients, except for statements in the queue of a shared pool. */
-import type { WaitingView } from "../../core/admin/view.ts";
+import type { WaitingView } from "../../core/reports/view/view.ts";
 import type { Clients } from "./clients.ts";
 import { loginViewOf } from "./login_view.ts";
 

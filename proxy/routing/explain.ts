@@ -3,11 +3,11 @@
  * lookups it used.
  */
 
-import type { RouteExplanation } from "../../core/admin/show_route.ts";
 import { anchoredPattern } from "../../core/base/posix_regex.ts";
 import { findParam } from "../../core/config/parameters/params.ts";
 import { formatValue } from "../../core/config/value.ts";
-import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
+import type { RouteExplanation } from "../../core/reports/show/route.ts";
+import type { ProxyReason, RouteReason } from "../../core/reports/view/route_reasons.ts";
 import type {
   FunctionName,
   RelationName,

@@ -1,5 +1,5 @@
 /** Routes a statement for PGPOOL EXPLAIN ROUTE without changing the session. */
-import type { RouteExplanation } from "../../core/admin/show_route.ts";
+import type { RouteExplanation } from "../../core/reports/show/route.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { explainRoute, RecordedLookups } from "./explain.ts";
 import { decideRoute, type Protocol } from "./route.ts";

@@ -4,11 +4,11 @@
  */
 
 import { type ClusterState, isLive, type NodeId, nodeId } from "../../core/base/state.ts";
-import type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
+import type { ProxyReason, RouteReason } from "../../core/reports/view/route_reasons.ts";
 import type { CatalogLookup } from "./catalog_lookups.ts";
 import type { FenceStep } from "./freshness.ts";
 
-export type { ProxyReason, RouteReason } from "../../core/routing/reasons.ts";
+export type { ProxyReason, RouteReason } from "../../core/reports/view/route_reasons.ts";
 
 /** A prepared statement that is missing on the node and must be prepared there first. */
 type Reprepare = {

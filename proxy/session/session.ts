@@ -24,12 +24,12 @@ import { internalError } from "./handler/guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
 import type { Observer, SessionEnd, SessionPorts } from "./handler/ports.ts";
 import type { HandledSession, Releasable, RequestHandler } from "./handler/request_handler.ts";
+import type { NodeWait } from "./native/node_wait.ts";
+import { ReplicatedRequests } from "./native/replicated_requests.ts";
 import { stateFlagsAfter } from "./protocol/effects.ts";
 import type { ByteSink, NodeLink } from "./protocol/pending_response.ts";
 import { keepingWarnings } from "./protocol/warning_level.ts";
-import type { NodeWait } from "./replication/node_wait.ts";
-import { ReplicatedRequests } from "./replication/replicated_requests.ts";
-import type { SessionRouter } from "./routing/router.ts";
+import type { SessionRouter } from "./router/router.ts";
 import { StatementAdmission } from "./statements/statement_admission.ts";
 
 export const cancelledWithoutPrimary = new CanceledWhileWaiting("a primary node");

@@ -1,5 +1,5 @@
 /** Counters are stored in typed arrays, and named only when SHOW or metrics read them. */
-import type { DatabaseTraffic } from "../../core/admin/view.ts";
+import type { DatabaseTraffic } from "../../core/reports/view/view.ts";
 
 /** Indexes into a database's counter array. */
 export const TRAFFIC = {

@@ -1,7 +1,8 @@
 /** The counters of each node, for SHOW pool_backend_stats and SHOW pool_nodes. */
-import type { FenceWaitsView, NodeCountersView } from "../../core/admin/view.ts";
+
 import type { NodeId } from "../../core/base/state.ts";
-import { REASON_INDEX, type RouteReason } from "../../core/routing/reasons.ts";
+import { REASON_INDEX, type RouteReason } from "../../core/reports/view/route_reasons.ts";
+import type { FenceWaitsView, NodeCountersView } from "../../core/reports/view/view.ts";
 import type { StatementCounter } from "../../core/sql/analysis/analyze.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 

@@ -1,8 +1,8 @@
 /** The bounded store of connection time per holder of a full pool. */
 
-import { NO_SOURCE } from "../../core/admin/holder.ts";
-import { holderKey } from "../../core/admin/pool_holders.ts";
-import type { PoolHolder } from "../../core/admin/view.ts";
+import { NO_SOURCE } from "../../core/reports/view/holder.ts";
+import { holderKey } from "../../core/reports/view/pool_holders.ts";
+import type { PoolHolder } from "../../core/reports/view/view.ts";
 
 /** Over all pools. */
 export const SOURCES_MAX = 400;

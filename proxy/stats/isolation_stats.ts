@@ -1,14 +1,15 @@
 /** The bounded counters of isolation work, per shared pool and cause. */
-import type { IsolationCause, IsolationWork } from "../../core/admin/isolation.ts";
+
+import { printableLine } from "../../core/base/printable.ts";
 import {
   byRecentCost,
   countKey,
   type IsolationCount,
   NO_SOURCE,
   type PoolIsolation,
-} from "../../core/admin/isolation_counts.ts";
-import type { PoolId } from "../../core/admin/view.ts";
-import { printableLine } from "../../core/base/printable.ts";
+} from "../../core/reports/isolation/counts.ts";
+import type { IsolationCause, IsolationWork } from "../../core/reports/isolation/isolation.ts";
+import type { PoolId } from "../../core/reports/view/view.ts";
 import { fingerprintOf } from "../../core/sql/syntax/fingerprint.ts";
 import { forDisplay } from "../../core/wire/encodings.ts";
 

@@ -3,15 +3,15 @@
  * only about 500 requests per second are timed, each weighted by those skipped before it.
  */
 
-import type { PoolIsolation } from "../../core/admin/isolation_counts.ts";
-import { poolKey } from "../../core/admin/pool_usage.ts";
+import type { PoolIsolation } from "../../core/reports/isolation/counts.ts";
+import { poolKey } from "../../core/reports/view/pool_usage.ts";
 import type {
   DatabaseTraffic,
   Histogram,
   PoolId,
   PoolWaits,
   TimesView,
-} from "../../core/admin/view.ts";
+} from "../../core/reports/view/view.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { add, namedCounters, newCounters, TRAFFIC } from "./counter_arrays.ts";
 import { HolderStats } from "./holder_stats.ts";

@@ -1,7 +1,8 @@
 /** The bounded store of statistics per normalized statement, user and database. */
-import type { StatementView } from "../../core/admin/view.ts";
+
 import type { PrepareOutcome } from "../../core/base/prepare_outcomes.ts";
-import type { RouteReason } from "../../core/routing/reasons.ts";
+import type { RouteReason } from "../../core/reports/view/route_reasons.ts";
+import type { StatementView } from "../../core/reports/view/view.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import {
   type Fingerprint,

@@ -1,7 +1,7 @@
 /** Local resource exhaustion. The client gets an error, and no server is detached. */
 import { closeSync, openSync } from "node:fs";
 import { BackendUnavailable } from "../../core/base/errors.ts";
-import { resourceErrorOf } from "../../core/cluster/servers/resource_errors.ts";
+import { resourceErrorOf } from "../../core/failover/servers/resource_errors.ts";
 
 /** `exhaustion` is the result of `resourceErrorOf`. */
 export const resourceExhausted = (exhaustion: string): BackendUnavailable =>

@@ -1,7 +1,7 @@
 /** Active drains and quiesces, applied to all workers including those started later. */
 
 import { withTimeoutOr } from "../../core/base/timer.ts";
-import type { Drained } from "../../core/cluster/transitions/control.ts";
+import type { Drained } from "../../core/failover/transitions/control.ts";
 import type { DrainHandle } from "./rpc_api.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 

@@ -4,7 +4,7 @@
  */
 import { HbaRules } from "../../core/auth/hba_index.ts";
 import type { LoginDeps } from "../auth/startup.ts";
-import type { OutgoingTls } from "../backend/address.ts";
+import type { OutgoingTls } from "../server/address.ts";
 import type { ServerTls } from "../transport/conn.ts";
 import { rejectionMessage } from "../transport/tls.ts";
 

@@ -1,7 +1,7 @@
 /** The state of one engine for SHOW, PCP and metrics, as values that can be sent to another process. */
-import { totalsOnly } from "../../core/admin/isolation_counts.ts";
-import type { WorkerReport } from "../../core/admin/merged_view.ts";
-import type { Histogram, TimesView } from "../../core/admin/view.ts";
+import { totalsOnly } from "../../core/reports/isolation/counts.ts";
+import type { WorkerReport } from "../../core/reports/view/merged_view.ts";
+import type { Histogram, TimesView } from "../../core/reports/view/view.ts";
 import { adminView } from "../engine/admin.ts";
 import type { Engine } from "../engine/engine.ts";
 

@@ -1,7 +1,7 @@
 /** The latest worker reports, and the counters of exited workers. */
-import { mergeStatements } from "../../core/admin/merged_statements.ts";
-import { exitedWorkersReport, type WorkerReport } from "../../core/admin/merged_view.ts";
-import type { StatementView } from "../../core/admin/view.ts";
+import { mergeStatements } from "../../core/reports/view/merged_statements.ts";
+import { exitedWorkersReport, type WorkerReport } from "../../core/reports/view/merged_view.ts";
+import type { StatementView } from "../../core/reports/view/view.ts";
 import type { AllReports, ReportRequest } from "./rpc_api.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 

@@ -1,23 +1,23 @@
 /** RPC interfaces between the main process and workers. */
 
-import type { ActivityCounters } from "../../core/admin/activity.ts";
-import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import type { WorkerReport } from "../../core/admin/merged_view.ts";
-import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
-import type { StatementView } from "../../core/admin/view.ts";
 import type { LoginOrigin } from "../../core/auth/failed_logins.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import type { LogSeverity } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
-import type { NodeHealth } from "../../core/cluster/health/health.ts";
 import type { Config } from "../../core/config/schema.ts";
 import type { WorkerShare } from "../../core/config/workers.ts";
+import type { NodeHealth } from "../../core/failover/health/health.ts";
+import type { DatabaseAction } from "../../core/reports/console/command.ts";
+import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
+import type { ActivityCounters } from "../../core/reports/view/activity.ts";
+import type { WorkerReport } from "../../core/reports/view/merged_view.ts";
+import type { StatementView } from "../../core/reports/view/view.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
-import type { CancelKey } from "../backend/cancel_keys.ts";
-import type { EngineControl } from "../backend/engine_control.ts";
-import type { Operator } from "../frontend/console.ts";
-import type { ClientDirectory } from "../frontend/other_engines.ts";
-import type { SlotRecord } from "../slot_pool/slots.ts";
+import type { Operator } from "../client/console.ts";
+import type { ClientDirectory } from "../client/signals/other_engines.ts";
+import type { SlotRecord } from "../pool/slots/slots.ts";
+import type { CancelKey } from "../server/cancel_keys.ts";
+import type { EngineControl } from "../server/engine_control.ts";
 import type { DdlDatabases } from "./ddl_notifier.ts";
 import type { LoadedFiles } from "./loaded_files.ts";
 import type { ReportDetail } from "./report.ts";

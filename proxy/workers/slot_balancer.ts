@@ -3,7 +3,7 @@
  * slots from others, or their next released slot if its clients have waited longer.
  */
 import type { Clock } from "../../core/base/ports.ts";
-import type { Slot, SlotRecord } from "../slot_pool/slots.ts";
+import type { Slot, SlotRecord } from "../pool/slots/slots.ts";
 import type { WorkerProcess } from "./worker_process.ts";
 
 type Worker = Pick<WorkerProcess, "load" | "calls">;

@@ -3,28 +3,28 @@
  * and broadcasts shared state.
  */
 
-import type { ActivityCounters } from "../../core/admin/activity.ts";
-import type { DatabaseAction } from "../../core/admin/console_command.ts";
-import { mergedView } from "../../core/admin/merged_view.ts";
-import type { StatementBlock } from "../../core/admin/statement_blocks.ts";
-import type { AdminView, StatementView } from "../../core/admin/view.ts";
 import type { PoolKey } from "../../core/auth/pool_key.ts";
 import { PgpoolError } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import { withTimeoutOr } from "../../core/base/timer.ts";
-import type { Drained, Quiesced } from "../../core/cluster/transitions/control.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { checkLimitsForWorkers, reloadForWorkers } from "../../core/config/workers.ts";
+import type { Drained, Quiesced } from "../../core/failover/transitions/control.ts";
+import type { DatabaseAction } from "../../core/reports/console/command.ts";
+import type { StatementBlock } from "../../core/reports/console/statement_blocks.ts";
+import type { ActivityCounters } from "../../core/reports/view/activity.ts";
+import { mergedView } from "../../core/reports/view/merged_view.ts";
+import type { AdminView, StatementView } from "../../core/reports/view/view.ts";
 import type { PoolEffects } from "../../core/sql/analysis/pool_effects.ts";
 import type { LoginDeps } from "../auth/startup.ts";
-import type { BackendDeps } from "../backend/backend.ts";
-import type { CancelKey } from "../backend/cancel_keys.ts";
-import { workerOfPid } from "../backend/virtual_pids.ts";
 import { adminView } from "../engine/admin.ts";
 import { type ClientService, isSocket, type NewClient } from "../engine/client_service.ts";
 import { executeDatabaseAction } from "../engine/database_actions.ts";
 import type { Engine } from "../engine/engine.ts";
+import type { BackendDeps } from "../server/backend.ts";
+import type { CancelKey } from "../server/cancel_keys.ts";
+import { workerOfPid } from "../server/virtual_pids.ts";
 import type { AcceptedSocket } from "../transport/conn.ts";
 import { closeDescriptor } from "../transport/kernel/pair.ts";
 import { ActiveDrains } from "./active_drains.ts";

@@ -10,11 +10,11 @@ import {
 } from "../../core/wire/backend.ts";
 import { int32At } from "../../core/wire/bytes.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { accessCodes, catalogAccessSql } from "../../proxy/cache/catalog_access.ts";
+import { accessCodes, catalogAccessSql } from "../../proxy/catalog/lookups/catalog_access.ts";
 import type { Engine } from "../../proxy/engine/engine.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import type { Conn, ConnHandler } from "../../proxy/transport/conn.ts";
-import { noCodeRow } from "../proxy/client_state/code/no_code.ts";
+import { noCodeRow } from "../proxy/isolation/code/no_code.ts";
 import { memoryEngine } from "../proxy/memory_engine.ts";
 import { configOf, type Settings } from "../proxy/routing/rules.ts";
 

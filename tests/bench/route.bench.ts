@@ -11,10 +11,10 @@
 import { Buffer } from "node:buffer";
 import { nodeId } from "../../core/base/state.ts";
 import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
-import { RelationCache } from "../../proxy/cache/relcache.ts";
+import { RelationCache } from "../../proxy/catalog/lookups/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import { text } from "../../proxy/session/protocol/messages.ts";
-import { SessionRouter } from "../../proxy/session/routing/router.ts";
+import { SessionRouter } from "../../proxy/session/router/router.ts";
 import { loadUncached } from "../core/sql/uncached.ts";
 import { clusterOf, rulesOf, trackingOf } from "../proxy/routing/rules.ts";
 import { routed } from "../proxy/session/routed.ts";

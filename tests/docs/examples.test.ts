@@ -4,10 +4,10 @@ import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { classicNames } from "../../cmd/cli/classic_names.ts";
 import { resolveProgram } from "../../cmd/main.ts";
-import { isPoolShowName } from "../../core/admin/response.ts";
 import { parseHba } from "../../core/auth/hba.ts";
 import { loadConfig } from "../../core/config/load.ts";
 import { findParam } from "../../core/config/parameters/params.ts";
+import { isPoolShowName } from "../../core/reports/show/response.ts";
 import { pgpoolCommandOf } from "../../core/sql/syntax/pgpool_command.ts";
 import { type Found, locationOf, pages, root } from "./manual.ts";
 

@@ -7,22 +7,22 @@
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
-import { isolationReasons } from "../../core/admin/isolation_reasons.ts";
-import { executeAdmin, type PoolShowName } from "../../core/admin/response.ts";
 import { prepareOutcomes } from "../../core/base/prepare_outcomes.ts";
 import { MODE_SWITCHES, RENAMED } from "../../core/config/legacy.ts";
 import type { NumberParam, ParamDef, Unit } from "../../core/config/parameters/param.ts";
 import { chapters, type ParamName } from "../../core/config/parameters/params.ts";
 import { defaultText } from "../../core/config/sample.ts";
 import { isUnimplemented } from "../../core/config/unimplemented.ts";
-import { REASON_TEXTS } from "../../core/routing/reasons.ts";
+import { isolationReasons } from "../../core/reports/isolation/reasons.ts";
+import { executeAdmin, type PoolShowName } from "../../core/reports/show/response.ts";
+import { REASON_TEXTS } from "../../core/reports/view/route_reasons.ts";
 
 import { type Endpoints, endpointsByMethod } from "../../pcp/http/schema.ts";
 import { ENTRY_ACTIONS } from "../../watchdog/election/election_step.ts";
 import { TRANSITIONS, type TransitionRow } from "../../watchdog/election/transitions.ts";
 import { MEMBER_TRANSITIONS } from "../../watchdog/etcd/step.ts";
 import type { StateName } from "../../watchdog/protocol/states.ts";
-import { view } from "../core/admin/views.ts";
+import { view } from "../core/reports/views.ts";
 import { commandReference } from "./command_reference.ts";
 import { code, table } from "./markdown.ts";
 import { sampleMetrics } from "./sample_metrics.ts";

@@ -1,13 +1,14 @@
 /** Metrics without samples are omitted, so the reference needs a view with every feature in use. */
-import { metricsOf } from "../../core/admin/metrics.ts";
+
+import { nodeId } from "../../core/base/state.ts";
+import { metricsOf } from "../../core/reports/metrics/metrics.ts";
 import type {
   AdminView,
   CacheView,
   DatabaseTraffic,
   PooledClientView,
-} from "../../core/admin/view.ts";
-import { nodeId } from "../../core/base/state.ts";
-import { AT, cluster, view } from "../core/admin/views.ts";
+} from "../../core/reports/view/view.ts";
+import { AT, cluster, view } from "../core/reports/views.ts";
 
 const cache: CacheView = {
   hits: 0,

@@ -1,7 +1,7 @@
 /** Reads the state of the servers directly, without pgpool. */
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { parseSynchronousRecord } from "../../core/cluster/synchronous/synchronous_record.ts";
+import { parseSynchronousRecord } from "../../core/failover/synchronous/synchronous_record.ts";
 import { replicaSchema } from "../../watchdog/protocol/record.ts";
 import { eventually, type Postgres } from "../cluster/harness/harness.ts";
 import { type Cluster, serverName } from "./cluster.ts";

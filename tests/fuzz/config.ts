@@ -5,7 +5,6 @@
 
 import { ok, strictEqual } from "node:assert";
 import fc from "fast-check";
-import { pgpoolShow } from "../../core/admin/pgpool_show.ts";
 import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import { parseConfFile } from "../../core/config/conf_file.ts";
 import { loadConfig } from "../../core/config/load.ts";
@@ -14,6 +13,7 @@ import { reloadConfig } from "../../core/config/reload.ts";
 import { sampleText } from "../../core/config/sample.ts";
 import { setParameter } from "../../core/config/session.ts";
 import { redactPasswords } from "../../core/log/redact.ts";
+import { pgpoolShow } from "../../core/reports/show/pgpool_show.ts";
 import { source } from "../core/config/files.ts";
 import { knownNames } from "../core/config/known_names.ts";
 import { type Fuzzer, fuzzer, mutatedText } from "./fuzzer.ts";

@@ -4,7 +4,7 @@
  */
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
+import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";

@@ -227,7 +227,7 @@ class ConversationRunner {
   }
 }
 
-/** How the catalogs are asked is shown by the tests of proxy/cache. */
+/** How the catalogs are asked is shown by the tests of proxy/query_cache. */
 const catalogQuery = /^\d+ (Parse {2}"pgpool_ask") "SELECT .*/;
 
 function outputOf(words: string): Uint8Array {

@@ -1,6 +1,6 @@
 /** A BEGIN that pgpool rejects or loses leaves a failed transaction. */
 import { describe, expect, test } from "bun:test";
-import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
+import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";

@@ -13,13 +13,12 @@ import {
   replicates,
 } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
-import { accessCodes } from "../../proxy/cache/catalog_access.ts";
-import type { QueryCache } from "../../proxy/cache/query_cache.ts";
-import type { RecentWrites } from "../../proxy/cache/recent_writes.ts";
-import { RelationCache } from "../../proxy/cache/relcache.ts";
-import { WalFence } from "../../proxy/fence/wal_fence.ts";
+import { accessCodes } from "../../proxy/catalog/lookups/catalog_access.ts";
+import { RelationCache } from "../../proxy/catalog/lookups/relcache.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
-import type { CacheDeps } from "../../proxy/session/cache/session_cache.ts";
+import type { QueryCache } from "../../proxy/query_cache/query_cache.ts";
+import { WalFence } from "../../proxy/routing/fence/wal_fence.ts";
+import type { RecentWrites } from "../../proxy/routing/recent_writes.ts";
 import { SharedFastPathCache } from "../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import type { MessageBudget } from "../../proxy/session/handler/message_budget.ts";
 import type {
@@ -30,7 +29,8 @@ import type {
 import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../../proxy/session/handler/unnamed_budget.ts";
 import type { ByteSink, NodeLink } from "../../proxy/session/protocol/pending_response.ts";
-import { SessionRouter } from "../../proxy/session/routing/router.ts";
+import type { CacheDeps } from "../../proxy/session/query_cache/session_cache.ts";
+import { SessionRouter } from "../../proxy/session/router/router.ts";
 import { Session } from "../../proxy/session/session.ts";
 import { StatementPolicies } from "../../proxy/session/statements/statement_policies.ts";
 import { InternalQueryWaits } from "../../proxy/stats/internal_query_waits.ts";

@@ -3,7 +3,7 @@
  * statement. Only pgpool's named statements survive a release.
  */
 
-import { DeferredBegin } from "../../proxy/session/forwarding/deferred_begin.ts";
+import { DeferredBegin } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { PooledConnections } from "../../proxy/session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import type { Session } from "../../proxy/session/session.ts";

@@ -4,9 +4,9 @@
  * reasons for the others.
  */
 import { describe, expect, test } from "bun:test";
-import { QueryCache, type QueryCacheParams } from "../../proxy/cache/query_cache.ts";
+import { QueryCache, type QueryCacheParams } from "../../proxy/query_cache/query_cache.ts";
 import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
-import { cacheParams } from "../proxy/cache/cache_params.ts";
+import { cacheParams } from "../proxy/query_cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureOptions } from "./fixture.ts";
 import { enablePooling } from "./mock_leases.ts";

@@ -2,7 +2,7 @@
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
 import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
-import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
+import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 import { likeOneServer, reportsLoss, responsesOf } from "./model/model_loss_errors.ts";

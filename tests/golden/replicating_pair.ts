@@ -2,7 +2,7 @@
 import type { ClusteringMode } from "../../core/base/state.ts";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FrameDecoder } from "../../core/wire/frame.ts";
-import type { ReplicatedRequests } from "../../proxy/session/replication/replicated_requests.ts";
+import type { ReplicatedRequests } from "../../proxy/session/native/replicated_requests.ts";
 import type { Settings } from "../proxy/routing/rules.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";

@@ -7,9 +7,9 @@ import { authenticationOk, backendKeyData, encodeBackend } from "../../core/wire
 import { type Frame, FrameDecoder } from "../../core/wire/frame.ts";
 import { decodeFrontend } from "../../core/wire/frontend.ts";
 import { encodeText } from "../../core/wire/text.ts";
+import { channelsSql } from "../../proxy/pool/shared/listen/notifications.ts";
 import { parseOf } from "../../proxy/session/protocol/internal_messages.ts";
-import { channelsSql } from "../../proxy/shared_pool/listen/notifications.ts";
-import { noCodeRow } from "../proxy/client_state/code/no_code.ts";
+import { noCodeRow } from "../proxy/isolation/code/no_code.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { query } from "./model/model_scripts.ts";
 import { ModelStore } from "./model/model_sql.ts";

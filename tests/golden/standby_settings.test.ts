@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { messagesIn } from "../../proxy/session/forwarding/deferred_begin.ts";
+import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
 import { concat, Fixture, type FixtureNode } from "./fixture.ts";
 import { numRuns, seed, timeoutMs } from "./model/model_runner.ts";

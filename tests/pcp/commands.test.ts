@@ -4,13 +4,13 @@ import { describe, expect, test } from "bun:test";
 import { ConfigError } from "../../core/base/errors.ts";
 import { type ClusteringMode, type NodeStatus, nodeId } from "../../core/base/state.ts";
 import { productVersion } from "../../core/base/version.ts";
-import { RecoveryFailed } from "../../core/cluster/recovery/recovery.ts";
+import { RecoveryFailed } from "../../core/failover/recovery/recovery.ts";
 import { PcpError } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord } from "../../core/pcp/records.ts";
 import { type PcpReply, ReplyReader } from "../../core/pcp/reply.ts";
 import type { PcpRequest } from "../../core/pcp/request.ts";
 import { decodeSummary } from "../../core/pcp/status.ts";
-import { AT, cluster } from "../core/admin/views.ts";
+import { AT, cluster } from "../core/reports/views.ts";
 import { Fixture, type Peer, type ServiceCall } from "./fixture.ts";
 
 const node = (kind: "attach_node" | "recovery_node", argument: string) => ({ kind, argument });

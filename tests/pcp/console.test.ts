@@ -1,6 +1,6 @@
 /** Console authorization (CVE-2026-6667: PgBouncer let any console user terminate clients). */
 import { expect, test } from "bun:test";
-import { consoleShows, databaseActions } from "../../core/admin/console_command.ts";
+import { consoleShows, databaseActions } from "../../core/reports/console/command.ts";
 import { handleConsoleQuery } from "../../pcp/console.ts";
 import { Fixture } from "./fixture.ts";
 

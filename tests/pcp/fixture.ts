@@ -1,18 +1,18 @@
 /** A PCP server without sockets. Tests send it messages and read its responses. */
 
-import type { AdminView } from "../../core/admin/view.ts";
 import type { Log, LogFields, LogSeverity } from "../../core/base/ports.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { pcpResponse } from "../../core/pcp/auth.ts";
 import { frameOf, type PcpFrame, replySplitter } from "../../core/pcp/frame.ts";
 import { decodeReport, type PcpReport } from "../../core/pcp/reply.ts";
 import { encodeRequest, type PcpRequest } from "../../core/pcp/request.ts";
+import type { AdminView } from "../../core/reports/view/view.ts";
 import { encodeText } from "../../core/wire/text.ts";
 import { PcpServer } from "../../pcp/server.ts";
 import type { PcpConn, PcpConnHandler, PcpServices } from "../../pcp/services.ts";
 import type { PcpDeps } from "../../pcp/session.ts";
-import { cluster, view } from "../core/admin/views.ts";
 import { login } from "../core/pcp/vectors.ts";
+import { cluster, view } from "../core/reports/views.ts";
 
 const deaf: PcpConnHandler = { onData() {}, onDrain() {}, onClose() {} };
 

@@ -3,8 +3,8 @@ import { ScramKeyCache } from "../../core/auth/key_cache.ts";
 import { nodeId } from "../../core/base/state.ts";
 import { authenticationOk, readyForQuery } from "../../core/wire/backend.ts";
 import { encodeFrontend } from "../../core/wire/frontend.ts";
-import type { Backend, BackendDeps } from "../../proxy/backend/backend.ts";
-import { openBackend } from "../../proxy/backend/backend_login.ts";
+import type { Backend, BackendDeps } from "../../proxy/server/backend.ts";
+import { openBackend } from "../../proxy/server/backend_login.ts";
 import type { Conn, ConnHandler, Transport } from "../../proxy/transport/conn.ts";
 
 /** Answers each `send` with the next one of `responses`. */

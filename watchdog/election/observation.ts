@@ -4,7 +4,7 @@
  */
 
 import type { ClusterState } from "../../core/base/state.ts";
-import type { FailoverRequest } from "../../core/cluster/transitions/failover_request.ts";
+import type { FailoverRequest } from "../../core/failover/transitions/failover_request.ts";
 import type { BackendStatus, Beacon } from "../protocol/bodies.ts";
 import { syncRequestOf } from "./requests.ts";
 

@@ -1,7 +1,7 @@
 /** Decides what to do when the leader stops responding during a primary failover. */
 
 import { nodeId } from "../../core/base/state.ts";
-import type { FailoverRequest } from "../../core/cluster/transitions/failover_request.ts";
+import type { FailoverRequest } from "../../core/failover/transitions/failover_request.ts";
 import type { DetachedPrimary } from "../protocol/bodies.ts";
 
 /** A failover that another pgpool has begun. */

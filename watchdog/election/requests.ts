@@ -14,8 +14,8 @@ import {
   STATUS_NUMBERS,
   unreplacedPrimary,
 } from "../../core/base/state.ts";
-import { ADMIN_WAIT_MS, type RequestDetails } from "../../core/cluster/transitions/control.ts";
-import type { FailoverRequest } from "../../core/cluster/transitions/failover_request.ts";
+import { ADMIN_WAIT_MS, type RequestDetails } from "../../core/failover/transitions/control.ts";
+import type { FailoverRequest } from "../../core/failover/transitions/failover_request.ts";
 import {
   type DetachedPrimary,
   type FailoverFunction,

@@ -8,7 +8,7 @@ import {
   type RecordStore,
   type StoredValue,
   writeConflict,
-} from "../../core/cluster/synchronous/record_store.ts";
+} from "../../core/failover/synchronous/record_store.ts";
 import type { ReplicaFile } from "../network/majority_store.ts";
 import type { EtcdClient } from "./client.ts";
 import {

@@ -4,7 +4,7 @@ import { z } from "zod";
 import {
   formatSynchronousRecord,
   parseSynchronousRecord,
-} from "../../core/cluster/synchronous/synchronous_record.ts";
+} from "../../core/failover/synchronous/synchronous_record.ts";
 
 /** The etcd entry, and the format of the file that caches it. */
 export const versionSchema = z.object({ value: z.string(), modified: z.int() });

@@ -4,7 +4,7 @@
  */
 
 import type { Log } from "../../core/base/ports.ts";
-import type { RecordStore } from "../../core/cluster/synchronous/record_store.ts";
+import type { RecordStore } from "../../core/failover/synchronous/record_store.ts";
 import type { HandoverState } from "../election/handover.ts";
 import type { BackendView, HostEffect, Notice, WatchdogResponse } from "../election/node.ts";
 import type { ApplyStatus } from "../election/observation.ts";

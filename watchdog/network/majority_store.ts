@@ -8,7 +8,7 @@ import {
   type RecordStore,
   type StoredValue,
   writeConflict,
-} from "../../core/cluster/synchronous/record_store.ts";
+} from "../../core/failover/synchronous/record_store.ts";
 import {
   type RecordMessage,
   type RecordRequest,

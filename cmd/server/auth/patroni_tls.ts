@@ -4,7 +4,7 @@ import { isDeepStrictEqual } from "node:util";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { PatroniTls } from "../../../proxy/cluster/servers/sources.ts";
+import type { PatroniTls } from "../../../proxy/failover/servers/sources.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 import { requireValidTls, type TlsWatcher } from "./tls_watcher.ts";
 

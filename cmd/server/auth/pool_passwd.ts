@@ -15,10 +15,10 @@ import {
 import { PasswordEntries } from "../../../core/auth/pool_passwd.ts";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { passwordFileOf } from "../../../core/config/from_pgbouncer/userlist.ts";
 import { truncationOf } from "../../../core/config/password_truncation.ts";
+import { resourceErrorOf } from "../../../core/failover/servers/resource_errors.ts";
 import { decodeConfText } from "../../../core/wire/conf_text.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import { fileProblem } from "../../cli/file_problem.ts";

@@ -14,7 +14,7 @@ import {
   tlsOverridesOf,
   tlsProfileOf,
 } from "../../../core/config/server_tls.ts";
-import type { TlsProfiles } from "../../../proxy/backend/address.ts";
+import type { TlsProfiles } from "../../../proxy/server/address.ts";
 import type { ClientTls, ServerTls } from "../../../proxy/transport/conn.ts";
 import type { BackendTls } from "../../../proxy/transport/handshake.ts";
 import {

@@ -5,7 +5,7 @@ import { createSecureContext } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
+import { resourceErrorOf } from "../../../core/failover/servers/resource_errors.ts";
 import { hasCertificate, hasCutOffCertificate } from "../../../proxy/transport/tls.ts";
 import { fileVersion } from "./file_version.ts";
 

@@ -15,9 +15,9 @@ import {
 } from "node:fs";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Clock, Log, LogSeverity } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import { directoryOf, resolvePath } from "../../../core/config/path.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { resourceErrorOf } from "../../../core/failover/servers/resource_errors.ts";
 import {
   lastRotationTime,
   rotationReason,

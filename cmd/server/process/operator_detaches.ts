@@ -1,6 +1,6 @@
 /** Saves which nodes an operator detached, because pgpool_status omits why a node is down. */
 import type { BackendNode } from "../../../core/base/state.ts";
-import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 
 type NodeAddress = { readonly id: number; readonly hostname: string; readonly port: number };
 

@@ -5,10 +5,13 @@
 import { readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { z } from "zod";
-import { type StatementBlock, statementBlockSchema } from "../../../core/admin/statement_blocks.ts";
 import { type ClusterState, isLive, settledPrimaryOrMain } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+import {
+  type StatementBlock,
+  statementBlockSchema,
+} from "../../../core/reports/console/statement_blocks.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 import { CommandFailure } from "../../cli/failure.ts";
 import { isAlive, readPidFile } from "../../cli/pid_file.ts";
 import { errorDetails } from "./control.ts";

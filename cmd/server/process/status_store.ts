@@ -12,7 +12,7 @@ import {
   writeFileSync,
 } from "node:fs";
 import { dirname } from "node:path";
-import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 
 /** Processes that share the file each need their own `tempPath`. */
 export function statusStore(path: string, tempPath?: string): StatusStore {

@@ -7,18 +7,18 @@ import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { supersedes } from "../../../core/cluster/primary/primary.ts";
+import { supersedes } from "../../../core/failover/primary/primary.ts";
 import {
   formatPrimaryRecord,
   parsePrimaryRecord,
-} from "../../../core/cluster/primary/primary_record.ts";
+} from "../../../core/failover/primary/primary_record.ts";
 import {
   isStale,
   type ServerTimeline,
   type StartupEvidence,
   startupRecord,
-} from "../../../core/cluster/primary/startup_record.ts";
-import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+} from "../../../core/failover/primary/startup_record.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 import { readText, statusStore } from "./status_store.ts";
 
 /** The result of the test logins. Servers are `host:port`. */

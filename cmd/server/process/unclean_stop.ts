@@ -17,9 +17,9 @@ import {
 import { join } from "node:path";
 import type { Log } from "../../../core/base/ports.ts";
 import { replicates } from "../../../core/base/state.ts";
-import { haveCommonSource, type NodeCopy } from "../../../core/cluster/recovery/divergence.ts";
 import type { ConfigMessage } from "../../../core/config/conf_file.ts";
 import { type Config, isUsed } from "../../../core/config/schema.ts";
+import { haveCommonSource, type NodeCopy } from "../../../core/failover/recovery/divergence.ts";
 import { fileProblem } from "../../cli/file_problem.ts";
 import { readPidFile } from "../../cli/pid_file.ts";
 import { replaceFile } from "./status_store.ts";

@@ -3,11 +3,11 @@
  * serve after `pgpool upgrade`.
  */
 
-import type { DatabaseAction } from "../../../core/admin/console_command.ts";
-import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import { withTimeoutOr } from "../../../core/base/timer.ts";
-import type { Drained } from "../../../core/cluster/transitions/control.ts";
+import type { Drained } from "../../../core/failover/transitions/control.ts";
+import type { DatabaseAction } from "../../../core/reports/console/command.ts";
+import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import { requirePaused } from "../../../proxy/engine/database_actions.ts";
 import type { Change, Channel } from "./handover.ts";

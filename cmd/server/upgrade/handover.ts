@@ -3,17 +3,20 @@
  */
 
 import { z } from "zod";
+import { PgpoolError } from "../../../core/base/errors.ts";
+import type { StopMode } from "../../../core/base/ports.ts";
+import { type NodeId, nodeId } from "../../../core/base/state.ts";
 import {
   type DatabaseAction,
   databaseActions,
   internalActions,
-} from "../../../core/admin/console_command.ts";
-import { type StatementBlock, statementBlockSchema } from "../../../core/admin/statement_blocks.ts";
-import { PgpoolError } from "../../../core/base/errors.ts";
-import type { StopMode } from "../../../core/base/ports.ts";
-import { type NodeId, nodeId } from "../../../core/base/state.ts";
+} from "../../../core/reports/console/command.ts";
+import {
+  type StatementBlock,
+  statementBlockSchema,
+} from "../../../core/reports/console/statement_blocks.ts";
 import type { PoolEffects } from "../../../core/sql/analysis/pool_effects.ts";
-import type { CancelKey } from "../../../proxy/backend/cancel_keys.ts";
+import type { CancelKey } from "../../../proxy/server/cancel_keys.ts";
 import type { SharedSocket } from "../../../proxy/transport/conn.ts";
 import type { BackendView } from "../../../watchdog/election/node.ts";
 import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";

@@ -5,13 +5,13 @@
 
 import { closeSync, rmSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, hasPrimary, type NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/backend/cancel_keys.ts";
-import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
+import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
+import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
+import { CANCEL_TIMEOUT_MS, type CancelKey } from "../../../proxy/server/cancel_keys.ts";
 import type { InheritedSockets, SharedSocket } from "../../../proxy/transport/conn.ts";
 import { summaryOf, viewOf } from "../../../watchdog/election/requests.ts";
 import type { WatchdogHandover } from "../../../watchdog/host/host_side.ts";

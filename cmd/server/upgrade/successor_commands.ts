@@ -1,10 +1,10 @@
 /** `pgpool upgrade` in the old process: executes the commands that the new process forwards. */
 
 import { once } from "node:events";
-import type { StatementBlock } from "../../../core/admin/statement_blocks.ts";
 import type { ProcessControl } from "../../../core/base/ports.ts";
 import { type ClusterState, nodeId, replicates } from "../../../core/base/state.ts";
-import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
+import type { StatementBlock } from "../../../core/reports/console/statement_blocks.ts";
+import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
 import { syncRequestOf, viewOf } from "../../../watchdog/election/requests.ts";
 import type { AllClients } from "./all_clients.ts";
 import { cancelKeyOf, type UpgradeCommand, type UpgradeMessage } from "./handover.ts";

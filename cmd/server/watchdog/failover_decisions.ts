@@ -8,9 +8,9 @@ import type {
   ClusterDecision,
   RequestDetails,
   WatchdogPeers,
-} from "../../../core/cluster/transitions/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
-import type { StatusStore } from "../../../proxy/cluster/controller.ts";
+} from "../../../core/failover/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/failover/transitions/failover_request.ts";
+import type { StatusStore } from "../../../proxy/failover/controller.ts";
 
 export class FailoverDecisions implements WatchdogPeers {
   readonly #cluster: WatchdogPeers | undefined;

@@ -2,7 +2,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Log } from "../../../core/base/ports.ts";
 import { type ClusterState, STATUS_NUMBERS } from "../../../core/base/state.ts";
-import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
+import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
 import { observerSyncRequest } from "../../../watchdog/election/observation.ts";
 import {
   type RemoteFailover,

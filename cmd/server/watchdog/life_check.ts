@@ -3,8 +3,8 @@
 import { execFile } from "node:child_process";
 import { ConfigError } from "../../../core/base/errors.ts";
 import type { Log } from "../../../core/base/ports.ts";
-import { resourceErrorOf } from "../../../core/cluster/servers/resource_errors.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { resourceErrorOf } from "../../../core/failover/servers/resource_errors.ts";
 import { resolveHost } from "../../../proxy/transport/address.ts";
 import { DnsCache } from "../../../proxy/transport/dns_cache.ts";
 import type { WatchdogRules } from "../../../watchdog/election/node.ts";

@@ -2,9 +2,9 @@
 
 import { randomInt } from "node:crypto";
 import type { Log } from "../../../core/base/ports.ts";
-import { RecoveryFailed } from "../../../core/cluster/recovery/recovery.ts";
-import type { Quiesced } from "../../../core/cluster/transitions/control.ts";
 import type { Config } from "../../../core/config/schema.ts";
+import { RecoveryFailed } from "../../../core/failover/recovery/recovery.ts";
+import type { Quiesced } from "../../../core/failover/transitions/control.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
 import type { ClusterService } from "../../../watchdog/host/host_side.ts";
 import { NO_SECRETS } from "../../../watchdog/protocol/bodies.ts";

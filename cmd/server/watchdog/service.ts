@@ -14,18 +14,18 @@ import {
   nodeId,
 } from "../../../core/base/state.ts";
 import { clampDelay } from "../../../core/base/timer.ts";
-import { promotesInternally } from "../../../core/cluster/promotion/promotion_limits.ts";
-import type { RecordStore } from "../../../core/cluster/synchronous/record_store.ts";
+import type { Config } from "../../../core/config/schema.ts";
+import { promotesInternally } from "../../../core/failover/promotion/promotion_limits.ts";
+import type { RecordStore } from "../../../core/failover/synchronous/record_store.ts";
 import type {
   ClusterDecision,
   Quiesced,
   RequestDetails,
   WatchdogPeers,
-} from "../../../core/cluster/transitions/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
-import type { Config } from "../../../core/config/schema.ts";
-import type { ControlPlane } from "../../../proxy/cluster/control_plane.ts";
+} from "../../../core/failover/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/failover/transitions/failover_request.ts";
 import type { ClientService } from "../../../proxy/engine/client_service.ts";
+import type { ControlPlane } from "../../../proxy/failover/control_plane.ts";
 import { attachAfterQuorum } from "../../../watchdog/election/backends.ts";
 import { requesterAction } from "../../../watchdog/election/consensus.ts";
 import type { Notice, WatchdogRules } from "../../../watchdog/election/node.ts";

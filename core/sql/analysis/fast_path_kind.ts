@@ -1,4 +1,4 @@
-/** Recognises the most frequent statements for native replication (proxy/session/replication/fast_path/replication_fast_path.ts). */
+/** Recognises the most frequent statements for native replication (proxy/session/native/fast_path/replication_fast_path.ts). */
 import type { Statement } from "../syntax/statement.ts";
 import { isBegin, isChained, transactionEndOf } from "./transaction_end.ts";
 

@@ -3,7 +3,7 @@
 import {
   parseProgress,
   type RecoveryProgress,
-} from "../../../core/cluster/recovery/recovery_progress.ts";
+} from "../../../core/failover/recovery/recovery_progress.ts";
 import type {
   ActionInput,
   ActionName,

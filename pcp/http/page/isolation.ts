@@ -1,6 +1,6 @@
 /** The work that pgpool does to isolate clients, and its causes. */
 
-import { isolationWork } from "../../../core/admin/isolation.ts";
+import { isolationWork } from "../../../core/reports/isolation/isolation.ts";
 import type { Overview } from "../schema.ts";
 import { showDetails } from "./actions.ts";
 import { byId, h, replaceContent } from "./dom.ts";

@@ -1,6 +1,6 @@
 /** The dashboard. Polls the API and renders the views. */
 
-import { SAMPLE_INTERVAL_MS } from "../../../core/admin/activity.ts";
+import { SAMPLE_INTERVAL_MS } from "../../../core/reports/view/activity.ts";
 import type { History, Overview, Sessions } from "../schema.ts";
 import {
   type Confirmation,

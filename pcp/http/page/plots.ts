@@ -1,7 +1,7 @@
 /** The plots of the last minutes: throughput, latency, errors and clients. */
 
 import uPlot from "uplot";
-import type { ActivitySample } from "../../../core/admin/activity.ts";
+import type { ActivitySample } from "../../../core/reports/view/activity.ts";
 import { byId, h } from "./dom.ts";
 import { formatCount, formatMinute, formatTime, milliseconds } from "./units.ts";
 

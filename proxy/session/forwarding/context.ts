@@ -1,20 +1,20 @@
 // The session as seen by the components of `ForwardedRequests`.
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
-import type { SessionCache } from "../cache/session_cache.ts";
 import type { Observer, SessionPorts } from "../handler/ports.ts";
 import type { NodeLink } from "../protocol/pending_response.ts";
-import type { SessionRouter } from "../routing/router.ts";
+import type { SessionCache } from "../query_cache/session_cache.ts";
+import type { SessionRouter } from "../router/router.ts";
 import type { StatementAdmission } from "../statements/statement_admission.ts";
-import type { CopyIn } from "./copy_in.ts";
+import type { SessionNodes } from "./dispatch/nodes.ts";
+import type { Outbound } from "./dispatch/outbound.ts";
+import type { Segment } from "./extended/segment.ts";
 import type { RetryBuffer } from "./failover/retry_buffer.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
 import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
-import type { NodeTransactions } from "./node_transactions.ts";
-import type { SessionNodes } from "./nodes.ts";
-import type { Outbound } from "./outbound.ts";
-import type { Responses } from "./responses.ts";
-import type { Segment } from "./segment.ts";
+import type { Responses } from "./responses/responses.ts";
+import type { CopyIn } from "./simple/copy_in.ts";
+import type { NodeTransactions } from "./transactions/node_transactions.ts";
 
 export interface SessionContext {
   readonly ports: SessionPorts;

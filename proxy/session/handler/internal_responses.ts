@@ -4,18 +4,18 @@
  * statement. If a catalog lookup is needed, it is returned and the caller retries afterwards.
  */
 
+import type { NodeId } from "../../../core/base/state.ts";
 import {
   encodeAdminOnly,
   mayContainAdmin,
   type QueryStringPart,
   rewriteForServers,
   splitAdminQuery,
-} from "../../../core/admin/multi_statement.ts";
-import { type AdminResponse, encodeAdminResponse } from "../../../core/admin/response.ts";
-import { ROUTE_TYPE, routeTable } from "../../../core/admin/show_route.ts";
-import { encodeTable, type Table } from "../../../core/admin/table.ts";
-import type { NodeId } from "../../../core/base/state.ts";
-import type { ProxyReason, RouteReason } from "../../../core/routing/reasons.ts";
+} from "../../../core/reports/show/multi_statement.ts";
+import { type AdminResponse, encodeAdminResponse } from "../../../core/reports/show/response.ts";
+import { ROUTE_TYPE, routeTable } from "../../../core/reports/show/route.ts";
+import { encodeTable, type Table } from "../../../core/reports/show/table.ts";
+import type { ProxyReason, RouteReason } from "../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -24,7 +24,7 @@ import type { Protocol } from "../../routing/route.ts";
 import type { LookupRoute, NodesRoute } from "../../routing/routes.ts";
 import { explainedBy } from "../protocol/effects.ts";
 import { transactionFailed } from "../protocol/messages.ts";
-import type { SessionRouter } from "../routing/router.ts";
+import type { SessionRouter } from "../router/router.ts";
 import type { ClientNames } from "../statements/client_names.ts";
 import {
   alreadyPrepared,

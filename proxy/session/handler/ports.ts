@@ -1,14 +1,14 @@
 /** The interfaces between the parts of a session, and between a session and the program around it. */
 
-import type { AdminResponse } from "../../../core/admin/response.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
-import type { RouteReason } from "../../../core/routing/reasons.ts";
+import type { AdminResponse } from "../../../core/reports/show/response.ts";
+import type { RouteReason } from "../../../core/reports/view/route_reasons.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import type { SettingChange } from "../../../core/sql/analysis/tree_scan.ts";
-import type { Role } from "../../backend/login_identity.ts";
 import type { PoolLoads } from "../../routing/adaptive_balance.ts";
+import type { Role } from "../../server/login_identity.ts";
 import type { InternalQueryWaits } from "../../stats/internal_query_waits.ts";
 import type { OwnPid } from "../protocol/own_pid.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";

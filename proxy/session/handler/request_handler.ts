@@ -7,9 +7,9 @@
 import type { NodeId } from "../../../core/base/state.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
-import type { CacheDeps } from "../cache/session_cache.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
-import type { SessionRouter } from "../routing/router.ts";
+import type { CacheDeps } from "../query_cache/session_cache.ts";
+import type { SessionRouter } from "../router/router.ts";
 import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { ClientStream, MessageReader } from "./client_stream.ts";
 import type { TimedNodes } from "./idle_timeouts.ts";

@@ -4,10 +4,15 @@
  * so they need no entry in the pending queue (manual: "Extended Query").
  */
 
-import { type AdminResponse, encodeAdminResponse } from "../../../core/admin/response.ts";
-import { ROUTE_COLUMNS, ROUTE_TYPE } from "../../../core/admin/show_route.ts";
-import { type Table, type TextType, writeColumns, writeRows } from "../../../core/admin/table.ts";
 import { PgpoolError } from "../../../core/base/errors.ts";
+import { type AdminResponse, encodeAdminResponse } from "../../../core/reports/show/response.ts";
+import { ROUTE_COLUMNS, ROUTE_TYPE } from "../../../core/reports/show/route.ts";
+import {
+  type Table,
+  type TextType,
+  writeColumns,
+  writeRows,
+} from "../../../core/reports/show/table.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { commandComplete, errorResponse, writeBackend } from "../../../core/wire/backend.ts";
 import { ByteWriter } from "../../../core/wire/bytes.ts";

@@ -1,9 +1,9 @@
 /** The SQL and the messages for a call that signals another client of pgpool. */
 import type { SignalCall, SignalFunction } from "../../../core/sql/analysis/signal_calls.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
-import { literal } from "../../backend/internal_sql.ts";
-import type { Role } from "../../backend/login_identity.ts";
-import { EQUALS } from "../../cache/catalog_sql.ts";
+import { EQUALS } from "../../catalog/lookups/catalog_sql.ts";
+import { literal } from "../../server/internal_sql.ts";
+import type { Role } from "../../server/login_identity.ts";
 
 export type SignalTarget = {
   readonly call: SignalCall;

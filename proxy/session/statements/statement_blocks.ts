@@ -3,7 +3,7 @@ import {
   type StatementBlock,
   StatementBlocked,
   whyNotBlockable,
-} from "../../../core/admin/statement_blocks.ts";
+} from "../../../core/reports/console/statement_blocks.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { toErrorResponse } from "../../../core/wire/backend.ts";
 import { statementFingerprint } from "../../stats/statement_stats.ts";

@@ -2,7 +2,7 @@
  * Prepared statements and portals under the client's names, with the nodes that have them. A statement is
  * prepared on the node of its Parse. For a Bind on another node it is first prepared there.
  */
-import type { RouteReason } from "../../../core/routing/reasons.ts";
+import type { RouteReason } from "../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { mayReturnRows } from "../protocol/effects.ts";
 import { latin1Text } from "../protocol/messages.ts";

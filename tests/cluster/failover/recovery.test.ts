@@ -6,7 +6,7 @@
 import { expect, test } from "bun:test";
 import { existsSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { recoveryFunctionsSql } from "../../../core/cluster/recovery/recovery_functions.ts";
+import { recoveryFunctionsSql } from "../../../core/failover/recovery/recovery_functions.ts";
 import { untilStatuses } from "../harness/failover_fixture.ts";
 import {
   eventually,

@@ -3,7 +3,7 @@
 import { expect } from "bun:test";
 import { chmodSync, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { recoveryFunctionsSql } from "../../../core/cluster/recovery/recovery_functions.ts";
+import { recoveryFunctionsSql } from "../../../core/failover/recovery/recovery_functions.ts";
 import {
   eventually,
   everyPostgres,

@@ -16,8 +16,8 @@ import {
 import { hostname } from "node:os";
 import { join } from "node:path";
 import { sampleScriptNames as scripts } from "../../../cmd/setup/sample_script_names.ts";
-import { recoveryFunctionsSql } from "../../../core/cluster/recovery/recovery_functions.ts";
 import { loadConfig } from "../../../core/config/load.ts";
+import { recoveryFunctionsSql } from "../../../core/failover/recovery/recovery_functions.ts";
 import {
   eventually,
   findPostgres,

@@ -3,7 +3,7 @@
  * `FC_SEED` chooses the order of their steps, and `SECONDS` the duration.
  */
 import { type Rng, rngOf } from "../../random.ts";
-import { History } from "../cache/query_cache_history.ts";
+import { History } from "../query_cache/query_cache_history.ts";
 import { eventually, type Pgpool, pause, type QueryResult, RawClient } from "./harness.ts";
 
 const { FC_SEED, SECONDS } = process.env;

@@ -1,6 +1,6 @@
 /** What track_statements and log_min_duration_statement record, compared with the servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import type { Statements } from "../../../core/admin/statement_report.ts";
+import type { Statements } from "../../../core/reports/view/statement_report.ts";
 import {
   eventually,
   freePort,

@@ -2,7 +2,7 @@
 import { afterAll, afterEach, beforeAll, expect, test } from "bun:test";
 import { encodeForwarded } from "../../../core/wire/peer_keys.ts";
 import { encodePeerMessage } from "../../../core/wire/peer_signals.ts";
-import { roleDigest, serverDigest } from "../../../proxy/frontend/other_engines.ts";
+import { roleDigest, serverDigest } from "../../../proxy/client/signals/other_engines.ts";
 import {
   cString,
   eventually,

@@ -3,17 +3,14 @@ import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import { ScramKeyCache } from "../../../core/auth/key_cache.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
-import type { Backend } from "../../../proxy/backend/backend.ts";
-import { openBackend } from "../../../proxy/backend/backend_login.ts";
-import { queryRows } from "../../../proxy/backend/backend_query.ts";
+import { type CheckedPlan, PlanChecker } from "../../../proxy/auto_prepare/plan_check.ts";
 import { catalogQueryOn } from "../../../proxy/catalog/backend_read.ts";
 import { runRead } from "../../../proxy/catalog/catalog_read.ts";
 import { type DatabaseModel, readModel } from "../../../proxy/catalog/database_model.ts";
-import {
-  type CheckedPlan,
-  PlanChecker,
-} from "../../../proxy/client_state/auto_prepare/plan_check.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
+import type { Backend } from "../../../proxy/server/backend.ts";
+import { openBackend } from "../../../proxy/server/backend_login.ts";
+import { queryRows } from "../../../proxy/server/backend_query.ts";
 import { bunTransport } from "../../../proxy/transport/bun.ts";
 import { eventually, Postgres, Scope } from "../harness/harness.ts";
 import { bind } from "../harness/messages.ts";

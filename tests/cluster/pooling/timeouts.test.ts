@@ -1,4 +1,4 @@
-/** Query, transaction and idle timeouts. tests/proxy/frontend/activity_timer.test.ts covers timing. */
+/** Query, transaction and idle timeouts. tests/proxy/client/tracking/activity_timer.test.ts covers timing. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
 import {
   cString,

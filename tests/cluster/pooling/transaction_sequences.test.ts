@@ -1,7 +1,7 @@
 /** currval() and lastval() on shared connections: a client gets its own value or an error. */
 
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { RESERVATION_MS } from "../../../proxy/shared_pool/connections/reservations.ts";
+import { RESERVATION_MS } from "../../../proxy/pool/shared/connections/reservations.ts";
 import {
   cString,
   eventually,

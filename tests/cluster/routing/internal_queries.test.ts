@@ -1,10 +1,10 @@
 /** Internal queries work under any session settings and run no user-defined code. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { cacheSql } from "../../../proxy/cache/cache_lookups.ts";
-import { catalogSql } from "../../../proxy/cache/catalog_sql.ts";
 import { readVersion } from "../../../proxy/catalog/code_version.ts";
 import { readModel } from "../../../proxy/catalog/database_model.ts";
-import { sessionStateSql } from "../../../proxy/client_state/inspection/session_state.ts";
+import { catalogSql } from "../../../proxy/catalog/lookups/catalog_sql.ts";
+import { sessionStateSql } from "../../../proxy/isolation/inspection/session_state.ts";
+import { cacheSql } from "../../../proxy/query_cache/cache_lookups.ts";
 import { Pgpool, Postgres, RawClient, Scope, superuser } from "../harness/harness.ts";
 import { run } from "../harness/replicated_fixture.ts";
 

@@ -1,7 +1,6 @@
 /** `read_consistency`: reads are balanced to lagging standbys without violating their guarantee. */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import type { History } from "../cache/query_cache_history.ts";
 import { objects, runLoad, seed } from "../harness/counter_load.ts";
 import { makeSynchronous, withTestCluster } from "../harness/failover_fixture.ts";
 import {
@@ -19,6 +18,7 @@ import {
   sync,
 } from "../harness/harness.ts";
 import { clientsAt, workersOf } from "../harness/worker_processes.ts";
+import type { History } from "../query_cache/query_cache_history.ts";
 
 const related = [
   "CREATE TABLE t (v int); INSERT INTO t VALUES (0)",

@@ -3,13 +3,13 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { bytes, createStatusCommand, duration, screenText } from "../../../cmd/pcp/status.ts";
-import { summarize } from "../../../core/admin/summary.ts";
-import type { AdminView } from "../../../core/admin/view.ts";
 import { nodeId } from "../../../core/base/state.ts";
 import { formatTime } from "../../../core/base/time.ts";
 import { decodeProcessRecord, type NodeRecord } from "../../../core/pcp/records.ts";
 import { statusOf } from "../../../core/pcp/status.ts";
-import { view } from "../../core/admin/views.ts";
+import { summarize } from "../../../core/reports/view/summary.ts";
+import type { AdminView } from "../../../core/reports/view/view.ts";
+import { view } from "../../core/reports/views.ts";
 
 const at = 1_795_367_283;
 const node = (change: Partial<NodeRecord>): NodeRecord => ({

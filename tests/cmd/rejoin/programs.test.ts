@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import { conninfoOfUrl } from "../../../cmd/rejoin/find_primary.ts";
 import { Programs } from "../../../cmd/rejoin/programs.ts";
-import type { Conninfo } from "../../../core/cluster/servers/conninfo.ts";
+import type { Conninfo } from "../../../core/failover/servers/conninfo.ts";
 
 const programs = new Programs("/bin", new AbortController().signal);
 const commandLine = (conninfo: Conninfo) =>

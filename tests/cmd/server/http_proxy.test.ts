@@ -13,7 +13,7 @@ test("requests to Patroni and etcd ignore http_proxy", async () => {
   });
   // A child process keeps the proxy setting away from other tests.
   const script = `
-    import { patroniSource } from "../../../proxy/cluster/servers/sources.ts";
+    import { patroniSource } from "../../../proxy/failover/servers/sources.ts";
     import { EtcdClient } from "../../../watchdog/etcd/client.ts";
     const endpoints = ["${server.url.origin}"];
     const config = { patroni_endpoints: endpoints, patroni_user: "" };

@@ -1,6 +1,6 @@
 import { afterEach, beforeEach, expect, jest, test } from "bun:test";
 import { awaitCommand } from "../../../cmd/server/pcp_service.ts";
-import type { AdminResult } from "../../../core/cluster/transitions/control.ts";
+import type { AdminResult } from "../../../core/failover/transitions/control.ts";
 
 beforeEach(() => void jest.useFakeTimers());
 afterEach(() => void jest.useRealTimers());

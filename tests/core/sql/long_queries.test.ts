@@ -39,11 +39,11 @@ const script = `
   const names = ${JSON.stringify([
     ...[
       "proxy/parser/parser.ts",
-      "proxy/client_state/inspection/session_state.ts",
+      "proxy/isolation/inspection/session_state.ts",
       "core/sql/syntax/tokens.ts",
       "core/log/redact.ts",
     ],
-    ...["core/sql/syntax/parse_time.ts", "core/admin/console_command.ts"],
+    ...["core/sql/syntax/parse_time.ts", "core/reports/console/command.ts"],
   ])};
   const modules = await Promise.all(names.map((name) => import(process.argv[1] + name)));
   const all = Object.assign({}, ...modules);

@@ -4,8 +4,8 @@
  */
 import { describe, expect, test } from "bun:test";
 import fc from "fast-check";
-import { QueryCache } from "../../../proxy/cache/query_cache.ts";
-import { cacheParams } from "../../proxy/cache/cache_params.ts";
+import { QueryCache } from "../../../proxy/query_cache/query_cache.ts";
+import { cacheParams } from "../../proxy/query_cache/cache_params.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
 import { check, checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model_runner.ts";
 import {

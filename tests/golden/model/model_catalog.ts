@@ -3,8 +3,8 @@
 import {
   primaryPositionSql,
   replayPositionSql,
-} from "../../../core/cluster/servers/fence_positions.ts";
-import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
+} from "../../../core/failover/servers/fence_positions.ts";
+import { accessCodes } from "../../../proxy/catalog/lookups/catalog_access.ts";
 import { catalogValue } from "../../proxy/catalog/fake_catalogs.ts";
 
 const column =

@@ -3,7 +3,7 @@
  * these points.
  */
 import fc from "fast-check";
-import { messagesIn } from "../../../proxy/session/forwarding/deferred_begin.ts";
+import { messagesIn } from "../../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { Fixture } from "../fixture.ts";
 import { FaultInjector } from "./model_faults.ts";
 import { Report, traceOf } from "./model_runner.ts";

@@ -8,7 +8,7 @@ import {
   areLeading,
   mayFollow,
   mayFollowLeading,
-} from "../../../proxy/session/replication/extended/batch_rules.ts";
+} from "../../../proxy/session/native/extended/batch_rules.ts";
 import type { FixtureNode } from "../fixture.ts";
 import { Cluster, cancelled, clientClosed, insert, read, run } from "../replicating_pair.ts";
 

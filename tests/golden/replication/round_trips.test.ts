@@ -151,7 +151,7 @@ describe.each([
  *
  * A BEGIN goes with the statement after it, and a snapshot with the statement that needs it. Reads for one node
  * go together. A COMMIT waits until all nodes have agreed on the writes before it. These waits in a pipeline are
- * needed too, as tests/cluster/replication/native_batches.test.ts shows on real servers:
+ * needed too, as tests/cluster/native/native_batches.test.ts shows on real servers:
  *
  * - Between two different writes. The main node may wait for a lock in the second, and the first would then see
  *   newer rows and sequence values on the others.

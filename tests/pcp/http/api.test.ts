@@ -3,7 +3,7 @@ import { expect, test } from "bun:test";
 import { handleApi } from "../../../pcp/http/api.ts";
 import { sessionsOf } from "../../../pcp/http/overview.ts";
 import { overviewSchema, sessionsSchema } from "../../../pcp/http/schema.ts";
-import { busy, pool, view } from "../../core/admin/views.ts";
+import { busy, pool, view } from "../../core/reports/views.ts";
 import { Fixture } from "../fixture.ts";
 
 const at = "http://localhost/api/";

@@ -1,15 +1,15 @@
 /** PGPOOL EXPLAIN ROUTE describes the actual routing decision and has no side effects. */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import { routeTable } from "../../../core/admin/show_route.ts";
 import { nodeId } from "../../../core/base/state.ts";
-import { RelationCache } from "../../../proxy/cache/relcache.ts";
+import { routeTable } from "../../../core/reports/show/route.ts";
+import { RelationCache } from "../../../proxy/catalog/lookups/relcache.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { SessionFence } from "../../../proxy/routing/freshness.ts";
 import type { RoutePreview } from "../../../proxy/routing/preview.ts";
 import type { LookupRoute } from "../../../proxy/routing/routes.ts";
-import { SessionRouter } from "../../../proxy/session/routing/router.ts";
+import { SessionRouter } from "../../../proxy/session/router/router.ts";
 import type { Schema } from "../catalog/fake_catalogs.ts";
 import { answer } from "../session/routed.ts";
 import groups from "./routing_cases.json";

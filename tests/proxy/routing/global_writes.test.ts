@@ -6,8 +6,8 @@
 import { beforeAll, beforeEach, expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
-import type { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
+import type { RecentWrites } from "../../../proxy/routing/recent_writes.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import { RoutingSession, recordSuccess } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";

@@ -5,11 +5,11 @@
 import { type BackendNode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import { loadConfig } from "../../../core/config/load.ts";
 import { noTable } from "../../../core/sql/rewrite/table_columns.ts";
-import { RecentWrites } from "../../../proxy/cache/recent_writes.ts";
 import type {
   CatalogLookups,
   FunctionSessionEffect,
 } from "../../../proxy/routing/catalog_lookups.ts";
+import { RecentWrites } from "../../../proxy/routing/recent_writes.ts";
 import type { RecentlyWritten } from "../../../proxy/routing/recently_written.ts";
 import { type RoutingRules, routingRules } from "../../../proxy/routing/rules.ts";
 

@@ -1,10 +1,10 @@
 /** The check for orphaned writers that is pipelined with a commit, message by message. */
 import { expect, test } from "bun:test";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { QueryCache } from "../../../proxy/cache/query_cache.ts";
+import { QueryCache } from "../../../proxy/query_cache/query_cache.ts";
 import { messageOf } from "../../golden/conversation.ts";
 import { concat, Fixture } from "../../golden/fixture.ts";
-import { cacheParams } from "../cache/cache_params.ts";
+import { cacheParams } from "../query_cache/cache_params.ts";
 
 function sceneOf() {
   let now = 0;

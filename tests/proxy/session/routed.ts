@@ -1,9 +1,9 @@
 /** Routes statements for a session, with a catalog that answers immediately. */
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { accessCodes } from "../../../proxy/cache/catalog_access.ts";
+import { accessCodes } from "../../../proxy/catalog/lookups/catalog_access.ts";
 import type { CatalogLookup } from "../../../proxy/routing/catalog_lookups.ts";
 import type { Route } from "../../../proxy/routing/routes.ts";
-import type { SessionRouter } from "../../../proxy/session/routing/router.ts";
+import type { SessionRouter } from "../../../proxy/session/router/router.ts";
 import { catalogValue, type Schema } from "../catalog/fake_catalogs.ts";
 
 /** Runs the next query for these lookups. By default all tables are ordinary ones, and none is temporary. */

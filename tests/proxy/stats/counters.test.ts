@@ -1,6 +1,10 @@
 import { expect, test } from "bun:test";
 import { nodeId } from "../../../core/base/state.ts";
-import { REASON_INDEX, REASON_TEXTS, routeReasons } from "../../../core/routing/reasons.ts";
+import {
+  REASON_INDEX,
+  REASON_TEXTS,
+  routeReasons,
+} from "../../../core/reports/view/route_reasons.ts";
 import { Counters } from "../../../proxy/stats/counters.ts";
 
 test("statements are counted by node and reason, in an array that is allocated once", () => {

@@ -1,6 +1,6 @@
 import { expect, test } from "bun:test";
-import { totalSeconds, withShares } from "../../../core/admin/pool_holders.ts";
-import type { PoolHolder } from "../../../core/admin/view.ts";
+import { totalSeconds, withShares } from "../../../core/reports/view/pool_holders.ts";
+import type { PoolHolder } from "../../../core/reports/view/view.ts";
 import { HolderStats, SOURCES_MAX } from "../../../proxy/stats/holder_stats.ts";
 
 const sample = (changes: Partial<PoolHolder> = {}): PoolHolder => ({

@@ -1,7 +1,7 @@
 import { expect, test } from "bun:test";
 import fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
-import { isFullSendBuffer } from "../../../proxy/backend/send_buffer.ts";
+import { isFullSendBuffer } from "../../../proxy/server/send_buffer.ts";
 import { Delivery } from "../../../proxy/transport/delivery.ts";
 import { nextDeadline } from "../../../proxy/transport/precise_timer.ts";
 

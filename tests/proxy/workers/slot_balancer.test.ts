@@ -1,6 +1,6 @@
 /** Slot balancing between workers. */
 import { expect, test } from "bun:test";
-import type { Slot, SlotRecord } from "../../../proxy/slot_pool/slots.ts";
+import type { Slot, SlotRecord } from "../../../proxy/pool/slots/slots.ts";
 import type { WorkerLoad } from "../../../proxy/workers/rpc_api.ts";
 import { SlotBalancer } from "../../../proxy/workers/slot_balancer.ts";
 

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { type ClusterState, type NodeStatus, nodeId } from "../../../core/base/state.ts";
-import type { RequestDetails } from "../../../core/cluster/transitions/control.ts";
-import type { FailoverRequest } from "../../../core/cluster/transitions/failover_request.ts";
+import type { RequestDetails } from "../../../core/failover/transitions/control.ts";
+import type { FailoverRequest } from "../../../core/failover/transitions/failover_request.ts";
 import {
   type Call,
   callOf,

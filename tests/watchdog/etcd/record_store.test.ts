@@ -2,7 +2,7 @@ import { expect, test } from "bun:test";
 import {
   formatSynchronousRecord,
   parseSynchronousRecord,
-} from "../../../core/cluster/synchronous/synchronous_record.ts";
+} from "../../../core/failover/synchronous/synchronous_record.ts";
 import { EtcdRecordStore } from "../../../watchdog/etcd/record_store.ts";
 import { type Contents, KEYS, type StoreRequest } from "../../../watchdog/etcd/store.ts";
 

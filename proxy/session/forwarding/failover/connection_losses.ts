@@ -21,9 +21,9 @@ import {
   isTransactionTimeout,
 } from "../../protocol/server_frames.ts";
 import type { SessionContext } from "../context.ts";
-import { headOf } from "../node_queue.ts";
-import type { LossResult } from "../pending_queue.ts";
-import { analysisOfPending, isEndPending } from "../pending_statements.ts";
+import { headOf } from "../responses/node_queue.ts";
+import type { LossResult } from "../responses/pending_queue.ts";
+import { analysisOfPending, isEndPending } from "../responses/pending_statements.ts";
 import { connectionLost, isCompletedBegin, LostServer, standbyLost } from "./lost_server.ts";
 import { retryAfterLoss } from "./read_retry.ts";
 import { DIVERGED } from "./retiring_nodes.ts";

@@ -17,9 +17,9 @@ import {
 } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
 import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
-import { ackOf, EmulatedServer, type EmulationOptions } from "../emulated_server.ts";
-import { analysisOfPending } from "../pending_statements.ts";
-import { isQueryMarker } from "../subjects.ts";
+import { analysisOfPending } from "../responses/pending_statements.ts";
+import { isQueryMarker } from "../responses/subjects.ts";
+import { ackOf, EmulatedServer, type EmulationOptions } from "../transactions/emulated_server.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(

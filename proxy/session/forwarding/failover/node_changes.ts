@@ -2,7 +2,7 @@
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionContext } from "../context.ts";
-import type { NodeSettings } from "../node_settings.ts";
+import type { NodeSettings } from "../settings/node_settings.ts";
 
 interface MovingSession extends SessionContext {
   readonly settings: NodeSettings | undefined;

@@ -13,9 +13,9 @@ import { fieldOf } from "../../protocol/server_frames.ts";
 import { Closing } from "../../statements/client_names.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { sendClose, sendSync } from "../internal_sends.ts";
-import { executedAnalysis } from "../pending_statements.ts";
-import { ClientNameParse, isQueryMarker } from "../subjects.ts";
+import { sendClose, sendSync } from "../internal_queries/internal_sends.ts";
+import { executedAnalysis } from "../responses/pending_statements.ts";
+import { ClientNameParse, isQueryMarker } from "../responses/subjects.ts";
 
 /** Returns whether the requests will be retried. `Responses.proceed` must follow. */
 export function retryAfterLoss(session: SessionContext, link: NodeLink, cause: string): boolean {

@@ -4,8 +4,8 @@ import { isLive } from "../../../../core/base/state.ts";
 import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { analysisOfPending } from "../pending_statements.ts";
-import { subjectOf } from "../subjects.ts";
+import { analysisOfPending } from "../responses/pending_statements.ts";
+import { subjectOf } from "../responses/subjects.ts";
 
 export const DIVERGED = "its response differs from the main node's";
 

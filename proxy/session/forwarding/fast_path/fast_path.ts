@@ -18,7 +18,7 @@ import {
   type NodeLink,
 } from "../../protocol/pending_response.ts";
 import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_response.ts";
-import { areCurrent } from "../../routing/route_cache.ts";
+import { areCurrent } from "../../router/route_cache.ts";
 import type { StatementPolicies } from "../../statements/statement_policies.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { DeliveryMode } from "./delivery.ts";

@@ -9,8 +9,8 @@ import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts
 import type { StatementCounter } from "../../handler/ports.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
-import { PerReadNode } from "../../routing/per_read_node.ts";
-import type { RouteDependencies } from "../../routing/route_cache.ts";
+import { PerReadNode } from "../../router/per_read_node.ts";
+import type { RouteDependencies } from "../../router/route_cache.ts";
 import {
   type Delivery,
   type DeliveryMode,

@@ -4,14 +4,14 @@ import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage
 import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.ts";
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import { sqlOfQuery } from "../../routing/sql_decoder.ts";
+import { sqlOfQuery } from "../../router/sql_decoder.ts";
 import { analysisOfRequest } from "../../statements/bound_settings.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
-import { deferredBeginsOf, defersForPool } from "../deferred_begins.ts";
 import { autoPrepare, requestStartOn } from "../prepared/auto_prepare.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
+import { deferredBeginsOf, defersForPool } from "../transactions/deferred_begins.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
 import { CounterPair, type FastPathRoute, type FastPathRoutes } from "./fast_path_routes.ts";

@@ -1,12 +1,12 @@
 /** Learns the routes of a client's stateless requests, so that `FastPath` can handle repeats. */
 
 import type { NodeId } from "../../../../core/base/state.ts";
-import { isDiverted } from "../../../../core/routing/reasons.ts";
+import { isDiverted } from "../../../../core/reports/view/route_reasons.ts";
 import { mayUseOwnPid } from "../../../../core/sql/rewrite/own_pid.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/stage.ts";
 import { syncMessage } from "../../protocol/internal_messages.ts";
-import type { RouteDependencies } from "../../routing/route_cache.ts";
+import type { RouteDependencies } from "../../router/route_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { FastPath } from "./fast_path.ts";

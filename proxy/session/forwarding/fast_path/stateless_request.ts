@@ -3,7 +3,7 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import type { RouteReason } from "../../../routing/routes.ts";
 import type { Stage } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { RouteDependencies } from "../../routing/route_cache.ts";
+import type { RouteDependencies } from "../../router/route_cache.ts";
 import type { ClientNames } from "../../statements/client_names.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";

@@ -5,7 +5,7 @@
  * handling.
  */
 
-import { isDiverted } from "../../../../core/routing/reasons.ts";
+import { isDiverted } from "../../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { mayBroadcastLocalSettings } from "../../../routing/local_settings.ts";
 import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
@@ -31,10 +31,10 @@ import { isBoundAsText } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { defersForPool } from "../deferred_begins.ts";
-import type { InternalQueries } from "../internal_queries.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
+import { defersForPool } from "../transactions/deferred_begins.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import { RecentParses } from "./recent_parses.ts";
 import {

@@ -19,7 +19,7 @@ import { IN_TRANSACTION } from "../../protocol/pending_response.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { int16 } from "../../statements/parameters.ts";
-import { beginComplete, needOf } from "../emulated_server.ts";
+import { beginComplete, needOf } from "../transactions/emulated_server.ts";
 
 /** Common to all requests of one pattern. */
 type RequestInfo = {

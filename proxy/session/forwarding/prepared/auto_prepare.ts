@@ -5,7 +5,7 @@ import type { SessionPorts } from "../../handler/ports.ts";
 import { beginsTransaction } from "../../protocol/effects.ts";
 import { IDLE, IN_TRANSACTION, type NodeLink } from "../../protocol/pending_response.ts";
 import { executionAt, statementRequestAt } from "../../protocol/statement_request.ts";
-import type { SessionRouter } from "../../routing/router.ts";
+import type { SessionRouter } from "../../router/router.ts";
 import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
 

@@ -20,8 +20,13 @@ import { parametersByName } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { queryMarker } from "../internal_queries.ts";
-import { sendClose, sendDescribe, sendFlushOrSync, sendSync } from "../internal_sends.ts";
+import { queryMarker } from "../internal_queries/internal_queries.ts";
+import {
+  sendClose,
+  sendDescribe,
+  sendFlushOrSync,
+  sendSync,
+} from "../internal_queries/internal_sends.ts";
 import { expectedColumns } from "./prepared_columns.ts";
 import type { Repreparer } from "./repreparer.ts";
 import { findUsableCopy } from "./shared_copies.ts";

@@ -19,7 +19,7 @@ import {
 import { infersTypes, parametersOf } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { DescribedParse } from "../subjects.ts";
+import { DescribedParse } from "../responses/subjects.ts";
 
 export class Descriptions {
   readonly #session: SessionContext;

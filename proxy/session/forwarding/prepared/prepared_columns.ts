@@ -17,9 +17,9 @@ import {
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { queryMarker } from "../internal_queries.ts";
-import { sendClose, sendDescribe, sendFlushOrSync } from "../internal_sends.ts";
-import { AWAITED } from "../subjects.ts";
+import { queryMarker } from "../internal_queries/internal_queries.ts";
+import { sendClose, sendDescribe, sendFlushOrSync } from "../internal_queries/internal_sends.ts";
+import { AWAITED } from "../responses/subjects.ts";
 
 /** A statement whose columns differ on the node that last prepared it. */
 type Changed = {

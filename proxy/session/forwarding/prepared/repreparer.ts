@@ -10,8 +10,8 @@ import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import { sendClose } from "../internal_sends.ts";
-import { ClientNameParse } from "../subjects.ts";
+import { sendClose } from "../internal_queries/internal_sends.ts";
+import { ClientNameParse } from "../responses/subjects.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 import { findUsableCopy } from "./shared_copies.ts";
 

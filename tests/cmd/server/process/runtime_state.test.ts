@@ -10,7 +10,7 @@ import {
 import { statusStore } from "../../../../cmd/server/process/status_store.ts";
 import type { Log } from "../../../../core/base/ports.ts";
 import { type NodeStatus, nodeId } from "../../../../core/base/state.ts";
-import { Controller } from "../../../../proxy/cluster/controller.ts";
+import { Controller } from "../../../../proxy/failover/controller.ts";
 import { configOf } from "../../../proxy/routing/rules.ts";
 
 const dir = mkdtempSync(join(tmpdir(), "runtime-state-"));

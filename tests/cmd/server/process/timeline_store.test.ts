@@ -7,7 +7,7 @@ import { TimelineStore } from "../../../../cmd/server/process/timeline_store.ts"
 import {
   formatPrimaryRecord,
   parsePrimaryRecord,
-} from "../../../../core/cluster/primary/primary_record.ts";
+} from "../../../../core/failover/primary/primary_record.ts";
 
 let directory = "";
 beforeEach(() => {

@@ -1,13 +1,13 @@
 import { describe, expect, test } from "bun:test";
-import { consoleShows } from "../../../../core/admin/console_command.ts";
-import { consoleTable } from "../../../../core/admin/console_show.ts";
 import { examineConfig, toMessage } from "../../../../core/config/load.ts";
 import { INT_MAX } from "../../../../core/config/parameters/param.ts";
 import { usesTransactionPooling } from "../../../../core/config/pool_modes.ts";
 import { formatIni, formatOptions } from "../../../../core/config/pools/ini.ts";
 import { resolvePool } from "../../../../core/config/pools/resolve.ts";
 import { reloadConfig } from "../../../../core/config/reload.ts";
-import { view } from "../../admin/views.ts";
+import { consoleShows } from "../../../../core/reports/console/command.ts";
+import { consoleTable } from "../../../../core/reports/console/show.ts";
+import { view } from "../../reports/views.ts";
 import { errorOf, load, source } from "../files.ts";
 
 const POOLS = "/etc/pools.ini";

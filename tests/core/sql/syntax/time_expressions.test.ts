@@ -9,7 +9,7 @@ import { encodeBackend } from "../../../../core/wire/backend.ts";
 import {
   decodeTimestamp,
   timestampRequest,
-} from "../../../../proxy/session/replication/timestamp_request.ts";
+} from "../../../../proxy/session/native/timestamp_request.ts";
 import { MODEL_TIME, ModelPostgres } from "../../../golden/model/model_postgres.ts";
 import { ModelStore } from "../../../golden/model/model_sql.ts";
 

@@ -3,7 +3,7 @@ import { expect, jest, spyOn, test } from "bun:test";
 import { decodeBackend, errorResponse } from "../../../../core/wire/backend.ts";
 import type { Frame } from "../../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../../core/wire/frontend.ts";
-import type { Client } from "../../../../proxy/frontend/client.ts";
+import type { Client } from "../../../../proxy/client/connection/client.ts";
 import { runIsolated } from "../../../../proxy/session/handler/guarded.ts";
 import { type EngineFixture, engineFixture } from "../../engine_fixture.ts";
 

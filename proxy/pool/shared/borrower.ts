@@ -1,0 +1,42 @@
+/** What a pool knows about those that wait for its connections or hold them. */
+import type { Chooser } from "./connections/connection_choice.ts";
+import type { ServerConnection } from "./connections/server_connection.ts";
+import type { GatedBorrower } from "./stalls/stall_gate.ts";
+
+/** A lease that needs a connection. */
+export interface Borrower extends GatedBorrower, Chooser {
+  /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
+  readonly needsPreferred?: boolean;
+  /** Undefined if the client is not waiting, and so will release its connection. */
+  readonly awaitedPool: AwaitedPool | undefined;
+  /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
+  readonly awaitsDrain?: boolean;
+  /** The client holds a connection to another server. */
+  readonly holdsOther: boolean;
+  readonly isPinned?: boolean;
+  /** It acquires for a login or a reconnection, not for a statement. */
+  readonly isInternal?: boolean;
+  /** It acquires for no client, so its wait is not reported and does not open the reserve. */
+  readonly isBackground?: boolean;
+  /** Whether max_waiting_clients applies: `refused` would fail only one statement. */
+  canReject?(): boolean;
+  /** It gets a released connection first, because it would otherwise open an extra one. */
+  readonly hasPriority?: boolean;
+  /** Whether it waits only to send a BEGIN. */
+  readonly awaitsBegin?: boolean;
+  /** Leaves the queue. The session defers the BEGIN if it can, and otherwise waits again. */
+  retryBegin?(): void;
+  onGranted(server: ServerConnection): void;
+  refused(error: Error): void;
+}
+
+/** The part of `ServerPool` that deadlock detection reads. */
+export interface AwaitedPool {
+  readonly connections: {
+    readonly size: number;
+    readonly leasedCount: number;
+    readonly holders: ReadonlyMap<ServerConnection, Borrower | undefined>;
+    readonly borrowers: readonly Borrower[];
+  };
+  readonly reservations: { readonly size: number };
+}

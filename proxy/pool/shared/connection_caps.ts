@@ -1,0 +1,320 @@
+/**
+ * Enforces the connection limits that several pools share.
+ *
+ * Moving capacity between pools means closing one connection and opening another, which is too
+ * expensive per statement. So service is approximately FIFO: a pool keeps a connection until
+ * another pool's client has waited one time slice longer than its own next client.
+ *
+ * Only timers visit all pools. An acquire or release visits a cap's `holders` and `candidates`.
+ */
+import type { Clock } from "../../../core/base/ports.ts";
+import type { AwaitedPool } from "./borrower.ts";
+import type { ServerConnection } from "./connections/server_connection.ts";
+import type { PoolCaps } from "./pool_limits.ts";
+import type { ServerPool } from "./server_pool.ts";
+
+/** The minimum lifetime of a busy connection, and the maximum deviation from FIFO order. */
+const TIME_SLICE_MS = 100;
+/** A connection that is idle for less may be between two statements of a client. */
+const MIN_IDLE_MS = 10;
+/** A cap with no release for this long counts as stalled. */
+const STALLED_MS = 1000;
+const CANDIDATES_MAX = 32;
+
+/** A limit on the total size of all pools that have the same `name` and `scope`. */
+export type CapSpec = {
+  readonly name:
+    | "pool_size"
+    | "max_db_connections"
+    | "max_user_connections"
+    | "max_server_connections";
+  readonly scope: string;
+  readonly limit: number;
+};
+
+class Cap {
+  readonly name: CapSpec["name"];
+  limit = 0;
+  poolCount = 0;
+  connectionCount = 0;
+  /** The pools that have or are opening a connection. */
+  readonly holders = new Set<ServerPool>();
+  /** The blocked pools that are next in line. */
+  readonly candidates: ServerPool[] = [];
+  releasedAt = -STALLED_MS;
+
+  constructor(name: CapSpec["name"]) {
+    this.name = name;
+  }
+
+  /** A single pool enforces pool_size itself. */
+  get isActive(): boolean {
+    return this.name !== "pool_size" || this.poolCount > 1;
+  }
+
+  /** Negative after a reload has lowered the limit. */
+  get room(): number {
+    return this.isActive ? this.limit - this.connectionCount : Number.POSITIVE_INFINITY;
+  }
+}
+
+export class ConnectionCaps {
+  readonly #clock: Clock;
+  readonly #caps = new Map<string, Cap>();
+  /** Each pool's caps, and the size with which they count it. */
+  readonly #members = new Map<ServerPool, { readonly caps: readonly Cap[]; size: number }>();
+  /** Pools that need a connection but are at a cap. */
+  readonly #blocked = new Set<ServerPool>();
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(clock: Clock) {
+    this.#clock = clock;
+  }
+
+  of(pool: ServerPool): PoolCaps {
+    return {
+      isCapped: () => this.#isCapped(pool),
+      onResize: () => this.#onResize(pool),
+      mayOpen: () => this.#mayOpen(pool),
+      makeRoom: () => this.#makeRoom(pool),
+      reachedLimit: () => this.#reachedLimit(pool),
+      mayAddListenConnection: () => this.#mayAddListenConnection(pool),
+      exceedsListenQuota: () => this.#exceedsListenQuota(pool),
+      mustClose: (server) => this.#mustClose(pool, server),
+      isServed: () => this.#isServed(pool),
+      admit: () => this.#admit(pool),
+    };
+  }
+
+  /** Replaces the pool's caps. A limit of 0 is no limit. */
+  set(pool: ServerPool, specs: readonly CapSpec[]): void {
+    this.remove(pool);
+    const caps = specs.filter(({ limit }) => limit > 0).map((spec) => this.#join(spec));
+    if (caps.length > 0) this.#members.set(pool, { caps, size: 0 });
+    this.#onResize(pool);
+  }
+
+  #join({ name, scope, limit }: CapSpec): Cap {
+    const key = `${name} ${scope}`;
+    const cap = this.#caps.get(key) ?? new Cap(name);
+    this.#caps.set(key, cap);
+    cap.limit = limit;
+    cap.poolCount++;
+    return cap;
+  }
+
+  remove(pool: ServerPool): void {
+    this.#count(pool, 0);
+    for (const cap of this.#capsOf(pool)) cap.poolCount--;
+    this.#members.delete(pool);
+  }
+
+  #onResize(pool: ServerPool): void {
+    this.#count(pool, pool.connections.size);
+  }
+
+  #count(pool: ServerPool, size: number): void {
+    const member = this.#members.get(pool);
+    if (member === undefined) return;
+    for (const cap of member.caps) {
+      cap.connectionCount += size - member.size;
+      if (size > 0) cap.holders.add(pool);
+      else cap.holders.delete(pool);
+    }
+    member.size = size;
+  }
+
+  #isCapped(pool: ServerPool): boolean {
+    return this.#capsOf(pool).some((cap) => cap.isActive);
+  }
+
+  #mayOpen(pool: ServerPool): boolean {
+    if (!this.#isCapped(pool)) return true;
+    if (this.#blocked.has(pool)) return false;
+    this.#admit(pool);
+    if (this.#makeRoom(pool)) return true;
+    this.#blocked.add(pool);
+    this.#addCandidate(pool, false);
+    this.#admitLater();
+    return false;
+  }
+
+  #reachedLimit(pool: ServerPool): string | undefined {
+    return this.#capsOf(pool).find(
+      ({ room, candidates }) =>
+        room < 1 || (room === 1 && candidates.some((each) => this.#blocked.has(each))),
+    )?.name;
+  }
+
+  #mayAddListenConnection(pool: ServerPool): boolean {
+    return this.#capsOf(pool).every(
+      ({ holders, limit }) =>
+        holders.values().reduce((sum, each) => sum + each.listenConnections.size, 1) < limit,
+    );
+  }
+
+  #exceedsListenQuota(pool: ServerPool): boolean {
+    return this.#capsOf(pool).some(
+      ({ holders, limit }) =>
+        holders.values().reduce((sum, each) => sum + each.listenConnections.totalCount, 0) >
+        limit / 2,
+    );
+  }
+
+  #isServed(pool: ServerPool): boolean {
+    return this.#capsOf(pool).some(({ holders }) =>
+      holders.values().some((each) => each.connections.hasOpen),
+    );
+  }
+
+  #mustClose(pool: ServerPool, server: ServerConnection): boolean {
+    if (!this.#members.has(pool)) return false;
+    const now = this.#clock();
+    const caps = this.#capsOf(pool);
+    for (const cap of caps) cap.releasedAt = now;
+    const mayYield = now - server.openedAt >= TIME_SLICE_MS;
+    // A closure here would allocate on every release.
+    for (const cap of caps)
+      if (cap.room < 0 || (mayYield && cap.room === 0 && this.#isReservedForOther(cap, pool)))
+        return true;
+    return false;
+  }
+
+  #admit(pool: ServerPool): void {
+    if (this.#blocked.size === 0) return;
+    const candidates = this.#capsOf(pool).flatMap((cap) => cap.candidates);
+    this.#admitEach(this.#oldestFirst(candidates.filter((each) => this.#blocked.has(each))));
+  }
+
+  /** Opens connections for those blocked pools that now have capacity. Returns the full caps. */
+  #admitEach(pools: readonly ServerPool[]): ReadonlySet<Cap> {
+    const full = new Set<Cap>();
+    for (const pool of pools) {
+      const caps = this.#capsOf(pool);
+      if (!caps.some((cap) => full.has(cap))) {
+        while (pool.growth.wantsMore && this.#makeRoom(pool)) pool.growth.open();
+        for (const cap of caps) if (!this.#canHaveRoom(cap)) full.add(cap);
+      }
+      if (!pool.growth.wantsMore) this.#blocked.delete(pool);
+    }
+    return full;
+  }
+
+  /** Polls, because no event fires when a connection reaches `MIN_IDLE_MS`. */
+  #admitLater(): void {
+    if (this.#timer !== undefined || this.#blocked.size === 0) return;
+    this.#timer = setTimeout(() => {
+      this.#timer = undefined;
+      this.#admitAll();
+      this.#admitLater();
+    }, MIN_IDLE_MS);
+    this.#timer.unref();
+  }
+
+  #admitAll(): void {
+    const pools = this.#oldestFirst([...this.#blocked]);
+    const full = this.#admitEach(pools);
+    const stalledBefore = this.#clock() - STALLED_MS;
+    const isStalled = (cap: Cap) => full.has(cap) && cap.releasedAt <= stalledBefore;
+    for (const pool of pools) for (const cap of this.#capsOf(pool)) cap.candidates.length = 0;
+    for (const pool of pools)
+      if (this.#blocked.has(pool)) this.#addCandidate(pool, this.#capsOf(pool).some(isStalled));
+  }
+
+  /** Pools behind a stalled cap get half of the list at most, so that they starve no others. */
+  #addCandidate(pool: ServerPool, isStalled: boolean): void {
+    const max = isStalled ? CANDIDATES_MAX / 2 : CANDIDATES_MAX;
+    for (const { candidates } of this.#capsOf(pool))
+      if (candidates.length < max && !candidates.includes(pool)) candidates.push(pool);
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    for (const [key, cap] of this.#caps) {
+      if (cap.poolCount === 0) this.#caps.delete(key);
+      if (cap.room >= 0) continue;
+      for (const pool of cap.holders)
+        while (cap.room < 0 && pool.connections.idleCount > 0) pool.closer.closeOneIdle();
+    }
+    // Rejecting one client may resolve the deadlock for other pools too.
+    for (let isAny = true; isAny; )
+      isAny = [...this.#deadlocked()].some((pool) => pool.waitFailures.refuseOneHolder());
+  }
+
+  /** Idle connections are closed only if that is enough for all of the pool's caps. */
+  #makeRoom(pool: ServerPool): boolean {
+    const caps = this.#capsOf(pool);
+    const isOpen = (cap: Cap) =>
+      this.#canHaveRoom(cap) && (cap.room > 1 || !this.#isReservedForOther(cap, pool));
+    if (!caps.every(isOpen)) return false;
+    for (const cap of caps) if (cap.room === 0) this.#longestIdle(cap)?.closer.closeOneIdle();
+    return true;
+  }
+
+  /**
+   * Whether this cap's next capacity belongs to a pool that has waited a time slice longer. It
+   * stays reserved while that pool waits for its other caps, unless one is stalled.
+   */
+  #isReservedForOther(cap: Cap, pool: ServerPool): boolean {
+    const before = this.#since(pool) - TIME_SLICE_MS;
+    const makesProgress = (each: Cap) =>
+      this.#clock() - each.releasedAt < STALLED_MS || this.#canHaveRoom(each);
+    for (const other of cap.candidates) {
+      if (!this.#blocked.has(other) || this.#since(other) > before || other.connections.isOpening)
+        continue;
+      if (other.growth.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
+    }
+    return false;
+  }
+
+  /**
+   * Pools under a cap whose connections are all held by clients waiting in another deadlocked pool.
+   */
+  #deadlocked(): ReadonlySet<ServerPool> {
+    const pools = new Set(this.#members.keys().filter((pool) => pool.waiters.count > 0));
+    const awaited: ReadonlySet<AwaitedPool> = pools;
+    const isBlocked = (pool: ServerPool) =>
+      pool.connections.leasedCount === pool.connections.size &&
+      pool.connections.borrowers.every(
+        ({ awaitedPool }) => awaitedPool !== undefined && awaited.has(awaitedPool),
+      );
+    for (let before = 0; before !== pools.size; ) {
+      before = pools.size;
+      const saturated = new Set(
+        this.#caps.values().filter((cap) => cap.room <= 0 && cap.holders.values().every(isBlocked)),
+      );
+      for (const pool of pools)
+        if (!this.#capsOf(pool).some((cap) => saturated.has(cap))) pools.delete(pool);
+    }
+    return pools;
+  }
+
+  #canHaveRoom(cap: Cap): boolean {
+    return cap.room > 0 || (cap.room === 0 && this.#longestIdle(cap) !== undefined);
+  }
+
+  /** The pool with the longest-idle connection, if idle for at least `MIN_IDLE_MS`. */
+  #longestIdle({ holders }: Cap): ServerPool | undefined {
+    let found: ServerPool | undefined;
+    let earliest = this.#clock() - MIN_IDLE_MS;
+    for (const pool of holders) {
+      const { idleSince } = pool.closer;
+      if (idleSince === undefined || idleSince > earliest) continue;
+      found = pool;
+      earliest = idleSince;
+    }
+    return found;
+  }
+
+  #oldestFirst(pools: ServerPool[]): readonly ServerPool[] {
+    return pools.sort((a, b) => this.#since(a) - this.#since(b));
+  }
+
+  #since(pool: ServerPool): number {
+    return pool.waiters.since ?? this.#clock();
+  }
+
+  #capsOf(pool: ServerPool): readonly Cap[] {
+    return this.#members.get(pool)?.caps ?? [];
+  }
+}

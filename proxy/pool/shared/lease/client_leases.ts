@@ -1,0 +1,520 @@
+/**
+ * A client's leases in a shared pool, one per node. Acquires connections for statements and releases
+ * them when idle (lease_release.ts). In session mode the connection to the primary is released only
+ * on disconnect.
+ */
+
+import { PgpoolError } from "../../../../core/base/errors.ts";
+import { isLive, type NodeId, primaryOrMain } from "../../../../core/base/state.ts";
+import type { PoolMode } from "../../../../core/config/pool_modes.ts";
+import { standbyView } from "../../../../core/failover/servers/standby_target.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import type { StartupRequest } from "../../../auth/startup.ts";
+import type { ClientConnections, ClientState } from "../../../isolation/client_state.ts";
+import type { ConnectionState } from "../../../isolation/connection_state.ts";
+import type { PoolLoad, PoolLoads } from "../../../routing/adaptive_balance.ts";
+import type { Backend } from "../../../server/backend.ts";
+import type { PooledConnections } from "../../../session/handler/ports.ts";
+import { IDLE, type NodeLink } from "../../../session/protocol/pending_response.ts";
+import type { Session } from "../../../session/session.ts";
+import { BackendSet } from "../../backend_set.ts";
+import type { ServerConnection } from "../connections/server_connection.ts";
+import { Listener } from "../listen/listener.ts";
+import type { ServerPool } from "../server_pool.ts";
+import type { LoginResult, PoolingEngine, UserPools } from "../user_pools.ts";
+import { leaveStalledStandby, onAcquireFailed } from "./acquire_failure.ts";
+import { Lease, type LeaseHost, type LeaseOwner } from "./lease.ts";
+import type { ReleasingClient } from "./lease_cleanup.ts";
+import { release, tryFastRelease } from "./lease_release.ts";
+import { LeasedBackend } from "./leased_backend.ts";
+import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
+import { resetAndRelease } from "./session_reset.ts";
+
+export interface PoolClient extends LeaseHost {
+  readonly servers: LeaseHost["servers"] & {
+    /** Adds a node's connection to the session. */
+    joined(backend: LeasedBackend): void;
+  };
+}
+
+/** The result of a login to a shared pool. */
+export type SharedAccess = {
+  readonly mode: PoolMode;
+  readonly pools: UserPools;
+  readonly login: LoginResult;
+};
+
+export class ClientLeases
+  implements LeaseOwner, ClientConnections, PooledConnections, PoolLoads, ReleasingClient
+{
+  readonly mode: PoolMode;
+  readonly host: PoolClient;
+  readonly pools: UserPools;
+  readonly login: LoginResult;
+  readonly state: ClientState;
+  /** By node id. */
+  readonly #leases: (Lease | undefined)[] = [];
+  /** The nodes that the last statement goes to, or waits for. */
+  #wanted: readonly NodeLink[] = [];
+  /** Whether that statement has released one of its nodes while waiting for another. */
+  #hasYielded = false;
+  #rebalancing: Rebalancing | undefined;
+  /** Created after the first LISTEN. */
+  listener: Listener | undefined;
+  /** In session mode, the lease whose connection was idle when the client sent Terminate. */
+  #resettable: Lease | undefined;
+
+  constructor({ mode, pools, login }: SharedAccess, host: PoolClient) {
+    this.mode = mode;
+    this.host = host;
+    this.pools = pools;
+    this.login = login;
+    this.state = pools.state.createClient(this, login);
+  }
+
+  /** Creates the session's leases without acquiring connections. */
+  openAll(request: StartupRequest, { state: cluster, clock }: PoolingEngine): BackendSet {
+    const state = standbyView(cluster, request.standby);
+    const needed = primaryOrMain(state);
+    const backends: Backend[] = [];
+    for (const { id } of state.nodes.filter(isLive)) {
+      if (state.mode !== "raw" || id === needed) backends[id] = this.open(id);
+    }
+    const { demand } = this.login;
+    return new BackendSet({
+      identity: request,
+      backends,
+      demand,
+      secret: undefined,
+      loginInfo: undefined,
+      now: clock(),
+    });
+  }
+
+  /** The client's login, for its move to other pools. */
+  accessTo(pools: UserPools): SharedAccess {
+    return { mode: this.mode, pools, login: { ...this.login, reported: this.state.reported } };
+  }
+
+  /** Continues a client that has moved here from other pools. */
+  inherit({ pools, state }: ClientLeases): void {
+    this.pools.admitMoved(pools);
+    this.state.inherit(state);
+  }
+
+  /** Must be called on disconnect, before the connections are closed. */
+  end(): void {
+    this.pools.clientCount--;
+    this.listener?.end();
+    const { hasSentTerminate, stream } = this.host.session;
+    const links = this.host.session.currentLinks();
+    if (hasSentTerminate && this.mode === "session") this.#releaseRetained();
+    if (hasSentTerminate) return; // PostgreSQL completes statements sent before Terminate
+    if (stream.isMidMessage) return; // the server would wait for the rest
+    for (const link of links) if (link?.isCancellable) this.#leases[link.id]?.abandon();
+  }
+
+  /** A connection that cannot be reset is closed when its lease ends. */
+  #releaseRetained(): void {
+    const { id, isQuiescent, fatal } = this.host.session.primaryLink;
+    const lease = this.#leases[id];
+    if (lease === undefined || lease.awaitsFirstResponse || !isQuiescent || fatal) return;
+    this.#resettable = lease;
+    if (!lease.isBusy) this.tryReset(lease);
+  }
+
+  tryReset(lease: Lease): boolean {
+    const { node, server } = lease;
+    if (lease !== this.#resettable || server === undefined) return false;
+    const { config } = this.pools.engine;
+    if (!config.connection_cache) return false;
+    if (server.isOutdated || this.state.hasPermanentState(node)) return false;
+    lease.disown();
+    void resetAndRelease(server, lease.pool, config, this.host.log);
+    return true;
+  }
+
+  retains(node: NodeId): boolean {
+    return this.mode === "session" && this.host.session.primaryLink.id === node;
+  }
+
+  isDedicated({ destination }: StatementAnalysis): boolean {
+    if (this.mode !== "session") return false;
+    if (destination === "primary" || !this.host.session.router.rules.loadBalance) return true;
+    return this.#leases.every((lease) => lease === undefined || this.retains(lease.node));
+  }
+
+  leaseOf(node: NodeId): Lease | undefined {
+    return this.#leases[node];
+  }
+
+  poolOf(node: NodeId): ServerPool {
+    return this.pools.pool(node);
+  }
+
+  serverOf(node: NodeId): ServerConnection | undefined {
+    return this.#leases[node]?.server;
+  }
+
+  /** Undefined during an internal query, after which another client may acquire the connection. */
+  activeBackend(node: NodeId): Backend | undefined {
+    const lease = this.#leases[node];
+    return lease?.isBusy === false ? lease.server?.backend : undefined;
+  }
+
+  get rejectsBlocks(): boolean {
+    return this.mode === "statement";
+  }
+
+  rejectBlock(): void {
+    this.host.terminate(new NoTransactions());
+  }
+
+  deliverSynthetic(node: NodeId, bytes: Uint8Array): void {
+    this.#leases[node]?.handler.onData(bytes);
+    this.onResponse();
+  }
+
+  /** Returns a lease that the session uses like a dedicated connection. */
+  open(node: NodeId): LeasedBackend {
+    const lease = new Lease(node, this.pools.pool(node), this);
+    this.#leases[node] = lease;
+    const { loginResponse, demand } = this.login;
+    return new LeasedBackend(lease, loginResponse, demand, this.state);
+  }
+
+  /**
+   * Like `open`, but first verifies that the server responds. If the pool is exhausted the
+   * statement waits instead, up to query_wait_timeout.
+   */
+  async openVerified(node: NodeId, signal: AbortSignal): Promise<LeasedBackend> {
+    const pool = this.pools.pool(node);
+    if (!pool.capacity.isExhausted)
+      pool.release(await this.pools.lease(node, this.state.settings, signal));
+    return this.open(node);
+  }
+
+  // ---------------------------------------------------------------- acquire
+
+  /** `links` must be ascending. All clients acquire in this order to avoid deadlocks. */
+  acquire(links: readonly NodeLink[]): boolean {
+    this.#wanted = links;
+    for (const lease of this.#leases) {
+      if (lease?.waitsFor !== undefined && !links.some(({ id }) => id === lease.node))
+        lease.cancelWait({ isRerouted: true });
+    }
+    if (this.#hasYielded && this.isWaiting) return false;
+    let isReady = true;
+    for (const { id } of links) {
+      const lease = this.#leases[id];
+      if (lease?.acquire() !== false) continue;
+      if (lease.waitsFor !== undefined) this.#onWait();
+      if (lease.waitsFor !== undefined || lease.isCleaning) return false;
+      isReady = false;
+    }
+    if (isReady) this.#hasYielded = false;
+    return isReady;
+  }
+
+  /** Releases idle connections to other servers, once the session has stalled the message. */
+  #onWait(): void {
+    const { state, host } = this;
+    if (host.session.inTransaction) return;
+    for (const lease of this.#leases) {
+      if (lease?.server === undefined || state.isPinned(lease.node) || this.retains(lease.node))
+        continue;
+      queueMicrotask(this.onResponse.bind(this, undefined));
+      return;
+    }
+  }
+
+  expedite(): void {
+    const lease = this.#awaited;
+    lease?.pool.expedite(lease);
+  }
+
+  wouldWait(node: NodeId): boolean {
+    const lease = this.#leases[node];
+    return lease !== undefined && lease.server === undefined && lease.pool.capacity.wouldWait;
+  }
+
+  get loads(): PoolLoads | undefined {
+    for (const lease of this.#leases) if (lease?.server !== undefined) return undefined;
+    return this;
+  }
+
+  loadOf(node: NodeId): PoolLoad | undefined {
+    const lease = this.#leases[node];
+    return lease?.closed === false && lease.pool.growth.probeAfterFailure()
+      ? lease.pool.capacity
+      : undefined;
+  }
+
+  beforeStatement(analysis: StatementAnalysis, sql: string, isAlone: boolean): "wait" | undefined {
+    this.state.beforeStatement(analysis, sql, isAlone, false);
+    for (const lease of this.#leases) {
+      if (lease?.server === undefined || lease.isBusy) continue;
+      const { state: connection } = lease.server;
+      // A pipelined statement follows on the connection that was chosen and set up for another.
+      const link = lease.setup.mustAcquireAgain(connection, analysis) && this.#idleLinkOf(lease);
+      if (link && link.queue.size > 0) return "wait";
+      if (link) this.inspectNow();
+      else if (this.#refuses(lease, connection)) return "wait";
+    }
+    // A connection that is still acquired may hold the client's own sequence state.
+    const primary = this.#leases[this.host.session.primaryLink.id];
+    if (primary?.server === undefined && primary?.setup.readsCurrval(analysis))
+      primary.affinity.beforeCurrval();
+    return undefined;
+  }
+
+  #refuses(lease: Lease, connection: ConnectionState): boolean {
+    const error = this.state.refusalOn(connection);
+    if (error === undefined) return false;
+    // The pool may be unable to replace the connection.
+    if (this.#idleLinkOf(lease)?.queue.size === 0) this.inspectNow();
+    this.host.terminate(error);
+    return true;
+  }
+
+  /** Defined if the connection can be released once its pending responses have arrived. */
+  #idleLinkOf({ node, isPinned }: Lease): NodeLink | undefined {
+    const { session } = this.host;
+    const link = session.currentLinks()[node];
+    if (link === undefined || isPinned || this.retains(node)) return undefined;
+    const isIdle =
+      link.status === IDLE && !link.inSegment && session.router.transaction.status === "I";
+    return isIdle ? link : undefined;
+  }
+
+  discardSequenceValues(): void {
+    for (const lease of this.#leases) lease?.affinity.clear();
+  }
+
+  isFree(node: NodeId): boolean {
+    return this.#leases[node]?.isFree === true;
+  }
+
+  /**
+   * Whether BEGIN can be deferred on this node: the lease is open but has no connection. False in
+   * statement mode, which detects transaction blocks from the response. Also false for a primary
+   * without any connection: it may be down, so BEGIN waits for it or its successor.
+   */
+  canDeferBegin(node: NodeId): boolean {
+    const lease = this.#leases[node];
+    if (this.mode === "statement" || lease?.isFree !== true) return false;
+    if (lease.hasSharedChannels) return false; // notifications must not follow the BEGIN
+    return lease.pool.capacity.isServed || this.host.activeSession?.primaryLink.id !== node;
+  }
+
+  needsFirstStatement({ id }: NodeLink): boolean {
+    const lease = this.#leases[id];
+    return (
+      lease !== undefined &&
+      (lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement)
+    );
+  }
+
+  /** Releases the connections of a cancelled statement. */
+  cancelWait(): void {
+    for (const lease of this.#leases) if (lease?.hasUnsent === false) lease.cancelWait();
+    this.onResponse();
+  }
+
+  /** Whether a statement waits for a connection. */
+  get isWaiting(): boolean {
+    return this.awaitedPool !== undefined;
+  }
+
+  /**
+   * Whether an internal query is applying or inspecting settings, which can also delay a statement.
+   */
+  get hasInternalWork(): boolean {
+    return this.#leases.some((lease) => lease?.isBusy);
+  }
+
+  get awaitedPool(): ServerPool | undefined {
+    return this.#awaited?.waitsFor;
+  }
+
+  get #awaited(): Lease | undefined {
+    for (const lease of this.#leases) if (lease?.waitsFor !== undefined) return lease;
+    return undefined;
+  }
+
+  holdsOther(lease: Lease): boolean {
+    return this.#leases.some((each) => each !== lease && each?.server !== undefined);
+  }
+
+  onAcquired(lease: Lease): void {
+    const { activeSession: session } = this.host;
+    if (session === undefined) return;
+    try {
+      const { server } = lease;
+      if (server !== undefined && session.primaryLink.id === lease.node)
+        this.state.sendChangedParameters(session, server.state);
+      // Only the general path can refuse a statement on a connection that was the last resort.
+      const isFit =
+        lease.pool.openFailures.refusal === undefined || server?.fitFor(lease) !== "unfit";
+      if (server !== undefined && isFit && session.connectionAcquired(lease)) return;
+      session.nodesChanged();
+      this.#releaseIfIdle(); // the route may have changed
+    } catch (error) {
+      session.fail(error);
+    }
+  }
+
+  refused(lease: Lease, error: Error): void {
+    this.host.session.run(() => onAcquireFailed(this.host, lease, error));
+  }
+
+  listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined {
+    if (this.mode === "session") return undefined;
+    if (!this.state.isPinnedOnlyByChannels(lease.node)) return undefined;
+    if (this.listener?.lease !== lease) {
+      if (this.listener?.isShared === true) return undefined; // its next tick ends the session
+      this.listener = new Listener(this, lease);
+    }
+    return this.listener.onIdle(server) ? this.listener : undefined;
+  }
+
+  /** Whether statements wait for a connection that this client has. PAUSE waits for those only. */
+  get blocksStatements(): boolean {
+    return this.#leases.some(
+      (lease) => lease?.isAwaited && lease.pool.waiters.count > lease.pool.waiters.internalCount,
+    );
+  }
+
+  /** The nodes to which the client has a connection now. */
+  get nodesInUse(): readonly NodeId[] {
+    const nodes: NodeId[] = [];
+    for (const lease of this.#leases) if (lease?.server !== undefined) nodes.push(lease.node);
+    return nodes;
+  }
+
+  /** Called once a second. */
+  tick(live: readonly NodeId[]): void {
+    this.listener?.tick(this.host.session);
+    const { activeSession: session } = this.host;
+    if (session === undefined) return;
+    if (isUnbalanced(session, live)) this.rebalance("client");
+    this.#rebalancing?.tick();
+    const awaited = this.#awaited;
+    if (awaited?.pool.waiters.isStalled === true)
+      session.run(() =>
+        leaveStalledStandby(session, awaited, this.state.isPinned(session.primaryLink.id)),
+      );
+    if (awaited?.hasUnsent === false)
+      session.run(() => session.requests.rebalanceWaiting?.(awaited.node));
+    if (session.busy) return;
+    // A transaction may have to begin on a server that had no free connection.
+    if (session.inTransaction) session.nodesChanged();
+    else {
+      for (const lease of this.#leases)
+        if (lease?.isAwaited && !lease.isBusy) this.state.retryUnreadable(lease.node);
+      this.onResponse();
+    }
+  }
+
+  /** Called when nodes or weights change, or the client is missing a node. */
+  rebalance(cause: "cluster" | "client"): void {
+    if (this.host.session.router.cluster.mode === "raw") return;
+    this.#rebalancing ??= new Rebalancing(this, this.pools);
+    this.#rebalancing.request(cause);
+  }
+
+  join(node: NodeId): void {
+    this.host.servers.joined(this.open(node));
+  }
+
+  // ---------------------------------------------------------------- release
+
+  onResponse(from?: Lease): void {
+    this.listener?.scheduleFlush();
+    try {
+      const { releasable } = this.host.session;
+      if (from === undefined || releasable === "unknown") this.#releaseIfIdle();
+      else if (releasable === "none") return;
+      else if (releasable === "responder") this.#releaseDirectly(from);
+      else for (const lease of this.#leases) if (lease?.server) this.#releaseDirectly(lease);
+      if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.host.session);
+    } catch (error) {
+      this.host.session.fail(error);
+    }
+  }
+
+  /** Releases without notifying the session, unless the connection needs cleanup. */
+  #releaseDirectly(lease: Lease): void {
+    if (!tryFastRelease(this, lease)) this.#releaseIfIdle();
+  }
+
+  #releaseIfIdle(): void {
+    const { activeSession: session } = this.host;
+    if (session === undefined) return;
+    if (!session.busy) {
+      this.#releaseIdleLeases(session, undefined, false);
+      return;
+    }
+    // A busy client keeps its connections for the next message, unless it waits for another server.
+    const awaited = this.#awaited;
+    const isFenced = session.router.fence?.awaitedNode !== undefined;
+    if (awaited !== undefined || isFenced || session.primaryLink.lost)
+      this.#releaseIdleLeases(session, awaited, true);
+  }
+
+  /** Starts a deferred inspection without waiting for the next response or tick. */
+  inspectIfDue(): void {
+    if (this.state.isInspectionDue) this.onResponse();
+  }
+
+  inspectNow(): void {
+    const { activeSession: session } = this.host;
+    if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited, true);
+  }
+
+  #releaseIdleLeases(
+    session: Session,
+    awaited: Lease | undefined,
+    isMessageWaiting: boolean,
+  ): void {
+    const { state } = this;
+    // Changes on the primary can be inspected only after its transaction or segment. Until then they
+    // cannot be replayed, so other connections with the same changes are not released.
+    const { id, isQuiescent } = session.primaryLink;
+    const isSetting = !isQuiescent && state.needsMultiNodeInspection(id);
+    // Yielding only once prevents starvation when both pools are full.
+    const mayYield = !this.#hasYielded && !session.inTransaction;
+    const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
+    for (const lease of this.#leases) {
+      if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
+      if (isSetting && state.needsInspection(lease.node)) continue;
+      if (awaited !== undefined && this.#isNext(lease, awaited)) {
+        if (!mayYield) continue;
+        this.#hasYielded = true;
+      }
+      const link = session.currentLinks()[lease.node];
+      if (link === undefined) lease.end();
+      else if (link.isQuiescent) {
+        if (session.primaryLink === link) state.onParametersForwarded(lease.server.state);
+        release(this, session, lease, link, isMessageWaiting);
+      }
+    }
+  }
+
+  /** Whether the waiting statement has already acquired this lease, in node order. */
+  #isNext(lease: Lease, awaited: Lease): boolean {
+    return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
+  }
+}
+
+class NoTransactions extends PgpoolError {
+  override readonly sqlstate = "0A000";
+  override readonly severity = "FATAL";
+
+  constructor() {
+    super("transaction blocks are not allowed where pool_mode is statement", {
+      condition: "transaction_in_statement_mode",
+      hint: "Set pool_mode = transaction, or database_pool_mode_list or user_pool_mode_list for this client.",
+    });
+  }
+}

@@ -1,0 +1,125 @@
+/** Compares a pool's connections and waiters with its limits. It opens and closes nothing. */
+import type { PoolConnections } from "./connections/pool_connections.ts";
+import type { ServerConnection } from "./connections/server_connection.ts";
+import type { PoolCaps, PoolLimits } from "./pool_limits.ts";
+import type { Waiters } from "./queue/waiters.ts";
+import type { StallStatus } from "./stalls/stall_gate.ts";
+
+type CapacityDeps = {
+  readonly connections: Readonly<PoolConnections>;
+  readonly waiters: Pick<Waiters, "queue" | "queuedSince" | "backgroundCount" | "hasUrgent">;
+  readonly stalls: StallStatus;
+  readonly listenConnections: { readonly size: number; readonly totalCount: number };
+  readonly caps: PoolCaps;
+  clock(): number;
+  limits(): PoolLimits;
+  isDeadlocked(): boolean;
+};
+
+export class PoolCapacity {
+  readonly #deps: CapacityDeps;
+  /** Whether a released connection may exceed a limit. Cached because every transaction reads it. */
+  #mayHaveExcess = true;
+
+  constructor(deps: CapacityDeps) {
+    this.#deps = deps;
+  }
+
+  /** Whether the pool may add a spare connection. */
+  get hasRoom(): boolean {
+    const { connections, caps } = this.#deps;
+    return connections.size < this.#deps.limits().size && caps.reachedLimit() === undefined;
+  }
+
+  /** The normal size, plus the reserve for stalled connections. */
+  get #targetSize(): number {
+    const { size, stallReserve } = this.#deps.limits();
+    return size + Math.min(this.#deps.stalls.stalledCount, stallReserve);
+  }
+
+  get isBelowTarget(): boolean {
+    return this.#deps.connections.size < this.#targetSize;
+  }
+
+  get isDeadlocked(): boolean {
+    return this.#deps.isDeadlocked();
+  }
+
+  /** Whether the limits allow a connection for a waiter. An urgent waiter or a deadlock may exceed them. */
+  get mayGrow(): boolean {
+    const { connections, waiters } = this.#deps;
+    const { reserve, reserveAfterMs } = this.#deps.limits();
+    const since = waiters.queuedSince;
+    const mayUseReserve = since !== undefined && this.#deps.clock() - since >= reserveAfterMs;
+    if (connections.size < this.#targetSize + (mayUseReserve ? reserve : 0)) return true;
+    if (waiters.hasUrgent && !connections.isOpening && !this.isOversized) return true;
+    return this.isDeadlocked && waiters.queue.all().some((each) => each.holdsOther);
+  }
+
+  /** A deadlock or a reload has left more connections than the pool may have. */
+  get isOversized(): boolean {
+    const { connections, stalls } = this.#deps;
+    const { size, reserve, stallReserve } = this.#deps.limits();
+    const max = size + reserve + (stalls.isClosed ? stallReserve : 0);
+    return connections.size - Number(connections.isReplacing) > max;
+  }
+
+  /** Whether a released connection must be closed. */
+  isExcess(server: ServerConnection): boolean {
+    return this.#mayHaveExcess && (this.#deps.caps.mustClose(server) || this.isOversized);
+  }
+
+  /** Makes `isExcess` check the limits until the next tick. */
+  expectExcess(): void {
+    this.#mayHaveExcess = true;
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    this.#mayHaveExcess = this.#deps.caps.isCapped() || this.isOversized;
+  }
+
+  /** Whether this pool, or one under the same cap, has an open connection. */
+  get isServed(): boolean {
+    return this.#deps.connections.hasOpen || this.#deps.caps.isServed();
+  }
+
+  /** Whether clients have all the connections that the limits allow. */
+  get isExhausted(): boolean {
+    return this.#deps.connections.idleCount === 0 && this.isServed && !this.hasRoom;
+  }
+
+  /** Whether a new request would wait for a release. */
+  get wouldWait(): boolean {
+    const { connections, waiters } = this.#deps;
+    if (waiters.queue.size > connections.openingCount) return true;
+    return connections.idleCount === 0 && !this.isBelowTarget;
+  }
+
+  /** Whether it would wait for another client's connection. Background queries end soon. */
+  get isFull(): boolean {
+    if (!this.wouldWait) return false;
+    const { connections, waiters } = this.#deps;
+    const unserved = waiters.queue.size - waiters.backgroundCount - connections.openingCount;
+    if (unserved !== 0) return unserved > 0;
+    for (const borrower of connections.holders.values()) if (borrower?.isBackground) return false;
+    return true;
+  }
+
+  /** Connections in use, plus waiting clients. */
+  get demand(): number {
+    return this.#deps.connections.leasedCount + this.#deps.waiters.queue.size;
+  }
+
+  /** Whether another shared LISTEN connection would leave at least one for statements. */
+  get mayAddListenConnection(): boolean {
+    const { listenConnections, caps } = this.#deps;
+    return listenConnections.size + 1 < this.#deps.limits().size && caps.mayAddListenConnection();
+  }
+
+  /** Whether shared and dedicated LISTEN connections take more than half of a connection limit. */
+  get exceedsListenQuota(): boolean {
+    const { listenConnections, caps } = this.#deps;
+    return listenConnections.totalCount > this.#deps.limits().size / 2 || caps.exceedsListenQuota();
+  }
+}

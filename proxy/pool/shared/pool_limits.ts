@@ -1,0 +1,56 @@
+/** The limits of one pool, and those that it shares with others. */
+import type { ServerConnection } from "./connections/server_connection.ts";
+
+/** Numbers of connections, and times in milliseconds; 0 is no limit. */
+export type PoolLimits = {
+  readonly size: number;
+  readonly min: number;
+  readonly reserve: number;
+  readonly reserveAfterMs: number;
+  /** Extra connections while stalled statements hold others. 0 disables the `StallGate`. */
+  readonly stallReserve: number;
+  readonly waitMs: number;
+  readonly maxWaiting: number;
+  readonly idleMs: number;
+  readonly lifeMs: number;
+  readonly checkMs: number;
+};
+
+/** One pool's access to the limits of its database, user and server. */
+export interface PoolCaps {
+  isCapped(): boolean;
+  /** Must be called whenever the pool's size changes. */
+  onResize(): void;
+  /**
+   * Whether the pool may open a connection for a waiter, possibly evicting another pool's idle one.
+   * If not, `PoolGrowth.open` is called when capacity is available.
+   */
+  mayOpen(): boolean;
+  /** Like `mayOpen`, but the pool does not wait for capacity. */
+  makeRoom(): boolean;
+  /** The parameter that allows the pool no spare connection, if any. */
+  reachedLimit(): string | undefined;
+  /** See `PoolCapacity.mayAddListenConnection`. */
+  mayAddListenConnection(): boolean;
+  /** See `PoolCapacity.exceedsListenQuota`. */
+  exceedsListenQuota(): boolean;
+  /** Whether a released connection must be closed in favor of another pool. */
+  mustClose(server: ServerConnection): boolean;
+  /** Whether a pool under one of its caps has an open connection. */
+  isServed(): boolean;
+  /** The pool closed a connection, so others may have room. */
+  admit(): void;
+}
+
+export const noCaps: PoolCaps = {
+  isCapped: () => false,
+  onResize() {},
+  mayOpen: () => true,
+  makeRoom: () => true,
+  reachedLimit: () => undefined,
+  mayAddListenConnection: () => true,
+  exceedsListenQuota: () => false,
+  mustClose: () => false,
+  isServed: () => false,
+  admit() {},
+};

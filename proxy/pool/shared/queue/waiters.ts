@@ -1,0 +1,160 @@
+/** The borrowers that wait for a pool's connections, and the order in which they are served. */
+import type { Clock } from "../../../../core/base/ports.ts";
+import type { WaitFailure } from "../../../stats/meter.ts";
+import type { Borrower } from "../borrower.ts";
+import type { ServerConnection } from "../connections/server_connection.ts";
+import { OverloadPolicy } from "./overload_policy.ts";
+import { WaitQueue } from "./wait_queue.ts";
+
+/** A wait this long suggests a deadlock with the connection holders. */
+export const STALLED_MS = 2000;
+/** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
+export const OVERTAKERS_MAX = 16;
+const OVERTAKE_MS = 100;
+
+/** Called when a borrower leaves the queue, with or without a connection. */
+export type OnWaitEnded = (ms: number, failure?: WaitFailure) => void;
+
+export class Waiters {
+  readonly queue = new WaitQueue<Borrower>();
+  /** Those that the stall gate holds. They enter `queue` later, with their original time. */
+  readonly held: WaitQueue<Borrower>;
+  readonly #clock: Clock;
+  readonly #onWaitEnded: OnWaitEnded | undefined;
+  readonly #overload = new OverloadPolicy();
+  /** The members of `queue` that have priority. */
+  readonly #priority = new Set<Borrower>();
+  /** The members of `queue` that precede all others. */
+  readonly #urgent = new Set<Borrower>();
+  /** The members of `queue` that serve no client. */
+  readonly #background = new Set<Borrower>();
+  /** Waiters that are not statements, such as logins and background scans. */
+  internalCount = 0;
+
+  constructor(held: WaitQueue<Borrower>, clock: Clock, onWaitEnded: OnWaitEnded | undefined) {
+    this.held = held;
+    this.#clock = clock;
+    this.#onWaitEnded = onWaitEnded;
+  }
+
+  get count(): number {
+    return this.queue.size + this.held.size;
+  }
+  /** Included in `count` and `internalCount`. */
+  get backgroundCount(): number {
+    return this.#background.size;
+  }
+  get hasUrgent(): boolean {
+    return this.#urgent.size > 0;
+  }
+  /** Enqueue time of the first client in `queue`. */
+  get queuedSince(): number | undefined {
+    return this.queue.sinceExcept(this.#background);
+  }
+  /** Enqueue time of the client that has waited longest. */
+  get since(): number | undefined {
+    const [queued, held] = [this.queuedSince, this.held.since];
+    return held === undefined ? queued : Math.min(held, queued ?? held);
+  }
+  get isStalled(): boolean {
+    const { since } = this;
+    return since !== undefined && this.#clock() - since >= STALLED_MS;
+  }
+
+  isUrgent(borrower: Borrower): boolean {
+    return this.#urgent.has(borrower);
+  }
+
+  queueOf(borrower: Borrower): WaitQueue<Borrower> | undefined {
+    if (this.queue.has(borrower)) return this.queue;
+    return this.held.has(borrower) ? this.held : undefined;
+  }
+
+  add(borrower: Borrower): void {
+    this.queue.add(borrower, this.#clock());
+    if (borrower.hasPriority) this.#priority.add(borrower);
+    if (borrower.isInternal) this.internalCount++;
+    if (borrower.isBackground) this.#background.add(borrower);
+  }
+
+  /** Puts the borrower before all others, even if it is held. False if it is not waiting. */
+  makeUrgent(borrower: Borrower): boolean {
+    this.held.moveTo(this.queue, borrower);
+    if (!this.queue.has(borrower)) return false;
+    this.#urgent.add(borrower);
+    return true;
+  }
+
+  /** No-op if the borrower is not waiting. */
+  remove(borrower: Borrower, now: number, failure?: WaitFailure): void {
+    const queue = this.queueOf(borrower);
+    const since = queue?.sinceOf(borrower);
+    if (queue === undefined || since === undefined) return;
+    queue.remove(borrower);
+    if (borrower.hasPriority) this.#priority.delete(borrower);
+    if (this.#urgent.size > 0) this.#urgent.delete(borrower);
+    if (borrower.isInternal) this.internalCount--;
+    if (borrower.isBackground) this.#background.delete(borrower);
+    else this.#onWaitEnded?.(now - since, failure);
+  }
+
+  /** A wait that pgpool has rerouted says nothing about the client's timeout. */
+  cancel(borrower: Borrower, isRerouted: boolean): void {
+    const now = this.#clock();
+    const since = this.queue.sinceOf(borrower);
+    if (since !== undefined && !borrower.isInternal && !isRerouted)
+      this.#overload.onWaitCanceled(now - since, now);
+    this.remove(borrower, now);
+  }
+
+  /**
+   * The waiter that gets an idle connection. One that `isExtra`, beyond the limits, must go to a
+   * deadlocked client. Another client might hold it, requiring yet another.
+   */
+  nextForIdle(isExtra: boolean, waitMs: number): Borrower | undefined {
+    const holder = isExtra ? this.queue.all().find((each) => each.holdsOther) : undefined;
+    return (
+      this.#firstUrgent ??
+      holder ??
+      this.#overload.next(this.queue, this.#clock(), waitMs) ??
+      this.queue.first
+    );
+  }
+
+  /** The waiter that gets the connection that `holder` releases. */
+  nextForReleased(
+    server: ServerConnection,
+    holder: Borrower,
+    now: number,
+    waitMs: number,
+  ): Borrower | undefined {
+    return (
+      this.#firstUrgent ??
+      this.#firstWithPriority(holder) ??
+      this.#overload.next(this.queue, now, waitMs) ??
+      this.#firstMatching(server, now)
+    );
+  }
+
+  get #firstUrgent(): Borrower | undefined {
+    return this.#urgent.size === 0 ? undefined : this.#urgent.values().next().value;
+  }
+
+  /** Never twice in a row, so that other waiters are not starved. */
+  #firstWithPriority(holder: Borrower): Borrower | undefined {
+    if (this.#priority.size === 0 || holder.hasPriority) return undefined;
+    return this.#priority.values().next().value;
+  }
+
+  /** Prefers a waiter with the connection's settings, which needs no setup. */
+  #firstMatching({ state: { settings } }: ServerConnection, now: number): Borrower | undefined {
+    const { first, since = now } = this.queue;
+    if (first === undefined || first.settings === settings || now - since >= OVERTAKE_MS)
+      return first;
+    for (let offset = 1; offset <= OVERTAKERS_MAX; offset++) {
+      const waiter = this.queue.afterFirst(offset);
+      if (waiter?.settings === settings) return waiter;
+    }
+    return first;
+  }
+}

@@ -1,0 +1,330 @@
+/**
+ * The pool for one server, user and database. It assigns connections to borrowers. Its parts own
+ * the queue, the limits, and the opening and closing of connections.
+ */
+import type { Borrower } from "./borrower.ts";
+import { AbandonedConnections } from "./connections/abandoned_connections.ts";
+import { suits } from "./connections/connection_choice.ts";
+import { ConnectionCloser } from "./connections/connection_closer.ts";
+import { OpenFailures } from "./connections/open_failures.ts";
+import { PoolConnections } from "./connections/pool_connections.ts";
+import { PoolGrowth, type PoolServer } from "./connections/pool_growth.ts";
+import { Reservations } from "./connections/reservations.ts";
+import type { ServerConnection } from "./connections/server_connection.ts";
+import { isDeadlocked } from "./deadlock.ts";
+import { ListenConnections } from "./listen/listen_connections.ts";
+import { PoolCapacity } from "./pool_capacity.ts";
+import { noCaps, type PoolCaps, type PoolLimits } from "./pool_limits.ts";
+import { Claims } from "./queue/claims.ts";
+import { UnsuitedWaiters } from "./queue/unsuited_waiters.ts";
+import { WaitFailures } from "./queue/wait_failures.ts";
+import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
+import { StallAdmission } from "./stalls/stall_admission.ts";
+import { StallGate, type StallStatus } from "./stalls/stall_gate.ts";
+
+interface PoolDeps extends PoolServer {
+  readonly limits: () => PoolLimits;
+  readonly clock: () => number;
+  readonly capsOf?: (pool: ServerPool) => PoolCaps;
+  /** Runs server_check_query. Never rejects. */
+  readonly check: (server: ServerConnection) => Promise<boolean>;
+  /** Cancels the running statement. */
+  readonly cancel: (server: ServerConnection) => void;
+  readonly onWaitEnded?: OnWaitEnded;
+}
+
+export class ServerPool {
+  readonly connections: PoolConnections;
+  readonly reservations = new Reservations();
+  readonly abandoned: AbandonedConnections;
+  readonly listenConnections: ListenConnections;
+  readonly capacity: PoolCapacity;
+  readonly growth: PoolGrowth;
+  readonly openFailures = new OpenFailures();
+  readonly closer: ConnectionCloser;
+  readonly waiters: Waiters;
+  readonly waitFailures: WaitFailures;
+  readonly stalls: StallStatus;
+  readonly #admission: StallAdmission;
+  readonly #claims: Claims;
+  readonly #unsuited: UnsuitedWaiters;
+  readonly #caps: PoolCaps;
+  readonly #deps: PoolDeps;
+
+  constructor(deps: PoolDeps) {
+    const { clock, limits } = deps;
+    const { reservations, openFailures: failures } = this;
+    const serve = () => this.#serve();
+    const caps = deps.capsOf?.(this) ?? noCaps;
+    const gate = new StallGate<Borrower>();
+    const connections = new PoolConnections(clock);
+    const waiters = new Waiters(gate.held, clock, deps.onWaitEnded);
+    const { queue } = waiters;
+    this.#deps = deps;
+    this.#caps = caps;
+    this.stalls = gate;
+    this.connections = connections;
+    this.waiters = waiters;
+    this.#claims = new Claims(connections.holders);
+    this.abandoned = new AbandonedConnections(clock, deps.cancel);
+    this.listenConnections = new ListenConnections({
+      clock,
+      has: (server) => connections.has(server),
+      assignToListeners: (server, settings) => this.#assignToListeners(server, settings),
+      release: (server) => this.release(server),
+      drop: (server) => this.closer.drop(server),
+    });
+    this.capacity = new PoolCapacity({
+      connections,
+      waiters,
+      stalls: gate,
+      listenConnections: this.listenConnections,
+      caps,
+      clock,
+      limits,
+      isDeadlocked: () => isDeadlocked(this),
+    });
+    const { capacity } = this;
+    this.#admission = new StallAdmission(gate, {
+      waiters,
+      connections,
+      capacity,
+      clock,
+      limits,
+      serve,
+      onHeld: (borrower) => this.waitFailures.limitHeld(borrower),
+    });
+    const admission = this.#admission;
+    this.waitFailures = new WaitFailures({ waiters, connections, admission, caps, clock, limits });
+    this.closer = new ConnectionCloser({
+      connections,
+      reservations,
+      abandoned: this.abandoned,
+      queue,
+      capacity,
+      caps,
+      check: deps.check,
+      onDropped: (server, borrower) => this.#onDropped(server, borrower),
+    });
+    this.growth = new PoolGrowth({
+      server: deps,
+      connections,
+      failures,
+      capacity,
+      queue,
+      listenConnections: this.listenConnections,
+      caps,
+      clock,
+      limits,
+      serve,
+      refuseWaiters: (error) => this.waitFailures.refuseAll(error),
+      onReplaced: (server) => this.closer.expire((each) => each === server),
+    });
+    this.#unsuited = new UnsuitedWaiters({
+      queue,
+      connections,
+      failures,
+      capacity,
+      growth: this.growth,
+      closer: this.closer,
+      caps,
+      clock,
+      limits,
+      tryGrant: (borrower, idleIndex) => this.#tryGrant(borrower, idleIndex),
+      onPatienceEnded: serve,
+    });
+  }
+
+  get now(): number {
+    return this.#deps.clock();
+  }
+
+  /** No client uses the pool, and it has no connections. */
+  get isEmpty(): boolean {
+    return this.connections.size === 0 && this.waiters.count === 0;
+  }
+
+  /** Acquires an idle connection unless others are waiting. */
+  tryAcquire(borrower: Borrower): ServerConnection | undefined {
+    if (this.waiters.queue.size > 0 || this.connections.idleCount === 0) return undefined;
+    if (this.#admission.mustHold(borrower)) return undefined;
+    return this.#claims.claimable(borrower) === undefined ? this.#acquireIdle(borrower) : undefined;
+  }
+
+  #acquireIdle(
+    borrower: Borrower,
+    at = this.connections.bestIdleIndex(borrower),
+  ): ServerConnection | undefined {
+    const server = this.connections.idle[at];
+    if (server === undefined) return undefined;
+    if (!server.state.canApply(borrower.settings)) {
+      this.closer.drop(server);
+      return this.#acquireIdle(borrower);
+    }
+    this.connections.leaseIdle(at, borrower);
+    return server;
+  }
+
+  /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
+  wait(borrower: Borrower): void {
+    if (this.#claims.tryAdd(borrower)) return;
+    if (this.#admission.mustHold(borrower)) {
+      this.#admission.hold(borrower);
+      return;
+    }
+    this.waiters.add(borrower);
+    this.growth.openFor(borrower);
+    if (this.connections.idleCount > 0) this.#serveLater();
+    this.waitFailures.limitQueue(borrower);
+  }
+
+  /**
+   * Serves a waiter that may cancel the statements that fill the pool. One connection beyond the
+   * pool's size is opened if the caps allow it, and closed on the next release.
+   */
+  expedite(borrower: Borrower): void {
+    if (!this.waiters.makeUrgent(borrower)) return;
+    this.capacity.expectExcess();
+    this.growth.openWanted();
+  }
+
+  cancelWait(borrower: Borrower, { isRerouted = false } = {}): void {
+    this.#claims.cancel(borrower);
+    this.waiters.cancel(borrower, isRerouted);
+    this.#admission.onEnd(borrower);
+  }
+
+  /** Hands the connection to a waiter, or returns it to the pool. */
+  release(server: ServerConnection): void {
+    const { connections, waiters } = this;
+    const holder = connections.holders.get(server);
+    if (holder === undefined) return;
+    this.#admission.onEnd(holder, server);
+    const { lifeMs, waitMs } = this.#deps.limits();
+    const now = this.#deps.clock();
+    const isExpired = server.hasExpired(lifeMs, now);
+    const isUsable = !isExpired && isReusable(server) && !this.abandoned.has(server);
+    if (!isUsable || this.capacity.isExcess(server)) {
+      this.closer.drop(server);
+      return;
+    }
+    const claimant = this.#claims.claimantOf(server);
+    const next = claimant ?? waiters.nextForReleased(server, holder, now, waitMs);
+    const hasChoice = claimant === undefined && connections.idleCount > 0;
+    if (
+      next === undefined ||
+      hasChoice ||
+      !suits(server, next, now) ||
+      !server.state.canApply(next.settings)
+    ) {
+      connections.addIdle(server);
+      this.#deps.watch(server);
+      if (claimant !== undefined) this.#endClaim(server);
+      else if (next !== undefined) this.#serve();
+      return;
+    }
+    if (claimant !== undefined) this.#claims.remove(server);
+    this.#deps.watch(server);
+    waiters.remove(next, now);
+    connections.transfer(server, next);
+    next.onGranted(server);
+  }
+
+  /** Keeps a clean connection for its borrower. `onTimeout` must remove it from `reservations`. */
+  reserve(server: ServerConnection, onTimeout: () => void): void {
+    if (!isReusable(server) || !this.connections.has(server)) {
+      this.closer.drop(server);
+      return;
+    }
+    this.reservations.add(server, onTimeout);
+    this.#deps.watch(server);
+  }
+
+  #assignToListeners(server: ServerConnection, settings: Borrower["settings"]): void {
+    this.connections.transfer(server, {
+      settings,
+      awaitedPool: this, // deadlock detection must not expect a release
+      holdsOther: false,
+      onGranted() {},
+      refused() {},
+    });
+  }
+
+  /** Assigns idle connections to waiters. */
+  #serve(): void {
+    const { connections } = this;
+    let borrower = this.#next;
+    while (borrower !== undefined && this.#tryGrant(borrower, connections.bestIdleIndex(borrower)))
+      borrower = this.#next;
+    if (connections.idleCount > 0 && this.waiters.queue.size > 0) this.#unsuited.serve();
+    this.growth.openBelowTarget();
+  }
+
+  /** Separate, since a closure would make its caller allocate on every wait. */
+  #serveLater(): void {
+    queueMicrotask(() => this.#serve());
+  }
+
+  get #next(): Borrower | undefined {
+    const isExtra = this.connections.idleCount > 0 && this.capacity.isOversized;
+    return this.waiters.nextForIdle(isExtra, this.#deps.limits().waitMs);
+  }
+
+  #tryGrant(borrower: Borrower, idleIndex: number): boolean {
+    const server = this.#acquireIdle(borrower, idleIndex);
+    if (server === undefined) return false;
+    this.waiters.remove(borrower, this.now);
+    borrower.onGranted(server);
+    return true;
+  }
+
+  /** Moves the borrower that claims the connection to the queue. */
+  #endClaim(server: ServerConnection): void {
+    const claimant = this.#claims.claimantOf(server);
+    if (claimant === undefined) return;
+    this.#claims.remove(server);
+    this.waiters.queue.add(claimant, this.now);
+    this.#serve();
+  }
+
+  #onDropped(server: ServerConnection, borrower: Borrower | undefined): void {
+    if (borrower !== undefined) this.#admission.onEnd(borrower);
+    this.openFailures.isBackingOff = false;
+    this.#caps.admit();
+    this.#endClaim(server);
+    this.growth.openOneWanted();
+  }
+
+  /** Closes idle connections now, and the others on release. */
+  recycle(): void {
+    this.growth.discardOpening();
+    // A poll would open a connection that no client needs, perhaps to a server that they have left.
+    this.waitFailures.refusePolls();
+    this.closer.expire(() => true);
+  }
+
+  /** Called several times a second. */
+  checkTimeouts(): void {
+    const limits = this.#deps.limits();
+    const { now } = this;
+    this.waitFailures.checkTimeouts(limits, now);
+    this.#admission.sample(limits, now);
+    if (this.connections.idleCount > 0 && this.waiters.queue.size > 0) this.#serve();
+    this.growth.openWanted();
+    this.closer.checkIdleTimeouts(limits, now);
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    const { min } = this.#deps.limits();
+    const { now } = this;
+    this.openFailures.isBackingOff = false;
+    this.checkTimeouts();
+    this.abandoned.cancelOverdue(now);
+    this.growth.fillTo(min);
+    this.capacity.tick();
+  }
+}
+
+const isReusable = ({ isOutdated, backend }: ServerConnection): boolean =>
+  !isOutdated && !backend.closed && !backend.mayBeCancelled;

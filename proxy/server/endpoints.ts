@@ -1,0 +1,235 @@
+/**
+ * Notices when a node's address leads to another server. The evidence comes from the connections opened for
+ * clients and for the streaming replication check. A full pool opens none, so host names are also resolved
+ * periodically, and a change is verified with a probe connection if pgpool can log in.
+ */
+import { isIP } from "node:net";
+import { BackendRefused } from "../../core/auth/client.ts";
+import type { HbaRules } from "../../core/auth/hba_index.ts";
+import { BackendUnavailable } from "../../core/base/errors.ts";
+import type { ServerIdentity } from "../../core/base/state.ts";
+import {
+  type ClusterState,
+  isLive,
+  type NodeId,
+  primaryOrMain,
+  replicates,
+} from "../../core/base/state.ts";
+import type { Config } from "../../core/config/schema.ts";
+import { supersedes } from "../../core/failover/primary/primary.ts";
+import { Endpoint, type EndpointServer } from "../../core/failover/servers/endpoint.ts";
+import { errorResponse } from "../../core/wire/backend.ts";
+import { resolveHost } from "../transport/address.ts";
+import type { Backend, BackendAddress, BackendDeps, BackendLogin } from "./backend.ts";
+import { openBackend } from "./backend_login.ts";
+import type { EngineControl } from "./engine_control.ts";
+import { LoginBackoff } from "./login_backoff.ts";
+import { isDenied } from "./login_refused.ts";
+import { identifyServer, lineageOf } from "./server_identity.ts";
+import { openAnonymously } from "./server_trust.ts";
+
+interface EndpointEngine {
+  readonly config: Config;
+  readonly state: ClusterState;
+  readonly backendDeps: BackendDeps;
+  readonly auth: { readonly login: { readonly hba: HbaRules | "broken" | undefined } };
+  readonly control: Pick<EngineControl, "checkPrimary">;
+  addressOf(node: NodeId): BackendAddress;
+  readonly connections: {
+    serverProcesses(): Iterable<{ readonly node: NodeId }>;
+    closeRetired(): void;
+  };
+  serverReplaced(node: NodeId): void;
+}
+
+const RESOLVE_EVERY_TICKS = 5;
+const PROBE_TIMEOUT_MS = 10_000;
+/** A connection to a retired server may still belong to a login, and reach a pool or session this much later. */
+const SWEEP_TICKS = 60;
+
+export class Endpoints {
+  readonly #engine: EndpointEngine;
+  readonly #endpoints: Endpoint[] = [];
+  /** The last successful login of each node, for probes: pgpool may have no role of its own. */
+  readonly #logins = new Map<NodeId, BackendLogin>();
+  readonly #probing = new Set<NodeId>();
+  readonly #backoffs: (LoginBackoff | undefined)[] = [];
+  #ticks = 0;
+  #sweepUntil = 0;
+
+  constructor(engine: EndpointEngine) {
+    this.#engine = engine;
+  }
+
+  /** Like `openBackend`, and refuses a primary that the control plane does not accept. */
+  async open(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
+    const backend = await this.#openAndIdentify(node, login, signal);
+    if (!mayLackCommits(this.#engine, node)) return backend;
+    const refusal = await this.#engine.control.checkPrimary(node, backend.serverId);
+    if (refusal === undefined && !signal.aborted) return backend;
+    backend.close();
+    if (signal.aborted) throw aborted(node, signal);
+    throw notAccepted(`DB node ${node} has restarted and is not used as the primary: ${refusal}`);
+  }
+
+  /** Records which server the connection has reached. */
+  async #openAndIdentify(node: NodeId, login: BackendLogin, signal: AbortSignal): Promise<Backend> {
+    const engine = this.#engine;
+    const startedAt = Date.now();
+    const address = engine.addressOf(node);
+    const backend = await this.#openWithBackoff(node, address, login, signal);
+    // A WAL sender may not accept SQL. In native replication a replaced server needs online recovery.
+    if (login.isReplication === true || replicates(engine.state)) return backend;
+    // The hosts of a list do not replace each other.
+    if (address.hostList !== undefined) return backend;
+    const needsId = tracksReplay(engine, node) || mayLackCommits(engine, node);
+    if (backend.conn.peer.kind !== "tcp" && !needsId) return backend;
+    const close = () => backend.close();
+    signal.addEventListener("abort", close);
+    const identity = await this.#identify(node, backend, startedAt);
+    signal.removeEventListener("abort", close);
+    if (signal.aborted && backend.closed) throw aborted(node, signal);
+    if (identity === undefined) return backend;
+    if (this.#acceptsWrites(node) && this.#isFormerPrimary(node, identity)) {
+      backend.close();
+      throw notAccepted(
+        `the address of DB node ${node} leads to a former primary on an older timeline`,
+      );
+    }
+    backend.server = this.#observe(node, identity);
+    if (backend.login !== undefined) this.#logins.set(node, backend.login);
+    return backend;
+  }
+
+  #openWithBackoff(
+    node: NodeId,
+    address: BackendAddress,
+    login: BackendLogin,
+    signal: AbortSignal,
+  ): Promise<Backend> {
+    const { backendDeps, config } = this.#engine;
+    const { hba } = this.#engine.auth.login;
+    const isAnonymous = hba !== "broken" && hba?.requiresServerTrust(login.user) === true;
+    const open = isAnonymous ? openAnonymously : openBackend;
+    this.#backoffs[node] ??= new LoginBackoff(() => performance.now());
+    return this.#backoffs[node].run(config.server_login_retry * 1000, (onAccepted) => {
+      const secretFor: BackendLogin["secretFor"] = (method) => {
+        onAccepted();
+        return login.secretFor(method);
+      };
+      return open(backendDeps, address, { ...login, secretFor }, signal);
+    });
+  }
+
+  #isFormerPrimary(node: NodeId, identity: ServerIdentity): boolean {
+    const { primary, lineage } = this.#engine.state;
+    // The main node may have started since the last search for the primary.
+    if (primary === undefined && supersedes(lineage, identity.lineage)) return true;
+    return this.#endpoints[node]?.isSuperseded(identity) === true;
+  }
+
+  /** A running primary never changes its timeline, so that is read once per server. */
+  async #identify(
+    node: NodeId,
+    backend: Backend,
+    startedAt: number,
+  ): Promise<ServerIdentity | undefined> {
+    const identity = await identifyServer(backend, startedAt);
+    if (identity === undefined || identity.inRecovery) return identity;
+    const known = this.#endpoints[node]?.lastIdentityOf(identity.id);
+    if (known?.inRecovery === false) return { ...identity, lineage: known.lineage };
+    return { ...identity, lineage: await lineageOf(backend).catch(() => undefined) };
+  }
+
+  /** Takes the results of the streaming replication check, which reach every worker with the state. */
+  clusterChanged(before: ClusterState): void {
+    const { nodes, primary } = this.#engine.state;
+    for (const { id, identity, lastStatusChange } of nodes) {
+      if (primary !== before.primary || lastStatusChange !== before.nodes[id]?.lastStatusChange)
+        this.#backoffs[id] = undefined;
+      if (identity !== undefined && identity.startedAt !== before.nodes[id]?.identity?.startedAt)
+        this.#observe(id, identity);
+    }
+  }
+
+  /** Called once a second. */
+  tick(): void {
+    if (++this.#ticks <= this.#sweepUntil) this.#engine.connections.closeRetired();
+    if (this.#ticks % RESOLVE_EVERY_TICKS !== 0) return;
+    for (const { id } of this.#engine.state.nodes.filter(isLive)) void this.#checkAddress(id);
+  }
+
+  #observe(node: NodeId, identity: ServerIdentity): EndpointServer {
+    this.#endpoints[node] ??= new Endpoint();
+    const seen = this.#endpoints[node].observe(identity, this.#acceptsWrites(node), Date.now());
+    if (seen.hasRetired) this.#onRetired(node);
+    return seen.server;
+  }
+
+  #onRetired(node: NodeId): void {
+    this.#sweepUntil = this.#ticks + SWEEP_TICKS;
+    this.#engine.serverReplaced(node);
+  }
+
+  async #checkAddress(node: NodeId): Promise<void> {
+    const endpoint = this.#endpoints[node];
+    if (endpoint === undefined || this.#probing.has(node) || !this.#hasConnections(node)) return;
+    const { hostname } = this.#engine.addressOf(node);
+    this.#probing.add(node);
+    try {
+      const addresses = await resolveHost(hostname).catch(() => []);
+      if (addresses.length === 0) return;
+      if (endpoint.mayHaveMoved(addresses, this.#acceptsWrites(node))) await this.#probe(node);
+      // Without a valid login DNS alone decides, since writes on the old server would be lost.
+      const trustsDns = !this.#logins.has(node) && this.#acceptsWrites(node) && !isIP(hostname);
+      if (trustsDns && endpoint.retireUnlisted(addresses, Date.now())) this.#onRetired(node);
+    } finally {
+      this.#probing.delete(node);
+    }
+  }
+
+  async #probe(node: NodeId): Promise<void> {
+    const login = this.#logins.get(node);
+    if (login === undefined) return;
+    try {
+      (await this.open(node, login, AbortSignal.timeout(PROBE_TIMEOUT_MS))).close();
+    } catch (error) {
+      // Repeating a rejected password could lock the account. Other failures are left to health checks.
+      if (isDenied(error) && this.#logins.get(node) === login) this.#logins.delete(node);
+    }
+  }
+
+  #acceptsWrites(node: NodeId): boolean {
+    return node === primaryOrMain(this.#engine.state);
+  }
+
+  #hasConnections(node: NodeId): boolean {
+    for (const process of this.#engine.connections.serverProcesses())
+      if (process.node === node) return true;
+    return false;
+  }
+}
+
+/** Connections to the same standby share its replay position, so they need its id on a Unix socket too. */
+const tracksReplay = ({ config, state }: EndpointEngine, node: NodeId): boolean =>
+  (config.read_consistency !== "eventual" || config.memory_cache_enabled) &&
+  state.mode === "streaming_replication" &&
+  node !== primaryOrMain(state);
+
+/** A restart closes all connections, so checking new ones covers every statement. */
+const mayLackCommits = ({ config, state }: EndpointEngine, node: NodeId): boolean =>
+  config.failover_method === "promote" &&
+  state.mode === "streaming_replication" &&
+  node === primaryOrMain(state);
+
+const aborted = (node: NodeId, { reason }: AbortSignal): BackendUnavailable =>
+  new BackendUnavailable(`failed to create a backend ${node} connection`, { cause: reason });
+
+/** Reported as cannot_connect_now, which is temporary and does not trigger a failover. */
+function notAccepted(message: string): BackendRefused {
+  return new BackendRefused(
+    message,
+    message,
+    errorResponse({ severity: "FATAL", code: "57P03", message }),
+  );
+}

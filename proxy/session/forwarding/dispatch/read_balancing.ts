@@ -1,0 +1,53 @@
+/** Moves a pooled client's reads to a node that has capacity. */
+import type { NodeId } from "../../../../core/base/state.ts";
+import type { SessionContext } from "../context.ts";
+import type { RouteLearner } from "../fast_path/route_learner.ts";
+
+interface BalancedSession extends SessionContext {
+  readonly inTransaction: boolean;
+}
+
+/**
+ * load_balance_policy = adaptive: changes the read node between transactions. A pipeline or block keeps
+ * one node, so a change never costs a round trip. Returns whether the node has changed. The caller
+ * must ensure that no response is pending.
+ */
+export function balanceReads(
+  session: BalancedSession,
+  learner: RouteLearner,
+  isWaiting = false,
+): boolean {
+  const { ports, router, segment, transaction } = session;
+  if (session.inTransaction || transaction.hasBegun || segment.isOpen) return false;
+  const loads = ports.leases?.loads;
+  if (loads === undefined) return false;
+  const from = router.loadBalanceNode;
+  const to = router.chooseReadNode(loads);
+  if (to === undefined || to === from) return false;
+  // In another queue the read would lose its position, and restart query_wait_timeout.
+  if (isWaiting && loads.loadOf(to)?.isFull !== false) return false;
+  router.switchReadNode(to);
+  if (from !== undefined) learner.switchReadNode(from, to);
+  return true;
+}
+
+/**
+ * Called once a second while a request waits for the primary's pool. It keeps its position in that
+ * queue unless a standby with a free connection can help.
+ */
+export function retryOnStandby({
+  ports,
+  responses,
+  router,
+}: SessionContext): "reroute" | undefined {
+  const { primaryLink, links } = responses;
+  const isFree = (node: NodeId | undefined): node is NodeId =>
+    node !== undefined &&
+    node !== primaryLink.id &&
+    links[node] !== undefined &&
+    ports.leases?.wouldWait?.(node) === false;
+  if (isFree(router.loadBalanceNode) && router.lookups.tryAvoidPrimary()) return "reroute";
+  for (const { id, weight } of router.cluster.nodes)
+    if (weight > 0 && isFree(id)) router.fence?.retry(id);
+  return undefined;
+}

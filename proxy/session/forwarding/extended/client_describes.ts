@@ -1,0 +1,133 @@
+/** Handles the client's Describe: sends it to one node, unless the response is cached. */
+
+import { mayReturnRows } from "../../protocol/effects.ts";
+import { invalidString, transactionFailed } from "../../protocol/messages.ts";
+import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
+import type { Named } from "../../statements/client_names.ts";
+import { parametersByName } from "../../statements/parameters.ts";
+import { renamed } from "../../statements/shared_statements.ts";
+import { Portal, type Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
+import type { Extended } from "./extended.ts";
+import { observe } from "./sync.ts";
+import { sendUnknown, sendUnknownTo } from "./unknown_names.ts";
+
+/** Returns false when the message must wait. */
+export function handleDescribe(
+  session: SessionContext,
+  extended: Extended,
+  bytes: Uint8Array,
+  at: number,
+  end: number,
+): boolean {
+  const { names } = extended;
+  const target = names.named(bytes, at, end);
+  if (target === undefined) return session.protocolViolation(invalidString);
+  const earlier = session.responses.size;
+  const isDone = describe(session, extended, target, bytes, at, end);
+  if (target.kind === "P") return isDone;
+  // PostgreSQL sends ParameterDescription before it revalidates the statement.
+  for (const pending of session.responses.errorOnlyFrom(earlier))
+    pending.beforeError = parametersByName(names.statements, target.name);
+  return isDone;
+}
+
+function describe(
+  session: SessionContext,
+  extended: Extended,
+  { statement, portal, name, kind }: Named,
+  bytes: Uint8Array,
+  at: number,
+  end: number,
+): boolean {
+  const { nodes, responses, segment } = session;
+  const { descriptions, names, parses, placement, locations } = extended;
+  if (names.isInternal(kind, name)) return extended.internalRequests.message(bytes, at, end);
+  if (statement !== undefined) {
+    if (parses.isUnconfirmed(statement)) return session.waitDrained();
+    const link = placement.forDescribe(statement);
+    if (link === "wait") return session.waitDrained();
+    const cached = statement.on.includes(link) ? undefined : descriptions.of(statement);
+    if (cached !== undefined) return extended.internalRequests.reply(cached);
+    // An EXECUTE has the columns of its statement, and none on a node that lacks it.
+    const { analysis, sql } = statement;
+    if (
+      analysis.statement.kind === "execute" &&
+      !locations.prepareUsed(analysis, sql, "extended", link.asList)
+    )
+      return session.waitDrained();
+    return send(session, extended, statement, link, bytes, at, end);
+  }
+  if (kind === "S") return describeBySql(session, extended, name, at, end);
+  if (portal === undefined || portal.isOpen === "no")
+    return sendUnknown(session, "Describe", kind, name, at, end);
+  // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
+  const isUnconfirmed = !portal.isComplete && portal.segment !== segment.number;
+  if (isUnconfirmed && !responses.empty) return session.waitDrained();
+  return send(session, extended, portal, nodes.mainOf(nodes.alive(portal.links)), bytes, at, end);
+}
+
+/** No Parse has made a statement of this name, but SQL's PREPARE may have. */
+function describeBySql(
+  session: SessionContext,
+  extended: Extended,
+  name: string,
+  at: number,
+  end: number,
+): boolean {
+  const { names, locations } = extended;
+  if (!session.responses.empty && names.mayBeReopened(name)) return session.waitDrained();
+  if (locations.isOnNoNode(name)) {
+    const cached = names.statements.bySql(name)?.descriptionWithoutColumns;
+    if (cached !== undefined) return extended.internalRequests.reply(cached);
+    if (!locations.prepareForBind(name)) return locations.waitToPrepare();
+  }
+  const links = locations.preparedBySql(name);
+  if (links === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
+  if (locations.hasChanged(name)) return locations.rejectChanged(name, name);
+  const link = session.nodes.mainOf(links);
+  // This node may be outside the aborted transaction, in which PostgreSQL rejects a Describe of a
+  // statement that returns rows. Only such statements are prepared on standbys.
+  if (session.transaction.rejectsStatements && link.status === IDLE)
+    return extended.internalRequests.reject(transactionFailed);
+  return sendUnknownTo(session, link, "Describe", at, end);
+}
+
+function send(
+  session: SessionContext,
+  extended: Extended,
+  subject: Prepared | Portal,
+  link: NodeLink,
+  bytes: Uint8Array,
+  at: number,
+  end: number,
+): boolean {
+  const { nodes, out, responses, segment } = session;
+  const { locations } = extended;
+  const isPortal = subject instanceof Portal;
+  const statement = isPortal ? subject.statement : subject;
+  const { analysis, name, shared, sql } = statement;
+  // PostgreSQL rejects a Describe of an EXECUTE whose result type has changed, after sending
+  // ParameterDescription.
+  const changed =
+    analysis.statement.kind === "execute" ? locations.changedFor(analysis) : undefined;
+  if (changed !== undefined) return locations.rejectChanged(changed, isPortal ? undefined : name);
+  // The Describe may follow a Parse or Bind that is pending on several nodes.
+  const isOnNode = isPortal || statement.on.includes(link);
+  const followsAll = isOnNode && !responses.isOnlyPendingOn(link) && subject.links.includes(link);
+  if (!nodes.mayFollow(followsAll ? subject.links : link.asList, link, analysis))
+    return session.waitDrained();
+  // The node with the statement may be gone.
+  const rejected = isPortal ? undefined : extended.columns.prepareOrReject(statement, link, true);
+  if (rejected !== undefined) return rejected;
+  segment.join(link.asList);
+  observe(session, link.asList, "D message");
+  const pending = responses.expect("Describe", link, link.asList, subject);
+  pending.cannotFail = !mayReturnRows(analysis, sql);
+  // Not cached for the unnamed statement, which is rarely reused after a Sync.
+  if (name !== "" && (isPortal ? statement.columns : statement.description) === undefined)
+    pending.collect = extended.columns.collector(statement, link, isPortal);
+  if (isPortal || shared === undefined) out.forward(link, at, end);
+  else out.substitute(link.asList, renamed(bytes.subarray(at, end), 6, shared.name), end);
+  return true;
+}

@@ -1,0 +1,59 @@
+/** Sends internal messages and queues their pending responses. */
+
+import {
+  closeOf,
+  describeOf,
+  flushMessage,
+  syncMessage,
+} from "../../protocol/internal_messages.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { Outbound } from "../dispatch/outbound.ts";
+import type { Responses } from "../responses/responses.ts";
+import type { Subject } from "../responses/subjects.ts";
+
+/** The part of a session that sends such messages. */
+export type Sender = {
+  readonly responses: Pick<Responses, "expectInternal">;
+  readonly out: Pick<Outbound, "send">;
+};
+
+/** Ends the node's segment with an internal Sync. */
+export function sendSync(
+  { responses, out }: Sender,
+  link: NodeLink,
+  subject?: Subject<"Sync">,
+): void {
+  responses.expectInternal("Sync", link, subject);
+  out.send(link, syncMessage);
+}
+
+/** Flushes the node's responses with Sync, or with Flush if Sync would end the client's segment. */
+export function sendFlushOrSync(sender: Sender, link: NodeLink, subject?: Subject<"Sync">): void {
+  if (link.inSegment) sender.out.send(link, flushMessage);
+  else sendSync(sender, link, subject);
+}
+
+/** Describes a prepared statement. `collect` receives the response messages. */
+export function sendDescribe(
+  { responses, out }: Sender,
+  link: NodeLink,
+  name: string,
+  collect: PendingResponse["collect"],
+  subject?: Subject<"Describe">,
+  visibility?: "errors",
+): void {
+  const pending = responses.expectInternal("Describe", link, subject, visibility);
+  pending.collect = collect;
+  out.send(link, describeOf(name));
+}
+
+/** Closes a prepared statement on the node. */
+export function sendClose(
+  { responses, out }: Sender,
+  link: NodeLink,
+  name: string,
+  subject?: Subject<"Close">,
+): void {
+  responses.expectInternal("Close", link, subject);
+  out.send(link, closeOf(name));
+}

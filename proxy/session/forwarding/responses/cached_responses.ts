@@ -1,0 +1,190 @@
+/**
+ * Serves requests from the query cache: a simple query, or one extended-protocol statement from
+ * Parse or Bind to Sync.
+ */
+import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+import { readyForQuery } from "../../../../core/wire/backend.ts";
+import type { LookupRoute } from "../../../routing/routes.ts";
+import { takesSnapshot } from "../../protocol/effects.ts";
+import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import { endOfFrame } from "../../protocol/server_frames.ts";
+import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
+import type { SessionCache } from "../../query_cache/session_cache.ts";
+import { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Outcome } from "../fast_path/stateless_requests.ts";
+
+const idleSize = readyForQuery("I").length;
+
+export class CachedResponses {
+  readonly #session: SessionContext;
+  readonly #extended: Extended;
+  /** Chunk offset of the end of the last request served. */
+  end = 0;
+
+  constructor(session: SessionContext, extended: Extended) {
+    this.#session = session;
+    this.#extended = extended;
+  }
+
+  /** Whether this is a stateless read in an idle session, so that its route can be cached. */
+  isIdleRead(analysis: StatementAnalysis): boolean {
+    const { stateless } = this.#extended;
+    return stateless.isStatelessRead(analysis) && stateless.isIdle;
+  }
+
+  /**
+   * The standby of an idle read that is about to pass the WAL fence. A hit needs no fence, so the
+   * cache is searched first.
+   */
+  fencedLink({ freshness }: LookupRoute): NodeLink | undefined {
+    const { router, responses } = this.#session;
+    const node = freshness && freshness.step !== "reject" ? router.fence?.node : undefined;
+    return node === undefined ? undefined : responses.links[node];
+  }
+
+  /** Tries to serve a Query from the cache. */
+  query(
+    cache: SessionCache,
+    analysis: StatementAnalysis,
+    sql: string,
+    links: readonly NodeLink[],
+    isBeforeFence = false,
+  ): "hit" | "pass" | "stall" {
+    const [link] = links;
+    if (link === undefined || links.length > 1 || !this.#session.responses.empty) return "pass";
+    const found = cache.lookUp({
+      analysis,
+      sql,
+      key: sql,
+      values: "",
+      link,
+      protocol: "simple",
+      isBeforeFence,
+    });
+    if (found === "pass" || found === "stall") return found;
+    this.#session.ports.recorder.statement(sql);
+    this.#extended.querySent(analysis);
+    this.#respond(found.bytes);
+    return "hit";
+  }
+
+  /**
+   * Tries to serve an extended-protocol batch from the cache. A hit sets `end` to the end of the
+   * Sync.
+   */
+  batch(bytes: Uint8Array, at: number): Outcome {
+    const session = this.#session;
+    const { cache, responses, router } = session;
+    if (cache === undefined || !responses.empty || session.segment.discarding) return "fallback";
+    const batch = statementRequestAt(bytes, at);
+    const statement = batch?.isLimited === false ? this.#statementOf(batch, bytes) : undefined;
+    if (batch === undefined || statement === undefined) return "fallback";
+    const { analysis, sql } = statement;
+    if (analysis.statement.kind !== "select" || !cache.isCurrent(statement)) return "fallback";
+    const isIdle = this.isIdleRead(analysis);
+    const route = isIdle
+      ? router.stateless.decide(analysis, sql, "extended")
+      : router.decide(analysis, sql, "extended");
+    const isBeforeFence = route.kind === "lookup";
+    const fenced = isBeforeFence && isIdle ? this.fencedLink(route) : undefined;
+    if (isBeforeFence && fenced === undefined) return this.#resolve(route, analysis);
+    const [link, another] = route.kind === "nodes" ? session.nodes.linksOf(route.nodes) : [fenced];
+    if (link === undefined || another !== undefined) return "fallback";
+    const values = latin1Text(bytes, batch.valuesAt, batch.bindEnd);
+    const parts = `${batch.parse === undefined ? "" : "P"}${batch.describes ? "D" : ""}`;
+    const key = `${sql}\0${parts}\0${statement.parameterTypes}\0${values}`;
+    const found = cache.lookUp({
+      analysis,
+      sql,
+      key,
+      values,
+      link,
+      protocol: "extended",
+      isBeforeFence,
+    });
+    if (found === "stall") return "lookup";
+    if (found === "pass") {
+      if (isBeforeFence) return this.#resolve(route, analysis);
+      cache.startRecording();
+      return "fallback";
+    }
+    session.ports.recorder.statement(sql);
+    this.#updateNames(batch, statement);
+    this.#observe(bytes, at, batch.end);
+    this.end = batch.end;
+    this.#respond(found.bytes);
+    return "sent";
+  }
+
+  #resolve(route: LookupRoute, analysis: StatementAnalysis): "lookup" {
+    this.#extended.internalQueries.resolveRoute(
+      route,
+      "extended",
+      takesSnapshot(analysis, "Parse"),
+    );
+    return "lookup";
+  }
+
+  /** The batch's statement, if the query cache may serve it now. */
+  #statementOf(batch: StatementRequest, bytes: Uint8Array): Prepared | undefined {
+    const { names } = this.#extended;
+    const { transaction, segment, router, cache } = this.#session;
+    if (transaction.isOpen || segment.isOpen) return undefined;
+    const { parse, nameAt, valuesAt } = batch;
+    const name = text(bytes, nameAt, valuesAt - 1);
+    if (names.isInternal("S", name)) return undefined;
+    if (parse === undefined) {
+      const known = names.statements.parsed(name);
+      return known?.state === "confirmed" && !known.hasNoParse ? known : undefined;
+    }
+    const sqlEnd = cstringEnd(bytes, parse.at + 6, parse.end);
+    if (sqlEnd < 0) return undefined;
+    const sql = router.decodeSql(bytes, parse.at + 6, sqlEnd);
+    const statement = new Prepared({
+      name: "",
+      sql,
+      analysis: router.analysis(sql),
+      message: bytes.slice(parse.at, parse.end),
+      links: [],
+      why: "read",
+      serial: names.nextSerial(),
+    });
+    statement.origin = "cache";
+    statement.confirm(); // a node had parsed the statement when the result was stored
+    cache?.onParse(statement);
+    return statement;
+  }
+
+  /** No server received these messages, so a later Bind must prepare the statement on its node. */
+  #updateNames({ parse }: StatementRequest, statement: Prepared): void {
+    const { names } = this.#extended;
+    if (parse !== undefined) names.statements.set("", statement);
+    names.portals.delete("");
+    names.internal?.clearPortals();
+  }
+
+  /** Skips the first message, which the observer has already seen. */
+  #observe(bytes: Uint8Array, from: number, to: number): void {
+    const { observer } = this.#session;
+    if (observer === undefined) return;
+    for (let at = endOfFrame(bytes, from); at < to; ) {
+      const end = endOfFrame(bytes, at);
+      observer.fromClient(bytes, at, end);
+      at = end;
+    }
+  }
+
+  /** Sends a cached response. It is stored with an idle ReadyForQuery. */
+  #respond(bytes: Uint8Array): void {
+    const { responses, transaction } = this.#session;
+    if (!transaction.isOpen) {
+      responses.toClient(bytes);
+      return;
+    }
+    responses.toClient(bytes.subarray(0, -idleSize));
+    responses.sendReady();
+  }
+}

@@ -1,0 +1,426 @@
+/**
+ * Pending responses in the order the client must receive them. Each is also in the queue of every
+ * node that was sent the message.
+ */
+
+import { withItem } from "../../../../core/base/shared_empty.ts";
+import type { NodeId } from "../../../../core/base/state.ts";
+import { countGarbage } from "../../../transport/garbage.ts";
+import {
+  type ByteSink,
+  endsRequest,
+  NodeLink,
+  noLinks,
+  PendingResponse,
+  type ResponseKind,
+  type Visibility,
+} from "../../protocol/pending_response.ts";
+import { Ring } from "../../protocol/ring.ts";
+import type { Pipeline } from "../extended/pipeline.ts";
+import type { Subject } from "./subjects.ts";
+
+/** A longer pipeline would allocate over 100 MB before the engine starts a GC by itself. */
+const LONG_PIPELINE_SIZE = 1000;
+/** Approximate bytes allocated for a message and its response. */
+const GARBAGE_PER_RESPONSE = 1536;
+
+/** Applies server messages to the session state. */
+export interface EffectEvents {
+  /** Every node has completed the response. */
+  onComplete(pending: PendingResponse): void;
+  /** The main node sent an ErrorResponse. Returns whether to forward it. */
+  failed(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean;
+  /**
+   * Whether this node's settings now differ because only the main node rejected or skipped the
+   * message.
+   */
+  hasDivergedSettings(pending: PendingResponse, link: NodeLink): boolean;
+  /** Whether the message leaves no state after its transaction. */
+  leavesNoState(pending: PendingResponse): boolean;
+  /**
+   * An internal message failed. `filtered`: pgpool recovers, and `NodeLink.filter` consumes this
+   * and later responses. `shown`: the error is now visible to the client.
+   */
+  onInternalError(
+    link: NodeLink,
+    pending: PendingResponse,
+    frame: Uint8Array,
+  ): "none" | "filtered" | "shown";
+  /**
+   * The server sent an error outside any response, on shutdown or timeout. Returns whether to
+   * forward it.
+   */
+  onUnsolicitedError(link: NodeLink, frame: Uint8Array): boolean;
+  /** The node has sent a FATAL or PANIC error. */
+  onFatal(link: NodeLink, frame: Uint8Array): void;
+  /** A complete ParameterStatus message. Returns whether the client receives it. */
+  parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
+  onNotification(link: NodeLink): void;
+}
+
+/** Session callbacks. They run while input is being scanned and must not call `receive`. */
+export interface ResponseEvents {
+  readonly effects: EffectEvents;
+  /** Whether the session ends when a request leaves a transaction block open. */
+  readonly rejectsBlocks: boolean;
+  /** Whether the client is in a failed transaction that no server knows. */
+  readonly hasFailedBegin: boolean;
+  /** Either this node or the main node failed, but not both. `hasFailed`: it was this one. */
+  diverged(link: NodeLink, hasFailed: boolean): void;
+  /** The node sent an invalid message, so its connection is unusable. */
+  onInvalidMessage(link: NodeLink): void;
+  /** A commit stopped waiting for its synchronous standbys. Ends the session. */
+  onUnreplicatedCommit(link: NodeLink): void;
+  /**
+   * The server is shutting down, or an administrator terminated the backend. Returns whether the
+   * session withholds the error until it knows which.
+   */
+  shutdownError(link: NodeLink, frame: Uint8Array): boolean;
+  /** A standby's next response ends in this error. A retry replaces its pending responses. */
+  onRetryableError(link: NodeLink, error: Uint8Array): void;
+  /** Called when no responses are pending. */
+  onDrained(): void;
+  /** The main node sent CopyInResponse. */
+  onCopyIn(pending: PendingResponse): void;
+  /** Each message of the batch before its Sync now needs a separate pending response. */
+  onBatchSplit(): void;
+  /** A stateless request succeeded. */
+  onStatelessResponse(): void;
+}
+
+/** Whether client requests failed with the node. `open`: the last one has no Sync yet. */
+export type LossResult = "none" | "failed" | "open";
+
+const empty = new Uint8Array(0);
+
+/**
+ * Limit on the pending responses scanned before pipelining a message. Beyond it the message waits.
+ */
+const SCAN_MAX = 64;
+
+export class PendingQueue {
+  protected readonly events: ResponseEvents;
+  /** The session's connections by node id. */
+  readonly links: (NodeLink | undefined)[] = [];
+  protected readonly order = new Ring<PendingResponse>();
+  /**
+   * Whether only fast-path requests have run since a stateless request succeeded, so that the
+   * session and its connections are unchanged.
+   */
+  #isSteady = false;
+  /** Decides what may follow the in-flight messages. Cleared when a node responds or is lost. */
+  pipeline: Pipeline | undefined;
+  /** Report every completed read, because the session tracks what the client has seen. */
+  reportsReads = false;
+  /** Free list. Most sessions need only one entry. */
+  #spare: PendingResponse | undefined;
+  #spares: PendingResponse[] | undefined;
+  /** Whether a response was pending since the last `onDrained`. */
+  protected hadPending = false;
+
+  constructor(events: ResponseEvents) {
+    this.events = events;
+  }
+
+  attach(id: NodeId, sink: ByteSink): NodeLink {
+    this.leaveSteadyState();
+    const link = new NodeLink(id, sink);
+    this.links[id] = link;
+    return link;
+  }
+
+  get isSteady(): boolean {
+    return this.#isSteady;
+  }
+
+  /** The last request left the session unchanged, so the next may use the fast path. */
+  enterSteadyState(): void {
+    this.#isSteady = true;
+  }
+
+  /** The session may have changed, so the general path must see the next request or response. */
+  leaveSteadyState(): void {
+    this.#isSteady = false;
+  }
+
+  get empty(): boolean {
+    return this.order.size === 0;
+  }
+
+  get size(): number {
+    return this.order.size;
+  }
+
+  at(index: number): PendingResponse | undefined {
+    return this.order.at(index);
+  }
+
+  /** Internal responses from `index` on whose errors are forwarded to the client. */
+  *errorOnlyFrom(index: number): Generator<PendingResponse> {
+    for (let i = index; i < this.order.size; i++) {
+      const pending = this.order.at(i);
+      if (pending?.visibility === "errors") yield pending;
+    }
+  }
+
+  /**
+   * Whether all pending responses come from `link` alone, so that another message to it stays in
+   * order.
+   */
+  isOnlyPendingOn(link: NodeLink): boolean {
+    return link.queue.size === this.order.size && this.multiNodeCount === 0;
+  }
+
+  protected multiNodeCount = 0;
+
+  get nextToRespond(): NodeLink | undefined {
+    return this.order.peek()?.main;
+  }
+
+  get lastToRespond(): NodeLink | undefined {
+    return this.empty ? undefined : this.order.at(this.order.size - 1)?.main;
+  }
+
+  /** Number of client requests pending on this node. */
+  requestsOf({ queue }: NodeLink): number {
+    return [...queue].filter((pending) => endsRequest(pending) && pending.visibility === "all")
+      .length;
+  }
+
+  /**
+   * Whether every pending response comes from exactly these nodes, so that each preserves the
+   * order. False with a pending ReadyForQuery, which is sent only after the last node responds.
+   * Also false if a node is skipping: it would not respond to a message that the main node may
+   * still execute.
+   */
+  isOnlyPendingOnAll(links: readonly NodeLink[], main: NodeLink): boolean {
+    const { size } = this.order;
+    if (size > SCAN_MAX || links.some(({ skipping }) => skipping)) return false;
+    for (let i = 0; i < size; i++) {
+      const pending = this.order.at(i);
+      if (endsRequest(pending)) return false;
+      const isHarmless =
+        pending?.isDeferredBegin ||
+        (pending?.cannotFail && pending.main === main) ||
+        pending?.isEmulated;
+      const isSame = pending?.nodeCount === links.length || isHarmless;
+      if (
+        !isSame ||
+        !links.every((link) => pending.links.includes(link) || pending.nodeCount === 1)
+      )
+        return false;
+    }
+    return true;
+  }
+
+  /** Queues a pending response from `links`. The client receives the one from `main`. */
+  expect<K extends ResponseKind>(
+    kind: K,
+    main: NodeLink,
+    links: readonly NodeLink[],
+    subject: Subject<K>,
+    visibility: Visibility = "all",
+  ): PendingResponse {
+    if (this.order.size === 1) this.splitBatch();
+    const pending = this.#spare ?? this.#spares?.pop() ?? new PendingResponse();
+    this.#spare = undefined;
+    pending.kind = kind;
+    pending.main = main;
+    pending.subject = subject;
+    pending.visibility = visibility;
+    pending.links = links;
+    pending.nodeCount = 1;
+    main.queue.push(pending);
+    for (const link of links) {
+      if (link === main) continue;
+      link.queue.push(pending);
+      pending.nodeCount++;
+    }
+    pending.remaining = pending.nodeCount;
+    if (pending.nodeCount > 1) this.multiNodeCount++;
+    this.hadPending = true;
+    this.order.push(pending);
+    if (this.order.size > LONG_PIPELINE_SIZE) countGarbage(GARBAGE_PER_RESPONSE);
+    return pending;
+  }
+
+  /** Queues the response to an internal message. The client sees at most its errors. */
+  expectInternal<K extends ResponseKind>(
+    kind: K,
+    link: NodeLink,
+    subject?: Subject<K>,
+    visibility: Exclude<Visibility, "all"> = "nothing",
+  ): PendingResponse {
+    return this.expect(kind, link, noLinks, subject, visibility);
+  }
+
+  /** Expands a batch into one pending response per message, for the general path. */
+  splitBatch(): void {
+    const sync = this.order.peek();
+    if (sync === undefined || sync.form === "message") return;
+    const { form, main } = sync;
+    sync.form = "message";
+    if (form === "query" || main === undefined) return;
+    const { queue } = main;
+    this.order.shift();
+    queue.shift();
+    this.events.onBatchSplit();
+    queue.push(sync);
+    this.order.push(sync);
+  }
+
+  /** The last message of the client's request to which this one belongs, if it was sent. */
+  #endOf(part: PendingResponse | undefined): PendingResponse | undefined {
+    let isAfter = false;
+    for (const pending of this.order) {
+      if (isAfter && endsRequest(pending) && pending.visibility === "all") return pending;
+      isAfter ||= pending === part;
+    }
+    return undefined;
+  }
+
+  // ---------------------------------------------------------------- lost nodes
+
+  /** Called on any event other than a stateless success response. */
+  protected invalidateShortcuts(): void {
+    this.leaveSteadyState();
+    this.pipeline = undefined;
+  }
+
+  /**
+   * Removes a lost node and fails each of its pending requests with `error`. Call `proceed`
+   * afterwards.
+   */
+  drop(link: NodeLink, error: Uint8Array = empty): LossResult {
+    this.invalidateShortcuts();
+    this.splitBatch();
+    this.links[link.id] = undefined;
+    link.buffered = undefined;
+    const affected: PendingResponse[] = [];
+    for (let pending = link.queue.shift(); pending !== undefined; pending = link.queue.shift()) {
+      pending.remaining--;
+      if (pending.main !== link) continue;
+      pending.main = undefined;
+      affected.push(pending);
+    }
+    return this.#failWith(error, affected);
+  }
+
+  /** Like `drop`, for a node whose responses will arrive but must be discarded. */
+  failPending(link: NodeLink, error: Uint8Array): LossResult {
+    const affected = [...this.order].filter(({ main }) => main === link);
+    return this.#failWith(error, affected);
+  }
+
+  #failWith(error: Uint8Array, entries: readonly PendingResponse[]): LossResult {
+    let lost: LossResult = "none";
+    let last: PendingResponse | undefined;
+    const failing = new Set(entries);
+    for (let i = 0; failing.size > 0 && i < this.order.size; i++) {
+      const pending = this.order.at(i) as PendingResponse;
+      const isVisible = pending.visibility === "all" && pending.isRead !== "no";
+      if (!failing.delete(pending)) {
+        // Another node completes this request, so the next request needs a separate error.
+        if (lost === "open" && isVisible && endsRequest(pending)) {
+          pending.hasLostPart = true;
+          lost = "failed";
+        }
+        continue;
+      }
+      if (isVisible) {
+        pending.lossError = lost === "open" ? empty : error;
+        pending.hasLostPart = endsRequest(pending);
+        lost = pending.hasLostPart ? "failed" : "open";
+        last = pending;
+      }
+      pending.visibility = "nothing";
+      pending.fail();
+    }
+    if (lost !== "open") return lost;
+    const end = this.#endOf(last);
+    if (end === undefined) return lost;
+    end.hasLostPart = true;
+    return "failed";
+  }
+
+  /** Completes the node's pending responses as skipped, for a retry. Call `proceed` afterwards. */
+  skipPending(link: NodeLink): void {
+    this.invalidateShortcuts();
+    this.splitBatch();
+    for (let pending = link.queue.shift(); pending !== undefined; pending = link.queue.shift()) {
+      pending.remaining--;
+      pending.skip();
+      pending.main = undefined;
+    }
+  }
+
+  /** Replaces a lost server with `emulated`, which supplies the missing responses. */
+  replace(link: NodeLink, emulated: ByteSink): void {
+    this.invalidateShortcuts();
+    this.splitBatch();
+    link.sink = emulated;
+    link.markDisconnected();
+    for (const pending of link.queue) pending.interrupted = true;
+  }
+
+  // ---------------------------------------------------------------- entries
+
+  protected recycle(pending: PendingResponse): void {
+    pending.reset();
+    this.keepSpare(pending);
+  }
+
+  /** Like `recycle`, if only `form` has changed since `expect`. */
+  protected keepSpare(pending: PendingResponse): void {
+    pending.form = "message";
+    if (this.#spare === undefined) this.#spare = pending;
+    else if ((this.#spares?.length ?? 0) < 64) this.#spares = withItem(this.#spares, pending);
+  }
+
+  /** An idle session needs no entries. */
+  clearSpares(): void {
+    this.#spare = undefined;
+    this.#spares = undefined;
+  }
+
+  /**
+   * The main node failed, but others executed the message and those pipelined after it. They have
+   * diverged, unless it was a stateless transaction, which pgpool ends there.
+   */
+  protected divergeAfterFailure(failed: PendingResponse): void {
+    const { links, main, othersFailed } = failed;
+    for (const link of links) {
+      if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
+      const ran = [failed, ...this.order].filter((pending) => pending.links.includes(link));
+      const continues = !link.skipping && link.queue.size > 0;
+      const keepsState =
+        continues && !ran.every((pending) => this.events.effects.leavesNoState(pending));
+      if (
+        !keepsState &&
+        !ran.some((pending) => this.events.effects.hasDivergedSettings(pending, link))
+      )
+        continue;
+      link.markDiverged();
+      this.events.diverged(link, false);
+    }
+  }
+
+  /** The main node has skipped a statement that others have run, as a message before it has failed there alone. */
+  protected divergeAfterSkip(skipped: PendingResponse): void {
+    for (const link of skipped.links) {
+      if (link === skipped.main || link.diverged) continue;
+      if (!this.events.effects.hasDivergedSettings(skipped, link)) continue;
+      link.markDiverged();
+      this.events.diverged(link, false);
+    }
+  }
+
+  /** The other nodes do not know that they must skip the rest of the request. */
+  protected skipElsewhere(link: NodeLink): void {
+    for (let i = 1; i < this.order.size; i++) {
+      const pending = this.order.at(i);
+      if (pending === undefined || endsRequest(pending)) return;
+      if (pending.main !== link) pending.skip();
+    }
+  }
+}

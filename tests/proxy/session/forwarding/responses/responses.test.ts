@@ -1,0 +1,65 @@
+import { expect, test } from "bun:test";
+import { nodeId } from "../../../../../core/base/state.ts";
+import { noticeResponse } from "../../../../../core/wire/backend.ts";
+import { ClientTransaction } from "../../../../../proxy/routing/client_transaction.ts";
+import type { ResponseEvents } from "../../../../../proxy/session/forwarding/responses/pending_queue.ts";
+import { Responses } from "../../../../../proxy/session/forwarding/responses/responses.ts";
+
+const quiet: ResponseEvents = {
+  effects: {
+    onComplete() {},
+    failed: () => true,
+    onInternalError: () => "none",
+    hasDivergedSettings: () => false,
+    leavesNoState: () => false,
+    onUnsolicitedError: () => false,
+    onFatal() {},
+    parameterStatus: () => false,
+    onNotification() {},
+  },
+  rejectsBlocks: false,
+  hasFailedBegin: false,
+  diverged() {},
+  onInvalidMessage() {},
+  onUnreplicatedCommit: () => false,
+  shutdownError: () => false,
+  onRetryableError() {},
+  onDrained() {},
+  onCopyIn() {},
+  onBatchSplit() {},
+  onStatelessResponse() {},
+};
+
+test("an internal message is never inserted inside a server message", () => {
+  const seen: Uint8Array[] = [];
+  const sink = (send: (bytes: Uint8Array) => void) => ({
+    send(bytes: Uint8Array) {
+      send(bytes);
+      return true;
+    },
+    pause() {},
+    resume() {},
+  });
+  const replies = new Responses(
+    sink((bytes) => void seen.push(bytes.slice())),
+    quiet,
+    new ClientTransaction(),
+  );
+  const link = replies.attach(
+    nodeId(0),
+    sink(() => {}),
+  );
+  replies.primaryLink = link;
+  const notice = noticeResponse({ severity: "NOTICE", code: "00000", message: "hello" });
+  const row = Buffer.from("440000000b00010000000141", "hex");
+  const done = Buffer.concat([Buffer.from("C\0\0\0\rSELECT 1\0"), Buffer.from("Z\0\0\0\x05I")]);
+
+  replies.expect("Query", link, [link], undefined);
+  replies.sendAsync(notice);
+  replies.receive(link, new Uint8Array(row.subarray(0, 8)));
+  expect(replies.midMessage).toBe(true);
+  replies.sendAsync(notice);
+  replies.receive(link, new Uint8Array(row.subarray(8)));
+  replies.receive(link, new Uint8Array(done));
+  expect(Buffer.concat(seen)).toEqual(Buffer.concat([notice, row, done, notice]));
+});
