@@ -1,5 +1,7 @@
 /** The gate loads this before the unit tests, so that a property without a seed of its own gets the same cases each time. */
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 const { FC_SEED } = process.env;
 fc.configureGlobal({ seed: Number(FC_SEED ?? 20_261_122) });
+// The JUnit report has only an error's message, not its cause.
+fc.installGlobalPlugin(fc.defaultReporter({ includeErrorInReport: true }));

@@ -1,5 +1,5 @@
 /** Generates Unicode strings for property tests. */
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 const SURROGATES_START = 0xd800;
 const SURROGATE_COUNT = 0x800;

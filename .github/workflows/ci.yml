@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     container:
       # .ci/run installs Debian 12 packages.
-      image: node:20-bookworm
+      image: node:26-bookworm
       # The tests start daemons, which init must reap, and create network namespaces.
       options: --init --privileged
     steps:

@@ -47,9 +47,7 @@ export class SqlClient {
   readonly #ended = new AbortController();
 
   private constructor({ user, database, applicationName = "pgpool", password }: SqlLogin) {
-    // The package rejects libpq's value "any", and no option overrides it.
-    Reflect.deleteProperty(process.env, "PGTARGETSESSIONATTRS");
-    const options = {
+    this.#sql = postgres({
       user,
       database,
       connection: { application_name: applicationName },
@@ -58,19 +56,20 @@ export class SqlClient {
       connect_timeout: 0,
       fetch_types: false,
       ssl: false,
+      // Overrides PGTARGETSESSIONATTRS, since the caller chooses the server.
+      target_session_attrs: "any",
       onnotice: () => {},
       // The package reconnects silently, which would lose session state and hide failures.
       socket: () => {
         this.#ended.signal.throwIfAborted();
-        return this.#socket;
+        return this.#socket as Socket;
       },
       password: () => {
         if (password !== undefined) return password;
         this.#end(new SqlError("the server requires a password", "28000"));
         return new Promise<string>(() => {}); // the package does not handle a rejection
       },
-    };
-    this.#sql = postgres(options);
+    });
   }
 
   /** Connects and logs in. As in libpq, `allow` and `prefer` retry with or without TLS. */

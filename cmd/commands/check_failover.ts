@@ -95,7 +95,7 @@ const walStallAdvice = ({ node }: CheckedServer): Advice => ({
 async function detectWalStall(backend: Backend): Promise<boolean> {
   const detector = new WalStallDetector();
   const first = await queryWalActivity(backend);
-  for (let sample = first; sample.isWritingWal && sample.lsn === first.lsn; ) {
+  for (let sample = first; sample.isWritingWal && sample.lsn === first.lsn;) {
     if (detector.update(sample, performance.now())) return true;
     await setTimeout(WAL_POLL_MS);
     sample = await queryWalActivity(backend);

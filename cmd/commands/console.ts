@@ -90,7 +90,7 @@ async function execute(path: string, command: string, call: Invocation): Promise
 }
 
 function* messagesOf(bytes: Buffer) {
-  for (let at = 0; at + HEADER_SIZE <= bytes.length; ) {
+  for (let at = 0; at + HEADER_SIZE <= bytes.length;) {
     const end = at + 1 + bytes.readInt32BE(at + 1);
     yield decodeBackend(frameOf(bytes.subarray(at, end)));
     at = end;

@@ -73,7 +73,7 @@ export function writeEntry(path: string, user: string, value: string, configFile
 }
 
 function overwrite(file: number, content: Uint8Array): void {
-  for (let at = 0; at < content.length; ) {
+  for (let at = 0; at < content.length;) {
     at += writeSync(file, content, at, content.length - at, at);
   }
   ftruncateSync(file, content.length);
@@ -114,7 +114,7 @@ const carriageReturn = 0x0d;
  */
 export function readPairs(content: Uint8Array): readonly PairLine[] {
   const lines: PairLine[] = [];
-  for (let start = hasByteOrderMark(content) ? 3 : 0; start < content.length; ) {
+  for (let start = hasByteOrderMark(content) ? 3 : 0; start < content.length;) {
     const found = content.indexOf(newline, start);
     const end = found === -1 ? content.length : found;
     const isWindows = end > start && content[end - 1] === carriageReturn;

@@ -252,7 +252,7 @@ class Writer {
 
   async #run(): Promise<void> {
     let sql: SqlClient | undefined;
-    for (let number = 1; !this.#stopping && !this.#cluster.context.signal.aborted; ) {
+    for (let number = 1; !this.#stopping && !this.#cluster.context.signal.aborted;) {
       try {
         sql ??= await connectAnywhere(this.#cluster);
         await inTime(sql.query(`INSERT INTO visits VALUES (${number})`));

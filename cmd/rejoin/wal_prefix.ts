@@ -57,7 +57,7 @@ async function isContinued(
 function chunksOf({ segmentSize }: DataDirectory, from: bigint, end: bigint): Chunk[] {
   const size = segmentSize < CHUNK_BYTES_MAX ? segmentSize : CHUNK_BYTES_MAX;
   const chunks: Chunk[] = [];
-  for (let start = from; start < end; ) {
+  for (let start = from; start < end;) {
     const boundary = start - (start % size) + size;
     const length = Number((boundary < end ? boundary : end) - start);
     chunks.push({ start, offset: Number(start % segmentSize), length });

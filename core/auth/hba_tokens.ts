@@ -25,8 +25,7 @@ export type HbaMessage = {
 
 /** The text of a file, or why it cannot be read (`No such file or directory`), with a hint. */
 export type FileText =
-  | { readonly text: string }
-  | { readonly reason: string; readonly hint?: string | undefined };
+  { readonly text: string } | { readonly reason: string; readonly hint?: string | undefined };
 export type ReadFile = (path: string) => FileText;
 /** Returns the directory entries, or the reason for failure. */
 export type ListFiles = (path: string) => readonly string[] | { readonly reason: string };

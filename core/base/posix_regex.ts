@@ -71,7 +71,7 @@ function translate(
   escapes?: { readonly [escaped: string]: string },
 ): string | undefined {
   let out = "";
-  for (let at = 0; at < posix.length; ) {
+  for (let at = 0; at < posix.length;) {
     const char = posix.charAt(at);
     if (char === "\\") {
       if (at + 1 >= posix.length) return undefined;

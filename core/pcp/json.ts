@@ -11,12 +11,7 @@ import type { PcpReply } from "./reply.ts";
 import { nodesOf, type OutputOptions, visibleProcesses, watchdogOf } from "./reply_records.ts";
 
 export type Json =
-  | string
-  | number
-  | boolean
-  | null
-  | readonly Json[]
-  | { readonly [name: string]: Json };
+  string | number | boolean | null | readonly Json[] | { readonly [name: string]: Json };
 
 export const nodeCountJson = ({ texts }: PcpReply): Json => ({ node_count: Number(texts[0]) });
 

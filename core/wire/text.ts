@@ -36,7 +36,7 @@ const PIECE_LENGTH = 4096;
 export function decodeEscaping(bytes: Uint8Array): string {
   const units = new Uint16Array(bytes.length);
   let length = 0;
-  for (let at = 0; at < bytes.length; ) {
+  for (let at = 0; at < bytes.length;) {
     const first = bytes[at] ?? 0;
     const size = sequenceSize(bytes, at);
     let code = size === 0 ? escapedByte(first) : size === 1 ? first : first & (0x7f >> size);

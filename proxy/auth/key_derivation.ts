@@ -29,7 +29,7 @@ export function keyDerivation(
     const { password, salt, iterations } = work;
     const derived = deriveAsync(work).finally(() => resultCount++);
     if (iterations > SYNC_ITERATIONS_MAX) return await derived;
-    for (let stallCount = 0; stallCount < 2; ) {
+    for (let stallCount = 0; stallCount < 2;) {
       const before = resultCount;
       const keys = await withTimeoutOr(derived, STALL_MS, undefined);
       if (keys !== undefined) return keys;

@@ -9,11 +9,7 @@ import type { StoredFunction } from "../catalog/stored_functions.ts";
  * tables.
  */
 export type CodeFinding =
-  | "foldable_function"
-  | "user_function"
-  | "tenant"
-  | "current_query"
-  | "trigger";
+  "foldable_function" | "user_function" | "tenant" | "current_query" | "trigger";
 
 export type PlannedCode = {
   readonly findings: ReadonlySet<CodeFinding>;

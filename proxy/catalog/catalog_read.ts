@@ -20,7 +20,7 @@ export async function runRead<Result>(
   query: CatalogQuery,
 ): Promise<Result> {
   try {
-    for (let step = read.next(); ; ) {
+    for (let step = read.next(); ;) {
       if (step.done) return step.value;
       step = read.next(await (step.value === PAUSE ? pause() : query(step.value)));
     }

@@ -46,9 +46,7 @@ const notBalancedTexts: { readonly [R in RouteReason]?: string } = {
 };
 
 export type Route =
-  | NodesRoute
-  | { readonly kind: "proxy"; readonly why: ProxyReason }
-  | LookupRoute;
+  NodesRoute | { readonly kind: "proxy"; readonly why: ProxyReason } | LookupRoute;
 
 /** Metadata is missing. The session must look it up, cache it and route again. */
 export type LookupRoute = {

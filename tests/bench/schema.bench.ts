@@ -50,7 +50,7 @@ async function measure(config: object | undefined, prefix: string) {
     };
     const [cold, warm] = [await pass(), await pass()];
     const later: number[] = [];
-    for (const end = performance.now() + LATER_MS; performance.now() < end; )
+    for (const end = performance.now() + LATER_MS; performance.now() < end;)
       later.push(await pass());
     return { cold, warm, later: later.reduce((sum, ms) => sum + ms) / later.length };
   });

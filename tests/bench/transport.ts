@@ -159,7 +159,7 @@ function pgbenchClient(pgbench: string, dir: string, load: PgbenchLoad): Client 
 }
 
 async function warmUp(run: () => Promise<number>, seconds: number): Promise<number> {
-  for (let total = 0; ; ) {
+  for (let total = 0; ;) {
     const transactions = await run();
     total += transactions;
     if (total >= WARM_UP.transactions || transactions < WARM_UP.minRate * seconds) return total;

@@ -4,7 +4,7 @@
  */
 
 import { ok, strictEqual } from "node:assert";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import { parseConfFile } from "../../core/config/conf_file.ts";
 import { loadConfig } from "../../core/config/load.ts";

@@ -1,6 +1,6 @@
 /** The fuzzer type and input mutators. */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 export type Fuzzer = {
   readonly name: string;
@@ -26,7 +26,7 @@ export function fuzzer<T>(row: {
   readonly input: fc.Arbitrary<T>;
   readonly check: (input: T) => void | Promise<void>;
 }): Fuzzer {
-  const property = fc.asyncProperty(row.input, async (input) => {
+  const property = fc.property(row.input, async (input) => {
     const began = process.cpuUsage();
     await row.check(input);
     const { user, system } = process.cpuUsage(began);

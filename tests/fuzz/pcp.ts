@@ -1,7 +1,7 @@
 /** Fuzzers of PCP: of messages to the server, and of the server's responses to the programs. */
 
 import { deepStrictEqual, ok } from "node:assert";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { PgpoolError } from "../../core/base/errors.ts";
 import { frameOf, replySplitter } from "../../core/pcp/frame.ts";
 import { decodeNodeRecord, decodeProcessRecord } from "../../core/pcp/records.ts";

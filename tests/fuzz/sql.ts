@@ -1,6 +1,6 @@
 /** Fuzzers of statement analysis: every input must yield a correct analysis. */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { normalizeQuery } from "../../core/sql/syntax/normalize.ts";
 import { StatementParser } from "../../proxy/parser/parser.ts";
 import { sqlFromTokens, sqlWithConstants } from "../core/sql/sql_generators.ts";

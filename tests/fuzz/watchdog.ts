@@ -1,7 +1,7 @@
 /** Fuzzers of the watchdog's messages: of those that anybody can send to its ports and socket. */
 
 import { deepStrictEqual, ok } from "node:assert";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { decodeHeartbeat, encodeHeartbeat } from "../../watchdog/protocol/heartbeat.ts";
 import {
   decodeIpcCommand,

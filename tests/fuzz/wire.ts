@@ -1,7 +1,7 @@
 /** Fuzzers of core/wire: a decoder must refuse or understand each changed message. */
 
 import { deepStrictEqual, ok } from "node:assert";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ProtocolViolation } from "../../core/base/errors.ts";
 import { decodeBackend, encodeBackend } from "../../core/wire/backend.ts";
 import { ByteReader } from "../../core/wire/bytes.ts";

@@ -1,6 +1,6 @@
 /** Savepoints within query strings, with standbys: the client sees one transaction, with its own writes and settings. */
 import { test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { messageOf } from "./conversation.ts";
 import { checkInTurn, numRuns, randomFraction, seed, timeoutMs } from "./model/model_runner.ts";
 import { query } from "./model/model_scripts.ts";
@@ -30,7 +30,7 @@ test.each(
 
 test(
   "in any order",
-  () => {
+  async () => {
     const statement = fc.constantFrom(
       ...["SAVEPOINT a", "SAVEPOINT a", "ROLLBACK TO a", "ROLLBACK TO a", "RELEASE a"],
       ...["SET statement_timeout = '7'", "SET LOCAL statement_timeout = '8'"],
@@ -40,10 +40,9 @@ test(
     const text = fc.array(statement, { minLength: 1, maxLength: 3 }).map((all) => all.join("; "));
     const texts = fc.array(fc.oneof(statement, text), { maxLength: 8 });
     const draws = fc.array(randomFraction, { minLength: 1, maxLength: 4 });
-    fc.assert(fc.property(fc.boolean(), texts, draws, check), {
+    await fc.assert(fc.property(fc.boolean(), texts, draws, check), {
       seed,
       numRuns,
-      includeErrorInReport: true,
     });
   },
   timeoutMs,
@@ -66,7 +65,7 @@ test.each([false, true])(
 
 test(
   "a standby keeps its portal through query strings in any order",
-  () => {
+  async () => {
     const statement = fc.constantFrom(
       ...["SAVEPOINT a", "SAVEPOINT a", "ROLLBACK TO a", "RELEASE a", "CLOSE p"],
       ...["SET LOCAL statement_timeout = '8'", insert, "SELECT 1/0", ...looks],
@@ -85,7 +84,7 @@ test(
         checkInTurn({ nodes: 2, shares }, [turns.flat()], drawn);
       },
     );
-    fc.assert(property, { seed, numRuns, includeErrorInReport: true });
+    await fc.assert(property, { seed, numRuns });
   },
   timeoutMs,
 );

@@ -1,6 +1,6 @@
 /** A read that fails on a standby is retried on the primary, and the client sees one response. */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
 import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
@@ -147,7 +147,7 @@ test("a SQL EXECUTE is prepared again on the primary", () => {
 
 test(
   "after a retry, responses and writes match a single server",
-  () => {
+  async () => {
     const message = "unable to read data from DB node 1";
     const conflict = errorResponse({ severity: "ERROR", code: "40001", message });
     const check = (shares: boolean, script: Script, count: number) => {
@@ -162,7 +162,7 @@ test(
       expect(fixture.store.rows).toBe(likeOneServer(received, script, new Report()).rows);
     };
     const property = fc.property(fc.boolean(), fc.oneof(mixed(), mixedWithNames), fc.nat(6), check);
-    fc.assert(property, { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true });
+    await fc.assert(property, { seed, numRuns: Math.ceil(numRuns / 3) });
   },
   timeoutMs,
 );

@@ -1,6 +1,6 @@
 /** A standby serves a session's reads only with the settings that the primary has. */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
@@ -151,7 +151,7 @@ function settles(fixture: Fixture, script: Script): boolean {
 
 test(
   "whichever message of a pipeline is cancelled on one node, nothing hangs and reads have the primary's settings",
-  () => {
+  async () => {
     const pipeline = mixed("SET LOCAL statement_timeout = '9'");
     const turn = fc.record({
       script: fc.oneof({ weight: 3, arbitrary: pipeline }, fc.constant([query("BEGIN")])),
@@ -178,7 +178,7 @@ test(
       const stateOf = ({ server: { sql } }: FixtureNode) => [sql.status, sql.settings];
       expect(stateOf(standby)).toEqual(stateOf(primary));
     });
-    fc.assert(property, { seed, numRuns });
+    await fc.assert(property, { seed, numRuns });
   },
   timeoutMs,
 );

@@ -1,6 +1,6 @@
 /** A statement policy sees each Query and Bind exactly once, on every path, and can reject it. */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import { QueryCache } from "../../proxy/query_cache/query_cache.ts";
@@ -132,7 +132,7 @@ describe.each(Object.entries(modes))("with %s, a limit of 60 admits exactly 60",
     });
   });
 
-  test("statements in any order and any chunks", () => {
+  test("statements in any order and any chunks", async () => {
     const request = fc.constantFrom(
       simple,
       unnamed,
@@ -143,7 +143,7 @@ describe.each(Object.entries(modes))("with %s, a limit of 60 admits exactly 60",
       minLength: 100,
       maxLength: 100,
     });
-    fc.assert(
+    await fc.assert(
       fc.property(script, (steps) => {
         const { fixture, limitTo } = connect(mode());
         const { outcome } = limitTo(60);

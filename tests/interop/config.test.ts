@@ -5,7 +5,7 @@
 import { afterAll, beforeAll, describe, expect } from "bun:test";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { configSource } from "../../cmd/cli/load_config.ts";
 import { ConfigError } from "../../core/base/errors.ts";
 import { loadConfig } from "../../core/config/load.ts";
@@ -133,7 +133,7 @@ describe("a configuration file", () => {
   pgpoolTest(
     "with any parameter value is validated as by Pgpool-II",
     async () => {
-      await fc.assert(fc.asyncProperty(setting, sameResponse), { seed, numRuns: 300 });
+      await fc.assert(fc.property(setting, sameResponse), { seed, numRuns: 300 });
     },
     60_000,
   );
@@ -141,7 +141,7 @@ describe("a configuration file", () => {
   pgpoolTest(
     "yields the same value in any syntax variant",
     async () => {
-      await fc.assert(fc.asyncProperty(lines, sameResponse), { seed, numRuns: 200 });
+      await fc.assert(fc.property(lines, sameResponse), { seed, numRuns: 200 });
     },
     60_000,
   );

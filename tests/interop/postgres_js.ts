@@ -136,9 +136,7 @@ const cursors: Part = async (sql, transcript) => {
 const copy: Part = async (sql, transcript) => {
   const lines = Array.from({ length: 5_000 }, (_, i) => `${i + 100}\tcopied ${i}\n`);
   await pipeline(Readable.from(lines), await sql`COPY postgres_js FROM STDIN`.writable());
-  // Only a few kilobytes, as 3.4.9 does not continue to read after a larger answer than a stream's buffer.
-  const out =
-    await sql`COPY (SELECT * FROM postgres_js ORDER BY id LIMIT 300) TO STDOUT`.readable();
+  const out = await sql`COPY (SELECT * FROM postgres_js ORDER BY id) TO STDOUT`.readable();
   transcript.record("copy", await readText(out));
   transcript.record("copied", await sql`SELECT count(*) FROM postgres_js`);
 };

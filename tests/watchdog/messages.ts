@@ -1,6 +1,6 @@
 /** Generates random watchdog messages for the tests of the codecs and the fuzzers. */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { FAILOVER_RESULTS, type NodeInfo } from "../../watchdog/protocol/bodies.ts";
 import type { PoolConfig } from "../../watchdog/protocol/pool_config.ts";
 import { STATE_NAMES } from "../../watchdog/protocol/states.ts";

@@ -249,12 +249,7 @@ class Parser {
 /** Fields to write. Undefined ones are left out, and booleans become 0 and 1. */
 export type JsonFields = { readonly [name: string]: JsonField };
 export type JsonField =
-  | undefined
-  | boolean
-  | number
-  | string
-  | readonly number[]
-  | readonly JsonFields[];
+  undefined | boolean | number | string | readonly number[] | readonly JsonFields[];
 
 /** Matches Pgpool-II byte for byte: the only space is between a colon and an array. */
 export const writeJson = (fields: JsonFields): Uint8Array => encodeText(objectText(fields));

@@ -107,7 +107,7 @@ export class CodeTokens {
   /** The text that `||` appends from this token on. Adds the indexes of its strings to `joined`. */
   #appended(from: number, joined: Set<number>): string {
     let text = "";
-    for (let at = from; this.word(at) === "|" && this.word(at + 1) === "|"; ) {
+    for (let at = from; this.word(at) === "|" && this.word(at + 1) === "|";) {
       at += 2;
       if (joined.has(at)) break;
       joined.add(at);

@@ -13,7 +13,7 @@ type StatementRange = {
 export function statementRanges(sql: string, standardStrings: boolean): readonly StatementRange[] {
   const text = new TokenizedSql(sql, standardStrings);
   const ranges: StatementRange[] = [];
-  for (let first = 0; first < text.tokens.length; ) {
+  for (let first = 0; first < text.tokens.length;) {
     const end = statementEnd(text, first);
     const from = first === 0 ? 0 : text.toOf(first - 1);
     if (end > first) ranges.push({ from, to: text.fromOf(end), word: text.word(first) });

@@ -121,7 +121,7 @@ export function nextToken(sql: string, from: number, standardStrings = true): To
 /** The tokens of a text without syntax errors. For other texts the result has no meaning. */
 export function tokensOf(sql: string, standardStrings = true): readonly Token[] {
   const tokens: Token[] = [];
-  for (let token = nextToken(sql, 0, standardStrings); token !== undefined; ) {
+  for (let token = nextToken(sql, 0, standardStrings); token !== undefined;) {
     tokens.push(token);
     token = nextToken(sql, token.to, standardStrings);
   }

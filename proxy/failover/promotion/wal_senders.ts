@@ -25,7 +25,7 @@ export async function terminateIdleSendersUntil(
   done: Promise<unknown>,
 ): Promise<void> {
   const settled = Promise.allSettled([done]).then(() => true);
-  for (let isDone = false; !isDone && !servers.signal.aborted; ) {
+  for (let isDone = false; !isDone && !servers.signal.aborted;) {
     isDone = await Promise.race([settled, delay(REPEAT_INTERVAL_MS, false)]);
     await terminateIdleSenders(servers, node);
   }

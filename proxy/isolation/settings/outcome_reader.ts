@@ -48,7 +48,7 @@ export class OutcomeReader {
   /** The first chunk must begin with a message. */
   read(chunk: Uint8Array): void {
     const prefix = this.#prefix;
-    for (let at = 0; at < chunk.length && this.#outcome !== "unknown"; ) {
+    for (let at = 0; at < chunk.length && this.#outcome !== "unknown";) {
       if (this.#received < PREFIX_SIZE) prefix[this.#received++] = chunk[at++] as number;
       else {
         const skipped = Math.min(chunk.length - at, 1 + int32(prefix, 1) - this.#received);

@@ -237,7 +237,7 @@ export class ConnectionCaps {
         while (cap.room < 0 && pool.connections.idleCount > 0) pool.closer.closeOneIdle();
     }
     // Rejecting one client may resolve the deadlock for other pools too.
-    for (let isAny = true; isAny; )
+    for (let isAny = true; isAny;)
       isAny = [...this.#deadlocked()].some((pool) => pool.waitFailures.refuseOneHolder());
   }
 
@@ -278,7 +278,7 @@ export class ConnectionCaps {
       pool.connections.borrowers.every(
         ({ awaitedPool }) => awaitedPool !== undefined && awaited.has(awaitedPool),
       );
-    for (let before = 0; before !== pools.size; ) {
+    for (let before = 0; before !== pools.size;) {
       before = pools.size;
       const saturated = new Set(
         this.#caps.values().filter((cap) => cap.room <= 0 && cap.holders.values().every(isBlocked)),

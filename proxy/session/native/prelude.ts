@@ -30,7 +30,7 @@ function* prelude(
   const isLocked = group.internal || group.inTransaction;
   for (const lock of isLocked ? locks : []) {
     const steps = takeInsertLock(lock);
-    for (let step = steps.next(); step.done !== true; ) {
+    for (let step = steps.next(); step.done !== true;) {
       const { on, sql } = step.value;
       const responses = yield* group.query(on === "main" ? [main] : others, sql, protocol);
       if (main.lost) return undefined;

@@ -91,7 +91,7 @@ export function withPosition(
   error: Uint8Array,
   mapPosition: (position: number) => number | undefined,
 ): Uint8Array {
-  for (let at = 5; error[at] !== 0 && at < error.length; ) {
+  for (let at = 5; error[at] !== 0 && at < error.length;) {
     const end = error.indexOf(0, at);
     if (end < 0) break;
     if (error[at] === POSITION_FIELD) {

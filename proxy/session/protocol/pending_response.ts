@@ -31,14 +31,7 @@ export interface ByteSink {
 export const nullSink: ByteSink = { send: () => true, pause() {}, resume() {} };
 
 export type ResponseKind =
-  | "Query"
-  | "FunctionCall"
-  | "Parse"
-  | "Bind"
-  | "Describe"
-  | "Execute"
-  | "Close"
-  | "Sync";
+  "Query" | "FunctionCall" | "Parse" | "Bind" | "Describe" | "Execute" | "Close" | "Sync";
 
 export const noLinks: readonly NodeLink[] = [];
 

@@ -71,7 +71,7 @@ export function isFatal(frame: Uint8Array): boolean {
 /** Returns one field of an ErrorResponse. */
 export function fieldOf(frame: Uint8Array, code: string): string | undefined {
   const bytes = Buffer.from(frame.buffer, frame.byteOffset, frame.length);
-  for (let at = 5; at < bytes.length && bytes[at] !== 0; ) {
+  for (let at = 5; at < bytes.length && bytes[at] !== 0;) {
     const end = bytes.indexOf(0, at);
     if (end < 0) return undefined;
     if (bytes[at] === code.charCodeAt(0)) return bytes.toString("utf8", at + 1, end);

@@ -33,9 +33,7 @@ export class Closing<S extends Prepared = Prepared, L extends NodeLink = NodeLin
 
 /** The change of a name by a Parse, Bind or Close message. */
 export type NameChange<S extends Prepared = Prepared, L extends NodeLink = NodeLink> =
-  | S
-  | Portal<S, L>
-  | Closing<S, L>;
+  S | Portal<S, L> | Closing<S, L>;
 
 /** The name in a Describe or Close message, and the statement or portal that has it. */
 export type Named<S extends Prepared = Prepared, L extends NodeLink = NodeLink> = {

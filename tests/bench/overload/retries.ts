@@ -98,7 +98,7 @@ async function runClient(
 ): Promise<Attempt[]> {
   const attempts: Attempt[] = [];
   let client: RawClient | undefined;
-  for (let nextAt = firstAt; nextAt < until; ) {
+  for (let nextAt = firstAt; nextAt < until;) {
     await pauseUntil(nextAt);
     const startedAt = performance.now();
     client ??= await clients.login().catch(() => undefined);

@@ -4,7 +4,7 @@
  */
 
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { identifierList } from "../../../core/sql/analysis/set_values.ts";
 import { untilUninspected } from "../harness/code_scan.ts";
 import {
@@ -318,7 +318,7 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
   test("a client is pinned exactly while it holds an advisory lock", async () => {
     const holder = await logIn(primary);
     await holder.rows("SELECT pg_advisory_lock(9)");
-    const property = fc.asyncProperty(fc.array(lockRequest, { maxLength: 8 }), async (requests) => {
+    const property = fc.property(fc.array(lockRequest, { maxLength: 8 }), async (requests) => {
       const client = await logIn(alone.tcp);
       for (const request of [...requests, "ROLLBACK", "SELECT pg_advisory_unlock_all()"]) {
         client.send(...messagesOf(request));
@@ -341,16 +341,16 @@ describe.each(await everyPostgres())("PostgreSQL $major", (install) => {
     "each client has the same settings as on a dedicated connection",
     () =>
       fc.assert(
-        fc.asyncProperty(
+        fc.property(
           fc.constantFrom("postgres", "postgres", "acting"),
           fc.tuple(fc.constantFrom(...startups), fc.constantFrom(...startups)),
           fc.array(turn, { minLength: 1, maxLength: 10 }),
-          async (...talk) =>
-            expect(await runScenario(withStandby.tcp, ...talk)).toEqual(
-              await runScenario(primary, ...talk),
+          async (user, parameters, turns) =>
+            expect(await runScenario(withStandby.tcp, user, parameters, turns)).toEqual(
+              await runScenario(primary, user, parameters, turns),
             ),
         ),
-        { numRuns: Number(FC_RUNS), seed: Number(FC_SEED), includeErrorInReport: true },
+        { numRuns: Number(FC_RUNS), seed: Number(FC_SEED) },
       ),
     120_000 + 1000 * Number(FC_RUNS),
   );

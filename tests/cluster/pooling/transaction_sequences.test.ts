@@ -195,7 +195,7 @@ test("lastInsertId() works for new clients while others wait for the connection"
   const connect = await poolUsingLastval();
   const request = async () => {
     const client = await connect();
-    for (let n = 0; n < 5; ) {
+    for (let n = 0; n < 5;) {
       await exchange(client, parse("pdo", insert));
       const reservedUntil = performance.now() + RESERVATION_MS;
       const own = outcome(await exchange(client, bind("pdo"), execute()));

@@ -15,7 +15,7 @@
  */
 
 import { afterAll, beforeAll, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { frameOf } from "../../../core/wire/frame.ts";
 import { traceBackend, traceFrontend } from "../../core/wire/trace.ts";
 import { scaledRuns } from "../../runs.ts";
@@ -200,7 +200,7 @@ class PipelineClient {
     }
     client.send(query(`SELECT '${marker}'`));
     const isMarker = ({ type, body }: RawFrame) => type === "D" && body.includes(marker);
-    for (let seen = false; ; ) {
+    for (let seen = false; ;) {
       const response = await client.next();
       if (response === undefined) break;
       received.push(response);
@@ -477,12 +477,13 @@ async function compare(
     const output = isShared ? movable : (steps: readonly Step[]) => steps;
     try {
       await fc.assert(
-        fc.asyncProperty(sequence, (steps) => pair.check(output(steps))),
+        fc.property(sequence, (steps) => pair.check(output(steps))),
         {
           seed: FC_PATH === undefined ? seed + worker : seed,
           path: FC_PATH ?? "",
           numRuns,
-          reporter: throwReport,
+          noDefaultPlugins: true,
+          plugins: [() => ({ onAllRunsComplete: throwReport })],
         },
       );
     } finally {

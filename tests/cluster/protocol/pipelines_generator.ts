@@ -4,7 +4,7 @@
  * client waits for responses, like an interactive one, or continues immediately, like one that
  * pipelines.
  */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import { encodeText } from "../../../core/wire/text.ts";
 import * as sql from "./pipelines_sql.ts";

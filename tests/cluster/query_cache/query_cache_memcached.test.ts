@@ -265,7 +265,7 @@ test("concurrent clients of two pgpools never read stale data", async () => {
   };
   const stale: string[] = [];
   const read = async (client: RawClient) => {
-    for (let last = 0; !isOver; ) {
+    for (let last = 0; !isOver;) {
       const least = Math.max(last, acknowledged);
       const [{ v } = {}] = await client.rows("SELECT v FROM c");
       last = Number(v);

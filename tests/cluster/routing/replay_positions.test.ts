@@ -76,7 +76,7 @@ test.each([
     await pgpool.untilServing();
     const clients = await Promise.all([1, 2, 3, 4].map(() => pgpool.loginAllNodes(app)));
     const deadline = performance.now() + scaledTimeout(30_000);
-    for (let balanced = 0; balanced < 5; ) {
+    for (let balanced = 0; balanced < 5;) {
       if ((await writeAndRead(clients)).includes(follower.port)) balanced++;
       expect(performance.now()).toBeLessThan(deadline);
     }

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   defineCommand,
   type Flags,
@@ -120,14 +120,14 @@ describe("parseOptions() uses getopt's error messages", () => {
   });
 });
 
-test("however options are written, the same values are read", () => {
+test("however options are written, the same values are read", async () => {
   const word = fc.string({ minLength: 1, maxLength: 8 }).filter((s) => !/[-=\s]/.test(s[0] ?? ""));
   const option = fc.record({
     name: fc.constantFrom("host" as const, "port" as const, "node-id" as const),
     value: word,
     form: fc.constantFrom("short", "glued", "long", "equals", "prefix"),
   });
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(option, { maxLength: 5 }),
       fc.array(word, { maxLength: 3 }),
@@ -152,8 +152,8 @@ test("however options are written, the same values are read", () => {
   );
 });
 
-test("no command line makes the parser throw", () => {
-  fc.assert(
+test("no command line makes the parser throw", async () => {
+  await fc.assert(
     fc.property(fc.array(fc.string()), (args) => {
       expect(["run", "help", "version", "misuse"]).toContain(parseOptions({ flags }, args).kind);
     }),

@@ -2,7 +2,7 @@ import { afterEach, beforeEach, describe, expect, test } from "bun:test";
 import { existsSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   checkNotRunning,
   isAlive,
@@ -43,8 +43,8 @@ describe("parsePid()", () => {
     expect(parsePid(text)).toBe(pid);
   });
 
-  test("whatever the file holds, a pid is a positive number or absent", () => {
-    fc.assert(
+  test("whatever the file holds, a pid is a positive number or absent", async () => {
+    await fc.assert(
       fc.property(fc.string(), (text) => {
         const pid = parsePid(text);
         expect(pid === undefined || pid > 0).toBe(true);

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { BackendRefused, loginToBackend } from "../../../core/auth/client.ts";
 import {
   type BackendSecret,
@@ -207,7 +207,7 @@ describe("loginToBackend refuses", () => {
     expect(side.outbox).toEqual([]);
   });
 
-  test("arbitrary messages with a handled error", () => {
+  test("arbitrary messages with a handled error", async () => {
     const message = fc.tuple(
       fc.constantFrom(0x52, 0x45, 0x4e, 0x76, 0x5a, 0x00),
       fc.oneof(
@@ -217,7 +217,7 @@ describe("loginToBackend refuses", () => {
           .map(([code, rest]) => new ByteWriter().int32(code).bytes(rest).take()),
       ),
     );
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(message, { minLength: 1, maxLength: 4 }), (messages) => {
         const side = facing(
           messages.map(([type, body]) => new ByteWriter().begin(type).bytes(body).end().take()),

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { type HbaFile, parseHba } from "../../../core/auth/hba.ts";
 import { HbaRules } from "../../../core/auth/hba_index.ts";
 import {
@@ -537,7 +537,7 @@ describe("matchHba", () => {
     expect(metBy(text, unix)).toBe(0);
   });
 
-  test("indexed matching equals a linear scan", () => {
+  test("indexed matching equals a linear scan", async () => {
     const name = fc.constantFrom(
       "all",
       "sameuser",
@@ -552,7 +552,7 @@ describe("matchHba", () => {
     const address = fc.constantFrom("all", "samenet", "0/0", "10.1.2.3/32", "10.1.0.0/16", "::/0");
     const line = fc.tuple(names, names, address).map(([d, u, a]) => `host ${d} ${u} ${a} trust`);
     const user = fc.constantFrom("bob", "alice", "sales", "all", "y");
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(line, { minLength: 1, maxLength: 12 }), user, (lines, who) => {
         const client = { ...tcp, user: who };
         const first = lines.findIndex((one) => metBy(one, client) > 0);
@@ -683,9 +683,9 @@ describe("addresses", () => {
     expect(parseIp(text)?.toHex()).toBe(hex as string);
   });
 
-  test("an address matches a CIDR range exactly when the prefix is equal", () => {
+  test("an address matches a CIDR range exactly when the prefix is equal", async () => {
     const bytes = fc.uint8Array({ minLength: 4, maxLength: 4 });
-    fc.assert(
+    await fc.assert(
       fc.property(bytes, fc.nat(32), fc.nat(31), (address, bits, flipped) => {
         const mask = maskOfBits(bits, 4);
         if (mask === undefined) throw new Error("32 bits fit");
@@ -698,12 +698,12 @@ describe("addresses", () => {
     );
   });
 
-  test("any input is parsed or rejected without crashing", () => {
+  test("any input is parsed or rejected without crashing", async () => {
     const line = fc.string({
       unit: fc.constantFrom(...'local host,all"@#=/.:+ \t\r\n0a'),
       maxLength: 60,
     });
-    fc.assert(
+    await fc.assert(
       fc.property(line, (text) => {
         const file = parse(text);
         expect(file.ok || file.messages.length > 0).toBe(true);

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { decodeBase64, encodeBase64, latin1 } from "../../../core/auth/bytes.ts";
 import {
   type Credential,
@@ -64,8 +64,8 @@ describe("the AES form", () => {
   test("an empty key file has no key", () => {
     expect(keyTextOfFile(new Uint8Array(0))).toBeUndefined();
   });
-  test("passwords of any length round-trip", () => {
-    fc.assert(
+  test("passwords of any length round-trip", async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), fc.uint8Array({ maxLength: 60 }), (p, k) => {
         const pool = derivePoolKey(k);
         expect(decryptPassword(encryptPassword(p, pool), pool)).toEqual(p);
@@ -154,9 +154,9 @@ describe("openStoredPassword", () => {
 });
 
 describe("comparing", () => {
-  test("a password matches itself, clear or hashed, and nothing else", () => {
+  test("a password matches itself, clear or hashed, and nothing else", async () => {
     const bytes = fc.uint8Array({ minLength: 1, maxLength: 20 });
-    fc.assert(
+    await fc.assert(
       fc.property(bytes, bytes, fc.string(), (stored, given, user) => {
         const same = encodeBase64(stored) === encodeBase64(given);
         const hash = md5Hash(stored, user);
@@ -195,13 +195,13 @@ describe("commonNameMatches", () => {
 });
 
 describe("decodeBase64", () => {
-  test("takes exactly what encodeBase64 writes", () => {
-    fc.assert(
+  test("takes exactly what encodeBase64 writes", async () => {
+    await fc.assert(
       fc.property(fc.uint8Array(), (bytes) => {
         expect(decodeBase64(encodeBase64(bytes))).toEqual(bytes);
       }),
     );
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array().map(latin1), (text) => {
         const bytes = decodeBase64(text);
         expect(bytes === undefined || encodeBase64(bytes) === text).toBe(true);

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { StoredPassword } from "../../../core/auth/password.ts";
 import { PasswordEntries, updatePasswordFile } from "../../../core/auth/pool_passwd.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
@@ -141,11 +141,11 @@ describe("updatePasswordFile", () => {
     expect(decodeText(updatePasswordFile(encodeText(before), user, "NEW"))).toBe(after);
   });
 
-  test("written entries round-trip, and others are unchanged", () => {
+  test("written entries round-trip, and others are unchanged", async () => {
     const name = fc
       .string({ unit: codePoint, minLength: 1, maxLength: 12 })
       .filter((n) => !/\n/.test(n));
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 80 }), name, name, (file, user, other) => {
         fc.pre(user !== other);
         const before = updatePasswordFile(file, other, "TEXTother");

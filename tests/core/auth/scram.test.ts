@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeBase64 } from "../../../core/auth/bytes.ts";
 import { saslprep } from "../../../core/auth/saslprep.ts";
 import {
@@ -104,16 +104,16 @@ describe("SCRAM-SHA-256", () => {
     });
   });
 
-  test("client and server agree on every password, in any encoding", () => {
-    fc.assert(
+  test("client and server agree on every password, in any encoding", async () => {
+    await fc.assert(
       fc.property(passwords, (password) => {
         expect(exchange(password, verifierOf(password))).toBe("accepted");
       }),
     );
   });
 
-  test("another password is rejected by the server", () => {
-    fc.assert(
+  test("another password is rejected by the server", async () => {
+    await fc.assert(
       fc.property(passwords, passwords, (right, wrong) => {
         fc.pre(encodeBase64(saslprep(right)) !== encodeBase64(saslprep(wrong)));
         expect(exchange(wrong, verifierOf(right))).toBe("refused by server");
@@ -121,11 +121,11 @@ describe("SCRAM-SHA-256", () => {
     );
   });
 
-  test("no message may be altered by a single byte", () => {
+  test("no message may be altered by a single byte", async () => {
     const password = encodeText("pencil");
     const verifier = verifierOf(password);
     const messages = ["clientFirst", "serverFirst", "clientFinal", "serverFinal"] as const;
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.constantFrom(...messages),
         fc.nat(),

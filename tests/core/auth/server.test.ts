@@ -1,6 +1,6 @@
 import { describe, expect, test } from "bun:test";
 import { createHmac } from "node:crypto";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { loginToBackend } from "../../../core/auth/client.ts";
 import { type AuthExchange, type BackendSecret, send } from "../../../core/auth/exchange.ts";
 import type { HbaMethod } from "../../../core/auth/hba_options.ts";
@@ -58,8 +58,8 @@ describe("our client and server", () => {
   const methods: HbaMethod[] = ["password", "md5", "scram-sha-256"];
   const passwords = fc.uint8Array({ min: 1, minLength: 1, maxLength: 30 });
 
-  test("agree on every password, by every method", () => {
-    fc.assert(
+  test("agree on every password, by every method", async () => {
+    await fc.assert(
       fc.property(fc.constantFrom(...methods), passwords, (method, right) => {
         const login = loginOf({ credential: clear(right) });
         const { server, client } = logIn(
@@ -73,8 +73,8 @@ describe("our client and server", () => {
     );
   });
 
-  test("refuse every other password, by every method", () => {
-    fc.assert(
+  test("refuse every other password, by every method", async () => {
+    await fc.assert(
       fc.property(fc.constantFrom(...methods), passwords, passwords, (method, right, wrong) => {
         fc.pre(decodeText(right).normalize("NFKC") !== decodeText(wrong).normalize("NFKC"));
         const login = loginOf({ credential: clear(right) });
@@ -498,8 +498,8 @@ describe("unexpected messages", () => {
     expect(side.outbox.map((bytes) => bytes.length)).toEqual([24, 9, expect.any(Number)]);
   });
 
-  test("arbitrary bytes cause a handled error", () => {
-    fc.assert(
+  test("arbitrary bytes cause a handled error", async () => {
+    await fc.assert(
       fc.property(
         fc.constantFrom(...states),
         fc.array(fc.uint8Array({ maxLength: 60 }), { minLength: 2, maxLength: 3 }),

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { anchoredPattern } from "../../../core/base/posix_regex.ts";
 
 describe("anchoredPattern reads POSIX extended regular expressions", () => {
@@ -23,8 +23,8 @@ describe("anchoredPattern reads POSIX extended regular expressions", () => {
   test.each(["(", "[a", "*a(", "(?=a)", "[[:nothing:]]"])("%s is invalid", (pattern) =>
     expect(anchoredPattern(pattern)).toBeUndefined(),
   );
-  test("any input is compiled or rejected", () => {
-    fc.assert(
+  test("any input is compiled or rejected", async () => {
+    await fc.assert(
       fc.property(fc.string(), (text) => {
         expect(anchoredPattern(text)?.flags ?? "none").toMatch(/^(is|none)$/);
       }),

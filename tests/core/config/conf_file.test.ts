@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { type ConfigFileError, parseConfFile } from "../../../core/config/conf_file.ts";
 
 const FILE = "/etc/p.conf";
@@ -165,7 +165,7 @@ describe("include", () => {
   });
 });
 
-test("arbitrary input yields settings and errors, never an exception", () => {
+test("arbitrary input yields settings and errors, never an exception", async () => {
   const pieces = fc.constantFrom(
     ...[
       "'",
@@ -190,7 +190,7 @@ test("arbitrary input yields settings and errors, never an exception", () => {
     fc.string(),
     fc.array(pieces).map((parts) => parts.join("")),
   );
-  fc.assert(
+  await fc.assert(
     fc.property(text, (any) => {
       const { settings, configErrors } = parse(any);
       const lines = any.split(/\r\n?|\n/).length;
@@ -200,9 +200,9 @@ test("arbitrary input yields settings and errors, never an exception", () => {
   );
 });
 
-test("quoted values with doubled quotes round-trip", () => {
+test("quoted values with doubled quotes round-trip", async () => {
   const body = fc.string().filter((any) => !/[\n\r]|\\'|\\$/.test(any));
-  fc.assert(
+  await fc.assert(
     fc.property(body, (any) => {
       expect(read(`a = '${any.replaceAll("'", "''")}'\nb = 'x'`)).toEqual([
         ["a", any],

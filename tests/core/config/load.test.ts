@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ConfigError } from "../../../core/base/errors.ts";
 import { examineConfig, loadConfig } from "../../../core/config/load.ts";
 import { chapters, paramNames, params } from "../../../core/config/parameters/params.ts";
@@ -357,11 +357,11 @@ describe("constraints between parameters", () => {
   });
 });
 
-test("arbitrary lines give a Config or a ConfigError, never another error", () => {
+test("arbitrary lines give a Config or a ConfigError, never another error", async () => {
   const name = fc.oneof(fc.constantFrom(...knownNames, ...paramNames), fc.string());
   const value = fc.oneof(fc.string(), fc.nat(70000).map(String), fc.constantFrom("on", "1min"));
   const line = fc.tuple(name, value).map(([key, text]) => `${key} = '${text}'`);
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(line), (lines) => {
       try {
         expect(loadConfig(source(lines.join("\n"))).config.port).toBeNumber();

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { formatWithUnit, parseInteger } from "../../../core/config/number.ts";
 import type { NumberParam, Unit } from "../../../core/config/parameters/param.ts";
 import { findParam } from "../../../core/config/parameters/params.ts";
@@ -228,9 +228,9 @@ describe("SHOW prints", () => {
   );
 });
 
-test("a number printed with its unit is read back as the same number", () => {
+test("a number printed with its unit is read back as the same number", async () => {
   const unit = fc.constantFrom<Unit>("B", "kB", "ms", "s", "min");
-  fc.assert(
+  await fc.assert(
     fc.property(unit, fc.integer({ min: 0, max: 2 ** 31 - 1 }), (unit, number) => {
       const row: NumberParam = {
         type: "int",

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { LogFields, LogSeverity, LogSource } from "../../../core/base/ports.ts";
 import { formatTimeMs } from "../../../core/base/time.ts";
 import { createLog, isLogged, isSentToClient, type LogSettings } from "../../../core/log/log.ts";
@@ -126,8 +126,8 @@ describe("log_line_prefix", () => {
     expect(out).toBe("a LOG:  x\nb LOG:  y\n");
   });
 
-  test("of any text renders without an error and keeps text without escapes", () => {
-    fc.assert(
+  test("of any text renders without an error and keeps text without escapes", async () => {
+    await fc.assert(
       fc.property(fc.string(), (prefix) => {
         const out = line(prefix);
         if (!prefix.includes("%")) expect(out).toBe(prefix);

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   lastRotationTime,
   rotationReason,
@@ -79,8 +79,8 @@ describe("rotation by age", () => {
 
   test("is disabled by 0", () => expect(rotationTime(at(17), rules(0))).toBeUndefined());
 
-  test("is always later than now, by the age at most", () => {
-    fc.assert(
+  test("is always later than now, by the age at most", async () => {
+    await fc.assert(
       fc.property(fc.integer({ min: 1, max: 100_000 }), fc.nat(2 ** 41), (age, now) => {
         const next = rotationTime(now, rules(age)) ?? 0;
         expect(next).toBeGreaterThan(now);
@@ -123,9 +123,9 @@ describe("syslog", () => {
     expect(lines[0]).toBe(`[9-1] ${"word ".repeat(180).trimEnd()}`);
   });
 
-  test("loses no word and has no line too long", () => {
+  test("loses no word and has no line too long", async () => {
     const words = fc.array(fc.stringMatching(/^[a-zé]{1,80}$/), { minLength: 1, maxLength: 200 });
-    fc.assert(
+    await fc.assert(
       fc.property(words, (words) => {
         const lines = syslogLines(1, words.join(" ")).map((line) => line.replace(/^\S+ /, ""));
         expect(lines.join(" ").split(" ")).toEqual(words);

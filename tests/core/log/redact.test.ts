@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { redactPasswords, redactQuoted, redactServerMessage } from "../../../core/log/redact.ts";
 
 const verifier = "SCRAM-SHA-256$4096:c2FsdA==$c3RvcmVk:c2VydmVy";
@@ -61,9 +61,9 @@ describe("redactPasswords", () => {
   ];
   test.each(cases)("%s", (sql, expected) => expect(redactPasswords(sql)).toBe(expected));
 
-  test("removes any password completely", () => {
+  test("removes any password completely", async () => {
     const password = fc.string({ minLength: 6 }).filter((text) => /^[^\\]*\w{6}[^\\]*$/.test(text));
-    fc.assert(
+    await fc.assert(
       fc.property(password, (secret) => {
         const sql = `ALTER ROLE ann PASSWORD '${secret.replaceAll("'", "''")}'`;
         expect(redactPasswords(sql)).toBe("ALTER ROLE ann PASSWORD '*****'");

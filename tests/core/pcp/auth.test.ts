@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { pcpMd5 } from "../../../core/auth/password.ts";
 import { pcpPassEntry, pcpResponse, verifyPcpResponse } from "../../../core/pcp/auth.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
@@ -33,9 +33,9 @@ describe("pcp.conf", () => {
     expect(verifyPcpResponse(encodeText(file), { user, response, salt })).toBe(letsIn);
   });
 
-  test("only the response to this salt is accepted", () => {
+  test("only the response to this salt is accepted", async () => {
     const file = encodeText(`${user}:${hash}\n`);
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ minLength: 4, maxLength: 4 }), (other) => {
         fc.pre(!other.every((byte, at) => byte === salt[at]));
         expect(verifyPcpResponse(file, { user, response, salt: other })).toBe(false);
@@ -51,9 +51,9 @@ describe("pcp.conf", () => {
     }
   });
 
-  test("every user and password of a file is accepted", () => {
+  test("every user and password of a file is accepted", async () => {
     const name = text.filter((value) => /^[^#\n\r:]+$/.test(value));
-    fc.assert(
+    await fc.assert(
       fc.property(name, text, (who, password) => {
         const stored = pcpMd5(encodeText(password));
         const claim = { user: who, response: pcpResponse(stored, who, salt), salt };

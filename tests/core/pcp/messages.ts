@@ -1,6 +1,6 @@
 /** Generates random PCP requests and responses for the tests and fuzzers. */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { PcpRequest } from "../../../core/pcp/request.ts";
 import { codePoint } from "../../unicode.ts";
 

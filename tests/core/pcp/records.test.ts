@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { frameOf, replySplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeNodeRecord,
@@ -66,10 +66,10 @@ describe("a node of another release", () => {
   });
 });
 
-test("either layout carries everything", () => {
+test("either layout carries everything", async () => {
   const layout = fc.constantFrom<NodeLayout>("4.3", "4.4");
   const records = fc.record({ delay: fc.nat(), delayByTime: fc.boolean(), port: fc.nat(65_535) });
-  fc.assert(
+  await fc.assert(
     fc.property(layout, records, (which, change) => {
       const record = { ...node, ...change };
       const fields = encodeNodeRecord(record, which);

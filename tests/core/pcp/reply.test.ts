@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { frameOf, type PcpFrame, replySplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeReport,
@@ -29,10 +29,10 @@ function read(bytes: Uint8Array): PcpReply | undefined {
   return reply;
 }
 
-test("arrays of any kind round-trip record by record", () => {
+test("arrays of any kind round-trip record by record", async () => {
   const kind = fc.constantFrom("node_info", "process_info", "pool_status" as const);
   const records = fc.array(fc.array(text, { minLength: 1, maxLength: 21 }), { maxLength: 8 });
-  fc.assert(
+  await fc.assert(
     fc.property(kind, records, (arrayKind, rows) => {
       const bytes = Buffer.concat([...encodeArray(arrayKind, rows)]);
       expect(read(bytes)).toEqual({ texts: [], records: rows });
@@ -40,8 +40,8 @@ test("arrays of any kind round-trip record by record", () => {
   );
 });
 
-test("strings round-trip", () => {
-  fc.assert(
+test("strings round-trip", async () => {
+  await fc.assert(
     fc.property(fc.array(text), (texts) => {
       expect(read(encodeTexts("l", texts))).toEqual({ texts, records: [] });
     }),
@@ -63,8 +63,8 @@ describe("errors from a 4.3.5 server", () => {
 describe("an error", () => {
   const report = { severity: "ERROR", sqlstate: "XX000" };
 
-  test("is readable by any client", () => {
-    fc.assert(
+  test("is readable by any client", async () => {
+    await fc.assert(
       fc.property(text, fc.option(text, { nil: undefined }), (message, detail) => {
         fc.pre(![message, detail ?? ""].some((part) => /^[SMD]/.test(part)));
         const sent = { ...report, message, detail };

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { frameOf, PcpError, REQUEST_LENGTH_MAX, requestSplitter } from "../../../core/pcp/frame.ts";
 import {
   decodeRequest,
@@ -20,8 +20,8 @@ describe("requests from 4.3.5's tools", () => {
   );
 });
 
-test("every request round-trips", () => {
-  fc.assert(
+test("every request round-trips", async () => {
+  await fc.assert(
     fc.property(pcpRequest, (request) => {
       expect(decodeRequest(frameOf(encodeRequest(request)))).toEqual(request);
     }),

@@ -2,7 +2,7 @@
  * Generates SQL for property tests: valid statements with all kinds of constants, and tokens in any order.
  */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 const quoted = fc.string({ maxLength: 12 }).map((text) => text.replaceAll("\0", ""));
 const string = quoted.map((text) => `'${text.replaceAll("'", "''")}'`);

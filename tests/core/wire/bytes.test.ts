@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { ByteReader, ByteWriter } from "../../../core/wire/bytes.ts";
 import { codePoint } from "../../unicode.ts";
@@ -58,8 +58,8 @@ const steps = fc.array(
   ),
 );
 
-test("values round-trip for any initial capacity", () => {
-  fc.assert(
+test("values round-trip for any initial capacity", async () => {
+  await fc.assert(
     fc.property(steps, fc.nat(64), (all, capacity) => {
       const writer = new ByteWriter(capacity);
       for (const { write } of all) write(writer);
@@ -70,8 +70,8 @@ test("values round-trip for any initial capacity", () => {
   );
 });
 
-test("reading arbitrary bytes throws only ProtocolViolation", () => {
-  fc.assert(
+test("reading arbitrary bytes throws only ProtocolViolation", async () => {
+  await fc.assert(
     fc.property(steps, fc.uint8Array({ maxLength: 60 }), (all, bytes) => {
       const reader = new ByteReader(bytes);
       try {

@@ -1,7 +1,7 @@
 /** What the decoders accept and reject, with PostgreSQL's error messages where they exist. */
 
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { AuthenticationFailed, ProtocolViolation } from "../../../core/base/errors.ts";
 import {
   type BackendMessage,
@@ -43,8 +43,8 @@ function reencoded(decode: () => Uint8Array): Uint8Array | undefined {
 describe("a decoder consumes every byte of an accepted message", () => {
   const phases: readonly FrontendPhase[] = ["query", "password", "sasl_initial", "sasl", "gss"];
 
-  test("frontend messages", () => {
-    fc.assert(
+  test("frontend messages", async () => {
+    await fc.assert(
       fc.property(frameOfAnything, fc.constantFrom(...phases), (any, phase) => {
         const again = reencoded(() => encodeFrontend(decodeFrontend(any, phase)));
         if (again !== undefined) expect(again).toEqual(any.raw);
@@ -53,8 +53,8 @@ describe("a decoder consumes every byte of an accepted message", () => {
     );
   });
 
-  test("backend messages", () => {
-    fc.assert(
+  test("backend messages", async () => {
+    await fc.assert(
       fc.property(frameOfAnything, (any) => {
         const again = reencoded(() => encodeBackend(decodeBackend(any)));
         if (again !== undefined) expect(again).toEqual(any.raw);

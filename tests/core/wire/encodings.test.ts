@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
 import {
   characterCount,
@@ -26,7 +26,7 @@ test.each([
   expect(characterCount(escaped)).toBe(bytes.length);
 });
 
-test("any bytes round-trip", () => {
+test("any bytes round-trip", async () => {
   const property = fc.property(
     fc.uint8Array(),
     fc.constantFrom("SJIS", "GBK", "SQL_ASCII"),
@@ -34,7 +34,7 @@ test("any bytes round-trip", () => {
       expect(encodeText(escapeFor(decodeText(bytes), name))).toEqual(bytes);
     },
   );
-  fc.assert(property, { seed: 20261229, numRuns: 2000 });
+  await fc.assert(property, { seed: 20261229, numRuns: 2000 });
 });
 
 test("a constant with escaped bytes ends at the same place in each encoding", () => {

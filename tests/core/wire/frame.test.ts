@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeBackend, readyForQuery } from "../../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
@@ -34,9 +34,9 @@ const rawsOf = (decoder: FrameDecoder, chunks: readonly Uint8Array[]) =>
   chunks.flatMap((chunk) => [...decoder.push(chunk)]).map((frame) => frame.raw);
 
 describe("FrameDecoder", () => {
-  test("yields the same frames however the stream is chunked", () => {
+  test("yields the same frames however the stream is chunked", async () => {
     const stream = fc.array(backendMessage.map(encodeBackend), { maxLength: 8 });
-    fc.assert(
+    await fc.assert(
       fc.property(
         stream,
         fc.array(fc.nat(2000), { maxLength: 30, size: "max" }),
@@ -49,9 +49,9 @@ describe("FrameDecoder", () => {
     );
   });
 
-  test("yields the same frames when a consumer stops after each one", () => {
+  test("yields the same frames when a consumer stops after each one", async () => {
     const stream = fc.array(backendMessage.map(encodeBackend), { minLength: 1, maxLength: 8 });
-    fc.assert(
+    await fc.assert(
       fc.property(stream, fc.array(fc.nat(2000), { maxLength: 10 }), (messages, places) => {
         const decoder = new FrameDecoder({ bodySizeMax: 10_000 });
         const raws: Uint8Array[] = [];
@@ -68,9 +68,9 @@ describe("FrameDecoder", () => {
     );
   });
 
-  test("hands over in rest() exactly what it has not yielded", () => {
+  test("hands over in rest() exactly what it has not yielded", async () => {
     const stream = fc.array(backendMessage.map(encodeBackend), { minLength: 1, maxLength: 8 });
-    fc.assert(
+    await fc.assert(
       fc.property(
         stream,
         fc.array(fc.nat(2000), { maxLength: 10 }),
@@ -201,7 +201,7 @@ describe("a frame's length is checked against its phase's limit before the body 
   });
 });
 
-test("arbitrary bytes give frames or a ProtocolViolation, and nothing is buffered beyond the limit", () => {
+test("arbitrary bytes give frames or a ProtocolViolation, and nothing is buffered beyond the limit", async () => {
   const someBytes = fc.oneof(
     fc.uint8Array({ maxLength: 200, size: "max" }),
     // Zeros and small numbers, so that lengths are often plausible.
@@ -209,7 +209,7 @@ test("arbitrary bytes give frames or a ProtocolViolation, and nothing is buffere
       .array(fc.integer({ min: 0, max: 12 }), { maxLength: 200, size: "max" })
       .map((all) => Uint8Array.from(all)),
   );
-  fc.assert(
+  await fc.assert(
     fc.property(someBytes, fc.array(fc.nat(200), { maxLength: 10 }), (bytes, places) => {
       const decoder = new FrameDecoder({ bodySizeMax: 32 });
       let yielded = 0;

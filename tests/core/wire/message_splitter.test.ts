@@ -1,10 +1,10 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { MessageSplitter } from "../../../core/wire/message_splitter.ts";
 
-test("memory is allocated for what has arrived, not for what was announced", () => {
+test("memory is allocated for what has arrived, not for what was announced", async () => {
   const chunkSizes = fc.array(fc.integer({ min: 1, max: 30_000 }), { maxLength: 20, size: "max" });
-  fc.assert(
+  await fc.assert(
     fc.property(chunkSizes, (sizes) => {
       const cutter = new MessageSplitter(5, () => 2 ** 31);
       let arrived = 0;

@@ -1,6 +1,6 @@
 /** Generates random messages of the protocol for codec tests and fuzzers. */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   type BackendMessage,
   type ErrorField,

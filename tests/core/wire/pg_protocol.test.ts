@@ -5,7 +5,7 @@
 
 import { describe, expect, test } from "bun:test";
 import { EventEmitter } from "node:events";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { parse, serialize } from "pg-protocol";
 import { type BackendMessage, encodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, StartupDecoder } from "../../../core/wire/frame.ts";
@@ -135,9 +135,9 @@ function inPgProtocolReport(
   };
 }
 
-test("pg-protocol reads what we encode for clients", () => {
+test("pg-protocol reads what we encode for clients", async () => {
   const known = backendMessage.filter((message) => inPgProtocolWords(message) !== undefined);
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(known, { maxLength: 6 }), (messages) => {
       const bytes = Buffer.concat(messages.map(encodeBackend));
       const read = readByPgProtocol(bytes);

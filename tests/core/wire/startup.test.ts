@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { StartupDecoder, type StartupPacket } from "../../../core/wire/frame.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -20,14 +20,14 @@ const parametersOf = (packet: StartupPacket | undefined) =>
   packet?.kind === "StartupMessage" ? [...packet.parameters] : undefined;
 
 describe("StartupDecoder", () => {
-  test("yields the same packets however the stream is chunked", () => {
+  test("yields the same packets however the stream is chunked", async () => {
     const requests = fc.tuple(
       fc.array(fc.constantFrom<"SSLRequest" | "GSSENCRequest">("SSLRequest", "GSSENCRequest"), {
         maxLength: 2,
       }),
       startupRequest,
     );
-    fc.assert(
+    await fc.assert(
       fc.property(requests, fc.array(fc.nat(400)), ([first, last], places) => {
         const messages = [...first.map((kind) => ({ kind })), last];
         const stream = Buffer.concat(messages.map(encodeFrontend));
@@ -163,7 +163,7 @@ describe("malformed packets", () => {
     expect(() => read(bytes)).toThrow(new ProtocolViolation(message));
   });
 
-  test("arbitrary bytes give packets or a ProtocolViolation", () => {
+  test("arbitrary bytes give packets or a ProtocolViolation", async () => {
     const bodies = fc.oneof(
       fc.uint8Array({ maxLength: 60 }),
       fc.array(fc.constantFrom(0, 0, 117, 118), { maxLength: 30 }),
@@ -172,7 +172,7 @@ describe("malformed packets", () => {
     const packets = fc
       .tuple(code, bodies)
       .map(([c, body]) => packet(c, Buffer.from(body).toString("latin1")));
-    fc.assert(
+    await fc.assert(
       fc.property(fc.oneof(packets, fc.uint8Array({ maxLength: 60 })), (bytes) => {
         try {
           read(bytes);

@@ -1,13 +1,13 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 import { codePoint } from "../../unicode.ts";
 
-test("any bytes round-trip through text", () => {
+test("any bytes round-trip through text", async () => {
   const mostlyText = fc
     .array(fc.oneof(fc.string({ unit: codePoint }).map(encodeText), fc.uint8Array()))
     .map((pieces) => Uint8Array.from(pieces.flatMap((piece) => [...piece])));
-  fc.assert(
+  await fc.assert(
     fc.property(fc.oneof(mostlyText, fc.uint8Array({ maxLength: 8 })), (bytes) => {
       expect(encodeText(decodeText(bytes))).toEqual(bytes);
     }),
@@ -15,8 +15,8 @@ test("any bytes round-trip through text", () => {
   );
 });
 
-test("well-formed text is UTF-8 and nothing else", () => {
-  fc.assert(
+test("well-formed text is UTF-8 and nothing else", async () => {
+  await fc.assert(
     fc.property(fc.string({ unit: codePoint }), (text) => {
       const bytes = encodeText(text);
       expect(new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes)).toBe(text);

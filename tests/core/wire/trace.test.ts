@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { ProtocolViolation } from "../../../core/base/errors.ts";
 import { encodeBackend, toErrorResponse } from "../../../core/wire/backend.ts";
 import { frameOf } from "../../../core/wire/frame.ts";
@@ -121,8 +121,8 @@ test("no secret appears in a trace", () => {
   expect(md5).toBe('B\t12\tAuthenticationMD5Password\t "SSSS"');
 });
 
-test("any frame at all is traced in one line", () => {
-  fc.assert(
+test("any frame at all is traced in one line", async () => {
+  await fc.assert(
     fc.property(frameOfAnything, fc.boolean(), (frame, regress) => {
       for (const line of [traceFrontend(frame, { regress }), traceBackend(frame, { regress })]) {
         expect(line).not.toInclude("\n");

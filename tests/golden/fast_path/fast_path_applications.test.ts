@@ -3,7 +3,7 @@
  * path.
  */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { concat } from "../fixture.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
@@ -90,7 +90,7 @@ test.each([[["BEGIN", "SAVEPOINT a", "RELEASE a", "COMMIT"]], [[";"]]])(
 
 test(
   "any statements and events in any order",
-  () => {
+  async () => {
     // BEGIN and COMMIT come often.
     const statement = fc.oneof(fc.nat(1), fc.nat(texts.length - 1), fc.nat(texts.length - 1));
     const step = fc.tuple(
@@ -101,7 +101,7 @@ test(
       anyEvent,
     );
     const steps = fc.array(step, { minLength: 8, maxLength: 30, size: "max" });
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.constantFrom(...setUps),
         fc.constantFrom(1, 2),

@@ -3,7 +3,7 @@
  * traffic must match the general path.
  */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { readyWith } from "../../../proxy/session/protocol/messages.ts";
 import { IN_TRANSACTION } from "../../../proxy/session/protocol/pending_response.ts";
@@ -158,13 +158,13 @@ test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
 
 test(
   "any transactions and events in any order",
-  () => {
+  async () => {
     const rareEvent = fc.oneof(anyEvent, fc.constant<Event>("nothing"));
     const first = fc.constantFrom<Event>("nothing", "the primary's answer", "the standby's answer");
     const events = fc.array(fc.tuple(fc.nat(9), first, rareEvent, rareEvent), { minLength: 5 });
     const transaction = fc.tuple(fc.constantFrom(...transactions), events);
     const program = fc.array(transaction, { minLength: 1, maxLength: 5, size: "max" });
-    fc.assert(
+    await fc.assert(
       fc.property(fc.constantFrom(...setUps), program, (setUp, all) => {
         const steps = all.flatMap(([sqls, each]) =>
           chunksOf(

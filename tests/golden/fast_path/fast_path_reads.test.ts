@@ -1,6 +1,6 @@
 /** Repeated reads use the fast path. All traffic must match the general path under any events. */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { SharedFastPathCache } from "../../../proxy/session/forwarding/fast_path/fast_path_cache.ts";
 import { concat, Fixture } from "../fixture.ts";
@@ -125,14 +125,14 @@ test("a statement that a shared connection lacked is checked again before it use
 
 test(
   "any events in any order",
-  () => {
+  async () => {
     const steps = fc.array(fc.tuple(fc.nat(99_999), anyEvent, anyEvent), {
       minLength: 8,
       maxLength: 24,
       size: "max",
     });
     const setUp = fc.oneof(fc.constantFrom(...setUps), fc.constantFrom(...mixedSetUps));
-    fc.assert(
+    await fc.assert(
       fc.property(setUp, steps, (setUp, others) => {
         const first = setUp.protocol === "mixed" ? eachKind : calm(5);
         const scenario = { ...setUp, steps: [...first, ...others] };

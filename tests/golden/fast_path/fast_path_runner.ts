@@ -1,5 +1,5 @@
 /** Runs fast-path candidates, with other events before and after their responses. */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeBackend, errorResponse, noticeResponse } from "../../../core/wire/backend.ts";
 import { FrameDecoder } from "../../../core/wire/frame.ts";
 import { decodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";

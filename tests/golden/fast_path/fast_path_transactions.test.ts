@@ -3,7 +3,7 @@
  * All traffic must match the general path.
  */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { casesForRow } from "../../runs.ts";
 import { concat, Fixture, type FixtureNode } from "../fixture.ts";
@@ -164,10 +164,10 @@ test("pg_terminate_backend() goes to the server of that process, which may lack 
 
 test(
   "any events in any order",
-  () => {
+  async () => {
     const step = fc.tuple(fc.nat(9), anyEvent, anyEvent);
     const steps = fc.array(step, { minLength: 4, maxLength: 24, size: "max" });
-    fc.assert(
+    await fc.assert(
       fc.property(fc.constantFrom(...setUps), steps, (setUp, others) => {
         const later = others.map(([value, ...events], at): Step => {
           const sql = texts[at % texts.length] as string;

@@ -3,7 +3,7 @@
  * responses of a single PostgreSQL.
  */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { QueryCache } from "../../../proxy/query_cache/query_cache.ts";
 import { cacheParams } from "../../proxy/query_cache/cache_params.ts";
 import type { Settings } from "../../proxy/routing/rules.ts";
@@ -41,8 +41,8 @@ describe("a cluster responds like a single PostgreSQL", () => {
   for (const nodes of [1, 2, 3]) {
     test(
       `with ${nodes} nodes`,
-      () => {
-        fc.assert(
+      async () => {
+        await fc.assert(
           fc.property(
             // Ends that leave nobody waiting for data.
             fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
@@ -50,7 +50,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check({ nodes }, script, moves, draws),
           ),
-          { seed, numRuns, includeErrorInReport: true },
+          { seed, numRuns },
         );
       },
       timeoutMs,
@@ -59,7 +59,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
 
   test(
     "also when pipelines with settings and several transactions follow answered ones",
-    () => {
+    async () => {
       const pipeline = mixed("SET LOCAL statement_timeout = '9'");
       const turn = fc.oneof(
         { weight: 3, arbitrary: pipeline },
@@ -69,7 +69,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
         { weight: 2, arbitrary: fc.constant([query("BEGIN")]) },
       );
       const shown = ["ROLLBACK", "SHOW statement_timeout", "SHOW application_name"].map(query);
-      fc.assert(
+      await fc.assert(
         fc.property(
           fc.record({ nodes: fc.constantFrom(1, 2, 2, 3), shares: fc.nat(3).map((n) => n === 0) }),
           fc.constantFrom<Settings | "cache">(
@@ -87,7 +87,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             checkInTurn({ ...cluster, ...more }, [...turns, shown], draws);
           },
         ),
-        { seed, numRuns, includeErrorInReport: true },
+        { seed, numRuns },
       );
     },
     timeoutMs,
@@ -95,8 +95,8 @@ describe("a cluster responds like a single PostgreSQL", () => {
 
   test(
     "with transaction pooling",
-    () => {
-      fc.assert(
+    async () => {
+      await fc.assert(
         fc.property(
           fc.constantFrom(2, 3),
           fc.array(block, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
@@ -110,7 +110,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             else check(cluster, script, moves, draws);
           },
         ),
-        { seed, numRuns, includeErrorInReport: true },
+        { seed, numRuns },
       );
     },
     timeoutMs,
@@ -118,8 +118,8 @@ describe("a cluster responds like a single PostgreSQL", () => {
 
   test(
     "with read consistency",
-    () => {
-      fc.assert(
+    async () => {
+      await fc.assert(
         fc.property(
           fc.constantFrom(2, 3),
           fc.boolean(),
@@ -130,7 +130,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             check({ nodes, shares, readConsistency: "global" }, script, moves, draws);
           },
         ),
-        { seed, numRuns: Math.ceil(numRuns / 4), includeErrorInReport: true },
+        { seed, numRuns: Math.ceil(numRuns / 4) },
       );
     },
     timeoutMs,
@@ -138,9 +138,9 @@ describe("a cluster responds like a single PostgreSQL", () => {
 
   test(
     "with the query cache",
-    () => {
+    async () => {
       let hits = 0;
-      fc.assert(
+      await fc.assert(
         fc.property(
           fc.constantFrom(1, 2, 3),
           fc.boolean(),
@@ -155,7 +155,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             hits += cache.hits;
           },
         ),
-        { seed, numRuns, includeErrorInReport: true },
+        { seed, numRuns },
       );
       expect(hits).toBeGreaterThan(numRuns / 2);
     },
@@ -169,10 +169,10 @@ describe("a cluster responds like a single PostgreSQL", () => {
     ["answered from memory, also when no read may miss a commit", "global", true],
   ] as const)(
     "with repeated reads, and %s",
-    (_, readConsistency, memory_cache_enabled) => {
+    async (_, readConsistency, memory_cache_enabled) => {
       const params = { ...cacheParams, memory_cache_enabled, read_consistency: readConsistency };
       const turn = fc.oneof({ weight: 3, arbitrary: reading }, block);
-      fc.assert(
+      await fc.assert(
         fc.property(
           fc.constantFrom(1, 2, 3),
           fc.array(fc.tuple(turn, fc.integer({ min: 1, max: 5 }), fc.option(turn)), {
@@ -188,7 +188,7 @@ describe("a cluster responds like a single PostgreSQL", () => {
             checkInTurn({ nodes, cache, readConsistency }, [...repeated, [copyDone, sync]], draws);
           },
         ),
-        { seed, numRuns, includeErrorInReport: true },
+        { seed, numRuns },
       );
     },
     timeoutMs,

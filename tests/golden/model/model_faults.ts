@@ -1,5 +1,5 @@
 /** Fault injection for the model tests: servers run, fail and are replaced. */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { Fixture, FixtureNode } from "../fixture.ts";
 

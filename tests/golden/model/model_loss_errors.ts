@@ -2,7 +2,7 @@
  * Compares a client's responses with those of a single server that fails wherever a loss was
  * reported.
  */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import type { Fixture } from "../fixture.ts";

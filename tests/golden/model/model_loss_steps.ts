@@ -2,7 +2,7 @@
  * Repeats a conversation, losing a node one step later each time. Random scheduling rarely hits
  * these points.
  */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { messagesIn } from "../../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { Fixture } from "../fixture.ts";
 import { FaultInjector } from "./model_faults.ts";

@@ -3,7 +3,7 @@
  * continues unless it had unrecoverable state.
  */
 import { test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { decodeBackend, errorField } from "../../../core/wire/backend.ts";
 import { type Frame, FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend, encodeFrontend } from "../../../core/wire/frontend.ts";
@@ -78,8 +78,8 @@ function checkLosses(
 
 test(
   "whichever standbys are lost, every request completes and the session continues",
-  () => {
-    fc.assert(
+  async () => {
+    await fc.assert(
       fc.property(
         fc.boolean(),
         fc.array(steady, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
@@ -87,7 +87,7 @@ test(
         fc.constantFrom([0], [1], [0, 1], [1, 0]),
         checkLosses,
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,
@@ -308,8 +308,8 @@ function checkData(fixture: Fixture, leakCheck: Ledger, script: Script, report: 
 
 test(
   "under any node loss, each request completes once with a correct result",
-  () => {
-    fc.assert(
+  async () => {
+    await fc.assert(
       fc.property(
         fc.integer({ min: 1, max: 3 }),
         fc.boolean(),
@@ -318,7 +318,7 @@ test(
         fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
         checkWrites,
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,

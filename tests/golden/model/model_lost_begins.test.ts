@@ -1,6 +1,6 @@
 /** Whichever servers are lost, and whenever: a transaction that was sent whole commits all of its writes or none. */
 import { test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { messageOf } from "../conversation.ts";
 import { concat, Fixture } from "../fixture.ts";
 import { anyLoss, lostAtEachStep } from "./model_loss_steps.ts";
@@ -69,9 +69,12 @@ function check({ nodes, shares, script, loss }: Case): void {
 
 test(
   "no write after a lost BEGIN is committed by itself",
-  () => {
-    const options = { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true };
-    fc.assert(fc.property(anyCase, check), { ...options, examples: [[beforeStandbyAnswers]] });
+  async () => {
+    const options = { seed, numRuns: Math.ceil(numRuns / 3) };
+    await fc.assert(fc.property(anyCase, check), {
+      ...options,
+      examples: [[beforeStandbyAnswers]],
+    });
   },
   timeoutMs,
 );

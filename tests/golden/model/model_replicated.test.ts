@@ -3,7 +3,7 @@
  * gets the responses of a single server.
  */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { encodeBackend, errorResponse } from "../../../core/wire/backend.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
@@ -170,8 +170,8 @@ describe("replicated servers respond like a single one", () => {
       ["statements that are sent together", mostlyBatched],
     ])(
       `%s with ${cluster.nodes} nodes in ${cluster.mode}`,
-      (_, output) => {
-        fc.assert(
+      async (_, output) => {
+        await fc.assert(
           fc.property(
             // Ends that leave nobody waiting for data.
             fc.array(output, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
@@ -179,7 +179,7 @@ describe("replicated servers respond like a single one", () => {
             fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
             (script, moves, draws) => check(cluster, script, moves, draws),
           ),
-          { seed, numRuns, includeErrorInReport: true },
+          { seed, numRuns },
         );
       },
       timeoutMs,
@@ -425,15 +425,15 @@ test.each([
   ["statements that are sent together", mostlyBatched],
 ])(
   "a client that leaves in the middle of %s leaves the nodes consistent",
-  (_, output) => {
-    fc.assert(
+  async (_, output) => {
+    await fc.assert(
       fc.property(
         fc.array(output, { minLength: 1, maxLength: 4 }).map((blocks) => blocks.flat()),
         fc.array(fc.nat(20), { maxLength: 30, size: "max" }),
         fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         leave,
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,

@@ -3,7 +3,7 @@
  * has the same effects as any other error.
  */
 import { describe, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { ClusteringMode } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { decodeFrontend } from "../../../core/wire/frontend.ts";
@@ -300,15 +300,15 @@ test.each([
   ["statements that are sent together", "snapshot_isolation", mostlyBatched],
 ] as const)(
   "under any node loss, responses match a single server: %s in %s",
-  (_, mode, output) => {
-    fc.assert(
+  async (_, mode, output) => {
+    await fc.assert(
       fc.property(
         fc.array(output, { maxLength: 8 }).map((blocks) => [...blocks.flat(), copyDone, sync]),
         fc.array(anyMove, { minLength: 1, maxLength: 80, size: "max" }),
         fc.array(randomFraction, { minLength: 1, maxLength: 4 }),
         (script, moves, draws) => check(script, moves, draws, mode),
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,

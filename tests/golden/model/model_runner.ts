@@ -3,7 +3,7 @@
  * reports.
  */
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { replicates } from "../../../core/base/state.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { StatementCache } from "../../../proxy/session/statements/statement_cache.ts";

@@ -1,7 +1,7 @@
 /**
  * Client scripts for the model tests: valid and invalid, in simple, extended and mixed protocol.
  */
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import { encodeFrontend, type FrontendMessage } from "../../../core/wire/frontend.ts";
 import { encodeText } from "../../../core/wire/text.ts";

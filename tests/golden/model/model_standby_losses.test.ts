@@ -1,6 +1,6 @@
 /** Whenever a standby is lost, the client notices nothing, or gets an error with the effects that any error has. */
 import { test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { BACKEND, FRONTEND } from "../../../core/wire/codes.ts";
 import { messageOf } from "../conversation.ts";
 import { concat, Fixture } from "../fixture.ts";
@@ -67,13 +67,16 @@ test("the next standby's shared connection does not lack a SET of the same pipel
 
 test(
   "responses match a single server that fails at the same messages",
-  () => {
+  async () => {
     // The model server runs a Close before it fails there, and a lost standby does not.
     const anyScript = fc
       .oneof(mixed(), mixedWithNames, transactions)
       .map((script) => script.filter(([type]) => type !== FRONTEND.Close));
-    const options = { seed, numRuns: Math.ceil(numRuns / 3), includeErrorInReport: true };
-    fc.assert(fc.property(fc.boolean(), anyScript, anyLoss(fc.constantFrom(1, 2)), check), options);
+    const options = { seed, numRuns: Math.ceil(numRuns / 3) };
+    await fc.assert(
+      fc.property(fc.boolean(), anyScript, anyLoss(fc.constantFrom(1, 2)), check),
+      options,
+    );
   },
   timeoutMs,
 );

@@ -3,7 +3,7 @@
  * too, and must get the same responses.
  */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { decodeText, encodeText } from "../../../core/wire/text.ts";
 import { MessageBudget } from "../../../proxy/session/handler/message_budget.ts";
@@ -16,8 +16,8 @@ const known = block.filter((script) => !script.some((raw) => /PREPARE .*;/.test(
 
 test(
   "streamed messages get the same responses as buffered ones",
-  () => {
-    fc.assert(
+  async () => {
+    await fc.assert(
       fc.property(
         fc.constantFrom(1, 2, 3),
         fc.constantFrom(16, 24, 32, 48),
@@ -27,7 +27,7 @@ test(
         (nodes, wholeSizeMax, script, moves, draws) =>
           check({ nodes, wholeSizeMax }, script, moves, draws),
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,
@@ -35,8 +35,8 @@ test(
 
 test(
   "messages beyond the budget get the same responses, and the budget is released",
-  () => {
-    fc.assert(
+  async () => {
+    await fc.assert(
       fc.property(
         fc.constantFrom(1, 2, 3),
         fc.constantFrom(0, 32, 1000),
@@ -49,7 +49,7 @@ test(
           expect(messageBudget.freeBytes).toBe(bytes);
         },
       ),
-      { seed, numRuns, includeErrorInReport: true },
+      { seed, numRuns },
     );
   },
   timeoutMs,

@@ -3,7 +3,7 @@
  * and interleaving. Runs the whole engine with a seeded scheduler.
  */
 import { afterEach, beforeEach, expect, jest, spyOn, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { createLog } from "../../../core/log/log.ts";
 import { FrameDecoder, frameOf } from "../../../core/wire/frame.ts";
 import { CheckQueue } from "../../../proxy/auto_prepare/check_queue.ts";
@@ -53,12 +53,12 @@ test.each([
   "each client sees a dedicated session, with %d nodes and %d connections to each",
   (nodes, size) =>
     fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(talk, { minLength: size + 1, maxLength: size + 3 }),
         fc.noShrink(fc.nat()),
         (talks, luck) => new Play(nodes, size, luck).check(talks),
       ),
-      { seed, numRuns: Math.ceil(numRuns / 5), includeErrorInReport: true },
+      { seed, numRuns: Math.ceil(numRuns / 5) },
     ),
   timeoutMs,
 );
@@ -113,7 +113,7 @@ test.each([
     using _ = approveAll();
     let guarded = 0;
     await fc.assert(
-      fc.asyncProperty(
+      fc.property(
         fc.array(repeatingTalk, { minLength: 2, maxLength: 3 }),
         fc.noShrink(fc.nat()),
         async (talks, luck) => {
@@ -125,7 +125,7 @@ test.each([
           guarded += play.guardChecks;
         },
       ),
-      { seed, numRuns: Math.ceil(numRuns / 5), includeErrorInReport: true },
+      { seed, numRuns: Math.ceil(numRuns / 5) },
     );
     expect(guarded).toBeGreaterThan(0);
   },
@@ -294,7 +294,7 @@ class Play {
 
   /** Plays until nothing moves, also when a second has passed. Now and then promises get no turn between moves. */
   async #play(): Promise<void> {
-    for (let calm = 0; calm < 4; ) {
+    for (let calm = 0; calm < 4;) {
       const moves = this.#moves();
       calm = moves.length > 0 ? 0 : calm + 1;
       moves[this.#draw(moves.length)]?.();

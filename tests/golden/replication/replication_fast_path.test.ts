@@ -3,7 +3,7 @@
  * general path (scripts), which is forced by logging all messages.
  */
 import { describe, expect, spyOn, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import type { Observer } from "../../../proxy/session/handler/ports.ts";
 import { Fixture, type FixtureNode } from "../fixture.ts";
@@ -175,8 +175,8 @@ describe("the fast path matches the general path", () => {
   for (const nodes of [1, 2, 3]) {
     test(
       `${nodes} nodes`,
-      () => {
-        fc.assert(
+      async () => {
+        await fc.assert(
           fc.property(
             fc.record({
               isWarm: fc.integer({ min: 0, max: 7 }).map((n) => n === 4),

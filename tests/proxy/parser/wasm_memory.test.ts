@@ -1,7 +1,7 @@
 import { describe, expect, test } from "bun:test";
 import { readFile } from "node:fs/promises";
 import { fileURLToPath } from "node:url";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { withLessMemory } from "../../../proxy/parser/wasm_memory.ts";
 
@@ -17,8 +17,8 @@ describe("withLessMemory", () => {
     expect(WebAssembly.validate(less)).toBe(true);
   });
 
-  test("leaves an unknown module unchanged", () => {
-    fc.assert(
+  test("leaves an unknown module unchanged", async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 64 }), (bytes) => {
         expect(withLessMemory(withLessMemory(bytes))).toEqual(withLessMemory(bytes));
       }),

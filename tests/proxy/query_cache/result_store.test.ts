@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   CachedResult,
   Dependency,
@@ -65,14 +65,14 @@ test("a flood of unused results evicts no hot entry", () => {
 });
 
 describe("whatever is added and removed", () => {
-  test("limits hold and counters match the contents", () => {
+  test("limits hold and counters match the contents", async () => {
     const step = fc.record({
       kind: fc.constantFrom("add", "add", "find", "forget"),
       key: fc.nat(40),
       size: fc.nat(2000),
       on: fc.subarray([0, 1, 2]),
     });
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(step, { maxLength: 200, size: "max" }), (steps) => {
         const [bytesMax, countMax] = [20_000, 15];
         const store = new ResultStore({ bytesMax, countMax });

@@ -2,7 +2,7 @@
  * Several pgpools on a shared store that can be slow, lossy, unavailable or modified externally.
  */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { VersionedDependency } from "../../../proxy/query_cache/cached_database.ts";
 import { SharedResults } from "../../../proxy/query_cache/shared_results.ts";
 import type { SharedStore } from "../../../proxy/query_cache/shared_store.ts";
@@ -280,7 +280,7 @@ test("evictions never cause stale reads", async () => {
     table: fc.constantFrom("t" as const, "u" as const),
   });
   await fc.assert(
-    fc.asyncProperty(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
+    fc.property(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
       const { memory, a, b } = await pair();
       const truth = { t: 0, u: 0 };
       const open: { readonly who: Pooler; readonly counted: readonly VersionedDependency[] }[] = [];

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { type BackendNode, nodeId } from "../../../core/base/state.ts";
 import { chooseAdaptively, type PoolLoad } from "../../../proxy/routing/adaptive_balance.ts";
 import { balancesAdaptively, type Reader } from "../../../proxy/routing/balance.ts";
@@ -28,9 +28,9 @@ function shares(nodes: readonly Node[], count = 12, client = reader): number[] {
 }
 
 describe("chooseAdaptively", () => {
-  test("gives idle nodes the share of their weight", () => {
+  test("gives idle nodes the share of their weight", async () => {
     const weights = fc.array(fc.integer({ min: 0, max: 9 }), { minLength: 1, maxLength: 5 });
-    fc.assert(
+    await fc.assert(
       fc.property(weights, (parts) => {
         const total = parts.reduce((sum, part) => sum + part, 0);
         const won = shares(

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { chooseLoadBalanceNode, isLagging, type Reader } from "../../../proxy/routing/balance.ts";
 import { clusterOf, rulesOf, type Settings } from "./rules.ts";
@@ -22,9 +22,9 @@ function draws(...values: number[]): () => number {
 }
 
 describe("weighted random selection", () => {
-  test("gives each node exactly its share of the draws", () => {
+  test("gives each node exactly its share of the draws", async () => {
     const weights = fc.array(fc.integer({ min: 0, max: 9 }), { minLength: 1, maxLength: 6 });
-    fc.assert(
+    await fc.assert(
       fc.property(weights, (parts) => {
         const total = parts.reduce((sum, part) => sum + part, 0);
         fc.pre(total > 0);
@@ -42,7 +42,7 @@ describe("weighted random selection", () => {
     );
   });
 
-  test("never chooses a node that is down, unreachable or without weight", () => {
+  test("never chooses a node that is down, unreachable or without weight", async () => {
     const cluster = clusterOf([
       { weight: 0.4, status: "down" },
       { weight: 0.3 },
@@ -50,7 +50,7 @@ describe("weighted random selection", () => {
       { weight: 0.3, status: "waiting" },
     ]);
     const lost = { ...reader, lostNodes: new Set([nodeId(1)]) };
-    fc.assert(
+    await fc.assert(
       fc.property(fc.double({ min: 0, max: 1, maxExcluded: true, noNaN: true }), (draw) => {
         expect(chooseLoadBalanceNode(lost, cluster, rulesOf({}), draws(0, draw))).toBe(nodeId(3));
       }),

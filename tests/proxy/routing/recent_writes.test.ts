@@ -1,5 +1,5 @@
 import { beforeEach, describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { RecentWrites, type TrackingParams } from "../../../proxy/routing/recent_writes.ts";
 
 let now = 0;
@@ -84,8 +84,8 @@ describe("RecentWrites", () => {
     expect(writes.isCold).toBe(true);
   });
 
-  test("is bounded, and an evicted table is not considered fresh", () => {
-    fc.assert(
+  test("is bounded, and an evicted table is not considered fresh", async () => {
+    await fc.assert(
       fc.property(
         fc.array(fc.tuple(fc.integer({ min: 0, max: 30 }), fc.integer({ min: 0, max: 60 }))),
         (steps) => {

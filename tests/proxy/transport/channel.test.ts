@@ -1,6 +1,6 @@
 /** Packet-by-packet reads from a `Channel` with a mock socket. */
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { readyForQuery } from "../../../core/wire/backend.ts";
 import { encodeFrontend } from "../../../core/wire/frontend.ts";
 import { Channel, ChannelClosed } from "../../../proxy/transport/channel.ts";
@@ -54,7 +54,7 @@ describe("Channel", () => {
   test("returns whole packets in order for any chunking", async () => {
     const frames = [query("SELECT 1"), encodeFrontend({ kind: "Sync" }), query("")];
     await fc.assert(
-      fc.asyncProperty(fc.array(fc.integer({ min: 1, max: 9 })), async (sizes) => {
+      fc.property(fc.array(fc.integer({ min: 1, max: 9 })), async (sizes) => {
         const { conn, channel } = open();
         const stream = concat([startup, ...frames]);
         let at = 0;

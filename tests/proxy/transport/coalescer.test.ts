@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { encodeBackend } from "../../../core/wire/backend.ts";
 import { isFullSendBuffer } from "../../../proxy/server/send_buffer.ts";
 import { Delivery } from "../../../proxy/transport/delivery.ts";
@@ -64,7 +64,7 @@ test("interleaved connections deliver their own bytes in order, whatever the siz
     action: fc.constantFrom(1, 500, 8192, 8192, 32_768, 65_536, "pause", "resume"),
   });
   await fc.assert(
-    fc.asyncProperty(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
+    fc.property(fc.array(step, { maxLength: 60, size: "max" }), async (steps) => {
       const connections = [0, 1, 2].map(() => ({ ...connection(), sent: [] as Uint8Array[] }));
       for (const [number, { index, action }] of steps.entries()) {
         const { delivery, sent } = connections[index] as (typeof connections)[0];

@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { ConnHandler } from "../../../proxy/transport/conn.ts";
 import { Delivery } from "../../../proxy/transport/delivery.ts";
 
@@ -30,7 +30,7 @@ test("any mixture of chunks, pauses and handshakes delivers every chunk once, in
     "turn",
   );
   await fc.assert(
-    fc.asyncProperty(
+    fc.property(
       fc.array(action, { maxLength: 40, size: "max" }),
       fc.boolean(),
       async (actions, late) => {

@@ -1,13 +1,13 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { SendQueue } from "../../../proxy/transport/send_queue.ts";
 
-test("data stays in order across partial writes", () => {
+test("data stays in order across partial writes", async () => {
   const step = fc.oneof(
     fc.record({ push: fc.integer({ min: 1, max: 40_000 }) }),
     fc.record({ take: fc.double({ min: 0, max: 1, noNaN: true }) }),
   );
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(step, { maxLength: 60, size: "max" }), (steps) => {
       const queue = new SendQueue();
       const out: Uint8Array[] = [];

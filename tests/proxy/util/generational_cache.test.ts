@@ -1,11 +1,11 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { GenerationalCache } from "../../../proxy/util/generational_cache.ts";
 
 describe("GenerationalCache", () => {
-  test("never exceeds its capacity or returns stale values", () => {
+  test("never exceeds its capacity or returns stale values", async () => {
     const step = fc.record({ key: fc.constantFrom(..."abcdefghij"), put: fc.boolean() });
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(step), fc.integer({ min: 2, max: 8 }), (steps, countMax) => {
         const cache = new GenerationalCache<number>({ countMax });
         const model = new Map<string, number>();

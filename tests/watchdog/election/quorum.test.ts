@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { attachAfterQuorum, syncBackends } from "../../../watchdog/election/backends.ts";
 import {
   type ConsensusRules,
@@ -134,8 +134,8 @@ describe("judge()", () => {
     expect(countVote(rules, votes, up, 2, 0).result).toBe("BUILDING_CONSENSUS");
   });
 
-  test("nothing proceeds with fewer voters than are needed", () => {
-    fc.assert(
+  test("nothing proceeds with fewer voters than are needed", async () => {
+    await fc.assert(
       fc.property(
         fc.array(fc.nat(6), { maxLength: 20, size: "max" }),
         fc.integer({ min: 1, max: 5 }),
@@ -259,8 +259,8 @@ describe("stepFollowLock()", () => {
     fc.record({ by: fc.constantFrom("local" as const, "leader" as const), acquire: fc.boolean() }),
   );
 
-  test("is mutually exclusive, and every request is eventually granted", () => {
-    fc.assert(
+  test("is mutually exclusive, and every request is eventually granted", async () => {
+    await fc.assert(
       fc.property(wishes, (all) => {
         let lock = { holder: "nobody" as "nobody" | "local" | "leader", pending: false };
         let leaderWants = false;

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   configDifferences,
   consensusTimeoutS,
@@ -23,8 +23,8 @@ const withItems = (items: Partial<PoolConfig["items"]>): PoolConfig => ({
 });
 
 describe("configDifferences()", () => {
-  test("finds none in two equal configurations", () => {
-    fc.assert(
+  test("finds none in two equal configurations", async () => {
+    await fc.assert(
       fc.property(poolConfig, (any) => {
         expect(configDifferences(any, any, "n")).toEqual([]);
       }),

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { authHash, heartbeatClaim, nodeClaim } from "../../../watchdog/protocol/auth_key.ts";
 import {
   decodeHeartbeat,
@@ -62,8 +62,8 @@ describe("packets of real nodes", () => {
 });
 
 describe("packets", () => {
-  test("any message round-trips", () => {
-    fc.assert(
+  test("any message round-trips", async () => {
+    await fc.assert(
       fc.property(fc.nat(2 ** 32 - 1), message, (id, original) => {
         expect(decodePacket(encodePacket({ id, message: original }))).toEqual({
           id,

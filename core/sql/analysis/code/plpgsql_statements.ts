@@ -39,7 +39,7 @@ const beforeDefault = wordSet("= default for is ;");
 export function plpgsqlStatements(code: CodeTokens): readonly PlpgsqlStatement[] {
   const statements: PlpgsqlStatement[] = [];
   let isDeclaring = false;
-  for (let from = 0; from < code.length; ) {
+  for (let from = 0; from < code.length;) {
     const word = code.word(from);
     // A <<label>>, or a compiler option such as #variable_conflict.
     if (word === "<" || word === "#") {

@@ -116,7 +116,7 @@ export class TextExpressions {
     const code = this.#code;
     const results: Templates[] = [];
     let hasElse = false;
-    for (let at = from + 1; depth <= DEPTH_MAX; ) {
+    for (let at = from + 1; depth <= DEPTH_MAX;) {
       const next = code.find(caseWords, at);
       const word = code.word(next);
       if (!this.#budget.spend(next - at)) break;

@@ -65,7 +65,7 @@ export class RetryBuffer {
   last(count: number): Uint8Array | undefined {
     if (!this.#isComplete) return undefined;
     const starts = [0];
-    for (let at = 0; at < this.#size; ) {
+    for (let at = 0; at < this.#size;) {
       const type = this.#bytes[at] as number;
       at = endOfFrame(this.#bytes, at);
       if (endsRequest(type)) starts.push(at);

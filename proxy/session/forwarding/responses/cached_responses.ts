@@ -170,7 +170,7 @@ export class CachedResponses {
   #observe(bytes: Uint8Array, from: number, to: number): void {
     const { observer } = this.#session;
     if (observer === undefined) return;
-    for (let at = endOfFrame(bytes, from); at < to; ) {
+    for (let at = endOfFrame(bytes, from); at < to;) {
       const end = endOfFrame(bytes, at);
       observer.fromClient(bytes, at, end);
       at = end;

@@ -28,9 +28,7 @@ interface SubjectByKind {
 type SequenceSubject = QueryMarker | BeginReplay | ParameterRestore | typeof BEFORE_QUERY;
 
 export type Subject<K extends ResponseKind = ResponseKind> =
-  | SubjectByKind[K]
-  | SequenceSubject
-  | undefined;
+  SubjectByKind[K] | SequenceSubject | undefined;
 
 /** The cast is safe because only `PendingQueue.expect` sets a subject. */
 export const subjectOf = (pending: PendingResponse): Subject => pending.subject as Subject;

@@ -60,7 +60,7 @@ function wouldWaitForStandby(
 /** Whether the rest of the chunk is one complete request with at most one Execute. */
 function isLastStatement(bytes: Uint8Array, from: number): boolean {
   let executeCount = 0;
-  for (let at = from; at + HEADER_SIZE <= bytes.length; ) {
+  for (let at = from; at + HEADER_SIZE <= bytes.length;) {
     const [type, end] = [bytes[at], endOfFrame(bytes, at)];
     if (type === FRONTEND.Query) return at === from && end === bytes.length;
     if (type === FRONTEND.Sync) return executeCount <= 1 && end === bytes.length;

@@ -194,7 +194,7 @@ function nextTypeAfter(
   bytes: Uint8Array,
   at: number,
 ): number | undefined {
-  for (let next = at; next + HEADER_SIZE <= bytes.length; ) {
+  for (let next = at; next + HEADER_SIZE <= bytes.length;) {
     const type = bytes[next] as number;
     const length = int32(bytes, next + 1);
     next += 1 + length;

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../../core/base/state.ts";
 import { delayCommandLine, parseDelays } from "../../../../core/failover/health/delay_output.ts";
 
@@ -108,8 +108,8 @@ describe("parseDelays", () => {
     expect(parsed.warnings.map(({ severity }) => `${severity}`)).toEqual([...severities]);
   });
 
-  test("no output yields a negative delay", () => {
-    fc.assert(
+  test("no output yields a negative delay", async () => {
+    await fc.assert(
       fc.property(fc.string(), (output) => {
         for (const delay of parseDelays(output, [one, two]).delays.values()) {
           expect(delay).toBeGreaterThanOrEqual(0);

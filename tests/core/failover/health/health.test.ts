@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { type NodeStatus, nodeId } from "../../../../core/base/state.ts";
 import {
   type HealthEffect,
@@ -313,7 +313,7 @@ describe("the health check of a node", () => {
     });
   });
 
-  test("counters always add up, and only nodes in use are detached", () => {
+  test("counters always add up, and only nodes in use are detached", async () => {
     const status = fc.constantFrom<NodeStatus>("up", "waiting", "down", "quarantine", "unused");
     const action = fc.record({
       what: fc.constantFrom("tick", "answer", "fail", "late", "hurry"),
@@ -322,7 +322,7 @@ describe("the health check of a node", () => {
       retries: fc.nat(3),
       streams: fc.boolean(),
     });
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(action, { maxLength: 60, size: "max" }), (actions) => {
         const bench = new HealthCheckFixture();
         for (const { what, status, period, retries, streams } of actions) {

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { nodeId } from "../../../../core/base/state.ts";
 import { nodesNeedingRestartpoint } from "../../../../core/failover/primary/primary_shutdown.ts";
 import {
@@ -340,7 +340,7 @@ describe("an acknowledged commit", () => {
     },
   );
 
-  test("is never lost by a promotion, whichever standbys are unreachable or received it", () => {
+  test("is never lost by a promotion, whichever standbys are unreachable or received it", async () => {
     const nodes = [1, 2, 3, 4];
     const situation = fc.record({
       count: fc.integer({ min: 1, max: 4 }),
@@ -348,7 +348,7 @@ describe("an acknowledged commit", () => {
       /** Each commit is acknowledged by these, in WAL order. */
       commits: fc.array(fc.shuffledSubarray(nodes, { minLength: 1 }), { maxLength: 12 }),
     });
-    fc.assert(
+    await fc.assert(
       fc.property(situation, ({ count, answering, commits }) => {
         const has = new Map(nodes.map((node) => [node, 0]));
         let acknowledged = 0;
@@ -789,7 +789,7 @@ describe("priorities and delayed standbys", () => {
     expect(decided({ standbys: [standby(1, first), standby(2)], ...changes })).toContain(expected),
   );
 
-  test("no preference loses an acknowledged commit", () => {
+  test("no preference loses an acknowledged commit", async () => {
     const nodes = [1, 2, 3];
     const report = fc.record({
       lsn: fc.bigInt({ min: 900n, max: 903n }),
@@ -797,7 +797,7 @@ describe("priorities and delayed standbys", () => {
       isDelayed: fc.boolean(),
     });
     const reports = fc.array(report, { minLength: 3, maxLength: 3 });
-    fc.assert(
+    await fc.assert(
       fc.property(reports, fc.subarray(nodes), (changes, listed) => {
         const standbys = nodes.map((node) => standby(node, changes[node - 1]));
         const decision = decidePromotion({

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   formatConninfo,
   parseConninfo,
@@ -40,10 +40,10 @@ describe("a connection string", () => {
     expect(parseConninfo(text)).toEqual(wanted);
   });
 
-  test("keeps every value through writing and reading", () => {
+  test("keeps every value through writing and reading", async () => {
     const keyword = fc.stringMatching(/^[a-z_]{1,12}$/);
     const pairs = fc.uniqueArray(fc.tuple(keyword, fc.string()), { selector: ([name]) => name });
-    fc.assert(
+    await fc.assert(
       fc.property(pairs, (entries) => {
         const conninfo = new Map(entries);
         expect(parseConninfo(formatConninfo(conninfo))).toEqual(conninfo);

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   formatStatusFile,
   parseStatusFile,
@@ -17,9 +17,9 @@ function binary(codes: readonly number[]): Uint8Array {
 }
 
 describe("pgpool_status", () => {
-  test("round-trips unless no node is up", () => {
+  test("round-trips unless no node is up", async () => {
     const status = fc.constantFrom<RecordedStatus>("up", "down", "unused");
-    fc.assert(
+    await fc.assert(
       fc.property(fc.array(status, { minLength: 1, maxLength: 20 }), (statuses) => {
         const file = parseStatusFile(bytes(formatStatusFile(statuses)), statuses.length);
         const expected = statuses.includes("up") ? statuses : undefined;
@@ -71,8 +71,8 @@ describe("pgpool_status", () => {
     expect(parseStatusFile(shifted.subarray(1), 2).statuses).toEqual(["down", "up"]);
   });
 
-  test("any bytes at all are read without an error, into one status for each node", () => {
-    fc.assert(
+  test("any bytes at all are read without an error, into one status for each node", async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 600 }), fc.nat(130), (content, count) => {
         const { statuses } = parseStatusFile(content, count);
         if (statuses !== undefined) expect(statuses).toHaveLength(count);

@@ -1,5 +1,5 @@
 import { beforeAll, describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { visitNodes } from "../../../../core/sql/analysis/clauses.ts";
 import { QueryShapes } from "../../../../core/sql/analysis/query_shapes.ts";
 import { LiteralScanner, TEXT_START } from "../../../../core/sql/syntax/literals.ts";
@@ -229,7 +229,7 @@ describe("compared with PostgreSQL's parser", () => {
     return outcome.kind === "tree" ? outcome.tree : undefined;
   }
 
-  test("the scanner finds the same constants", () => {
+  test("the scanner finds the same constants", async () => {
     const property = fc.property(statement, (sql) => {
       const scanner = new LiteralScanner();
       const query = queryOf(sql);
@@ -250,10 +250,10 @@ describe("compared with PostgreSQL's parser", () => {
         if (!isAtMinus) expect(scanner.start(index)).toBe(at);
       }
     });
-    fc.assert(property, { numRuns });
+    await fc.assert(property, { numRuns });
   });
 
-  test("whichever literals are replaced, an accepted statement is equivalent", () => {
+  test("whichever literals are replaced, an accepted statement is equivalent", async () => {
     /** The tree without offsets, and with constants in place of parameters. */
     const canonical = (tree: unknown, constants: readonly unknown[] = []) =>
       JSON.stringify(tree, (key, value) => {
@@ -281,6 +281,6 @@ describe("compared with PostgreSQL's parser", () => {
       const constants = converted.values.map((value, i) => constantFor(value, converted.types[i]));
       expect(canonical(tree, constants)).toBe(canonical(treeOf(sql)));
     });
-    fc.assert(property, { numRuns });
+    await fc.assert(property, { numRuns });
   });
 });

@@ -5,7 +5,7 @@
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { needsRewriting } from "../../../../core/sql/analysis/replication_analysis.ts";
 import {
   originalPosition,
@@ -439,8 +439,8 @@ describe("for any SQL", () => {
     sqlFromTokens,
   );
 
-  test("the output parses and needs no more rewriting", () => {
-    fc.assert(
+  test("the output parses and needs no more rewriting", async () => {
+    await fc.assert(
       fc.property(texts, (sql) => {
         const rewriting = rewrite(sql);
         if (rewriting === undefined) return;
@@ -456,8 +456,8 @@ describe("for any SQL", () => {
     );
   });
 
-  test("SQL outside the rewritten ranges is unchanged", () => {
-    fc.assert(
+  test("SQL outside the rewritten ranges is unchanged", async () => {
+    await fc.assert(
       fc.property(texts, (sql) => {
         const rewriting = rewrite(sql);
         if (rewriting === undefined) return;
@@ -492,8 +492,8 @@ describe("for any SQL", () => {
       .replace(/\b[12]\b/g, "123")
       .replaceAll(" ", "  ");
 
-  test("a cached rewrite is correct for other constants", () => {
-    fc.assert(
+  test("a cached rewrite is correct for other constants", async () => {
+    await fc.assert(
       fc.property(texts, (sql) => {
         const renumbered = [7, 65432, 3].map((n) => sql.replace(/\b[12]\b/g, String(n)));
         for (const text of [sql, varied(sql), varied(varied(sql)), ...renumbered, sql]) {
@@ -572,8 +572,8 @@ describe("for any SQL", () => {
     expect(rewrite(sql)?.expressions).toHaveLength(2);
   });
 
-  test("the analysis shows whether a rewrite is needed", () => {
-    fc.assert(
+  test("the analysis shows whether a rewrite is needed", async () => {
+    await fc.assert(
       fc.property(texts, (sql) => {
         if (rewrite(sql) !== undefined)
           expect(needsRewriting(parser.analysis(sql), context)).toBe(true);

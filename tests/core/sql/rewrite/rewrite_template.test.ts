@@ -1,6 +1,6 @@
 /** A template built from one query rewrites every query of its pattern as the parser does. */
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   type RewriteContext,
   type Rewriting,
@@ -64,8 +64,8 @@ test.each([
   "INSERT INTO u VALUES (#, ?, now()), (#, ?, now())",
   "INSERT INTO u VALUES (#, 'now'::timestamptz, #)",
   "INSERT INTO t VALUES (#, now()) RETURNING ?",
-])("%s", (form) => {
-  fc.assert(
+])("%s", async (form) => {
+  await fc.assert(
     fc.property(constants, constants, moment, (learned, values, time) => {
       const [first, sql] = [filled(form, learned), filled(form, values)];
       const bytes = Buffer.from(sql);

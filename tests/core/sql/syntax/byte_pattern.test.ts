@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { bytePatternOf, matchesBytes } from "../../../../core/sql/syntax/byte_pattern.ts";
 import { normalizeQuery } from "../../../../core/sql/syntax/normalize.ts";
 
@@ -49,7 +49,7 @@ test.each([
   expect(matches(first, other)).toBe(expected);
 });
 
-test("queries that match a pattern normalize identically", () => {
+test("queries that match a pattern normalize identically", async () => {
   const piece = fc.constantFrom(
     ..."' ' ' \" -- /* */ $$ $a$ \n ; E U& \\ 1 a ( ) , float".split(" "),
     " ",
@@ -59,7 +59,7 @@ test("queries that match a pattern normalize identically", () => {
     fc.tuple(text, text),
     fc.tuple(text, text, text, text).map(([a, b, c, d]) => [`${a}/*${b}`, `${c}*/${d}`]),
   );
-  fc.assert(
+  await fc.assert(
     fc.property(frame, text, text, ([before, behind], one, other) => {
       const [first, second] = [one, other].map((each) => `SELECT ${before}'${each}'${behind}`);
       if (matches(first as string, second as string))

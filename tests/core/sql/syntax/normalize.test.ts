@@ -4,7 +4,7 @@
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { normalizeQuery } from "../../../../core/sql/syntax/normalize.ts";
 import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
 import { loadUncached, type Uncached } from "../uncached.ts";
@@ -79,8 +79,8 @@ describe("query normalization", () => {
     expect(text).toBe("SELECT 1 FROM t WHERE id IN (1,1,1)");
   });
 
-  test("preserves the analysis for any constants in any position", () => {
-    fc.assert(
+  test("preserves the analysis for any constants in any position", async () => {
+    await fc.assert(
       fc.property(sqlWithConstants, (sql) => {
         const shape = normalizeQuery(sql);
         if (shape.shareable) expect(uncached.analysis(shape.text)).toEqual(uncached.analysis(sql));
@@ -89,8 +89,8 @@ describe("query normalization", () => {
     );
   });
 
-  test("preserves the analysis for random token sequences", () => {
-    fc.assert(
+  test("preserves the analysis for random token sequences", async () => {
+    await fc.assert(
       fc.property(sqlFromTokens, (sql) => {
         const shape = normalizeQuery(sql);
         if (shape.shareable) expect(uncached.analysis(shape.text)).toEqual(uncached.analysis(sql));
@@ -99,8 +99,8 @@ describe("query normalization", () => {
     );
   });
 
-  test("is idempotent", () => {
-    fc.assert(
+  test("is idempotent", async () => {
+    await fc.assert(
       fc.property(sqlWithConstants, (sql) => {
         const { text, shareable } = normalizeQuery(sql);
         if (shareable) expect(normalizeQuery(text).text).toBe(text);

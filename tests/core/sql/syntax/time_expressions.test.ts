@@ -1,5 +1,5 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import {
   isTimeWord,
   mayBeTimeWord,
@@ -31,9 +31,9 @@ test("the model server returns its own time for the timestamp query", () => {
   expect(decodeTimestamp(Buffer.concat(server.run()))).toBe(MODEL_TIME);
 });
 
-test("the text has every microsecond of the binary value", () => {
+test("the text has every microsecond of the binary value", async () => {
   const epoch = BigInt(Date.UTC(2000, 0, 1));
-  fc.assert(
+  await fc.assert(
     fc.property(fc.bigInt({ min: 0n, max: 2n ** 52n }), (microseconds) => {
       const value = Buffer.alloc(8);
       value.writeBigInt64BE(microseconds);
@@ -49,14 +49,14 @@ test.each(["now", " Today ", "now()", "NOW ()"])("%j is a time keyword", (text) 
   expect(isTimeWord(text)).toBe(true);
 });
 
-test("the byte prefilter matches every time keyword", () => {
+test("the byte prefilter matches every time keyword", async () => {
   const spaces = fc
     .array(fc.constantFrom(" ", "\t", "\n", "\u00a0", "\u3000", "(", ")", ";"), { maxLength: 7 })
     .map((each) => each.join(""));
   const word = fc.mixedCase(fc.constantFrom("now", "today", "tomorrow", "yesterday"));
-  fc.assert(
-    fc.property(spaces, word, spaces, (...parts) => {
-      const text = parts.join("");
+  await fc.assert(
+    fc.property(spaces, word, spaces, (before, name, after) => {
+      const text = before + name + after;
       const bytes = Buffer.from(`'${text}'`);
       if (isTimeWord(text)) expect(mayBeTimeWord(bytes, 1, bytes.length - 1)).toBe(true);
     }),

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { TokenizedSql, tokensOf } from "../../../../core/sql/syntax/tokens.ts";
 import { codePoint } from "../../../unicode.ts";
 import { sqlFromTokens, sqlWithConstants } from "../sql_generators.ts";
@@ -21,8 +21,8 @@ describe("tokensOf", () => {
     expect(texts(sql)).toEqual(expected);
   });
 
-  test("tokens of any input are consecutive and non-empty", () => {
-    fc.assert(
+  test("tokens of any input are consecutive and non-empty", async () => {
+    await fc.assert(
       fc.property(
         fc.oneof(sqlFromTokens, sqlWithConstants, fc.string({ unit: codePoint })),
         (sql) => {

@@ -125,7 +125,7 @@ class Fixture {
   /** Advances the clock, and returns the first server's peak connection count in that time. */
   async run(ms: number): Promise<number> {
     let most = 0;
-    for (const end = this.now + ms; this.now < end; ) {
+    for (const end = this.now + ms; this.now < end;) {
       this.now++;
       for (const client of this.#clients) client.step();
       jest.advanceTimersByTime(1);

@@ -1,7 +1,7 @@
 /** Pool accounting stays correct for any sequence of acquire, release and remove. */
 
 import { describe, expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { NodeStatus } from "../../../../core/base/state.ts";
 import { BackendSet, isComplete } from "../../../../proxy/pool/backend_set.ts";
 import { Pool } from "../../../../proxy/pool/slots/pool.ts";
@@ -110,9 +110,9 @@ describe("Pool", () => {
     expect([pool.size, pool.at(0, 0), pool.at(0, 1)]).toEqual([1, undefined, busy]);
   });
 
-  test("positions, sizes and idle lists always agree", () => {
+  test("positions, sizes and idle lists always agree", async () => {
     const step = fc.tuple(fc.nat(4), fc.nat(2), fc.constantFrom(...keys));
-    fc.assert(
+    await fc.assert(
       fc.property(fc.nat(2), fc.array(step, { maxLength: 80, size: "max" }), (more, steps) => {
         const slotCount = 3;
         const pool = new Pool({ slotCount, setsPerSlot: 1 + more });

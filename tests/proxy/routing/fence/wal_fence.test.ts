@@ -41,7 +41,7 @@ function simulate(roundTripMs = 1) {
     },
   });
   const advance = async (ms: number) => {
-    for (const end = now + ms; now < end; ) {
+    for (const end = now + ms; now < end;) {
       now++;
       const due = timers.filter(({ at }) => at <= now);
       timers = timers.filter(({ at }) => at > now);

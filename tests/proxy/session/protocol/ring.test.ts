@@ -1,9 +1,9 @@
 import { expect, test } from "bun:test";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { Ring } from "../../../../proxy/session/protocol/ring.ts";
 
-test("a ring is a queue, whatever is pushed and shifted", () => {
-  fc.assert(
+test("a ring is a queue, whatever is pushed and shifted", async () => {
+  await fc.assert(
     fc.property(
       fc.array(fc.option(fc.nat(), { nil: undefined }), { maxLength: 200, size: "max" }),
       (steps) => {
