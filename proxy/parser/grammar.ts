@@ -11,11 +11,10 @@ import createModule, {
 } from "libpg-query/wasm/libpg-query.js";
 import type { ParseOutcome } from "../../core/sql/analysis/analyze.ts";
 import { withNames, withPlaceholders } from "../../core/sql/syntax/escaped_names.ts";
-import { withLessMemory } from "./wasm_memory.ts";
 
 /** `wasmPath`: where libpg-query.wasm is; by default in the installed package. */
 export async function compileGrammar(wasmPath = defaultWasmPath()): Promise<WebAssembly.Module> {
-  return await WebAssembly.compile(withLessMemory(await readFile(wasmPath)));
+  return await WebAssembly.compile(await readFile(wasmPath));
 }
 
 /** Not valid in the compiled binary, which passes the path of its embedded copy. */

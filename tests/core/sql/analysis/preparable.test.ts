@@ -48,7 +48,7 @@ describe("refusals", () => {
     ["SELECT * FROM t WHERE a < 'now'", "relative_time"],
     ["SELECT * FROM t WHERE a < E'n\\157w'", "relative_time"],
     ["SELECT * FROM t WHERE a < 'n'\n'ow'", "relative_time"],
-    ["SELECT * FROM t WHERE a < 'n' -- c\n'ow'", "unsupported"],
+    ["SELECT * FROM t WHERE a < 'n' -- c\n'ow'", "relative_time"],
   ];
   for (const [sql, reason] of cases) {
     test(JSON.stringify(sql.slice(0, 80)), () => expect(parser.preparable(sql, [])).toBe(reason));
