@@ -28,8 +28,7 @@ const constantKinds: ReadonlySet<string> = new Set(["string", "number", "paramet
 const beforeUnaryMinus = /^(?:[-+*/%<>=(,[]|select|where|and|or|between|when|then|else|to)$/;
 const settingVerbs: ReadonlySet<string> = new Set(["set", "alter", "create", "pgpool"]);
 const namingVerbs: ReadonlySet<string> = new Set(["declare", "prepare", "close"]);
-/** "&" is the end of a U& prefix. */
-const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ",", "&"]);
+const beforeSettingValue: ReadonlySet<string> = new Set(["to", "=", "zone", ","]);
 const beforeTimeZone = /^(?:set|local|session)$/;
 
 /** After a syntax error, such as a stray quote, any word may be part of a constant. */

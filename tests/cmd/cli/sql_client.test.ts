@@ -57,7 +57,7 @@ test("a session that is terminated is not opened again", async () => {
   };
   await withServer({ onQuery }, async (server) => {
     const client = await SqlClient.connect(server, login);
-    await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
+    await expect(client.query("SELECT 1")).rejects.toThrow("due to administrator command");
     await expect(client.query("SELECT 1")).rejects.toThrow("the server closed the connection");
     expect(server.sessions).toHaveLength(1);
   });

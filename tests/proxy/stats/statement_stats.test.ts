@@ -34,7 +34,7 @@ test.each([
   ["ALTER ROLE r PASSWORD 'secret'", "ALTER ROLE r PASSWORD $1"],
   ["DO $x$ BEGIN PERFORM $$secret$$; END $x$", "DO $1"],
   ['SET app.key = secret; SET a TO "b"; TABLE t', "SET app.key = $1; SET a TO $2; TABLE t"],
-  ['SET a.b = U&"secret"', "SET a.b = $1&$2"],
+  ['SET a.b = U&"secret"', "SET a.b = $1"],
   [
     "CREATE TABLE t (a int REFERENCES u ON DELETE SET DEFAULT, b time with time zone, c int)",
     "CREATE TABLE t (a int REFERENCES u ON DELETE SET DEFAULT, b time with time zone, c int)",

@@ -103,7 +103,7 @@ test.each<[RegExp, Changes]>([
   [/^note: 40% .* writing_function/, calling("nextval", 4000)],
   [/^load: 90% .*load_balance_transactions = all/s, reason("read_write_transaction", 9000)],
   [/^load: 90% .*allow_sql_comments = on/s, reason("not_a_read", 9000)],
-  [/^load: 90% .*raise wal_fence_timeout.*consider strict/s, reason("not_replayed", 9000)],
+  [/^load: 90% .*Raise wal_fence_timeout.*consider strict/s, reason("not_replayed", 9000)],
   [/^note: 90% .*higher latency.*backend_weight to 0/s, reason("faster_on_primary", 9000)],
   [/50% .*auto_prepare.*6000 calls: SELECT " \[2J"/s, unprepared(6000, 1, 'SELECT\n"\x1b[2J"')],
   [/^load: 25% .*cache is full\nRaise max_prepared_statements/, { cacheFullCalls: 3000 }],
