@@ -48,6 +48,9 @@ export class SqlClient {
 
   private constructor({ user, database, applicationName = "pgpool", password }: SqlLogin) {
     this.#sql = postgres({
+      // Unused, but the package would validate PGHOST and PGPORT.
+      host: "localhost",
+      port: 5432,
       user,
       database,
       connection: { application_name: applicationName },
