@@ -157,7 +157,7 @@ async function requestSummary(client: PcpClient): Promise<readonly string[]> {
 
 const EVENTS_SHOWN = 10;
 const OTHER_VERSION =
-  "shared pools, reads and events are not shown: the running pgpool is another version";
+  "clients, pools, reads and events are not shown: the running pgpool is another version";
 
 /** Ends with a newline. */
 export function screenText(status: PcpStatus, screen: Pick<Screen, "now" | "colors">): string {
@@ -169,8 +169,9 @@ export function screenText(status: PcpStatus, screen: Pick<Screen, "now" | "colo
     `${product}${state ?? ""}    ${formatTime(now)}`,
     nodeTable(status.nodes, screen.colors),
     ...(summary?.pools.length ? [poolTable(summary)] : []),
-    [...slotLines(status), ...(summary ? summaryLines(summary) : [])].join("\n"),
-    ...(version === undefined ? [] : [summary ? eventLines(summary) : OTHER_VERSION]),
+    ...(summary
+      ? [[...slotLines(status), ...summaryLines(summary)].join("\n"), eventLines(summary)]
+      : [version === undefined ? slotLines(status).join("\n") : OTHER_VERSION]),
   ];
   return `${sections.join("\n\n")}\n`;
 }
