@@ -61,13 +61,16 @@ async function prepare(context: DemoContext): Promise<void> {
     "failover_method = promote",
     "failover_command = ''",
     "follow_primary_command = ''",
+    // The reader shows that reads on a standby continue.
+    "backend_weight0 = 0",
+    "wal_fence_timeout = 1000",
     ...nodes.flatMap((node) => [
       `health_check_period${node} = 1`,
       `health_check_timeout${node} = 20`,
       `health_check_max_retries${node} = 0`,
     ]),
   ];
-  for (const setting of settings.slice(0, 4)) console.log(`  ${setting}`);
+  for (const setting of settings.slice(0, 6)) console.log(`  ${setting}`);
   const conf = join(context.dir, "etc/pgpool.conf");
   appendFileSync(conf, `\n# Failover without scripts.\n${settings.join("\n")}\n`);
   const synchronous = `synchronous_standby_names = 'ANY 1 (${nodes.map((n) => `server${n}`).join(", ")})'`;

@@ -2,7 +2,7 @@
 
 import { AuthenticationFailed } from "../../core/base/errors.ts";
 import type { Log } from "../../core/base/ports.ts";
-import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import { type ClusterState, type NodeId, primaryOrMain } from "../../core/base/state.ts";
 import type { Config } from "../../core/config/schema.ts";
 import { PositionConnection } from "../routing/fence/position_connection.ts";
 import { WalFence } from "../routing/fence/wal_fence.ts";
@@ -27,7 +27,8 @@ export function newWalFence(
     return await cluster.endpoints.open(node, login, signal);
   };
   return new WalFence({
-    primary: () => cluster.state.primary,
+    // Without sr_check_user no primary is detected. On a standby, the query returns no row.
+    primary: () => primaryOrMain(cluster.state),
     timeoutMs: () => cluster.config.wal_fence_timeout,
     connect: (node, sql) =>
       new PositionConnection({ node, sql, open: (signal) => open(node, signal), log: cluster.log }),

@@ -172,7 +172,7 @@ function fenceOf({ readConsistency: scope = "eventual" }: FixtureOptions) {
     clock: () => 0,
     sleep: async () => {},
     connect: () => ({
-      ...{ isDenied: true, serverId: undefined, roundTripMs: undefined },
+      ...{ isDenied: true, isDown: false, serverId: undefined, roundTripMs: undefined },
       ...{ query: async () => undefined, tick() {}, close() {} },
     }),
   });

@@ -1,10 +1,12 @@
 /** A dedicated connection that repeats one position query. It opens on demand and closes when idle. */
 
+import { setTimeout as sleep } from "node:timers/promises";
+import { BackendRefused } from "../../../core/auth/client.ts";
 import type { Log } from "../../../core/base/ports.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Backend } from "../../server/backend.ts";
 import { prepareQuery, queryRows } from "../../server/backend_query.ts";
-import { reasonOf } from "../../server/connection.ts";
+import { classifyFailure, reasonOf } from "../../server/connection.ts";
 import { isDenied } from "../../server/login_refused.ts";
 import { identifyServer } from "../../server/server_identity.ts";
 import type { PositionSource, Sample } from "./wal_fence.ts";
@@ -12,6 +14,8 @@ import type { PositionSource, Sample } from "./wal_fence.ts";
 const TIMEOUT_MS = 5000;
 const IDLE_TIMEOUT_MS = 60_000;
 const RETRY_MS = 500;
+const DOWN_RETRY_MS = 100;
+const CANNOT_CONNECT_NOW = "57P03";
 /** Repeating a rejected login or query would fill the server's log. */
 export const DENIED_RETRY_MS = 10_000;
 
@@ -37,6 +41,7 @@ export class PositionConnection implements PositionSource {
   /** Aborted by `close`. */
   #lifetime = new AbortController();
   roundTripMs: number | undefined;
+  isDown = false;
 
   constructor(options: Options) {
     this.#options = options;
@@ -56,20 +61,27 @@ export class PositionConnection implements PositionSource {
   }
 
   async query(): Promise<Sample | undefined> {
-    if (performance.now() < (this.#retryAt ?? 0)) return undefined;
     const { signal } = this.#lifetime;
+    const delayMs = (this.#retryAt ?? 0) - performance.now();
+    if (delayMs > 0 && !this.isDown) return undefined;
+    // Reads rely on `isDown`, so it must come from an attempt after their arrival.
+    if (delayMs > 0) await sleep(delayMs);
+    const current = this.#current;
     try {
-      const { backend, run } = this.#current ?? (await this.#connect(signal));
+      const { backend, run } = current ?? (await this.#connect(signal));
       const sentAt = performance.now();
       this.#usedAt = sentAt;
       const [row] = await run();
       const elapsed = performance.now() - sentAt;
       this.roundTripMs = Math.min(this.roundTripMs ?? elapsed, elapsed);
       this.#retryAt = undefined;
-      this.#wasDenied = false;
+      this.#wasDenied = this.isDown = false;
       return backend.isRetired ? undefined : { row, sentAt, serverId: backend.serverId };
     } catch (error) {
-      if (!signal.aborted) this.#onFailure(error);
+      if (signal.aborted) return undefined;
+      // Only a new connection shows whether the server is down.
+      if (current?.backend.closed === true) return await this.query();
+      this.#onFailure(error);
       return undefined;
     }
   }
@@ -114,7 +126,12 @@ export class PositionConnection implements PositionSource {
       );
     }
     this.#wasDenied = isRejected;
-    this.#retryAt = performance.now() + (isRejected ? DENIED_RETRY_MS : RETRY_MS);
+    this.isDown =
+      error instanceof BackendRefused
+        ? error.code === CANNOT_CONNECT_NOW
+        : classifyFailure(error) === "refused";
+    const delayMs = isRejected ? DENIED_RETRY_MS : this.isDown ? DOWN_RETRY_MS : RETRY_MS;
+    this.#retryAt = performance.now() + delayMs;
     this.#disconnect();
   }
 

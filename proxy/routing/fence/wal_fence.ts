@@ -32,13 +32,20 @@ export interface PositionSource {
   readonly roundTripMs: number | undefined;
   /** Whether the server has recently rejected the login or the query. */
   readonly isDenied: boolean;
+  /** Whether the server was stopped, stopping or starting at the last attempt. A timeout does not count. */
+  readonly isDown: boolean;
   tick(): void;
   /** The next query reconnects. */
   close(): void;
 }
 
 /** The result of one query for the primary's position. */
-export type FencePoint = { position: PrimaryPosition | undefined; receivedAt: number };
+export type FencePoint = {
+  position: PrimaryPosition | undefined;
+  receivedAt: number;
+  /** Counts the queries. While the primary is down, a point repeats its last response and that number. */
+  number: number;
+};
 
 export type FenceWait = {
   readonly point: FencePoint;
@@ -79,7 +86,7 @@ const BEHIND_MS = 1000;
 const BEHIND_PROBE_INTERVAL_MS = 50;
 const COST_PROBE_INTERVAL_MS = 1000;
 
-const newPoint = (): FencePoint => ({ position: undefined, receivedAt: 0 });
+const newPoint = (number: number): FencePoint => ({ position: undefined, receivedAt: 0, number });
 
 export class WalFence {
   readonly positions = new ReplayPositions();
@@ -88,7 +95,9 @@ export class WalFence {
   readonly #deps: FenceDeps;
   readonly #standbys = new Map<NodeId, Standby>();
   #primary: { readonly node: NodeId; readonly source: PositionSource } | undefined;
-  #next = newPoint();
+  #next = newPoint(1);
+  /** The current primary's last response. */
+  #last: FencePoint | undefined;
   /** The number of waits for `#next`. */
   #batchSize = 0;
   #isQuerying = false;
@@ -144,6 +153,7 @@ export class WalFence {
    * trip to the primary, which cancels out. A probe keeps the round trips measured.
    */
   isFasterOnPrimary(read: StatementAnalysis, node: NodeId, now: number): boolean {
+    if (this.#primary?.source.isDown === true) return false;
     if (this.#durations.meanMs(read) >= (this.#standbyOf(node).source.roundTripMs ?? 0))
       return false;
     this.#probe(node, now, COST_PROBE_INTERVAL_MS);
@@ -188,11 +198,14 @@ export class WalFence {
     while (this.#batchSize > 0) {
       const point = this.#next;
       const nextAt = this.#batchSize < BATCH_SIZE_MIN ? 0 : this.clock() + BATCH_INTERVAL_MS;
-      this.#next = newPoint();
+      this.#next = newPoint(point.number + 1);
       this.#batchSize = 0;
       const node = this.#deps.primary();
-      const sample = await this.#primarySource(node)?.query();
+      const source = this.#primarySource(node);
+      const sample = await source?.query();
       if (node === this.#deps.primary()) point.position = parsePrimaryPosition(sample?.row);
+      if (point.position !== undefined) this.#last = point;
+      else if (source?.isDown === true) Object.assign(point, this.#last);
       point.receivedAt = this.clock();
       for (const standby of this.#standbys.values()) {
         this.#settle(standby, (wait) => wait.point === point && point.position === undefined);
@@ -206,6 +219,7 @@ export class WalFence {
   #primarySource(node: NodeId | undefined): PositionSource | undefined {
     if (this.#primary?.node !== node) {
       this.#primary?.source.close();
+      this.#last = undefined;
       this.#primary =
         node === undefined
           ? undefined

@@ -372,6 +372,63 @@ test.each(["global", "strict"])(
   60_000,
 );
 
+test("without sr_check_user, which detects the primary, standbys still serve reads", async () => {
+  await using here = new Scope();
+  const config = {
+    read_consistency: "global",
+    sr_check_user: "",
+    sr_check_period: 0,
+    backend_weight1: 0,
+  };
+  const client = await login(await start(here, config));
+  await eventually(
+    async () => {
+      await primary.sql("UPDATE t SET v = v");
+      await standbys[1]?.catchUpWith(primary);
+      return (await client.query("SELECT inet_server_port() FROM quiet")).rows;
+    },
+    (rows) => rows[0]?.[0] === String(standbys[1]?.port),
+    { what: "a read on a standby" },
+  );
+  client.destroy();
+});
+
+test("global: while the primary is down, a session reads from a standby unless it has seen later data", async () => {
+  const config = {
+    read_consistency: "global",
+    pool_mode: "transaction",
+    backend_weight0: 0,
+    backend_flag0: "DISALLOW_TO_FAILOVER",
+    wal_fence_timeout: 5000,
+  };
+  await withTestCluster(1, config, async ({ nodes, pgpool }) => {
+    const [main, standby] = nodes as [Postgres, Postgres];
+    await main.sql("CREATE TABLE t (v int); INSERT INTO t VALUES (0)");
+    const [reader, writer] = [await login(pgpool), await login(pgpool)];
+    const sql = "SELECT v, inet_server_port() FROM t";
+    const onStandby = [["0", String(standby.port)]];
+    for (const client of [writer, reader, reader])
+      await eventually(
+        () => client.query(sql),
+        ({ rows }) => Bun.deepEquals(rows, onStandby),
+        { what: "a read on the standby" },
+      );
+    await standby.sql("SELECT pg_wal_replay_pause()");
+    await eventually(
+      () => standby.value("SELECT pg_get_wal_replay_pause_state()"),
+      (state) => state === "paused",
+      { what: "the pause" },
+    );
+    await writer.query("UPDATE t SET v = 1");
+    await main.stop();
+    for (let i = 0; i < 3; i++) expect((await reader.query(sql)).rows).toEqual(onStandby);
+    const ownWrite = writer.query(sql);
+    await main.start();
+    expect((await ownWrite).rows).not.toEqual(onStandby);
+    for (const client of [reader, writer]) client.destroy();
+  });
+}, 60_000);
+
 test.each([
   ["global", "session"],
   ["global", "transaction"],

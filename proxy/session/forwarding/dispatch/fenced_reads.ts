@@ -62,6 +62,8 @@ export class FencedReads implements SessionFence {
   #point: FencePoint | undefined;
   /** On the session's own connections, `querying` is for the primary and `checked` for the standby. */
   #state: "new" | "waiting" | "querying" | "passed" | "checked" | "expired" = "new";
+  /** Points with a lower number may lack commits that the read must see. */
+  #numberMin = 0;
   /** Set when a position query fails on the session's own connection. */
   #retryAt = 0;
   #steps = 0;
@@ -138,6 +140,7 @@ export class FencedReads implements SessionFence {
       }
       return isPolled && this.#fence.isBehind(node, now) ? "stale" : waitStep;
     }
+    if ((this.#point?.number ?? 0) < this.#numberMin) return "stale";
     // A pending statement on another node may commit, or show later commits.
     if (!responses.empty && !responses.isOnlyPendingOn(link)) return waitStep;
     // A transaction is not routed again once it has a snapshot node, so a guess is not enough.
@@ -266,7 +269,7 @@ export class FencedReads implements SessionFence {
     const onRow = (row?: readonly (string | null)[]) => {
       if (this.#state !== "querying") return;
       const position = parsePrimaryPosition(row);
-      this.#point = { position, receivedAt: this.#fence.clock() };
+      this.#point = { position, receivedAt: this.#fence.clock(), number: this.#numberMin };
       this.#state = position === undefined ? "expired" : "passed";
     };
     this.#queries.row(primaryLink, primaryPositionSql, protocol, onRow, () =>
@@ -292,7 +295,9 @@ export class FencedReads implements SessionFence {
 
   onClientData(): void {
     this.#timed = undefined;
-    if (this.#deps.scope !== "session") this.invalidate();
+    // While the primary is down, `global` accepts its last position if the session has seen nothing newer.
+    if (this.#deps.scope === "global") this.#discardPoint();
+    else if (this.#deps.scope === "strict") this.invalidate();
   }
 
   onNodeData(node: NodeId, chunk: Uint8Array): void {
@@ -319,6 +324,11 @@ export class FencedReads implements SessionFence {
   }
 
   invalidate(): void {
+    this.#numberMin = this.#fence.nextPoint.number;
+    this.#discardPoint();
+  }
+
+  #discardPoint(): void {
     this.#point = this.#stale = undefined;
     this.#state = "new";
   }

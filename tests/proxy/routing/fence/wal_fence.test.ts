@@ -37,7 +37,15 @@ function simulate(roundTripMs = 1) {
         await sleep(server.roundTripMs);
         return server.isDown ? undefined : sample;
       };
-      return { query, serverId, isDenied: false, roundTripMs, tick() {}, close() {} };
+      return {
+        query,
+        serverId,
+        isDenied: false,
+        isDown: false,
+        roundTripMs,
+        tick() {},
+        close() {},
+      };
     },
   });
   const advance = async (ms: number) => {
