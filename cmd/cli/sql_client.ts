@@ -59,7 +59,9 @@ export class SqlClient {
       connect_timeout: 0,
       fetch_types: false,
       ssl: false,
-      // Overrides PGTARGETSESSIONATTRS, since the caller chooses the server.
+      // The package would read these from libpq's variables, which may be meant for other servers.
+      channel_binding: "prefer",
+      require_auth: "none,password,md5,scram-sha-256",
       target_session_attrs: "any",
       onnotice: () => {},
       // The package reconnects silently, which would lose session state and hide failures.

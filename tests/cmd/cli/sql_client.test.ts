@@ -74,6 +74,19 @@ test("a server without TLS is accepted by prefer, but not by require", async () 
   });
 });
 
+test("libpq's variables do not affect the login", async () => {
+  const variables = { PGPORT: "1,2", PGCHANNELBINDING: "require", PGREQUIREAUTH: "md5" };
+  await withServer({}, async (server) => {
+    for (const [name, value] of Object.entries(variables)) process.env[name] = value;
+    try {
+      (await SqlClient.connect(server, login)).close();
+    } finally {
+      for (const name of Object.keys(variables)) delete process.env[name];
+    }
+    expect(server.sessions).toHaveLength(1);
+  });
+});
+
 test("queryOnce sends only its query", async () => {
   await withServer({}, async (server) => {
     expect((await SqlClient.queryOnce(server, login, "SELECT 1")).rows).toEqual([["1"]]);
