@@ -27,7 +27,7 @@ import type { ClientService } from "../../proxy/engine/client_service.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
 import { ControlPlane } from "../../proxy/failover/control_plane.ts";
-import { srCheckLogin } from "../../proxy/failover/health/probes.ts";
+import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { OnlineRecovery } from "../../proxy/failover/recovery.ts";
 import type { Members } from "../../proxy/failover/servers/members.ts";
 import { fileRecordStore } from "../../proxy/failover/synchronous/file_record_store.ts";
@@ -424,7 +424,7 @@ class Server {
       parser,
       login: this.#auth.login(transport, tls, hba),
       backendDeps,
-      srCheckLogin: () => backendLoginOf(deps, srCheckLogin(deps.config())),
+      fenceLogin: () => backendLoginOf(deps, fenceLogin(deps.config())),
       monitorConnections: cluster.monitorConnections,
       createAuthQuery: (server) =>
         new AuthQuery({ ...deps, ...server, steadyClock: () => performance.now() }),

@@ -18,7 +18,7 @@ import { adminResponse, adminView } from "../../proxy/engine/admin.ts";
 import { executeDatabaseAction } from "../../proxy/engine/database_actions.ts";
 import { Engine } from "../../proxy/engine/engine.ts";
 import { engineClock } from "../../proxy/engine/engine_clock.ts";
-import { srCheckLogin } from "../../proxy/failover/health/probes.ts";
+import { fenceLogin } from "../../proxy/failover/health/probes.ts";
 import { promotionLogin } from "../../proxy/failover/promotion/promotion_queries.ts";
 import { backendLoginOf } from "../../proxy/server/connection.ts";
 import { MonitorConnections } from "../../proxy/server/monitor_connections.ts";
@@ -201,7 +201,7 @@ class Worker {
       config: setup.config,
       state,
       parser,
-      srCheckLogin: () => backendLoginOf(authQueryDeps, srCheckLogin(authQueryDeps.config())),
+      fenceLogin: () => backendLoginOf(authQueryDeps, fenceLogin(authQueryDeps.config())),
       monitorConnections: new MonitorConnections(authQueryDeps, promotionLogin),
       createAuthQuery: (server) => new AuthQuery({ ...authQueryDeps, ...server }),
       control: {

@@ -68,7 +68,7 @@ export interface ProcessServices {
   readonly config: Config;
   readonly login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
-  readonly srCheckLogin: (() => BackendLogin) | undefined;
+  readonly fenceLogin: (() => BackendLogin) | undefined;
   readonly monitorConnections: MonitorConnections | undefined;
   readonly loginFailures: Map<string, number>;
   readonly limits: Limits;
@@ -196,7 +196,7 @@ export class ClusterEngine implements LoginEngine {
       nodeOfPid: (pid) => this.connections.nodeOfPid(pid),
     });
     this.readConsistency = consistencyOf(config);
-    this.fence = newWalFence(this, process.srCheckLogin);
+    this.fence = newWalFence(this, process.fenceLogin);
     // Under strict nothing is cached, but other pgpools that share memcached must learn of writes.
     this.changes =
       config.memory_cache_enabled && (this.readConsistency !== "strict" || options.sharedResults)

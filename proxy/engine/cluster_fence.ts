@@ -19,10 +19,10 @@ interface FencedCluster {
 
 export function newWalFence(
   cluster: FencedCluster,
-  srCheckLogin: (() => BackendLogin) | undefined,
+  fenceLogin: (() => BackendLogin) | undefined,
 ): WalFence {
   const open = async (node: NodeId, signal: AbortSignal) => {
-    const login = srCheckLogin?.();
+    const login = fenceLogin?.();
     if (!login?.user) throw new AuthenticationFailed("sr_check_user is not set");
     return await cluster.endpoints.open(node, login, signal);
   };

@@ -60,7 +60,7 @@ export type EngineOptions = {
   readonly login: LoginDeps;
   readonly createAuthQuery?: AuthQueryFactory;
   /** The login for the WAL fence's connections. */
-  readonly srCheckLogin?: () => BackendLogin;
+  readonly fenceLogin?: () => BackendLogin;
   /** For `CancelGuard`. */
   readonly monitorConnections?: MonitorConnections;
   readonly backendDeps: BackendDeps;
@@ -116,7 +116,7 @@ export class Engine implements ProcessServices {
   readonly others: OtherEngines | undefined;
   login: LoginDeps;
   readonly createAuthQuery: AuthQueryFactory | undefined;
-  readonly srCheckLogin: (() => BackendLogin) | undefined;
+  readonly fenceLogin: (() => BackendLogin) | undefined;
   readonly monitorConnections: MonitorConnections | undefined;
   backendDeps: BackendDeps;
   readonly parser: StatementParser;
@@ -171,7 +171,7 @@ export class Engine implements ProcessServices {
     this.limits = this.#part === undefined ? config : limitsOf(config, this.#part);
     this.login = options.login;
     this.createAuthQuery = options.createAuthQuery;
-    this.srCheckLogin = options.srCheckLogin;
+    this.fenceLogin = options.fenceLogin;
     this.monitorConnections = options.monitorConnections;
     this.backendDeps = options.backendDeps;
     this.parser = options.parser;

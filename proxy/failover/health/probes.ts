@@ -119,6 +119,12 @@ export const srCheckLogin = (config: Config): InternalLogin => ({
   parameter: "sr_check_user",
 });
 
+/** The WAL fence keeps its connections, which in template1 would make CREATE DATABASE fail. */
+export const fenceLogin = (config: Config): InternalLogin => ({
+  ...srCheckLogin(config),
+  ...(config.sr_check_database === "template1" && { database: "postgres" }),
+});
+
 /** Caps connect_timeout, which is otherwise the probe timeout. */
 const QUERY_TIMEOUT_MS = 10_000;
 /** Shorter, so that a hung standby does not delay the primary search. */

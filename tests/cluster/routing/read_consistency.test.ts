@@ -393,6 +393,16 @@ test("without sr_check_user, which detects the primary, standbys still serve rea
   client.destroy();
 });
 
+test("the fence does not block CREATE DATABASE if sr_check_database is template1", async () => {
+  await using here = new Scope();
+  const client = await login(
+    await start(here, { read_consistency: "global", sr_check_database: "template1" }),
+  );
+  await client.rows("SELECT v FROM quiet");
+  expect((await client.query("CREATE DATABASE from_template")).errors).toEqual([]);
+  client.destroy();
+});
+
 test("global: while the primary is down, a session reads from a standby unless it has seen later data", async () => {
   const config = {
     read_consistency: "global",
