@@ -8,6 +8,8 @@ export type PrimaryPosition = WalPosition & {
   readonly flushedLsn: bigint;
   /** Every completed transaction has a lower ID. */
   readonly xmax: bigint;
+  /** Changes whenever a transaction with an ID ends. */
+  readonly snapshot: string | undefined;
 };
 
 export type ReplayPosition = WalPosition & {
@@ -22,7 +24,8 @@ export const snapshotSql = "pg_catalog.txid_current_snapshot()";
 /** Returns no row on a standby. */
 export const primaryPositionSql =
   `SELECT pg_catalog.pg_current_wal_insert_lsn(), ${primaryTimelineSql}, ` +
-  `pg_catalog.txid_snapshot_xmax(${snapshotSql}), pg_catalog.pg_current_wal_flush_lsn() ` +
+  `pg_catalog.txid_snapshot_xmax(${snapshotSql}), pg_catalog.pg_current_wal_flush_lsn(), ` +
+  `${snapshotSql}::pg_catalog.text ` +
   "WHERE NOT pg_catalog.pg_is_in_recovery()";
 
 /** Returns no row on a promoted server. */
@@ -34,7 +37,16 @@ export function parsePrimaryPosition(row: Row = []): PrimaryPosition | undefined
   const [lsn, timeline, xmax] = parseColumns(row);
   const flushedLsn = parseLsn(row[3] ?? undefined);
   if (lsn === undefined || flushedLsn === undefined || xmax === undefined) return undefined;
-  return { lsn, timeline, flushedLsn, xmax };
+  return { lsn, timeline, flushedLsn, xmax, snapshot: row[4] ?? undefined };
+}
+
+/** Keeps the earlier position if nothing has committed since. An open transaction's WAL may stay unflushed for long. */
+export function requiredPosition(
+  earlier: PrimaryPosition | undefined,
+  current: PrimaryPosition,
+): PrimaryPosition {
+  if (earlier?.snapshot === undefined || earlier.snapshot !== current.snapshot) return current;
+  return earlier.timeline === current.timeline && earlier.lsn <= current.lsn ? earlier : current;
 }
 
 export function parseReplayPosition(row: Row = []): ReplayPosition | undefined {

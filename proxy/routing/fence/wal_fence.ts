@@ -12,6 +12,7 @@ import {
   parseReplayPosition,
   primaryPositionSql,
   replayPositionSql,
+  requiredPosition,
 } from "../../../core/failover/servers/fence_positions.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import { ReadDurations } from "./read_durations.ts";
@@ -203,9 +204,12 @@ export class WalFence {
       const node = this.#deps.primary();
       const source = this.#primarySource(node);
       const sample = await source?.query();
-      if (node === this.#deps.primary()) point.position = parsePrimaryPosition(sample?.row);
-      if (point.position !== undefined) this.#last = point;
-      else if (source?.isDown === true) Object.assign(point, this.#last);
+      const position =
+        node === this.#deps.primary() ? parsePrimaryPosition(sample?.row) : undefined;
+      if (position !== undefined) {
+        point.position = requiredPosition(this.#last?.position, position);
+        this.#last = point;
+      } else if (source?.isDown === true) Object.assign(point, this.#last);
       point.receivedAt = this.clock();
       for (const standby of this.#standbys.values()) {
         this.#settle(standby, (wait) => wait.point === point && point.position === undefined);

@@ -393,6 +393,26 @@ test("without sr_check_user, which detects the primary, standbys still serve rea
   client.destroy();
 });
 
+test("the unflushed WAL of an open transaction keeps no read from a standby", async () => {
+  await using here = new Scope();
+  const config = { read_consistency: "global", backend_weight1: 0, wal_fence_timeout: 2000 };
+  const pgpool = await start(here, config);
+  const [reader, writer] = [await login(pgpool), await login(pgpool)];
+  const port = async () =>
+    (await reader.query("SELECT inet_server_port() FROM quiet")).rows[0]?.[0];
+  await writer.rows("BEGIN; INSERT INTO parent VALUES (1)");
+  await primary.sql("UPDATE t SET v = v");
+  await eventually(port, (each) => each === String(standbys[1]?.port), {
+    what: "a read on the standby",
+  });
+  for (let i = 0; i < 10; i++) {
+    await writer.rows("INSERT INTO parent VALUES (1)");
+    expect(await port()).toBe(String(standbys[1]?.port));
+  }
+  await writer.rows("ROLLBACK");
+  for (const client of [reader, writer]) client.destroy();
+});
+
 test("the fence does not block CREATE DATABASE if sr_check_database is template1", async () => {
   await using here = new Scope();
   const client = await login(
