@@ -75,6 +75,7 @@ type Standby = {
   /** Reads skip the standby until then, because a wait has expired. */
   behindUntil: number;
   probedAt: number;
+  ticksBehind: number;
 };
 
 /** Spacing the primary's queries makes more reads share each. A few clients would only gain latency. */
@@ -86,6 +87,8 @@ const RESPONSE_TIMEOUT_MS = 250;
 const BEHIND_MS = 1000;
 const BEHIND_PROBE_INTERVAL_MS = 50;
 const COST_PROBE_INTERVAL_MS = 1000;
+/** A standby's address may lead to several servers, of which another may be current. */
+const RECONNECT_TICKS = 5;
 
 const newPoint = (number: number): FencePoint => ({ position: undefined, receivedAt: 0, number });
 
@@ -164,6 +167,10 @@ export class WalFence {
   /** Called once a second. */
   tick(): void {
     for (const source of this.#sources()) source.tick();
+    for (const standby of this.#standbys.values()) {
+      if (this.clock() >= standby.behindUntil) standby.ticksBehind = 0;
+      else if (++standby.ticksBehind % RECONNECT_TICKS === 0) standby.source.close();
+    }
   }
 
   /** Closes the connections. The next read opens them again. */
@@ -181,7 +188,14 @@ export class WalFence {
     if (standby === undefined) {
       const source = this.#deps.connect(node, replayPositionSql);
       const never = Number.NEGATIVE_INFINITY;
-      standby = { source, waits: [], isPolling: false, behindUntil: never, probedAt: never };
+      standby = {
+        source,
+        waits: [],
+        isPolling: false,
+        behindUntil: never,
+        probedAt: never,
+        ticksBehind: 0,
+      };
       this.#standbys.set(node, standby);
     }
     return standby;

@@ -16,6 +16,7 @@ function simulate(roundTripMs = 1) {
     timeline: 1,
     xid: 5,
     queries: 0,
+    closes: 0,
     roundTripMs,
     isDown: false,
   });
@@ -44,7 +45,7 @@ function simulate(roundTripMs = 1) {
         isDown: false,
         roundTripMs,
         tick() {},
-        close() {},
+        close: () => void server.closes++,
       };
     },
   });
@@ -139,4 +140,15 @@ test("a position from before a crash does not count for a later connection", asy
   expect(await stateAfter(10)).toBe("passed");
   standby.lsn = 50;
   expect(await stateAfter(20, 10)).toBe("expired");
+});
+
+test("the connection to a standby that stays behind is replaced every five seconds", async () => {
+  const { primary, standby, fence, stateAfter } = simulate();
+  const tick = (count: number) => {
+    for (let i = 0; i < count; i++) fence.tick();
+    return standby.closes;
+  };
+  expect([await stateAfter(20), tick(10)]).toEqual(["passed", 0]);
+  Object.assign(primary, { lsn: 200, xid: 6 });
+  expect([await stateAfter(20), tick(10)]).toEqual(["expired", 2]);
 });
