@@ -423,41 +423,45 @@ test("the fence does not block CREATE DATABASE if sr_check_database is template1
   client.destroy();
 });
 
-test("global: while the primary is down, a session reads from a standby unless it has seen later data", async () => {
-  const config = {
-    read_consistency: "global",
-    pool_mode: "transaction",
-    backend_weight0: 0,
-    backend_flag0: "DISALLOW_TO_FAILOVER",
-    wal_fence_timeout: 5000,
-  };
-  await withTestCluster(1, config, async ({ nodes, pgpool }) => {
-    const [main, standby] = nodes as [Postgres, Postgres];
-    await main.sql("CREATE TABLE t (v int); INSERT INTO t VALUES (0)");
-    const [reader, writer] = [await login(pgpool), await login(pgpool)];
-    const sql = "SELECT v, inet_server_port() FROM t";
-    const onStandby = [["0", String(standby.port)]];
-    for (const client of [writer, reader, reader])
+test.each(["session", "transaction"])(
+  "global, in %s mode: while the primary is down, a session reads from a standby unless it has seen later data",
+  async (pool_mode) => {
+    const config = {
+      read_consistency: "global",
+      pool_mode,
+      backend_weight0: 0,
+      backend_flag0: "DISALLOW_TO_FAILOVER",
+      wal_fence_timeout: 5000,
+    };
+    await withTestCluster(1, config, async ({ nodes, pgpool }) => {
+      const [main, standby] = nodes as [Postgres, Postgres];
+      await main.sql("CREATE TABLE t (v int); INSERT INTO t VALUES (0)");
+      const [reader, writer] = [await login(pgpool), await login(pgpool)];
+      const sql = "SELECT v, inet_server_port() FROM t";
+      const onStandby = [["0", String(standby.port)]];
+      for (const client of [writer, reader, reader])
+        await eventually(
+          () => client.query(sql),
+          ({ rows }) => Bun.deepEquals(rows, onStandby),
+          { what: "a read on the standby" },
+        );
+      await standby.sql("SELECT pg_wal_replay_pause()");
       await eventually(
-        () => client.query(sql),
-        ({ rows }) => Bun.deepEquals(rows, onStandby),
-        { what: "a read on the standby" },
+        () => standby.value("SELECT pg_get_wal_replay_pause_state()"),
+        (state) => state === "paused",
+        { what: "the pause" },
       );
-    await standby.sql("SELECT pg_wal_replay_pause()");
-    await eventually(
-      () => standby.value("SELECT pg_get_wal_replay_pause_state()"),
-      (state) => state === "paused",
-      { what: "the pause" },
-    );
-    await writer.query("UPDATE t SET v = 1");
-    await main.stop();
-    for (let i = 0; i < 3; i++) expect((await reader.query(sql)).rows).toEqual(onStandby);
-    const ownWrite = writer.query(sql);
-    await main.start();
-    expect((await ownWrite).rows).not.toEqual(onStandby);
-    for (const client of [reader, writer]) client.destroy();
-  });
-}, 60_000);
+      await writer.query("UPDATE t SET v = 1");
+      await main.stop();
+      for (let i = 0; i < 3; i++) expect((await reader.query(sql)).rows).toEqual(onStandby);
+      const ownWrite = writer.query(sql);
+      await main.start();
+      expect((await ownWrite).rows).not.toEqual(onStandby);
+      for (const client of [reader, writer]) client.destroy();
+    });
+  },
+  60_000,
+);
 
 test.each([
   ["global", "session"],

@@ -303,8 +303,11 @@ export class FencedReads implements SessionFence {
   onNodeData(node: NodeId, chunk: Uint8Array): void {
     const isPrimary = node === this.#session.primaryLink.id;
     if (isPrimary && this.#state === "querying") return;
+    const isReady = chunk[chunk.length - 6] === BACKEND.ReadyForQuery;
+    // The last message of a server that shuts down shows no commit.
+    if (chunk[0] === BACKEND.ErrorResponse && !isReady) return;
     if (isPrimary || node !== this.#node) this.invalidate();
-    if (this.#timed === undefined || chunk[chunk.length - 6] !== BACKEND.ReadyForQuery) return;
+    if (this.#timed === undefined || !isReady) return;
     this.#fence.recordRead(this.#timed, node, this.#fence.clock() - this.#sentAt);
     this.#timed = undefined;
   }
