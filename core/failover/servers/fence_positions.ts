@@ -61,6 +61,12 @@ const parseColumns = ([lsn, timeline, xid]: Row) =>
     xid ? BigInt(xid) : undefined,
   ] as const;
 
+const WAL_PAGE_SIZE = 8192n;
+
+/** The WAL writer flushes whole pages, so it may stop inside a record, such as a page image. */
+const replayableLsn = ({ flushedLsn }: PrimaryPosition): bigint =>
+  flushedLsn % WAL_PAGE_SIZE === 0n ? flushedLsn - 4n * WAL_PAGE_SIZE : flushedLsn;
+
 /**
  * Whether a standby on the same timeline shows every commit that the primary had at this position.
  *
@@ -68,4 +74,5 @@ const parseColumns = ([lsn, timeline, xid]: Row) =>
  * The transaction IDs then prove that the missing WAL has no commit.
  */
 export const hasAllCommits = (standby: ReplayPosition, primary: PrimaryPosition): boolean =>
-  standby.lsn >= primary.lsn || (standby.lsn >= primary.flushedLsn && standby.xmin >= primary.xmax);
+  standby.lsn >= primary.lsn ||
+  (standby.lsn >= replayableLsn(primary) && standby.xmin >= primary.xmax);

@@ -127,6 +127,8 @@ test("the position of a server that is no longer the primary does not count", as
 
 test.each([
   ["unflushed WAL without a commit", { lsn: 150, flushed: 100 }, "passed"],
+  ["flushed a part of a page image", { lsn: 2500, flushed: 2000 }, "passed"],
+  ["flushed a page with a commit", { lsn: 2500, flushed: 2000, xid: 6 }, "expired"],
   ["an asynchronous commit", { lsn: 150, flushed: 100, xid: 6 }, "expired"],
   ["a newer timeline", { lsn: 50, timeline: 2 }, "expired"],
 ])("the primary has %s", async (_, position, expected) => {
