@@ -1,10 +1,13 @@
 /** What a pool knows about those that wait for its connections or hold them. */
 import type { Chooser } from "./connections/connection_choice.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
-import type { GatedBorrower } from "./stalls/stall_gate.ts";
+import type { Waiter } from "./queue/wait_queue.ts";
+import type { Kind } from "./stalls/similarity.ts";
 
 /** A lease that needs a connection. */
-export interface Borrower extends GatedBorrower, Chooser {
+export interface Borrower extends Waiter, Chooser {
+  /** The statement that waits for the connection or runs on it. Undefined if there is none. */
+  readonly statement?: Kind | undefined;
   /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
   readonly needsPreferred?: boolean;
   /** Undefined if the client is not waiting, and so will release its connection. */

@@ -3,12 +3,12 @@ import type { PoolConnections } from "./connections/pool_connections.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import type { PoolCaps, PoolLimits } from "./pool_limits.ts";
 import type { Waiters } from "./queue/waiters.ts";
-import type { StallStatus } from "./stalls/stall_gate.ts";
+import type { StallReserve } from "./stalls/stall_reserve.ts";
 
 type CapacityDeps = {
   readonly connections: Readonly<PoolConnections>;
-  readonly waiters: Pick<Waiters, "queue" | "queuedSince" | "backgroundCount" | "hasUrgent">;
-  readonly stalls: StallStatus;
+  readonly waiters: Pick<Waiters, "queue" | "since" | "backgroundCount" | "hasUrgent">;
+  readonly stalls: Pick<StallReserve, "isActive" | "leasedCount" | "wantsConnection">;
   readonly listenConnections: { readonly size: number; readonly totalCount: number };
   readonly caps: PoolCaps;
   clock(): number;
@@ -31,14 +31,13 @@ export class PoolCapacity {
     return connections.size < this.#deps.limits().size && caps.reachedLimit() === undefined;
   }
 
-  /** The normal size, plus the reserve for stalled connections. */
+  /** The normal size, plus the connections that are leased from the stall reserve. */
   get #targetSize(): number {
-    const { size, stallReserve } = this.#deps.limits();
-    return size + Math.min(this.#deps.stalls.stalledCount, stallReserve);
+    return this.#deps.limits().size + this.#deps.stalls.leasedCount;
   }
 
   get isBelowTarget(): boolean {
-    return this.#deps.connections.size < this.#targetSize;
+    return this.#deps.connections.size < this.#targetSize || this.#deps.stalls.wantsConnection;
   }
 
   get isDeadlocked(): boolean {
@@ -49,9 +48,10 @@ export class PoolCapacity {
   get mayGrow(): boolean {
     const { connections, waiters } = this.#deps;
     const { reserve, reserveAfterMs } = this.#deps.limits();
-    const since = waiters.queuedSince;
+    const { since } = waiters;
     const mayUseReserve = since !== undefined && this.#deps.clock() - since >= reserveAfterMs;
-    if (connections.size < this.#targetSize + (mayUseReserve ? reserve : 0)) return true;
+    if (this.isBelowTarget) return true;
+    if (mayUseReserve && connections.size < this.#targetSize + reserve) return true;
     if (waiters.hasUrgent && !connections.isOpening && !this.isOversized) return true;
     return this.isDeadlocked && waiters.queue.all().some((each) => each.holdsOther);
   }
@@ -60,7 +60,7 @@ export class PoolCapacity {
   get isOversized(): boolean {
     const { connections, stalls } = this.#deps;
     const { size, reserve, stallReserve } = this.#deps.limits();
-    const max = size + reserve + (stalls.isClosed ? stallReserve : 0);
+    const max = size + reserve + (stalls.isActive ? stallReserve : stalls.leasedCount);
     return connections.size - Number(connections.isReplacing) > max;
   }
 

@@ -7,7 +7,7 @@ export type PoolLimits = {
   readonly min: number;
   readonly reserve: number;
   readonly reserveAfterMs: number;
-  /** Extra connections while stalled statements hold others. 0 disables the `StallGate`. */
+  /** Extra connections while stalled statements hold others. 0 disables the `StallReserve`. */
   readonly stallReserve: number;
   readonly waitMs: number;
   readonly maxWaiting: number;

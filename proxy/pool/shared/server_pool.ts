@@ -19,8 +19,8 @@ import { Claims } from "./queue/claims.ts";
 import { UnsuitedWaiters } from "./queue/unsuited_waiters.ts";
 import { WaitFailures } from "./queue/wait_failures.ts";
 import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
-import { StallAdmission } from "./stalls/stall_admission.ts";
-import { StallGate, type StallStatus } from "./stalls/stall_gate.ts";
+import { StallReserve } from "./stalls/stall_reserve.ts";
+import type { StallStatus } from "./stalls/stall_tracker.ts";
 
 interface PoolDeps extends PoolServer {
   readonly limits: () => PoolLimits;
@@ -45,7 +45,7 @@ export class ServerPool {
   readonly waiters: Waiters;
   readonly waitFailures: WaitFailures;
   readonly stalls: StallStatus;
-  readonly #admission: StallAdmission;
+  readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
   readonly #unsuited: UnsuitedWaiters;
   readonly #caps: PoolCaps;
@@ -56,13 +56,15 @@ export class ServerPool {
     const { reservations, openFailures: failures } = this;
     const serve = () => this.#serve();
     const caps = deps.capsOf?.(this) ?? noCaps;
-    const gate = new StallGate<Borrower>();
     const connections = new PoolConnections(clock);
-    const waiters = new Waiters(gate.held, clock, deps.onWaitEnded);
+    const waiters = new Waiters(clock, deps.onWaitEnded);
     const { queue } = waiters;
+    const onShrunk = () => this.capacity.expectExcess();
+    const stalls = new StallReserve({ waiters, connections, clock, limits, serve, onShrunk });
     this.#deps = deps;
     this.#caps = caps;
-    this.stalls = gate;
+    this.stalls = stalls;
+    this.#stallReserve = stalls;
     this.connections = connections;
     this.waiters = waiters;
     this.#claims = new Claims(connections.holders);
@@ -77,7 +79,7 @@ export class ServerPool {
     this.capacity = new PoolCapacity({
       connections,
       waiters,
-      stalls: gate,
+      stalls,
       listenConnections: this.listenConnections,
       caps,
       clock,
@@ -85,26 +87,16 @@ export class ServerPool {
       isDeadlocked: () => isDeadlocked(this),
     });
     const { capacity } = this;
-    this.#admission = new StallAdmission(gate, {
-      waiters,
-      connections,
-      capacity,
-      clock,
-      limits,
-      serve,
-      onHeld: (borrower) => this.waitFailures.limitHeld(borrower),
-    });
-    const admission = this.#admission;
-    this.waitFailures = new WaitFailures({ waiters, connections, admission, caps, clock, limits });
+    this.waitFailures = new WaitFailures({ waiters, connections, stalls, caps, clock, limits });
     this.closer = new ConnectionCloser({
       connections,
       reservations,
       abandoned: this.abandoned,
-      queue,
       capacity,
       caps,
       check: deps.check,
-      onDropped: (server, borrower) => this.#onDropped(server, borrower),
+      isIdleAwaited: () => queue.size > 0 && !stalls.ownsIdle,
+      onDropped: (server) => this.#onDropped(server),
     });
     this.growth = new PoolGrowth({
       server: deps,
@@ -121,7 +113,10 @@ export class ServerPool {
       onReplaced: (server) => this.closer.expire((each) => each === server),
     });
     this.#unsuited = new UnsuitedWaiters({
-      queue,
+      queue: {
+        leading: (count) => (stalls.ownsIdle ? stalls : queue).leading(count),
+        has: (borrower) => (stalls.ownsIdle ? stalls.isEligible(borrower) : queue.has(borrower)),
+      },
       connections,
       failures,
       capacity,
@@ -147,7 +142,7 @@ export class ServerPool {
   /** Acquires an idle connection unless others are waiting. */
   tryAcquire(borrower: Borrower): ServerConnection | undefined {
     if (this.waiters.queue.size > 0 || this.connections.idleCount === 0) return undefined;
-    if (this.#admission.mustHold(borrower)) return undefined;
+    if (this.#stallReserve.isActive) return undefined; // the statement is not known yet
     return this.#claims.claimable(borrower) === undefined ? this.#acquireIdle(borrower) : undefined;
   }
 
@@ -168,13 +163,10 @@ export class ServerPool {
   /** Enqueues the borrower. `onGranted` or `refused` is never called synchronously. */
   wait(borrower: Borrower): void {
     if (this.#claims.tryAdd(borrower)) return;
-    if (this.#admission.mustHold(borrower)) {
-      this.#admission.hold(borrower);
-      return;
-    }
     this.waiters.add(borrower);
+    if (this.#stallReserve.isActive) this.#stallReserve.onWait(borrower);
+    else if (this.connections.idleCount > 0) this.#serveLater();
     this.growth.openFor(borrower);
-    if (this.connections.idleCount > 0) this.#serveLater();
     this.waitFailures.limitQueue(borrower);
   }
 
@@ -185,13 +177,13 @@ export class ServerPool {
   expedite(borrower: Borrower): void {
     if (!this.waiters.makeUrgent(borrower)) return;
     this.capacity.expectExcess();
+    if (this.#stallReserve.ownsIdle) this.#serveLater();
     this.growth.openWanted();
   }
 
   cancelWait(borrower: Borrower, { isRerouted = false } = {}): void {
     this.#claims.cancel(borrower);
     this.waiters.cancel(borrower, isRerouted);
-    this.#admission.onEnd(borrower);
   }
 
   /** Hands the connection to a waiter, or returns it to the pool. */
@@ -199,7 +191,7 @@ export class ServerPool {
     const { connections, waiters } = this;
     const holder = connections.holders.get(server);
     if (holder === undefined) return;
-    this.#admission.onEnd(holder, server);
+    this.#stallReserve.onReleased(server);
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
     const isExpired = server.hasExpired(lifeMs, now);
@@ -211,9 +203,11 @@ export class ServerPool {
     const claimant = this.#claims.claimantOf(server);
     const next = claimant ?? waiters.nextForReleased(server, holder, now, waitMs);
     const hasChoice = claimant === undefined && connections.idleCount > 0;
+    const isReserve = this.#stallReserve.ownsReleased;
     if (
       next === undefined ||
       hasChoice ||
+      (isReserve && claimant === undefined) ||
       !suits(server, next, now) ||
       !server.state.canApply(next.settings)
     ) {
@@ -227,6 +221,7 @@ export class ServerPool {
     this.#deps.watch(server);
     waiters.remove(next, now);
     connections.transfer(server, next);
+    this.#stallReserve.onGranted(server, next, isReserve);
     next.onGranted(server);
   }
 
@@ -267,13 +262,17 @@ export class ServerPool {
 
   get #next(): Borrower | undefined {
     const isExtra = this.connections.idleCount > 0 && this.capacity.isOversized;
+    if (this.#stallReserve.ownsIdle && !isExtra && !this.waiters.hasUrgent)
+      return this.#stallReserve.first;
     return this.waiters.nextForIdle(isExtra, this.#deps.limits().waitMs);
   }
 
   #tryGrant(borrower: Borrower, idleIndex: number): boolean {
+    const isReserve = this.#stallReserve.ownsIdle;
     const server = this.#acquireIdle(borrower, idleIndex);
     if (server === undefined) return false;
     this.waiters.remove(borrower, this.now);
+    this.#stallReserve.onGranted(server, borrower, isReserve);
     borrower.onGranted(server);
     return true;
   }
@@ -284,11 +283,12 @@ export class ServerPool {
     if (claimant === undefined) return;
     this.#claims.remove(server);
     this.waiters.queue.add(claimant, this.now);
+    if (this.#stallReserve.isActive) this.#stallReserve.onWait(claimant);
     this.#serve();
   }
 
-  #onDropped(server: ServerConnection, borrower: Borrower | undefined): void {
-    if (borrower !== undefined) this.#admission.onEnd(borrower);
+  #onDropped(server: ServerConnection): void {
+    this.#stallReserve.onDropped(server);
     this.openFailures.isBackingOff = false;
     this.#caps.admit();
     this.#endClaim(server);
@@ -308,7 +308,8 @@ export class ServerPool {
     const limits = this.#deps.limits();
     const { now } = this;
     this.waitFailures.checkTimeouts(limits, now);
-    this.#admission.sample(limits, now);
+    this.waiters.expireKeptPlaces(now);
+    this.#stallReserve.sample(limits, now);
     if (this.connections.idleCount > 0 && this.waiters.queue.size > 0) this.#serve();
     this.growth.openWanted();
     this.closer.checkIdleTimeouts(limits, now);

@@ -1,5 +1,4 @@
 /** Closes a pool's connections: those that are lost, unused, expired or abandoned. */
-import type { Borrower } from "../borrower.ts";
 import type { PoolCapacity } from "../pool_capacity.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { AbandonedConnections, Disconnect } from "./abandoned_connections.ts";
@@ -11,12 +10,12 @@ type CloserDeps = {
   readonly connections: PoolConnections;
   readonly reservations: Reservations;
   readonly abandoned: AbandonedConnections;
-  readonly queue: { readonly size: number };
   readonly capacity: Pick<PoolCapacity, "isOversized">;
   readonly caps: Pick<PoolCaps, "onResize">;
   check(server: ServerConnection): Promise<boolean>;
-  /** `borrower` held the connection, unless it was idle. */
-  onDropped(server: ServerConnection, borrower: Borrower | undefined): void;
+  /** Whether waiters may take the idle connections. */
+  isIdleAwaited(): boolean;
+  onDropped(server: ServerConnection): void;
 };
 
 export class ConnectionCloser {
@@ -30,13 +29,12 @@ export class ConnectionCloser {
   drop(server: ServerConnection): void {
     const { connections, reservations, abandoned, caps } = this.#deps;
     abandoned.beforeClose(server);
-    const borrower = connections.holders.get(server);
     const wasPooled = connections.remove(server);
     server.backend.close();
     if (!wasPooled) return;
     reservations.remove(server);
     caps.onResize();
-    this.#deps.onDropped(server, borrower);
+    this.#deps.onDropped(server);
   }
 
   /**
@@ -83,10 +81,9 @@ export class ConnectionCloser {
     this.expire(({ backend }) => backend.isRetired);
   }
 
-  /** Refers to the connection that `closeOneIdle` would close. Undefined while clients wait. */
+  /** Refers to the connection that `closeOneIdle` would close. Undefined while clients wait for it. */
   get idleSince(): number | undefined {
-    const { queue, connections } = this.#deps;
-    return queue.size > 0 ? undefined : connections.idle[0]?.idleSince;
+    return this.#deps.isIdleAwaited() ? undefined : this.#deps.connections.idle[0]?.idleSince;
   }
 
   /** Closes the connection that has been idle longest, to make room for another pool. */

@@ -202,7 +202,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return isBoundary && isOnlyControl(analysis) ? undefined : session?.router.kindOf(analysis);
   }
 
-  /** Implies that there is no `statement`. Otherwise a held BEGIN would be retried without end. */
   get awaitsBegin(): boolean {
     const analysis = this.#owner.host.activeSession?.requests.lastStatement;
     if (analysis === undefined || this.hasUnsent) return false;

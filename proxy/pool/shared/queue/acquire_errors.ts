@@ -25,9 +25,9 @@ export const acquireTimeout = ({ size, waitMs }: PoolLimits, cap: string | undef
     hint: `Raise ${cap ?? "default_pool_size or the pool_size in pools_file"}, or check SHOW pool_clients for pinned sessions.`,
   });
 
-export const heldTimeout = ({ waitMs }: PoolLimits) =>
+export const stallTimeout = ({ waitMs }: PoolLimits) =>
   new QueryWaitTimeout({
-    detail: `Similar statements held their connections without progress for ${waitMs / 1000} s.`,
+    detail: `No connection became free for ${waitMs / 1000} s, while stalled statements held the pool.`,
     hint: "They may be waiting for a lock. Run pgpool doctor.",
   });
 

@@ -3,15 +3,14 @@ import { BackendUnavailable } from "../../../../core/base/errors.ts";
 import type { WaitFailure } from "../../../stats/meter.ts";
 import type { Borrower } from "../borrower.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
-import type { StallAdmission } from "../stalls/stall_admission.ts";
-import { acquireTimeout, deadlock, heldTimeout, queueFull } from "./acquire_errors.ts";
-import type { WaitQueue } from "./wait_queue.ts";
+import type { StallReserve } from "../stalls/stall_reserve.ts";
+import { acquireTimeout, deadlock, queueFull, stallTimeout } from "./acquire_errors.ts";
 import type { Waiters } from "./waiters.ts";
 
 type FailureDeps = {
   readonly waiters: Waiters;
   readonly connections: { readonly size: number; readonly openingCount: number };
-  readonly admission: Pick<StallAdmission, "onEnd">;
+  readonly stalls: Pick<StallReserve, "isActive" | "isAmongEligible">;
   readonly caps: Pick<PoolCaps, "reachedLimit">;
   clock(): number;
   limits(): PoolLimits;
@@ -36,61 +35,49 @@ export class WaitFailures {
     if (maxWaiting > 0 && queued > maxWaiting) this.#rejectLater(borrower);
   }
 
-  /** max_waiting_clients applies to each queue separately, so that held statements displace no others. */
-  limitHeld(borrower: Borrower): void {
-    const { waiters, connections } = this.#deps;
-    const { maxWaiting } = this.#deps.limits();
-    const queue = waiters.queueOf(borrower);
-    if (maxWaiting > 0 && queue !== undefined && queue.size - connections.openingCount > maxWaiting)
-      this.#reject(borrower);
-  }
-
   /** Separate, since a closure would make its caller allocate on every wait. */
   #rejectLater(borrower: Borrower): void {
     queueMicrotask(() => this.#reject(borrower));
   }
 
   #reject(borrower: Borrower): void {
-    const { waiters } = this.#deps;
+    const { waiters, stalls } = this.#deps;
     if (waiters.isUrgent(borrower)) return;
-    if (borrower.canReject?.() !== true || waiters.queueOf(borrower) === undefined) return;
+    // Stalled statements must not displace those that the reserve can serve.
+    if (stalls.isAmongEligible(borrower, this.#deps.limits().maxWaiting)) return;
+    if (borrower.canReject?.() !== true || !waiters.queue.has(borrower)) return;
     this.#remove(borrower, this.#deps.clock(), "rejections");
     borrower.refused(queueFull);
   }
 
   /** Applies query_wait_timeout. */
   checkTimeouts(limits: PoolLimits, now: number): void {
-    const { waiters, connections, caps } = this.#deps;
     if (limits.waitMs <= 0) return;
-    this.#expire(waiters.queue, limits.waitMs, now, () =>
-      acquireTimeout(limits, connections.size < limits.size ? caps.reachedLimit() : undefined),
-    );
-    this.#expire(waiters.held, limits.waitMs, now, () => heldTimeout(limits));
+    for (;;) {
+      const { first: borrower, since = now } = this.#deps.waiters.queue;
+      if (borrower === undefined || now - since < limits.waitMs) return;
+      this.#remove(borrower, now, "timeouts");
+      borrower.refused(this.#timeoutError(limits));
+    }
   }
 
-  #expire(queue: WaitQueue<Borrower>, waitMs: number, now: number, error: () => Error): void {
-    for (;;) {
-      const { first: borrower, since = now } = queue;
-      if (borrower === undefined || now - since < waitMs) return;
-      this.#remove(borrower, now, "timeouts");
-      borrower.refused(error());
-    }
+  #timeoutError(limits: PoolLimits): Error {
+    const { connections, caps, stalls } = this.#deps;
+    if (connections.size < limits.size) return acquireTimeout(limits, caps.reachedLimit());
+    return stalls.isActive ? stallTimeout(limits) : acquireTimeout(limits, undefined);
   }
 
   #remove(borrower: Borrower, now: number, failure: WaitFailure): void {
     this.#deps.waiters.remove(borrower, now, failure);
-    if (borrower.isBackground) return;
-    this[failure]++;
-    this.#deps.admission.onEnd(borrower);
+    if (!borrower.isBackground) this[failure]++;
   }
 
   /** No connection could be opened. */
   refuseAll(error: Error): void {
-    const { waiters, admission } = this.#deps;
+    const { waiters } = this.#deps;
     const now = this.#deps.clock();
     const all = waiters.queue.all();
     for (const borrower of all) waiters.remove(borrower, now);
-    for (const borrower of all) admission.onEnd(borrower);
     for (const borrower of all) borrower.refused(error);
   }
 

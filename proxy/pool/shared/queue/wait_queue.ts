@@ -99,12 +99,20 @@ export class WaitQueue<T extends Waiter> {
     if (this.#head >= REMOVED_MIN && this.#head * 2 >= waiters.length) this.#dropRemoved();
   }
 
-  /** The waiter keeps its enqueue time. No-op if it is not queued here. */
-  moveTo(other: WaitQueue<T>, waiter: T): void {
-    const since = this.sinceOf(waiter);
-    if (since === undefined) return;
-    this.remove(waiter);
-    other.add(waiter, since);
+  /** Returns a removed waiter to the position and enqueue time that it had. */
+  restore(waiter: T, position: number, since: number): void {
+    if (position < this.#dropped) {
+      const length = this.#dropped - position;
+      this.#waiters = [...Array.from({ length }, () => undefined), ...this.#waiters];
+      this.#times = [...Array.from({ length }, () => since), ...this.#times];
+      this.#dropped = position;
+    }
+    const at = position - this.#dropped;
+    waiter.position = position;
+    this.#waiters[at] = waiter;
+    this.#times[at] = since;
+    this.#head = Math.min(this.#head, at);
+    this.size++;
   }
 
   #dropRemoved(): void {

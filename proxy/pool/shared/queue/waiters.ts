@@ -11,14 +11,16 @@ export const STALLED_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 export const OVERTAKERS_MAX = 16;
 const OVERTAKE_MS = 100;
+/** How long a place in the queue is kept. The absence counts toward query_wait_timeout. */
+const KEPT_PLACE_MS = 1000;
+
+type KeptPlace = { readonly position: number; readonly since: number; readonly until: number };
 
 /** Called when a borrower leaves the queue, with or without a connection. */
 export type OnWaitEnded = (ms: number, failure?: WaitFailure) => void;
 
 export class Waiters {
   readonly queue = new WaitQueue<Borrower>();
-  /** Those that the stall gate holds. They enter `queue` later, with their original time. */
-  readonly held: WaitQueue<Borrower>;
   readonly #clock: Clock;
   readonly #onWaitEnded: OnWaitEnded | undefined;
   readonly #overload = new OverloadPolicy();
@@ -28,17 +30,17 @@ export class Waiters {
   readonly #urgent = new Set<Borrower>();
   /** The members of `queue` that serve no client. */
   readonly #background = new Set<Borrower>();
+  readonly #keptPlaces = new Map<Borrower, KeptPlace>();
   /** Waiters that are not statements, such as logins and background scans. */
   internalCount = 0;
 
-  constructor(held: WaitQueue<Borrower>, clock: Clock, onWaitEnded: OnWaitEnded | undefined) {
-    this.held = held;
+  constructor(clock: Clock, onWaitEnded: OnWaitEnded | undefined) {
     this.#clock = clock;
     this.#onWaitEnded = onWaitEnded;
   }
 
   get count(): number {
-    return this.queue.size + this.held.size;
+    return this.queue.size;
   }
   /** Included in `count` and `internalCount`. */
   get backgroundCount(): number {
@@ -47,14 +49,9 @@ export class Waiters {
   get hasUrgent(): boolean {
     return this.#urgent.size > 0;
   }
-  /** Enqueue time of the first client in `queue`. */
-  get queuedSince(): number | undefined {
-    return this.queue.sinceExcept(this.#background);
-  }
   /** Enqueue time of the client that has waited longest. */
   get since(): number | undefined {
-    const [queued, held] = [this.queuedSince, this.held.since];
-    return held === undefined ? queued : Math.min(held, queued ?? held);
+    return this.queue.sinceExcept(this.#background);
   }
   get isStalled(): boolean {
     const { since } = this;
@@ -65,21 +62,34 @@ export class Waiters {
     return this.#urgent.has(borrower);
   }
 
-  queueOf(borrower: Borrower): WaitQueue<Borrower> | undefined {
-    if (this.queue.has(borrower)) return this.queue;
-    return this.held.has(borrower) ? this.held : undefined;
-  }
-
   add(borrower: Borrower): void {
-    this.queue.add(borrower, this.#clock());
+    const place = this.#keptPlaces.size > 0 ? this.#keptPlaces.get(borrower) : undefined;
+    if (place === undefined) this.queue.add(borrower, this.#clock());
+    else this.queue.restore(borrower, place.position, place.since);
     if (borrower.hasPriority) this.#priority.add(borrower);
     if (borrower.isInternal) this.internalCount++;
     if (borrower.isBackground) this.#background.add(borrower);
   }
 
-  /** Puts the borrower before all others, even if it is held. False if it is not waiting. */
+  /** If pgpool reroutes this wait and the borrower returns soon, it gets its place back. */
+  keepPlace(borrower: Borrower): void {
+    const { position } = borrower;
+    const since = this.queue.sinceOf(borrower);
+    if (position === undefined || since === undefined) return;
+    this.#keptPlaces.set(borrower, { position, since, until: this.#clock() + KEPT_PLACE_MS });
+  }
+
+  hasKeptPlace(borrower: Borrower): boolean {
+    return this.#keptPlaces.has(borrower);
+  }
+
+  expireKeptPlaces(now: number): void {
+    for (const [borrower, { until }] of this.#keptPlaces)
+      if (now >= until) this.#keptPlaces.delete(borrower);
+  }
+
+  /** Puts the borrower before all others. False if it is not waiting. */
   makeUrgent(borrower: Borrower): boolean {
-    this.held.moveTo(this.queue, borrower);
     if (!this.queue.has(borrower)) return false;
     this.#urgent.add(borrower);
     return true;
@@ -87,10 +97,10 @@ export class Waiters {
 
   /** No-op if the borrower is not waiting. */
   remove(borrower: Borrower, now: number, failure?: WaitFailure): void {
-    const queue = this.queueOf(borrower);
-    const since = queue?.sinceOf(borrower);
-    if (queue === undefined || since === undefined) return;
-    queue.remove(borrower);
+    const since = this.queue.sinceOf(borrower);
+    if (since === undefined) return;
+    this.queue.remove(borrower);
+    if (this.#keptPlaces.size > 0) this.#keptPlaces.delete(borrower);
     if (borrower.hasPriority) this.#priority.delete(borrower);
     if (this.#urgent.size > 0) this.#urgent.delete(borrower);
     if (borrower.isInternal) this.internalCount--;
@@ -104,7 +114,10 @@ export class Waiters {
     const since = this.queue.sinceOf(borrower);
     if (since !== undefined && !borrower.isInternal && !isRerouted)
       this.#overload.onWaitCanceled(now - since, now);
+    // Any other end of the wait gives up a kept place.
+    const place = isRerouted ? this.#keptPlaces.get(borrower) : undefined;
     this.remove(borrower, now);
+    if (place !== undefined) this.#keptPlaces.set(borrower, place);
   }
 
   /**

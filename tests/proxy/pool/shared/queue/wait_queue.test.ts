@@ -4,6 +4,16 @@ import { rngOf } from "../../../../random.ts";
 
 type Waiter = { readonly id: number; position?: number };
 
+test.each([1, 3000])("a waiter is restored to its place after %d others have left", (count) => {
+  const queue = new WaitQueue<Waiter>();
+  const waiters: Waiter[] = Array.from({ length: count + 3 }, (_, id) => ({ id }));
+  for (const waiter of waiters) queue.add(waiter, waiter.id);
+  for (const waiter of waiters.slice(0, -1)) queue.remove(waiter);
+  for (const id of [0, 1]) queue.restore(waiters[id] as Waiter, id, id);
+  expect(queue.leading(4).map(({ id }) => id)).toEqual([0, 1, count + 2]);
+  expect(queue.all().map((waiter) => queue.sinceOf(waiter))).toEqual([0, 1, count + 2]);
+});
+
 test("behaves like a list under any removals and long use", () => {
   const rng = rngOf(1);
   const queue = new WaitQueue<Waiter>();
