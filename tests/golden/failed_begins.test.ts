@@ -1,4 +1,4 @@
-/** A BEGIN that pgpool rejects or loses leaves a failed transaction. */
+/** The statement after a rejected or lost BEGIN leaves a failed transaction. */
 import { describe, expect, test } from "bun:test";
 import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
@@ -50,10 +50,9 @@ describe.each(["a full pool", "a missing primary", "a lost connection"])("after 
   }
 
   describe.each([
-    "Q BEGIN",
     `Q BEGIN; ${write}`,
     `Q BEGIN | Q ${write}`,
-    `${run("BEGIN")} | S`,
+    `${run("BEGIN")} | S | ${run(write)} | S`,
     `B "" "b" | E "" | ${run(write)} | S | ${run(write)} | S`,
     `${run(write)} | ${run("BEGIN")} | S`,
   ])("fails %j", (request) => {
@@ -73,7 +72,7 @@ describe.each(["a full pool", "a missing primary", "a lost connection"])("after 
   });
 
   test.each(["Q ROLLBACK", `${run("ROLLBACK")} | S`])("%j needs no server", (line) => {
-    const { send, status } = fail("Q BEGIN");
+    const { send, status } = fail(`Q BEGIN | Q ${write}`);
     send(line);
     expect(status()).toBe("I");
   });

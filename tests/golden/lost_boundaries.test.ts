@@ -61,7 +61,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     expect(received.match(/may have been executed/g)).toHaveLength(2);
   });
 
-  // Drivers send no ROLLBACK after a failed COMMIT, nor after a failed BEGIN.
+  // Drivers send no ROLLBACK after a failed COMMIT.
   test.each([
     [run("COMMIT"), "I"],
     [run("ROLLBACK"), "I"],
@@ -75,9 +75,8 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     [[`Q ${write}`], ["Q BEGIN"]],
     [[`Q ${write}`], [...run("BEGIN"), "S"]],
     [[...run("BEGIN"), "H"], ["S"]],
-  ])("%j, %j leaves a failed transaction", (answered, begin) => {
+  ])("%j, %j opens a block whose statements fail", (answered, begin) => {
     const rest = ["Q SELECT n FROM t", `Q ${write}`, "Q ROLLBACK"];
-    expect(statusesOf(answered, begin)).toBe("E");
-    expect(statusesOf(answered, [...begin, ...rest])).toBe("EEEI");
+    expect(statusesOf(answered, [...begin, ...rest])).toBe("TEEI");
   });
 });

@@ -68,6 +68,13 @@ export interface SessionContext {
   dropStalled(): void;
   /** The stalled message fails for a reason of pgpool. Must precede `dropStalled`. */
   onStalledRejected(): void;
+  /**
+   * If the stalled message is part of a BEGIN, saves the error for the block's first statement and
+   * returns true. The message must then be retried.
+   */
+  deferRejection(error: Uint8Array): boolean;
+  /** Whether the client is in a block whose BEGIN pgpool rejected. */
+  readonly hasFailedBegin: boolean;
   readonly ended: boolean;
   /** The session state on the servers. */
   readonly stateLevel: SessionStateLevel;

@@ -213,7 +213,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   get hasFailedBegin(): boolean {
-    return this.#failedBegin?.isOpen === true;
+    return this.failedBeginStatus !== undefined;
+  }
+
+  get failedBeginStatus(): number | undefined {
+    return this.#failedBegin?.status;
   }
 
   get segmentState(): SegmentState {
@@ -544,6 +548,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined {
     if (this.#queries.hasUnsentParts) return undefined;
+    if (this.responses.empty) this.#failedBegin?.onError();
     return rejectStatement(this, this.#extended, this.#queries, message, error);
   }
 
@@ -601,6 +606,13 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     if (stalled === undefined) return;
     this.#failedBegin ??= new FailedBegin(this, this.#extended, this.#queries);
     this.#failedBegin.onRejected(stalled);
+  }
+
+  deferRejection(error: Uint8Array): boolean {
+    const { stalled } = this.stream;
+    if (stalled === undefined) return false;
+    this.#failedBegin ??= new FailedBegin(this, this.#extended, this.#queries);
+    return this.#failedBegin.defer(stalled, error);
   }
 
   rejectWaiting(type: number, error: Uint8Array): boolean {

@@ -61,7 +61,7 @@ test(
       canceller.send(cancelRequest(key.pid, key.secret));
       const status = (await client.until("Z")).at(-1)?.body.toString();
       await Promise.all([canceller.closed(), holder.rows("COMMIT")]);
-      if (status === "E") {
+      if (status !== "I") {
         client.send(write, extended("COMMIT"));
         let tags: readonly string[] = [];
         while (tags.length === 0) ({ tags } = gatherResult(await client.until("Z")));
@@ -72,17 +72,17 @@ test(
       return status;
     };
     for (const begin of [simple("BEGIN"), extended("BEGIN"), prepared]) {
-      expect(await cancelled([begin], [])).toBe("E");
-      expect(await cancelled([begin, write], [])).toBe("E");
-      expect(await cancelled([begin], [write])).toBe("E");
+      expect(await cancelled([begin], [])).toBe("T");
+      expect(await cancelled([begin, write], [])).toBe("T");
+      expect(await cancelled([begin], [write])).toBe("T");
     }
     for (const sql of ["start transaction", "/* app */ BEGIN"])
-      expect(await cancelled([simple(sql), write], [])).toBe("E");
+      expect(await cancelled([simple(sql), write], [])).toBe("T");
     expect(await cancelled([write, simple("SELECT 1")], [])).toBe("I");
-    expect(await cancelled([closeStatement("none"), prepared, write], [])).toBe("E");
-    expect(await cancelled([bind("begin"), execute()], [sync])).toBe("E");
+    expect(await cancelled([closeStatement("none"), prepared, write], [])).toBe("T");
+    expect(await cancelled([bind("begin"), execute()], [sync])).toBe("T");
     expect(await holder.rows(`TABLE ${user}`)).toEqual([]);
-    expect(await cancelled([prepared], [write], true)).toBe("E");
+    expect(await cancelled([prepared], [write], true)).toBe("T");
   }),
 );
 

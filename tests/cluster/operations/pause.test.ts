@@ -173,7 +173,7 @@ test(
 );
 
 test(
-  "canceling a BEGIN that waits for an internal query fails only its transaction",
+  "canceling a BEGIN that waits for an internal query leaves a block that can be ended",
   withFixture({}, async ({ primary, pgpool, connect, operator }) => {
     const login = { user: "postgres", database: "test" };
     const watcher = await connect(console);
@@ -195,8 +195,8 @@ test(
       await canceller.closed();
       await locker.rows("COMMIT");
       const response = async () => gatherResult(await client.until("Z"));
-      expect(await response()).toMatchObject({ errors: [{ C: "57014" }], status: "E" });
-      expect(await response()).toMatchObject({ tags: ["ROLLBACK"], status: "I" });
+      expect(await response()).toMatchObject({ tags: ["BEGIN"], status: "T" });
+      expect(await response()).toMatchObject({ tags: ["COMMIT"], status: "I" });
       await paused;
     });
   }),

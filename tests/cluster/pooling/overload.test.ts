@@ -89,8 +89,7 @@ test.each([1, 2])(
     ]) {
       client.send(...["BEGIN", insert, "ROLLBACK"].flatMap(request));
       const errors = [await nextErrors(client), await nextErrors(client), await nextErrors(client)];
-      // With a standby, BEGIN is deferred.
-      expect(errors).toEqual(count === 1 ? [["53300"], ["25P02"], []] : [[], ["53300"], []]);
+      expect(errors).toEqual([[], ["53300"], []]);
     }
     client.send(...["BEGIN", insert, "COMMIT"].flatMap(execute), sync, query("ROLLBACK"));
     expect(await nextErrors(client)).toEqual(["53300"]);

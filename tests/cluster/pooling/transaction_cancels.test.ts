@@ -192,6 +192,32 @@ test("a statement cancelled in a transaction leaves the wait queue", async () =>
   await client.terminate();
 });
 
+test.each(["query", "extended"] as const)(
+  "a BEGIN that is canceled in the wait queue succeeds, and the next statement fails (%s)",
+  async (protocol) => {
+    await using own = new Scope();
+    const single = await Pgpool.create(own, {
+      backends: [primary],
+      config: { pool_mode: "transaction", default_pool_size: 1 },
+    });
+    await single.untilServing();
+    const { client, cancel } = await cancellable(single);
+    await RawClient.session(single.tcp, login, async (holder) => {
+      await holder.rows("BEGIN; SELECT 1");
+      const begun = client[protocol]("BEGIN");
+      const waiters = async () => (await holder.rows("SHOW pool_server_pools"))[0]?.["waiting"];
+      await eventually(waiters, (count) => count === "1");
+      await cancel();
+      expect(await begun).toMatchObject({ errors: [], tags: ["BEGIN"], status: "T" });
+      expect(await waiters()).toBe("0");
+      const failed = await client[protocol]("INSERT INTO t VALUES (3)");
+      expect(failed).toMatchObject({ errors: [{ C: "57014" }], status: "E" });
+      expect((await client[protocol]("ROLLBACK")).status).toBe("I");
+    });
+    await client.terminate();
+  },
+);
+
 describe.each(["session", "transaction"])("with pool_mode = %s", (pool_mode) => {
   test.each(["terminate", "destroy"] as const)(
     "a cancel request aborts the statement of a client that disconnected with %s()",

@@ -72,9 +72,13 @@ export class WaitingMessage {
     if (!session.ended && session.responses.empty) session.ports.leases?.inspectNow();
   }
 
-  /** Fails the waiting message. Returns false for a Sync, which keeps waiting. */
+  /**
+   * Fails the waiting message or, if that is a BEGIN, the statement after it. Returns false for a
+   * Sync, which keeps waiting.
+   */
   reject(type: number, error: Uint8Array): boolean {
     if (type === FRONTEND.Sync) return false;
+    if (this.#session.deferRejection(error)) return true;
     this.#session.onStalledRejected();
     this.#session.dropStalled();
     if (type === FRONTEND.Query || type === FRONTEND.FunctionCall) this.#queries.reject(error);

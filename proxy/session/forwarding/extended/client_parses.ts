@@ -284,7 +284,7 @@ export class ClientParses {
 }
 
 /** The Parse of a BEGIN that a standby accepts: without READ WRITE and SERIALIZABLE. */
-function standbyParse(name: string, analysis: StatementAnalysis): Uint8Array | undefined {
+export function standbyParse(name: string, analysis: StatementAnalysis): Uint8Array | undefined {
   const sql = otherNodesSql(analysis);
   if (sql === undefined) return undefined;
   return parseOf(name, sql);

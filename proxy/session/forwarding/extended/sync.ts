@@ -13,10 +13,13 @@ export function observe(
   for (const link of nodes.begun(links)) observer.toNode(link.id, statement);
 }
 
-/** Whether a no-op Sync would have to wait for a new primary or a pooled connection. */
-function wouldWait({ ports, primaryLink, responses, transaction }: SessionContext): boolean {
+/** Whether a no-op Sync may have to wait for a new primary or a pooled connection. */
+function wouldWait(session: SessionContext): boolean {
+  const { ports, primaryLink, responses, transaction } = session;
   if (!responses.empty || transaction.isOpen) return false;
-  return primaryLink.lost || ports.leases?.isFree(primaryLink.id) === true;
+  if (primaryLink.lost || session.hasFailedBegin) return true;
+  // A canceled statement leaves the wait queue only after the messages behind it are handled.
+  return ports.leases?.isFree(primaryLink.id) === true || ports.leases?.isWaiting === true;
 }
 
 /** Ends the segment on its nodes. */

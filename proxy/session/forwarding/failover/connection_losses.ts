@@ -23,7 +23,11 @@ import {
 import type { SessionContext } from "../context.ts";
 import { headOf } from "../responses/node_queue.ts";
 import type { LossResult } from "../responses/pending_queue.ts";
-import { analysisOfPending, isEndPending } from "../responses/pending_statements.ts";
+import {
+  analysisOfPending,
+  followsPendingEnd,
+  isEndPending,
+} from "../responses/pending_statements.ts";
 import { connectionLost, isCompletedBegin, LostServer, standbyLost } from "./lost_server.ts";
 import { retryAfterLoss } from "./read_retry.ts";
 import { DIVERGED } from "./retiring_nodes.ts";
@@ -246,6 +250,7 @@ export class ConnectionLosses {
       reason: message,
       hasBegun: () =>
         session.transaction.status !== "I" || isCompletedBegin(session.responses.at(0)),
+      followsEnd: (pending) => followsPendingEnd(session.responses, pending),
       closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#deliverSynthetic(link, bytes),
       soon: (task) => session.ports.soon(task),

@@ -2,6 +2,9 @@
  * Emulates a lost primary. It responds to pending statements and the rest of the transaction as
  * PostgreSQL does in an aborted transaction, so the client learns what was lost. The session then
  * moves to another server, unless session state was lost too.
+ *
+ * A BEGIN succeeds, and the next statement reports the loss: drivers send no ROLLBACK after a failed
+ * BEGIN.
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
@@ -19,7 +22,13 @@ import { fieldOf } from "../../protocol/server_frames.ts";
 import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
 import { isQueryMarker } from "../responses/subjects.ts";
-import { ackOf, EmulatedServer, type EmulationOptions } from "../transactions/emulated_server.ts";
+import {
+  ackOf,
+  beginComplete,
+  EmulatedServer,
+  type EmulationOptions,
+  isStandaloneBegin,
+} from "../transactions/emulated_server.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(
@@ -51,14 +60,19 @@ interface LossOptions extends EmulationOptions {
   readonly reason: string;
   /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
+  /** Whether a COMMIT or ROLLBACK before this message is still pending on another node. */
+  readonly followsEnd: (pending: PendingResponse) => boolean;
   /** Ends the open segment with an internal Sync. */
   readonly closeSegment: () => void;
 }
 
 export class LostServer extends EmulatedServer {
   readonly #loss: LossOptions;
-  /** Whether the present request would have opened a transaction block. */
-  #expectsBlock = false;
+  /**
+   * The block that the current request opens. `begun`: its BEGIN succeeded, and no error followed.
+   * `failed`: the BEGIN or a later message failed or was skipped.
+   */
+  #newBlock: "none" | "begun" | "failed" = "none";
   /** Whether the server may have ended the block, and so have committed later requests. */
   #mayHaveEnded = false;
   /** Whether the client has yet to end the lost transaction. Undefined until the first response. */
@@ -85,14 +99,16 @@ export class LostServer extends EmulatedServer {
 
   /** Records a statement skipped after an earlier error in its request. */
   skipped(analysis: StatementAnalysis): void {
-    this.#expectsBlock = !mayEnd(analysis) && (this.#expectsBlock || beginsTransaction(analysis));
+    if (mayEnd(analysis)) this.#newBlock = "none";
+    else if (beginsTransaction(analysis)) this.#newBlock = "failed";
   }
 
   protected responseTo(pending: PendingResponse): Uint8Array | undefined {
     if (this.#state === "waiting") return undefined;
     if (this.#inTransaction === undefined) {
       this.#inTransaction = this.link.status !== IDLE;
-      this.#expectsBlock = !this.#inTransaction && this.#loss.hasBegun();
+      if (!this.#inTransaction && this.#loss.hasBegun())
+        this.#newBlock = this.#loss.followsEnd(pending) ? "failed" : "begun";
     }
     return this.#respond(pending);
   }
@@ -120,10 +136,24 @@ export class LostServer extends EmulatedServer {
   /** A plain COMMIT ends its transaction also when it fails, as drivers send no ROLLBACK then. */
   #prepare(pending: PendingResponse): Uint8Array {
     const failsAtExecute = !pending.interrupted && endingOf(pending) !== undefined;
-    if (failsAtExecute || !this.#fails(pending)) return ackOf(pending);
+    if (failsAtExecute || !this.#fails(pending) || this.#beginsNext) return ackOf(pending);
     const failure = this.#failure(pending);
     if (this.#endsNext) this.#inTransaction = false;
     return failure;
+  }
+
+  /** Whether the client's next messages, as far as they have arrived, only open a block. */
+  get #beginsNext(): boolean {
+    for (const pending of this.#restOfRequest()) {
+      if (pending.kind === "Close" || pending.visibility === "nothing") continue;
+      if (!this.#opensBlock(pending)) return false;
+      if (pending.kind === "Execute") break;
+    }
+    return true;
+  }
+
+  #opensBlock(pending: PendingResponse): boolean {
+    return !this.#inTransaction && !pending.failed && isStandaloneBegin(analysisOfPending(pending));
   }
 
   /** Whether the client's next messages do nothing but execute a COMMIT or ROLLBACK. */
@@ -138,6 +168,7 @@ export class LostServer extends EmulatedServer {
 
   /** Work since the last Sync is lost, even though each message succeeded. */
   #sync(pending: PendingResponse): Uint8Array {
+    if (this.#newBlock === "begun" && !pending.failed) return this.#ready(); // it commits nothing
     const isUnreported = this.#inTransaction && this.#state === "unreported";
     const fails = pending.interrupted || this.#hasUncommittedWork || isUnreported;
     const isVisible = pending.visibility !== "nothing";
@@ -147,22 +178,35 @@ export class LostServer extends EmulatedServer {
   }
 
   #ready(): Uint8Array {
+    const hasBegun = this.#newBlock === "begun" && !this.link.skipping;
     // Statements after a lost BEGIN must fail, or the next server would autocommit them.
-    if (this.#expectsBlock) this.#inTransaction = true;
-    this.#hasUncommittedWork = this.#expectsBlock = false;
+    if (this.#newBlock !== "none") this.#inTransaction = true;
+    this.#newBlock = "none";
+    this.#hasUncommittedWork = false;
+    if (hasBegun) return readyForQuery("T");
     return readyForQuery(this.#inTransaction ? "E" : "I");
   }
 
   #execute(pending: PendingResponse): Uint8Array {
+    if (this.#opensBlock(pending)) return this.#openBlock(pending);
     const fails = this.#fails(pending);
     const response = fails ? this.#failure(pending) : rolledBack;
     if (endingOf(pending) === undefined) return response;
     this.#inTransaction = false;
     if (fails) return response;
-    this.#hasUncommittedWork = this.#expectsBlock = false;
+    this.#newBlock = "none";
+    this.#hasUncommittedWork = false;
     // The rest of the segment is another transaction, which the next primary can run.
     if (this.link.inSegment && this.link.queue.size === 1) this.#loss.closeSegment();
     return response;
+  }
+
+  #openBlock(pending: PendingResponse): Uint8Array {
+    this.#newBlock = "begun";
+    this.#state = "unreported"; // an earlier error was about another transaction
+    // The server may have sent the CommandComplete of a Query, but no ReadyForQuery.
+    if (pending.completed > 0) return new Uint8Array(0);
+    return beginComplete(analysisOfPending(pending) as StatementAnalysis);
   }
 
   /**
@@ -184,6 +228,7 @@ export class LostServer extends EmulatedServer {
   #failure(pending: PendingResponse): Uint8Array {
     const analysis = analysisOfPending(pending);
     const hint = pending.interrupted && this.#mayHaveCommitted() ? unknownOutcome : undefined;
+    if (this.#newBlock === "begun") this.#newBlock = "failed";
     this.#recordSkipped();
     const isKnown =
       this.#state !== "unreported" && !pending.interrupted && endingOf(pending) === undefined;

@@ -63,8 +63,8 @@ export interface ResponseEvents {
   readonly effects: EffectEvents;
   /** Whether the session ends when a request leaves a transaction block open. */
   readonly rejectsBlocks: boolean;
-  /** Whether the client is in a failed transaction that no server knows. */
-  readonly hasFailedBegin: boolean;
+  /** The status of the client's block if pgpool rejected its BEGIN, so that no server has it. */
+  readonly failedBeginStatus: number | undefined;
   /** Either this node or the main node failed, but not both. `hasFailed`: it was this one. */
   diverged(link: NodeLink, hasFailed: boolean): void;
   /** The node sent an invalid message, so its connection is unusable. */

@@ -3,7 +3,7 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isOnlyControl } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
+import { endsWithoutChain, mayEnd } from "../../protocol/transaction_ends.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
 import { subjectOf } from "./subjects.ts";
@@ -34,6 +34,15 @@ export function pendingBeforeControl(responses: PendingQueue): StatementAnalysis
     if (analysis !== undefined && !isOnlyControl(analysis)) return analysis;
   }
   return undefined;
+}
+
+/** Whether a statement that may end the transaction is pending before `later`. */
+export function followsPendingEnd(responses: PendingQueue, later: PendingResponse): boolean {
+  for (let i = 0, each = responses.at(0); each && each !== later; each = responses.at(++i)) {
+    const analysis = executedAnalysis(each);
+    if (analysis !== undefined && mayEnd(analysis)) return true;
+  }
+  return false;
 }
 
 /**

@@ -301,11 +301,13 @@ export class Responses extends PendingQueue {
 
   /** The error replaces ReadyForQuery, or the driver would report a successful BEGIN. */
   #isRejected(status: number): boolean {
-    return status !== IDLE && this.events.rejectsBlocks && !this.events.hasFailedBegin;
+    const { events } = this;
+    return status !== IDLE && events.rejectsBlocks && events.failedBeginStatus === undefined;
   }
 
   #statusAt(pending: PendingResponse | undefined): number {
-    if (this.events.hasFailedBegin) return FAILED;
+    const { failedBeginStatus } = this.events;
+    if (failedBeginStatus !== undefined) return failedBeginStatus;
     const { reportedStatus } = this.#transaction;
     // The transaction will fail on the remaining nodes.
     return pending?.hasLostPart === true && reportedStatus === "T"

@@ -25,7 +25,13 @@ import {
 import { endOfFrame } from "../../protocol/server_frames.ts";
 import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
-import { ackOf, beginComplete, EmulatedServer, type EmulationOptions } from "./emulated_server.ts";
+import {
+  ackOf,
+  beginComplete,
+  committed,
+  EmulatedServer,
+  type EmulationOptions,
+} from "./emulated_server.ts";
 
 /** In bytes. Beyond this, a connection is acquired. */
 const BUFFER_SIZE_MAX = 8 * 1024;
@@ -184,7 +190,6 @@ const runUnnamed = runMessagesOf("");
 const empty = new Uint8Array(0);
 /** The command tag is never read. */
 const done = commandComplete("SET");
-const committed = commandComplete("COMMIT");
 
 export function messagesIn(bytes: Uint8Array): Uint8Array[] {
   const messages: Uint8Array[] = [];

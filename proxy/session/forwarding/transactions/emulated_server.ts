@@ -2,6 +2,7 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { commandComplete } from "../../../../core/wire/backend.ts";
+import { beginsTransaction } from "../../protocol/effects.ts";
 import {
   bindComplete,
   closeComplete,
@@ -14,6 +15,11 @@ import { Prepared } from "../../statements/statements.ts";
 
 const begun = commandComplete("BEGIN");
 const started = commandComplete("START TRANSACTION");
+export const committed = commandComplete("COMMIT");
+
+/** Whether the text is a BEGIN and nothing else. */
+export const isStandaloneBegin = (analysis: StatementAnalysis | undefined): boolean =>
+  analysis !== undefined && beginsTransaction(analysis) && !analysis.multiStatement;
 
 /** The CommandComplete of BEGIN or START TRANSACTION. */
 export function beginComplete({ statement }: StatementAnalysis): Uint8Array {

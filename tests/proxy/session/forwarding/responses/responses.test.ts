@@ -18,7 +18,7 @@ const quiet: ResponseEvents = {
     onNotification() {},
   },
   rejectsBlocks: false,
-  hasFailedBegin: false,
+  failedBeginStatus: undefined,
   diverged() {},
   onInvalidMessage() {},
   onUnreplicatedCommit: () => false,
