@@ -59,12 +59,17 @@ export const calledInTree = (tree: string): string =>
 export const mayChangeSession = (tree: string): string =>
   containsAny(tree, [SET_CONFIG, ...untrackedPrefixes]);
 
+/** CURRENT_DATE to LOCALTIMESTAMP(n), and FOR UPDATE or FOR SHARE. */
+const transactionState = "[{]SQLVALUEFUNCTION :op [0-8] |:hasForUpdate true";
+
 /** What a tree has. A default with a `column_reference` is a generated column. */
-export type TreeTrait = "current_query" | "column_reference";
+export type TreeTrait = "current_query" | "column_reference" | "transaction_state";
 
 /** An SQL expression: an array of `TreeTrait`s. `kind` must be a column with the `CodeKind`. */
 export const traitsOfTree = (tree: string): string => `array_remove(ARRAY[
   CASE WHEN ${containsAny(tree, [call(817)])} THEN 'current_query' END,
+  CASE WHEN kind <> 'default' AND (${containsAny(tree, ["{SQLVALUEFUNCTION", ":hasForUpdate true"])})
+    AND ${tree} ~ '${transactionState}' THEN 'transaction_state' END,
   CASE WHEN kind = 'default' AND ${containsAny(tree, ["{VAR "])} THEN 'column_reference' END], NULL)`;
 
 /** An SQL condition: `analyzeTree` may find something. Much quicker than a regular expression. */

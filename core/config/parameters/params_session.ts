@@ -781,6 +781,14 @@ export const poolingParams = {
     brief:
       "Prepare repeated simple and unnamed statements in transaction pooling; on if started from URLs",
   },
+  lazy_transactions: {
+    type: "bool",
+    initial: false,
+    context: "reload",
+    since: "0.7",
+    brief:
+      "In transaction pooling, a READ COMMITTED block that has only read releases its connection",
+  },
   max_prepared_statements: {
     type: "int",
     initial: 200,

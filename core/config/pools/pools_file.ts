@@ -102,6 +102,7 @@ const DATABASE_OPTIONS = {
   max_db_client_connections: COUNT,
   server_lifetime: SECONDS,
   query_wait_timeout: OPTIONAL_SECONDS,
+  lazy_transactions: oneOf(["on", "off"] as const),
   connect_query: TEXT,
   client_encoding: TEXT,
   datestyle: TEXT,
@@ -120,6 +121,7 @@ const USER_OPTIONS = {
   idle_transaction_timeout: SECONDS,
   transaction_timeout: SECONDS,
   client_idle_timeout: SECONDS,
+  lazy_transactions: oneOf(["on", "off"] as const),
 };
 
 const PEER_OPTIONS = { host: HOST, port: PORT, pool_size: COUNT };

@@ -57,6 +57,7 @@ export type PoolSettings = {
   readonly transactionTimeoutMs: number;
   /** Overrides client_idle_limit. */
   readonly clientIdleTimeoutMs: number | undefined;
+  readonly hasLazyTransactions: boolean;
   readonly connectQuery: string;
   /** By lowercase parameter name. */
   readonly startupSettings: ReadonlyMap<string, string>;
@@ -88,6 +89,7 @@ export function resolvePool(
   const { dbname = name, user = clientUser } = entry;
   const userEntry = pools?.users.get(user) ?? NO_OPTIONS;
   const clientEntry = pools?.users.get(clientUser) ?? NO_OPTIONS;
+  const lazy = userEntry.lazy_transactions ?? entry.lazy_transactions;
   const authName = entry.auth_dbname ?? config.auth_dbname;
   return {
     name,
@@ -110,6 +112,7 @@ export function resolvePool(
       clientEntry.max_user_client_connections || config.max_user_client_connections,
     clientIdleTimeoutMs:
       toMs(clientEntry.client_idle_timeout || config.client_idle_timeout) || undefined,
+    hasLazyTransactions: lazy === undefined ? config.lazy_transactions : lazy === "on",
     connectQuery: entry.connect_query ?? "",
     startupSettings: startupSettingsOf(entry),
     authUser: entry.auth_user ?? config.auth_user,

@@ -1,8 +1,13 @@
 /**
- * The optional monitors of a client's traffic: statement timing and timeouts. Each exists only if
- * the configuration needs it, since it scans every response.
+ * The optional monitors of a client's traffic: statement timing, lazy transactions and timeouts.
+ * Each exists only if the configuration needs it, since it scans responses.
  */
+
+import { replicates } from "../../../core/base/state.ts";
+import type { PoolSettings } from "../../../core/config/pools/resolve.ts";
+import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
 import type { ByteSink } from "../../session/protocol/pending_response.ts";
+import type { Meter } from "../../stats/meter.ts";
 import type { EngineServices } from "../engine_services.ts";
 import { resolveRequest } from "../login/pool_request.ts";
 import {
@@ -11,35 +16,54 @@ import {
   type TrackedClient,
 } from "../tracking/statement_tracker.ts";
 import { ClientTimeouts, hasTimeout, type TimedClient } from "./client_timeouts.ts";
+import { type LazyClient, LazyTransactions } from "./lazy_transactions.ts";
+
+type MonitoredClient = TimedClient &
+  TrackedClient &
+  LazyClient & { readonly leases: ClientLeases | undefined; readonly meter: Meter };
 
 export class ClientMonitors {
-  readonly #client: TimedClient & TrackedClient;
+  readonly #client: MonitoredClient;
   readonly #engine: EngineServices;
   /** Undefined until a timeout is configured. */
   timeouts: ClientTimeouts | undefined;
   /** Undefined unless statements are timed. */
   tracker: StatementTracker | undefined;
   #isTrackerStale = false;
+  /** Undefined until `lazy_transactions` is on. */
+  lazy: LazyTransactions | undefined;
+  #isLazyMissing = false;
 
-  constructor(client: TimedClient & TrackedClient, engine: EngineServices) {
+  constructor(client: MonitoredClient, engine: EngineServices) {
     this.#client = client;
     this.#engine = engine;
     if (this.#needsTracker) this.tracker = new StatementTracker(client, engine);
   }
 
-  /** Responses pass through the tracker, then the timeouts, then the socket. */
+  /** Responses pass through the tracker, the lazy block, the timeouts and then the socket. */
   get sink(): ByteSink {
-    return this.tracker ?? this.timeouts ?? this.#client.conn;
+    return this.tracker ?? this.afterTracker;
+  }
+
+  get afterTracker(): ByteSink {
+    return this.lazy ?? this.timeouts ?? this.#client.conn;
   }
 
   onClientData(): void {
     this.timeouts?.onClientData();
-    if (this.#isTrackerStale) this.#updateTracker();
+    if (this.#isTrackerStale) this.#betweenRequests(() => this.#updateTracker());
+    if (this.#isLazyMissing) this.#betweenRequests(() => this.#addLazy());
   }
 
   /** Called once the session exists, and after each reload. */
   applyConfig(): void {
-    this.#updateTimeouts();
+    const { config, state } = this.#engine;
+    const { request, leases } = this.#client;
+    const { pool, replication } = resolveRequest(config, request.client) ?? request;
+    this.#updateTimeouts(pool, replication);
+    const isLazy = pool.hasLazyTransactions && leases?.mode === "transaction" && !replicates(state);
+    if (this.lazy !== undefined) this.lazy.isEnabled = isLazy;
+    this.#isLazyMissing = isLazy && this.lazy === undefined;
     this.#isTrackerStale = this.#needsTracker !== (this.tracker !== undefined);
   }
 
@@ -47,25 +71,44 @@ export class ClientMonitors {
     return needsTracker(this.#engine.config) && !this.#client.request.replication;
   }
 
-  /** Tracking must start between requests, so a reload takes effect at the next one. */
-  #updateTracker(): void {
+  /** Continues the block of a client that has moved here, even if this pool has the option off. */
+  inherit({ lazy }: ClientMonitors): void {
+    if (lazy?.block.isOpen !== true) return;
+    this.#addLazy();
+    this.#client.session.requests.refreshClientSink();
+    this.lazy?.block.inherit(lazy.block);
+  }
+
+  /** A monitor must start between requests, so a reload takes effect at the next one. */
+  #betweenRequests(change: () => void): void {
     const { session } = this.#client;
     if (session.busy) return;
     session.run(() => {
       const { requests, stream } = session;
       if (stream.hasUnhandled || stream.isMidMessage || requests.expects !== "request") return;
       if (requests.segmentState !== "closed" || !requests.refreshClientSink()) return;
-      this.tracker = this.#needsTracker
-        ? new StatementTracker(this.#client, this.#engine)
-        : undefined;
-      this.#isTrackerStale = false;
+      change();
       requests.refreshClientSink();
     });
   }
 
-  #updateTimeouts(): void {
-    const { pool, replication } =
-      resolveRequest(this.#engine.config, this.#client.request.client) ?? this.#client.request;
+  #updateTracker(): void {
+    this.tracker = this.#needsTracker
+      ? new StatementTracker(this.#client, this.#engine)
+      : undefined;
+    this.#isTrackerStale = false;
+  }
+
+  #addLazy(): void {
+    const { leases, meter } = this.#client;
+    if (leases === undefined) return;
+    this.lazy = new LazyTransactions(this.#client, leases);
+    this.lazy.isEnabled = this.#isLazyMissing;
+    this.#isLazyMissing = false;
+    meter.interpose(this.lazy);
+  }
+
+  #updateTimeouts(pool: PoolSettings, replication: boolean): void {
     if (this.timeouts !== undefined) this.timeouts.settings = pool;
     else if (hasTimeout(pool) && !replication) {
       this.timeouts = new ClientTimeouts(this.#client, this.#engine, pool);

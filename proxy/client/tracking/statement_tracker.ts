@@ -24,7 +24,7 @@ import { type Call, type CallListener, PendingCalls, requestPrefixSize } from ".
 
 export interface TrackedClient {
   readonly conn: ByteSink;
-  readonly monitors: { readonly timeouts: ByteSink | undefined };
+  readonly monitors: { readonly afterTracker: ByteSink };
   readonly request: StartupRequest;
   readonly session: Session;
   readonly source: ClientSource;
@@ -250,8 +250,7 @@ export class StatementTracker implements CallTracker, CallListener, ByteSink {
 
   send(bytes: Uint8Array): boolean {
     this.#responses.push(this.#calls, bytes);
-    const { monitors, conn } = this.#client;
-    return (monitors.timeouts ?? conn).send(bytes);
+    return this.#client.monitors.afterTracker.send(bytes);
   }
 
   pause(): void {

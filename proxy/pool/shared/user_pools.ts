@@ -28,6 +28,7 @@ import { IdentityReplaced, type ReplacedObject, type Role } from "../../server/l
 import { isDenied, isTooManyConnections } from "../../server/login_refused.ts";
 import { noSettings, type SessionSettings } from "../../server/session_settings.ts";
 import type { Meters } from "../../stats/meter.ts";
+import { BlockDefaultsCache } from "../../transactions/block_defaults.ts";
 import { isSameAccess, type LoginInfo, UNVERIFIABLE_TTL_MS } from "../access_validator.ts";
 import type { Gate } from "../gate.ts";
 import type { Borrower } from "./borrower.ts";
@@ -120,6 +121,7 @@ type AcquireOptions = Pick<Borrower, "hasPriority" | "isBackground" | "isPoll">;
 
 export class UserPools {
   readonly state: PoolState;
+  readonly blockDefaults: BlockDefaultsCache;
   /** The database name that clients use. `user` and `database` are the server's names. */
   readonly name: string;
   /** As resolved for the first client. */
@@ -174,6 +176,9 @@ export class UserPools {
       withConnection: (node, settings, work) =>
         deps.withBackgroundConnection(this, node, settings, work),
     });
+    this.blockDefaults = new BlockDefaultsCache(deps.engine.steadyClock, (...args) =>
+      deps.withBackgroundConnection(this, ...args),
+    );
   }
 
   get role(): Role {

@@ -1,0 +1,97 @@
+/** The server settings that apply to a block, which pgpool must know before it keeps one off the servers. */
+import type { Clock } from "../../core/base/ports.ts";
+import type { NodeId } from "../../core/base/state.ts";
+import type { Backend } from "../server/backend.ts";
+import { queryRows } from "../server/backend_query.ts";
+import type { SessionSettings } from "../server/session_settings.ts";
+import { GenerationalCache } from "../util/generational_cache.ts";
+
+export type BlockDefaults = {
+  readonly isReadCommitted: boolean;
+  /** idle_in_transaction_session_timeout and transaction_timeout; 0 if disabled. */
+  readonly idleTimeoutMs: number;
+  readonly totalTimeoutMs: number;
+};
+
+/** Acquires a pooled connection with these settings for the duration of `work`. */
+type WithConnection = (
+  node: NodeId,
+  settings: SessionSettings,
+  work: (backend: Backend) => Promise<void>,
+) => Promise<void>;
+
+type Entry = {
+  defaults: BlockDefaults | undefined;
+  readAt: number;
+  requestedAt: number;
+  pending: Promise<void> | undefined;
+};
+
+const names = [
+  "default_transaction_isolation",
+  "idle_in_transaction_session_timeout",
+  "transaction_timeout",
+];
+const [isolation, ...timeouts] = names.map((name) => `pg_catalog.current_setting('${name}', true)`);
+const inSeconds = (value: string) => `pg_catalog.date_part('epoch', ${value}::pg_catalog.interval)`;
+const SQL = `SELECT ${isolation}, ${timeouts.map(inSeconds).join(", ")}`;
+
+/** A reload changes them without notice. */
+const REFRESH_INTERVAL_MS = 1000;
+const AGE_MAX_MS = 5000;
+const QUERY_TIMEOUT_MS = 1000;
+const KEYS_MAX = 100;
+
+/** One per pool. */
+export class BlockDefaultsCache {
+  readonly #clock: Clock;
+  readonly #withConnection: WithConnection;
+  /** By the client's own values of these settings. */
+  readonly #entries = new GenerationalCache<Entry>({ countMax: KEYS_MAX });
+
+  constructor(clock: Clock, withConnection: WithConnection) {
+    this.#clock = clock;
+    this.#withConnection = withConnection;
+  }
+
+  /** A promise while they are queried. Undefined if that has failed. */
+  of(
+    node: NodeId,
+    settings: SessionSettings,
+  ): BlockDefaults | Promise<BlockDefaults | undefined> | undefined {
+    const key = names.map((name) => settings.values.get(name)).join("\0");
+    const never = Number.NEGATIVE_INFINITY;
+    let entry = this.#entries.get(key);
+    if (entry === undefined) {
+      entry = { defaults: undefined, readAt: never, requestedAt: never, pending: undefined };
+      this.#entries.set(key, entry);
+    }
+    if (this.#clock() - entry.requestedAt >= REFRESH_INTERVAL_MS)
+      entry.pending ??= this.#refresh(entry, node, settings);
+    return this.#current(entry) ?? this.#whenRead(entry);
+  }
+
+  #current({ defaults, readAt }: Entry): BlockDefaults | undefined {
+    return this.#clock() - readAt < AGE_MAX_MS ? defaults : undefined;
+  }
+
+  #whenRead(entry: Entry): Promise<BlockDefaults | undefined> | undefined {
+    return entry.pending?.then(() => this.#current(entry));
+  }
+
+  async #refresh(entry: Entry, node: NodeId, settings: SessionSettings): Promise<void> {
+    entry.requestedAt = this.#clock();
+    const read = async (backend: Backend) => {
+      const [[level, idle = 0, total = 0] = []] = await queryRows(backend, SQL, QUERY_TIMEOUT_MS);
+      entry.readAt = this.#clock();
+      entry.defaults = {
+        isReadCommitted: level === "read committed",
+        idleTimeoutMs: 1000 * Number(idle),
+        totalTimeoutMs: 1000 * Number(total),
+      };
+    };
+    // Clients report a lost or full server.
+    await this.#withConnection(node, settings, read).catch(() => {});
+    entry.pending = undefined;
+  }
+}

@@ -1,0 +1,123 @@
+/** Reads a session's responses for `LazyBlock`, and hides those to the block's own requests. */
+import { BACKEND } from "../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../core/wire/frame.ts";
+import { MessageTap, type TapListener } from "../../core/wire/message_tap.ts";
+import { cstringEnd, latin1Text } from "../session/protocol/messages.ts";
+import { concatenated } from "../session/protocol/partial_frame.ts";
+import { FAILED, IN_TRANSACTION } from "../session/protocol/pending_response.ts";
+import { endOfFrame } from "../session/protocol/server_frames.ts";
+
+/**
+ * `watch` reports each ReadyForQuery. `autocommit` also gives it the status of a block. `hide` does
+ * so for an internal request. `explain` replaces the next error with that of a hidden response.
+ */
+export type FilterMode = "pass" | "watch" | "autocommit" | "hide" | "explain";
+
+const noBytes: Uint8Array = new Uint8Array();
+
+export class ResponseFilter {
+  #mode: FilterMode = "pass";
+  readonly #onReady: (status: number) => void;
+  #tap: MessageTap<ResponseFilter> | undefined;
+  #hasFailed = false;
+  /** The distance of the status byte from the end of the current chunk; 0 if it has none. */
+  #statusFromEnd = 0;
+  /** The start of a message that must be read whole. */
+  #partial = noBytes;
+  /** The last error of a hidden response. */
+  #error: Uint8Array | undefined;
+  /** ParameterStatus messages of a rollback that the client does not know of, by name. */
+  #reverted: Map<string, Uint8Array> | undefined;
+  /** Whether hidden responses are those of a rollback, not of a replay. */
+  isReverting = false;
+
+  constructor(onReady: (status: number) => void) {
+    this.#onReady = onReady;
+  }
+
+  /** Must be called between responses, except for `pass` and an unchanged mode. */
+  set mode(mode: FilterMode) {
+    if (mode === "pass") this.#tap = undefined;
+    if (mode !== this.#mode) this.#hasFailed = false;
+    this.#mode = mode;
+  }
+
+  /** Returns the bytes for the client. */
+  read(chunk: Uint8Array): Uint8Array {
+    const mode = this.#mode;
+    if (mode === "pass") return chunk;
+    return mode === "hide" || mode === "explain" ? this.#readWhole(chunk) : this.#watch(chunk);
+  }
+
+  #watch(chunk: Uint8Array): Uint8Array {
+    this.#tap ??= new MessageTap(ResponseFilter.#listener);
+    this.#statusFromEnd = 0;
+    this.#tap.push(this, chunk);
+    if (this.#statusFromEnd === 0) return chunk;
+    const at = chunk.length - this.#statusFromEnd;
+    let bytes = chunk;
+    if (this.#mode === "autocommit") {
+      bytes = new Uint8Array(chunk);
+      bytes[at] = this.#hasFailed ? FAILED : IN_TRANSACTION;
+    }
+    this.#hasFailed = false;
+    this.#onReady(bytes[at] as number);
+    return bytes;
+  }
+
+  static readonly #listener: TapListener<ResponseFilter> = {
+    prefixSize: (type) => (type === BACKEND.ReadyForQuery ? 1 : 0),
+    onMessage(filter, type, bytes, from) {
+      if (type === BACKEND.ErrorResponse) filter.#hasFailed = true;
+      else if (type === BACKEND.ReadyForQuery) filter.#statusFromEnd = bytes.length - from;
+    },
+  };
+
+  #readWhole(chunk: Uint8Array): Uint8Array {
+    const bytes = concatenated([this.#partial, chunk]);
+    const visible: Uint8Array[] = [];
+    let at = 0;
+    while (at + HEADER_SIZE <= bytes.length && endOfFrame(bytes, at) <= bytes.length) {
+      const message = bytes.subarray(at, endOfFrame(bytes, at));
+      at += message.length;
+      visible.push(this.#mode === "hide" ? this.#hide(message) : this.#explain(message));
+      if (message[0] !== BACKEND.ReadyForQuery) continue;
+      const wasHidden = this.#mode === "hide";
+      this.mode = "pass";
+      this.#partial = noBytes;
+      if (wasHidden) this.#onReady(message[HEADER_SIZE] as number);
+      else this.#error = undefined;
+      return concatenated([...visible, bytes.subarray(at)]);
+    }
+    this.#partial = new Uint8Array(bytes.subarray(at));
+    return concatenated(visible);
+  }
+
+  #hide(message: Uint8Array): Uint8Array {
+    if (message[0] === BACKEND.ErrorResponse) this.#error = new Uint8Array(message);
+    if (message[0] !== BACKEND.ParameterStatus) return noBytes;
+    const name = latin1Text(message, HEADER_SIZE, cstringEnd(message, HEADER_SIZE, message.length));
+    if (!this.isReverting) return this.#reverted?.delete(name) ? noBytes : message;
+    this.#reverted ??= new Map();
+    this.#reverted.set(name, new Uint8Array(message));
+    return noBytes;
+  }
+
+  #explain(message: Uint8Array): Uint8Array {
+    return message[0] === BACKEND.ErrorResponse ? (this.takeError() ?? message) : message;
+  }
+
+  /** The error of a hidden response, unless the client has received it. */
+  takeError(): Uint8Array | undefined {
+    const error = this.#error;
+    this.#error = undefined;
+    return error;
+  }
+
+  /** The reports that the client must get when its block ends. */
+  takeReverted(): readonly Uint8Array[] {
+    const messages = [...(this.#reverted?.values() ?? [])];
+    this.#reverted = undefined;
+    return messages;
+  }
+}
