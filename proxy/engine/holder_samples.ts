@@ -61,6 +61,7 @@ function holderOf(borrower: Borrower, budget: Budget): Holder {
   return {
     state,
     pinReason: state === "pinned" ? (leases?.state.pinReason ?? "") : "",
+    hasOnlyRead: state === "idle_in_transaction" && couldBeLazy(borrower, borrower.host),
     application: printableLine(
       forDisplay(request.applicationName),
       APPLICATION_LENGTH_MAX,
@@ -70,6 +71,14 @@ function holderOf(borrower: Borrower, budget: Budget): Holder {
     clientUser: request.pool.clientUser,
     pid: source.pid,
   };
+}
+
+/** An estimate: the router counts a local setting as a write, and ignores a use of `now()`. */
+function couldBeLazy(lease: Lease, { session, leases, monitors }: Client): boolean {
+  if (leases?.mode !== "transaction" || lease.isPinned || monitors.lazy?.isEnabled) return false;
+  const { written, isolation } = session.run(() => session.router.transaction) ?? {};
+  const isReadCommitted = isolation === "read_committed" || isolation === "unknown";
+  return !session.router.rules.replicates && written === "nothing" && isReadCommitted;
 }
 
 function lastFingerprint({ recorder, session }: Client, node: NodeId, budget: Budget): Fingerprint {

@@ -13,6 +13,7 @@ import {
 import { totalCalls, type Workload } from "../view/workload.ts";
 import { blockCommandAdvice, describeHolders, dominantCause } from "./holders.ts";
 import { isBusyWithIsolation, isolationAdvice, isolationByPool } from "./isolation.ts";
+import { lazyTransactionsAdvice } from "./lazy_transactions.ts";
 import { codePinAdvice } from "./pins.ts";
 
 /** Smaller samples are dominated by migrations and manual queries. */
@@ -211,8 +212,12 @@ function poolAdvice(
   const congestion = congestionOf(pool);
   const clients = `user "${pool.user}" and database "${pool.database}"`;
   const name = `the pool of ${clients} on ${pool.server ?? `backend ${pool.node_id}`}`;
+  const evidence = [
+    ...describeHolders(holders, user),
+    lazyTransactionsAdvice(holders) ?? [],
+  ].flat();
   const advise = (message: string, fix: string): Advice[] => [
-    { impact: "load", message, fix: [...describeHolders(holders, user), fix].join("\n") },
+    { impact: "load", message, fix: [...evidence, fix].join("\n") },
   ];
   if (pinned > 0 && pinned >= size * (congestion ? CONGESTED_PINNED_SHARE_MIN : PINNED_SHARE_MIN)) {
     const reasons = pool.pin_reasons.slice(0, EXAMPLES_MAX).join(", ");

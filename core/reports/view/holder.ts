@@ -20,6 +20,8 @@ export type Holder = {
   readonly state: HolderState;
   /** Empty unless the state is `pinned`. */
   readonly pinReason: string;
+  /** An idle transaction that `lazy_transactions` would probably take off its connection. */
+  readonly hasOnlyRead?: boolean | undefined;
   /** The source. Its fields are empty, and `pid` is 0, if it is unknown, evicted or hidden. */
   readonly application: string;
   /** The last statement sent, without constants. */

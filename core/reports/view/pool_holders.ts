@@ -5,9 +5,10 @@ import { poolKey } from "./pool_usage.ts";
 import type { PoolHolder } from "./view.ts";
 
 export const holderKey = (of: PoolHolder): string =>
-  [poolKey(of), of.state, of.pinReason, of.clientUser, of.application, of.queryId || of.query].join(
-    "\0",
-  );
+  [
+    ...[poolKey(of), of.state, of.pinReason, of.hasOnlyRead === true],
+    ...[of.clientUser, of.application, of.queryId || of.query],
+  ].join("\0");
 
 export const totalSeconds = (holders: readonly HolderTime[]): number =>
   holders.reduce((sum, { seconds }) => sum + seconds, 0);

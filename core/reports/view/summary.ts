@@ -123,6 +123,7 @@ const holdersJson = (holders: readonly PoolHolder[], rowsMax: number): StatusSum
       seconds: Math.round(holder.seconds),
       share: holder.share,
       pin_reason: holder.pinReason || null,
+      only_read: holder.hasOnlyRead ?? false,
       application: holder.application || null,
       pid: holder.pid || null,
       query: holder.query || null,

@@ -68,6 +68,7 @@ const holderSchema = poolSchema
     seconds: count.describe("connection time in about the last ten minutes"),
     share: count.describe("of the pool's connection time, from 0 to 1"),
     pin_reason: z.string().nullable(),
+    only_read: z.boolean().describe("an idle transaction that lazy_transactions could release"),
     application: z.string().nullable(),
     pid: count.nullable().describe("one of the sampled clients"),
     query: z.string().nullable(),

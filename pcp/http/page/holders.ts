@@ -1,5 +1,6 @@
 /** Who held the connections of full pools. */
 
+import { lazyTransactionsAdvice } from "../../../core/reports/advice/lazy_transactions.ts";
 import type { Overview } from "../schema.ts";
 import { showDetails } from "./actions.ts";
 import type { BlockDialog } from "./blocks.ts";
@@ -21,6 +22,11 @@ const tones: Readonly<Record<Holder["state"], Tone>> = {
 
 export function renderHolders({ holders }: Overview, block: BlockDialog): void {
   byId("holders-section").hidden = holders.length === 0;
+  const advice = [...Map.groupBy(holders, poolOf)].flatMap(([pool, ofPool]) => {
+    const text = lazyTransactionsAdvice(ofPool);
+    return text === undefined ? [] : [h("p", { class: "note" }, `${pool}: ${text}`)];
+  });
+  replaceContent(byId("holders-advice"), ...advice);
   replaceContent(byId("holders"), table(columnsOf(block), holders));
 }
 

@@ -104,6 +104,36 @@ test("each holder is reported with its state, to authorized users only", async (
   expect(others).not.toContain("pg_sleep");
 });
 
+test("doctor recommends lazy_transactions for idle transactions that have only read", async () => {
+  await using scope = new Scope();
+  await primary.sql("CREATE TABLE visits (n int); GRANT ALL ON visits TO app");
+  const { pgpool, login } = await start(scope, {});
+  const [monitor, waiter] = [await login("monitor"), await login("app")];
+  const blocks = [
+    ["BEGIN", "TABLE visits"],
+    ["BEGIN READ ONLY", "TABLE visits"],
+    ["BEGIN", "INSERT INTO visits VALUES (1)", "TABLE visits"],
+    ["BEGIN ISOLATION LEVEL REPEATABLE READ", "TABLE visits"],
+  ];
+  for (const block of blocks) {
+    const client = await login("app");
+    // Repeated statements take the fast path.
+    for (let n = 0; n < 5; n++) for (const sql of [...block, "ROLLBACK"]) await client.rows(sql);
+    for (const sql of block) await client.rows(sql);
+  }
+  waiter.send(query("SELECT 1"));
+  await eventually(
+    () => monitor.rows("SHOW pool_holders"),
+    (rows) => Number(rows[0]?.["seconds"]) >= 8,
+    { deadlineMs: 30_000 },
+  );
+  const args = ["doctor", "-f", join(pgpool.dir, "pgpool.conf"), "-U", "monitor", "-d", "test"];
+  const { stdout } = await runCommand([ourBinary()?.path ?? "", ...args], {
+    env: { PGPASSWORD: "secret" },
+  });
+  expect(stdout).toMatch(/lazy_transactions = on would free about [45]\d%/);
+});
+
 test("the holders of all workers are listed", async () => {
   await using scope = new Scope();
   const { login } = await start(scope, { workers: 2, default_pool_size: 2 });

@@ -176,7 +176,7 @@ test("a block reads on a standby, and writes there after its promotion", async (
   await pooler.pcp(["detach_node", "0"]);
   await eventually(
     () => pooler.show("pool_nodes"),
-    (nodes) => nodes[1]?.role === "primary",
+    (nodes) => nodes[1]?.["role"] === "primary",
   );
   await client.rows("INSERT INTO t VALUES (current_setting('app.name'))");
   expect(await second.value("SELECT count(*) FROM t")).toBe("0");

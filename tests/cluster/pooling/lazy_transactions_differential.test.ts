@@ -187,7 +187,7 @@ class Observer {
       rows: rows.map((row) => row.map(numbered)),
       errors: errors.map(({ C, M }) => `${C} ${M}`),
       notices: notices.map(({ C, M }) => `${C} ${M}`),
-      timeZone: status === "E" ? undefined : this.#parameters.TimeZone === "Asia/Tokyo",
+      timeZone: status === "E" ? undefined : this.#parameters["TimeZone"] === "Asia/Tokyo",
       ...{ columns: errors.length > 0 ? [] : columns, tags, status },
     };
     if (status === "I") this.#times = [];
