@@ -22,9 +22,8 @@ import {
 import type { AttachedCode, Relation } from "./objects.ts";
 import { routingFactsOf } from "./routing_facts.ts";
 import type { StoredFunction } from "./stored_functions.ts";
+import { functionMayUseTime, treeMayUseTime } from "./transaction_time.ts";
 
-const timeFunctions: ReadonlySet<string> = new Set(["now", "transaction_timestamp", "age"]);
-const timeKeyword = /\b(?:current_(?:date|time|timestamp)|localtime(?:stamp)?)\b/i;
 const transactionSetting = /'transaction_/i;
 
 const cacheOf = derived(() => new WeakMap<StatementAnalysis, boolean>());
@@ -52,12 +51,14 @@ const isPlainSelect = (analysis: StatementAnalysis, sql: string): boolean =>
   analysis.settingChanges.length === 0 &&
   !analysis.needsPrimary &&
   !analysis.readsSessionState &&
-  !timeKeyword.test(sql) &&
+  !analysis.usesTransactionTime &&
   !hasRelativeTime(sql);
 
 function reachesOnlyMovable(model: DatabaseModel, analysis: StatementAnalysis): boolean {
   const { reads, functions: calls } = analysis.cache;
-  if (model.lacksCode || routingFactsOf(model).indirectCalls(analysis).length > 0) return false;
+  const { indirectCalls, indirectTimeCalls } = routingFactsOf(model);
+  if (model.lacksCode || indirectCalls(analysis).length > 0) return false;
+  if (indirectTimeCalls(analysis).length > 0) return false;
   if (reads.some(({ schema }) => schema !== undefined && isSystemSchema(schema))) return false;
   const called = calls.map((name) => model.functionsNamed(name));
   // An unknown function may be new. The model omits ordinary tables.
@@ -85,10 +86,10 @@ const usedByRead = (model: DatabaseModel, relation: Relation): Used =>
     : usedByCode(model, model.codeOfRead(relation));
 
 function usedByCode(model: DatabaseModel, attached: readonly AttachedCode[]): Used {
-  const isFixing = ({ traits, relations, properties }: AttachedCode) =>
-    traits.includes("transaction_state") ||
-    relations.some((oid) => oid < FIRST_USER_OID) ||
-    properties?.readSettings.some((name) => name?.startsWith("transaction_"));
+  const isFixing = (code: AttachedCode) =>
+    treeMayUseTime(code) ||
+    code.relations.some((oid) => oid < FIRST_USER_OID) ||
+    code.properties?.readSettings.some((name) => name?.startsWith("transaction_"));
   if (attached.some(isFixing)) return undefined;
   return attached.flatMap((code) => [
     ...model.functionsOf(code),
@@ -97,6 +98,7 @@ function usedByCode(model: DatabaseModel, attached: readonly AttachedCode[]): Us
 }
 
 function usedByCall(model: DatabaseModel, called: AnyFunction): Used {
+  if (functionMayUseTime(model, called)) return undefined;
   if (!isStored(called)) return isMovableBuiltin(called) ? [] : undefined;
   if (called.trust === "pure") return [];
   const ofTrees = hasMovableSource(called) && usedByCode(model, model.codeOfFunction(called));
@@ -109,7 +111,6 @@ function usedByCall(model: DatabaseModel, called: AnyFunction): Used {
 
 const isMovableBuiltin = ({ name, volatility }: AnyFunction): boolean =>
   (volatility !== "v" || sideEffectFreeFunctions.has(name)) &&
-  !timeFunctions.has(name) &&
   !statefulFunctions.has(name) &&
   !primaryFunctions.has(name) &&
   !showsServerState(name);
@@ -121,7 +122,5 @@ const hasMovableSource = (called: StoredFunction): boolean =>
   called.effect === undefined &&
   called.computedAccesses.length === 0 &&
   !called.usesCursor &&
-  !called.code.hasRelativeTime &&
-  !timeKeyword.test(called.source) &&
   !transactionSetting.test(called.source) &&
   !/\bexecute\b/i.test(called.source);

@@ -28,6 +28,7 @@ import type { Relation } from "./objects.ts";
 import { rowCallsOf } from "./row_calls.ts";
 import { usesCatalog } from "./statement_reach.ts";
 import type { StoredFunction } from "./stored_functions.ts";
+import { functionMayUseTime, treeMayUseTime } from "./transaction_time.ts";
 
 /** The facts for a name that is not in the model. */
 export const absentRelation: RelationInfo = {
@@ -46,15 +47,21 @@ export type RoutingFacts = {
   function(name: FunctionName): FunctionInfo;
   /** As in `CatalogLookups`. */
   indirectCalls(analysis: StatementAnalysis): readonly FunctionName[];
+  /** The indirect calls that may use the transaction's start time. */
+  indirectTimeCalls(analysis: StatementAnalysis): readonly FunctionName[];
 };
 
 export const routingFactsOf = derived(
   (model): RoutingFacts => ({
     relation: byName((name) => relationInfoOf(model, name)),
     function: byName((name) => functionInfoOf(model, name)),
-    indirectCalls: indirectCallsOf(model),
+    indirectCalls: indirectCallsOf(model, scopeOfWriter),
+    indirectTimeCalls: (analysis) => indirectTimeCallsOf(model)(analysis),
   }),
 );
+
+/** Derived on first use, since only reads in a block need it. */
+const indirectTimeCallsOf = derived((model) => indirectCallsOf(model, scopeOfTimeUse));
 
 /** Memoizes a function of a name. */
 export function byName<Facts, Rest extends unknown[]>(
@@ -80,18 +87,44 @@ function relationInfoOf(model: DatabaseModel, name: RelationName): RelationInfo 
   const views = read
     .flatMap((each) => model.codeOfRead(each))
     .filter(({ kind }) => kind === "view");
+  const called = reachedBy(model, calledByRead(model, read), true);
+  const hasUnknownCode =
+    model.lacksCode && read.some(({ kind, hasRowSecurity }) => kind === "v" || hasRowSecurity);
   return {
     // Standbys have the rows of system tables too, and pg_depend omits those.
     systemCatalog: views.some(({ relations }) => relations.some((oid) => oid < FIRST_USER_OID)),
     unlogged: read.some(({ isUnlogged }) => isUnlogged),
     sequence: read.some(({ kind }) => kind === "S"),
     callsVolatile:
-      (model.lacksCode &&
-        read.some(({ kind, hasRowSecurity }) => kind === "v" || hasRowSecurity)) ||
+      hasUnknownCode ||
       views.some((view) => model.functionsOf(view).some(({ volatility }) => volatility === "v")) ||
-      [...reachedBy(model, calledByRead(model, read), true)].some(needsPrimary),
+      called.values().some(needsPrimary),
+    ...((hasUnknownCode || readMayUseTime(model, read) || callsMayUseTime(model, called)) && {
+      mayUseTime: true,
+    }),
   };
 }
+
+const readMayUseTime = (model: DatabaseModel, read: readonly Relation[]): boolean =>
+  read.some((each) => model.codeOfRead(each).some(treeMayUseTime));
+
+/** `called` must include the functions of the views and policies that they read. */
+function callsMayUseTime(model: DatabaseModel, called: ReadonlySet<AnyFunction>): boolean {
+  if (called.values().some((each) => functionMayUseTime(model, each))) return true;
+  const stored = [...called].filter(isStored);
+  const names = stored.flatMap(({ references }) => references).filter(isReadAccess);
+  const read = [
+    ...new Map(names.map((name) => [keyOfReference(name), name]))
+      .values()
+      .flatMap((name) => model.relationsNamed(name)),
+    ...stored
+      .flatMap((each) => model.codeOfFunction(each))
+      .flatMap((code) => model.relationsOf(code)),
+  ];
+  return readMayUseTime(model, model.readBy(read));
+}
+
+const isReadAccess = ({ access }: { readonly access: Access }): boolean => access === "read";
 
 const calledByRead = (model: DatabaseModel, read: readonly Relation[]): readonly AnyFunction[] =>
   read.flatMap((each) => model.codeOfRead(each)).flatMap((code) => model.functionsOf(code));
@@ -189,13 +222,17 @@ function functionInfoOf(model: DatabaseModel, name: FunctionName): FunctionInfo 
     }),
     ...(volatile.some((code) => code.createsTemporary) && { mayCreateTemporary: true }),
     ...(volatile.some((code) => code.definesObject) && { mayRunDdl: true }),
+    ...(callsMayUseTime(model, new Set(all)) && { mayUseTime: true }),
   };
 }
 
 const none: readonly never[] = [];
 
-function indirectCallsOf(model: DatabaseModel): RoutingFacts["indirectCalls"] {
-  const byNode = indirectCallsByNode(model);
+function indirectCallsOf(
+  model: DatabaseModel,
+  scopeOf: IndirectScope,
+): RoutingFacts["indirectCalls"] {
+  const byNode = indirectCallsByNode(model, scopeOf);
   if (byNode.size === 0) return () => none;
   const cache = new WeakMap<StatementAnalysis, readonly FunctionName[]>();
   return (analysis) => {
@@ -216,11 +253,29 @@ function indirectCallsOf(model: DatabaseModel): RoutingFacts["indirectCalls"] {
   };
 }
 
+/** Which statements a function matters to: those that name it, or also those that reach it through other code. */
+type IndirectScope = (
+  model: DatabaseModel,
+  roots: readonly StoredFunction[],
+  isField: boolean,
+) => "none" | "direct" | "dependents";
+
 /**
  * `row.f` in a client's SQL counts like `f(row)`. Other indirect calls count only if their code shows that
  * they need the primary, since the functions of operators and domains are often volatile only by default.
  */
-function indirectCallsByNode(model: DatabaseModel): ReadonlyMap<CodeNode, readonly FunctionName[]> {
+const scopeOfWriter: IndirectScope = (model, roots, isField) => {
+  if (reachedBy(model, roots, true).values().some(needsPrimary)) return "dependents";
+  return isField && reachedBy(model, roots, false).values().some(mayWrite) ? "direct" : "none";
+};
+
+const scopeOfTimeUse: IndirectScope = (model, roots) =>
+  callsMayUseTime(model, reachedBy(model, roots, true)) ? "dependents" : "none";
+
+function indirectCallsByNode(
+  model: DatabaseModel,
+  scopeOf: IndirectScope,
+): ReadonlyMap<CodeNode, readonly FunctionName[]> {
   const entries = [
     ...[...model.functions.values()]
       .filter(({ takesRow, isTrigger }) => takesRow && !isTrigger)
@@ -246,13 +301,14 @@ function indirectCallsByNode(model: DatabaseModel): ReadonlyMap<CodeNode, readon
     const roots = [first, ...others].map(({ called }) => called);
     const name = qualifiedName(undefined, first.called.name);
     const add = (to: CodeNode) => byNode.get(to)?.push(name) ?? byNode.set(to, [name]);
-    if (reachedBy(model, roots, true).values().some(needsPrimary)) {
+    const scope = scopeOf(model, roots, isField);
+    if (scope === "dependents") {
       const edges = { extensionCalls: true, computedTables: false };
       for (const each of model.graph
         .dependentsOf([[node, { reason: "opaque_code" }]], edges)
         .keys())
         add(each);
-    } else if (isField && reachedBy(model, roots, false).values().some(mayWrite)) add(node);
+    } else if (scope === "direct") add(node);
   }
   return byNode;
 }

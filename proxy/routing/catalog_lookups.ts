@@ -20,6 +20,8 @@ export type RelationInfo = {
   readonly sequence: boolean;
   /** Whether its views call a volatile function, or its views or policies reach code that needs the primary. */
   readonly callsVolatile: boolean;
+  /** Its views or policies may use the transaction's start time. */
+  readonly mayUseTime?: true;
   /** The catalogs are unreadable or not yet read, so the relation may be anything. */
   readonly isUnreadable?: true;
 };
@@ -44,6 +46,8 @@ export type FunctionInfo = {
   readonly mayCreateTemporary?: true;
   /** It may run DDL, which invalidates cached catalog entries. */
   readonly mayRunDdl?: true;
+  /** It may use the transaction's start time. */
+  readonly mayUseTime?: true;
 };
 
 /** Every method returns undefined on a cache miss; the caller must then query the catalogs. */
@@ -62,6 +66,8 @@ export interface CatalogLookups {
    * as `row.f`, or through an operator, cast or domain. Complete once its other names are looked up.
    */
   indirectCalls(analysis: StatementAnalysis): readonly FunctionName[] | undefined;
+  /** Whether a function that runs in those ways may use the transaction's start time. Never misses. */
+  usesTimeIndirectly(analysis: StatementAnalysis): boolean;
 }
 
 export type CatalogLookup =

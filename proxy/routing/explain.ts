@@ -59,6 +59,10 @@ export class RecordedLookups implements CatalogLookups {
     return this.#catalog.indirectCalls(analysis);
   }
 
+  usesTimeIndirectly(analysis: StatementAnalysis): boolean {
+    return this.#catalog.usesTimeIndirectly(analysis);
+  }
+
   temporary(name: string): boolean | undefined {
     const info = this.#catalog.temporary(name);
     if (info !== undefined) {
@@ -216,6 +220,7 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
     case "transaction_id":
     case "not_begun":
     case "exclusive_lock":
+    case "transaction_time":
     case "retried":
     case "unclean_stop":
       return "";

@@ -19,6 +19,7 @@ import { routeToSessionNodes } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
+import { needsPrimaryTime } from "./transaction_time.ts";
 import type { RoutingView } from "./view.ts";
 
 /** EXECUTE and DEALLOCATE go to the node where the statement was prepared. */
@@ -138,6 +139,7 @@ function mustMove(
   if (
     session.isRetrying ||
     argumentsNeedPrimary(analysis, view) ||
+    needsPrimaryTime(analysis, session, catalog) ||
     isInReadWriteBlock(session, rules)
   )
     return true;

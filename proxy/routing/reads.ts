@@ -24,6 +24,7 @@ import { readingNode, reselectReadNode, routeToSessionNodes } from "./session_no
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
 import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
+import { needsPrimaryTime } from "./transaction_time.ts";
 import type { RoutingView } from "./view.ts";
 
 export function decideRead(
@@ -169,6 +170,7 @@ function primaryReasonFromCatalog(
   if (mayUseTempObjects(analysis, session, view)) return "temporary_table";
   if (session.status !== "I" && readsWritten(analysis, session, rules)) return "dml_adaptive";
   if (mayHoldLock(session, catalog)) return "exclusive_lock";
+  if (needsPrimaryTime(analysis, session, catalog)) return "transaction_time";
   return rules.tracksWrites ? recentWriteReason(analysis.readTables, view.writes) : undefined;
 }
 

@@ -15,7 +15,7 @@ import type { Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
-const allowsStandbySnapshot = (session: RoutingSession): boolean =>
+export const allowsStandbySnapshot = (session: RoutingSession): boolean =>
   session.isolation === "repeatable_read" &&
   session.readOnlyTransaction &&
   session.begunOn !== "primary";
@@ -50,6 +50,8 @@ export function routeToSnapshot(
   // The standby rejects this lock. If the primary granted it, the next read would wait for it forever.
   if (analysis.reason === "table_lock" && analysis.locksExclusively && !analysis.multiStatement)
     return rules.routes.one(node, "one_snapshot");
+  // The primary lacks the settings that queries have made on the standby.
+  if (showsCustomSetting(analysis)) return rules.routes.one(node, "one_snapshot");
   if (!acquiresSnapshot(analysis) || analysis.containsTransactionEnd || analysis.onlySettings)
     return undefined;
   switch (targetOf(analysis, session)) {
@@ -64,6 +66,9 @@ export function routeToSnapshot(
   }
 }
 
+const showsCustomSetting = ({ statement, multiStatement }: StatementAnalysis): boolean =>
+  statement.kind === "show" && !multiStatement && statement.name.includes(".");
+
 const secondSnapshot: Route = {
   kind: "lookup",
   lookups: [],
@@ -72,7 +77,7 @@ const secondSnapshot: Route = {
     code: "0A000",
     message: "query needs the primary, but the transaction's snapshot is on a standby",
     detail:
-      "It reads a table and calls a function such as set_config(), pg_advisory_lock() or txid_current().",
+      "It reads a table or the transaction's start time, and calls a function such as set_config(), pg_advisory_lock() or txid_current().",
     hint: "Call the function in a separate statement, or begin the transaction without READ ONLY.",
   }),
 };

@@ -43,6 +43,7 @@ const PRIMARY_REASONS: readonly RouteReason[] = [
   "one_snapshot",
   "not_begun",
   "exclusive_lock",
+  "transaction_time",
   "row_lock",
   "unclean_stop",
 ];

@@ -50,7 +50,8 @@ export type RouteReason =
   | "one_snapshot"
   | "not_begun"
   | "read_write_transaction"
-  | "exclusive_lock";
+  | "exclusive_lock"
+  | "transaction_time";
 
 /** Why pgpool responds without a server. */
 export type ProxyReason = "show_pool" | "pgpool_command" | "failed_transaction";
@@ -135,6 +136,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   retried: "It failed on a standby and was retried on the primary.",
   unclean_stop:
     "The nodes may differ after an unclean stop, so reads use the main node until the nodes are compared (pgpool doctor --compare) or recovered.",
+  transaction_time:
+    "It may use the start time of its transaction block, as now() does, which differs between servers.",
 };
 
 /** All reasons in the order of the table. */

@@ -194,6 +194,7 @@ const baseAnalysis: StatementAnalysis = {
   readsSessionState: false,
   readsCurrval: false,
   needsPrimary: false,
+  usesTransactionTime: false,
   executes: undefined,
   lastParameter: 0,
   cursor: undefined,
@@ -339,6 +340,7 @@ function analyzeStatements(
     readsSessionState: readsSessionState(statement, scan),
     readsCurrval: readsCurrval(all, scan),
     needsPrimary: needsPrimary(statement, scan),
+    usesTransactionTime: scans.some((each) => each.usesTransactionTime),
     executes: executedBy(first),
     lastParameter: analyzedTags.has(first.tag) ? scan.lastParameter : 0,
     cursor:

@@ -28,6 +28,13 @@ const functionsOfSystemViews: ReadonlySet<string> = new Set([
 export const showsServerState = (name: string): boolean =>
   name.startsWith("pg_stat_get_") || functionsOfSystemViews.has(name);
 
+/** Functions that use the transaction's start time. age() does so if it has one argument. */
+export const transactionTimeFunctions: ReadonlySet<string> = new Set([
+  "now",
+  "transaction_timestamp",
+  "age",
+]);
+
 /** Functions that use session state: locks, settings, snapshots or sequence values. */
 export const statefulFunctions: ReadonlySet<string> = new Set([
   ...["pg_advisory_lock", "pg_advisory_lock_shared", "pg_advisory_unlock"],

@@ -182,7 +182,10 @@ export function partsInBlock(
     )
       return [...parts, { from, to: sql.length }];
     if (hasSnapshot && preventsSplit(analysis)) return [];
-    const isRead = statement.kind === "select" && snapshotTarget(analysis) === "standby";
+    const isRead =
+      statement.kind === "select" &&
+      analysis.nodeSettingScope === "nothing" &&
+      snapshotTarget(analysis) === "standby";
     const previous = parts.at(-1);
     if (isRead && followsRead && previous !== undefined) previous.to = to;
     else parts.push({ from, to });
@@ -194,7 +197,8 @@ export function partsInBlock(
 function preventsSplit(analysis: StatementAnalysis): boolean {
   const { statement, calledFunctions, stateLevel, nodeSettingScope } = analysis;
   if (statement.kind === "prepare") return false;
-  if (statement.kind === "select" && snapshotTarget(analysis) !== "standby") return false;
+  const isRoutedAlone = nodeSettingScope !== "nothing" || snapshotTarget(analysis) !== "standby";
+  if (statement.kind === "select" && isRoutedAlone) return false;
   const notifies = calledFunctions.some(({ name }) => name === "pg_notify");
   return notifies || stateLevel === "state" || nodeSettingScope !== "nothing";
 }

@@ -1,10 +1,11 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
 import type { StatementAnalysis } from "./analyze.ts";
 import { primaryFunctions, showsServerState } from "./builtin_functions.ts";
+import type { SettingChange } from "./tree_scan.ts";
 
 /**
  * `both`: it changes a setting needed on the primary and on that standby. `neither`: it needs the
- * primary, but would read tables there with a second snapshot.
+ * primary, but would get a second snapshot or transaction time there.
  */
 export type SnapshotTarget = "standby" | "primary" | "both" | "neither";
 
@@ -24,12 +25,18 @@ const transactionInfoFunctions: ReadonlySet<string> = new Set([
 const advisoryLockFunction = /^pg_(?:try_)?advisory_/;
 
 export function snapshotTarget(analysis: StatementAnalysis): SnapshotTarget {
-  const { readTables, calledFunctions, needsPrimary } = analysis;
-  if (readTables.every(({ name }) => name.startsWith("pg_")))
+  const { readTables, calledFunctions, needsPrimary, usesTransactionTime } = analysis;
+  if (!usesTransactionTime && readTables.every(({ name }) => name.startsWith("pg_")))
     return needsPrimary ? "primary" : targetOfEffects(analysis);
   if (calledFunctions.some(({ name }) => isWrongOnStandby(name))) return "neither";
-  return targetOfEffects(analysis) === "standby" ? "standby" : "neither";
+  const target = targetOfEffects(analysis);
+  if (target === "both" && analysis.settingChanges.every(isLocalCustomSetting)) return "standby";
+  return target === "standby" ? "standby" : "neither";
 }
+
+/** The primary can do without it: it ends with the transaction and has no effect on the server. */
+const isLocalCustomSetting = ({ isLocal, name }: SettingChange): boolean =>
+  isLocal && name?.includes(".") === true;
 
 const isWrongOnStandby = (name: string): boolean =>
   showsServerState(name) || (primaryFunctions.has(name) && !transactionInfoFunctions.has(name));

@@ -103,6 +103,8 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly readsCurrval: boolean;
   /** Whether only the primary can run the statement, or returns the right result. */
   readonly needsPrimary: boolean;
+  /** Whether the SQL itself uses the transaction's start time, as now() does. */
+  readonly usesTransactionTime: boolean;
   readonly executes: Executed | undefined;
   /**
    * The highest `$n` that the server sees at Parse; 0 if none. Undefined if the query was too long

@@ -23,6 +23,8 @@ import {
   textField,
   unwrap,
 } from "../syntax/parse_tree.ts";
+import { isTimeWord } from "../syntax/time_expressions.ts";
+import { transactionTimeFunctions } from "./builtin_functions.ts";
 import { type Reference, rowEvents, type WriteEvent } from "./code/references.ts";
 
 /** Lifetime of a setting applied only on the server that runs the statement. */
@@ -95,6 +97,8 @@ export type TreeScan = {
    * columns (ctid, xmin, …), and texts that are converted to dates, as they may be 'today'.
    */
   readonly unstable: boolean;
+  /** Whether it has now(), CURRENT_TIMESTAMP, the literal 'now' or the like. */
+  readonly usesTransactionTime: boolean;
 };
 
 /** Distinct names. Builds an index only for long lists. */
@@ -180,6 +184,7 @@ export function scanTree(root: TreeNode): TreeScan {
   let lastParameter = 0;
   let builtinTypesOnly = true;
   let unstable = false;
+  let hasTimeValue = false;
   let setConfigCalls: SettingChange[] | undefined;
   let readsDynamicSetting = false;
   let readsServerRole = false;
@@ -225,8 +230,11 @@ export function scanTree(root: TreeNode): TreeScan {
         for (const name of nameParts(childList(child, "indirection")))
           mentions = withName(mentions, `.${name}`);
       } else if (field === "ParamRef") lastParameter = Math.max(lastParameter, parameterOf(child));
-      else if (unstableTags.has(field)) unstable = true;
-      else if (bareRelationFields.has(field)) addRelation(tables, child);
+      else if (field === "A_Const") hasTimeValue ||= isTimeLiteral(child);
+      else if (unstableTags.has(field)) {
+        unstable = true;
+        hasTimeValue ||= field === "SQLValueFunction" && isTimeKeyword(child);
+      } else if (bareRelationFields.has(field)) addRelation(tables, child);
       else if (writingTags.has(field)) {
         targets = withTarget(targets, child);
         writes = [...writes, ...writesOf(field, child)];
@@ -250,8 +258,19 @@ export function scanTree(root: TreeNode): TreeScan {
     lastParameter,
     builtinTypesOnly,
     unstable,
+    usesTransactionTime:
+      hasTimeValue || functions.names.some(({ name }) => transactionTimeFunctions.has(name)),
   };
 }
+
+function isTimeLiteral(constant: object): boolean {
+  const string = isNode(constant) ? childNode(constant, "sval") : undefined;
+  return string !== undefined && isTimeWord(textField(string, "sval"));
+}
+
+/** The other keywords are CURRENT_USER, CURRENT_SCHEMA and the like. */
+const isTimeKeyword = (keyword: object): boolean =>
+  isNode(keyword) && /DATE|TIME/.test(textField(keyword, "op"));
 
 const parameterOf = (child: object): number => (isNode(child) ? numberField(child, "number") : 0);
 

@@ -76,6 +76,7 @@ const unreadableFunction: FunctionInfo = {
   volatile: true,
   sessionEffect: "nothing",
   mayHideSettings: true,
+  mayUseTime: true,
 };
 /** Assumed during a scan. A session keeps track of such calls until it knows better. */
 const pendingFunction: FunctionInfo = {
@@ -191,6 +192,11 @@ export class SessionCatalog implements CatalogLookups {
       hasNoLookups && this.catalogAccess.isGranted !== false && mentions.some(mayBeUserDefined);
     if (needsModel && this.#modelFor() === undefined) return undefined;
     return this.model.indirectCalls(analysis);
+  }
+
+  usesTimeIndirectly(analysis: StatementAnalysis): boolean {
+    const { model } = this.model.source;
+    return model !== undefined && routingFactsOf(model).indirectTimeCalls(analysis).length > 0;
   }
 
   #modelFor(kind?: NameKind, name?: RelationName): DatabaseModel | "pending" | undefined {

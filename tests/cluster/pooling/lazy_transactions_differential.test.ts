@@ -138,10 +138,7 @@ function generate(rng: Rng): Step[] {
   };
   const kinds = [reads, reads, reads, reads, reads, settings, settings, others, others, failures];
   const body = Array.from({ length: rng(7) }, () => pick(rng, pick(rng, kinds)));
-  const all = [pick(rng, begins), ...body, pick(rng, ["COMMIT", "COMMIT", "ROLLBACK"])];
-  // A read-only block that is open on two servers has a time on each, with or without the option.
-  const isReadOnly = all.some((sql) => sql.includes("READ ONLY"));
-  const statements = all.filter((sql) => !isReadOnly || !/\bat\b/.test(sql));
+  const statements = [pick(rng, begins), ...body, pick(rng, ["COMMIT", "COMMIT", "ROLLBACK"])];
   const steps: Step[] = [];
   while (statements.length > 0) {
     // The last statement stays alone, because a pipeline skips it after an error.
@@ -219,11 +216,13 @@ async function compareSession(rng: Rng, pgpool: Pgpool, primary: Postgres): Prom
 }
 
 test.each([
-  ["one server", false],
-  ["a standby that lags", true],
+  ["one server", undefined],
+  ["a standby that lags, for read-only blocks", "read_only"],
+  ["a standby that lags, for all blocks", "all"],
 ])(
   "%s",
-  async (_, hasStandby) => {
+  async (_, balancedBlocks) => {
+    const hasStandby = balancedBlocks !== undefined;
     await using scope = new Scope();
     const primary = await Postgres.create(scope, {
       databases: ["test", "twin"],
@@ -241,7 +240,10 @@ test.each([
         default_pool_size: 2,
         lazy_transactions: "on",
         auto_prepare: "on",
-        ...(hasStandby && { read_consistency: "session", load_balance_transactions: "read_only" }),
+        ...(hasStandby && {
+          read_consistency: "session",
+          load_balance_transactions: balancedBlocks,
+        }),
       },
     });
     await pgpool.untilServing();
@@ -253,16 +255,15 @@ test.each([
     const contents = (database: string) => primary.sql("TABLE items ORDER BY id, n", database);
     expect(await contents("test")).toEqual(await contents("twin"));
     const statements = logs.map((log) => log.take());
+    const [onPrimary = []] = statements;
     const starts = (database: string) =>
-      statements
-        .flat()
-        .filter(
-          (s) =>
-            s.database === database &&
-            s.sql === "START TRANSACTION" &&
-            s.kind !== "parse" &&
-            s.kind !== "bind",
-        );
+      onPrimary.filter(
+        (s) =>
+          s.database === database &&
+          s.sql === "START TRANSACTION" &&
+          s.kind !== "parse" &&
+          s.kind !== "bind",
+      );
     expect(starts("test").length).toBeLessThan(starts("twin").length);
     expect(statements.at(-1)?.some(({ sql }) => sql.includes("sum(n)"))).toBe(true);
   },

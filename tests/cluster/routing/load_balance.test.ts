@@ -85,13 +85,13 @@ describe("statement_level_load_balance", () => {
     await fixture.reload({ ...weights, statement_level_load_balance: true });
     await fixture.session(async (client) => {
       await client.rows("SET work_mem TO '7MB'");
-      await client.rows("BEGIN");
+      await client.rows("BEGIN ISOLATION LEVEL READ UNCOMMITTED");
       const seen = new Set<unknown>();
       for (let i = 0; i < 40; i++) {
-        const sql = `SELECT ${port}, current_setting('work_mem'), now() = statement_timestamp()`;
+        const sql = `SELECT ${port}, current_setting('work_mem'), current_setting('transaction_isolation')`;
         const { rows } = await client.query(sql);
         expect(rows[0]?.[1]).toBe("7MB");
-        expect(rows[0]?.[2]).toBe("f"); // now() is the time of BEGIN: it is the same transaction
+        expect(rows[0]?.[2]).toBe("read uncommitted"); // the node has received the BEGIN
         seen.add(rows[0]?.[0]);
       }
       expect(seen.size).toBe(3);

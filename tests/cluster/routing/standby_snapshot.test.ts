@@ -206,14 +206,29 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       }),
     );
 
+    test("a query that makes a local custom setting reads the transaction's snapshot", () =>
+      inSnapshot(async (client) => {
+        const count = (await client.query("SELECT count(*) FROM events")).rows[0]?.[0];
+        await fixture.nodes[0].sql("INSERT INTO events VALUES (1)");
+        const sql =
+          "SELECT set_config('app.n', count(*)::text, true), inet_server_port() FROM events";
+        const { rows, errors } = await send(client, [readT, sql, "SHOW app.n"]);
+        expect([errors, rows.at(-1)]).toEqual([[], [String(count)]]);
+        const setting = "SELECT current_setting('app.n', true), inet_server_port()";
+        expect((await client.query(setting)).rows).toEqual([onStandby(String(count))]);
+        await client.rows("COMMIT");
+        expect((await client.query(setting)).rows[0]?.[0] ?? "").toBe("");
+      }));
+
     test.each([
       "SELECT i, txid_current() FROM t",
       "SELECT i, pg_stat_get_live_tuples(tableoid) FROM t",
       "SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t",
-      "SELECT i, set_config('app.t', '1', true) FROM t",
+      "SELECT now(), txid_current()",
+      "SELECT i, set_config('lock_timeout', '1s', true) FROM t",
       "SELECT i, set_config('app.t', '1', false) FROM t",
       "SELECT i, pg_advisory_xact_lock(3) FROM t",
-    ])("%s does not read with a second snapshot", (sql) =>
+    ])("%s does not get a second snapshot or time", (sql) =>
       inSnapshot(async (client) => {
         const { errors, status } = await send(client, [readT, sql]);
         expect([errors.map(({ C }) => C), status]).toEqual([["0A000"], "E"]);

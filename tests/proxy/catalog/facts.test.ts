@@ -11,11 +11,12 @@ const body = (code: string, volatility = "v") => ({ source: `BEGIN ${code}; END`
 test.each([
   ["EXECUTE format('SELECT f(%I) FROM t', a)", {}],
   ["NULL /* execute, reset; create table t */", {}],
-  ["EXECUTE format('SELECT %s(1)', a)", { mayHideSettings: true }],
-  ["EXECUTE 'SELECT 1 WHERE ' || a", { mayHideSettings: true }],
+  ["EXECUTE format('SELECT %s(1)', a)", { mayHideSettings: true, mayUseTime: true }],
+  ["EXECUTE 'SELECT 1 WHERE ' || a", { mayHideSettings: true, mayUseTime: true }],
+  ["RETURN LOCALTIMESTAMP", { mayUseTime: true }],
   ["RESET ROLE", { sessionEffect: "settings", mayHideSettings: true }],
-  ["EXECUTE 'TRUNCATE ' || a", { mayLock: true }],
-  ["EXECUTE 'CREATE TABLE t_' || a || ' ()'", { mayLock: true, mayRunDdl: true }],
+  ["EXECUTE 'TRUNCATE ' || a", { mayLock: true, mayUseTime: true }],
+  ["EXECUTE 'CREATE TABLE t_' || a || ' ()'", { mayLock: true, mayRunDdl: true, mayUseTime: true }],
 ] as const)("a function with %s has %j", (code, expected) => {
   const facts = routingFactsOf(modelOf({ functions: { g: body(code) } }));
   expect(facts.function(named("g"))).toEqual({

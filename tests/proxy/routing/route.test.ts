@@ -168,6 +168,7 @@ describe("catalog lookups", () => {
     temporary: () => undefined,
     anyTemporary: () => undefined,
     indirectCalls: () => [],
+    usesTimeIndirectly: () => false,
     function: () => undefined,
   };
 

@@ -85,6 +85,7 @@ export function catalogOf(known: {
     }),
     columns: () => noTable,
     indirectCalls: () => [],
+    usesTimeIndirectly: () => false,
     temporary: (name) => known.temporary?.has(name) ?? false,
     anyTemporary: () => known.temporary !== undefined && known.temporary.size > 0,
     function: ({ name }) => ({

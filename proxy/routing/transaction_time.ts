@@ -1,0 +1,21 @@
+/**
+ * Each server starts a transaction block at its own time, so only one of them may evaluate now().
+ * That is the primary, whose writes can use the time in defaults and triggers. A block that can take
+ * its snapshot on a standby runs all its queries on one server anyway.
+ */
+import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+import type { CatalogLookups } from "./catalog_lookups.ts";
+import type { RoutingSession } from "./session_routing.ts";
+import { allowsStandbySnapshot } from "./snapshot_routing.ts";
+
+/** Valid once the statement's tables and functions, and the isolation level, are looked up. */
+export function needsPrimaryTime(
+  analysis: StatementAnalysis,
+  session: RoutingSession,
+  catalog: CatalogLookups,
+): boolean {
+  if (session.status === "I" || allowsStandbySnapshot(session)) return false;
+  if (analysis.usesTransactionTime || catalog.usesTimeIndirectly(analysis)) return true;
+  if (analysis.readTables.some((table) => catalog.relation(table)?.mayUseTime)) return true;
+  return analysis.calledFunctions.some((called) => catalog.function(called)?.mayUseTime);
+}
