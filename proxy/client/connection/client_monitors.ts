@@ -51,6 +51,11 @@ export class ClientMonitors {
 
   onClientData(): void {
     this.timeouts?.onClientData();
+    if (this.#isTrackerStale || this.#isLazyMissing) this.#updateMonitors();
+  }
+
+  /** Separate from `onClientData`, which would otherwise allocate the closures' scope on every call. */
+  #updateMonitors(): void {
     if (this.#isTrackerStale) this.#betweenRequests(() => this.#updateTracker());
     if (this.#isLazyMissing) this.#betweenRequests(() => this.#addLazy());
   }
