@@ -86,6 +86,10 @@ export function plainEndOf(analysis: StatementAnalysis): "commit" | "rollback" |
   return end === "commit" || end === "rollback" ? end : undefined;
 }
 
+/** The limits of the log of requests that is replayed. */
+export const LOG_SIZE_MAX = 16;
+export const LOGGED_REQUEST_SIZE_MAX = 8 * 1024;
+
 /** pgpool enforces these for a block that no server has, with the session's values. */
 const blockTimeouts = ["idle_in_transaction_session_timeout", "transaction_timeout"];
 

@@ -20,6 +20,8 @@ import {
   executionOf,
   isIncomplete,
   isReplayableSetting,
+  LOG_SIZE_MAX,
+  LOGGED_REQUEST_SIZE_MAX,
   plainEndOf,
   preparationEndOf,
   usesUnnamed,
@@ -72,8 +74,6 @@ type Action = "end" | "read" | "setting" | "prepare" | "wait" | "terminate" | "f
 
 /** An incomplete request is buffered up to this size, and the client is paused beyond it. */
 const INPUT_SIZE_MAX = 64 * 1024;
-const LOG_SIZE_MAX = 16;
-const LOGGED_REQUEST_SIZE_MAX = 8 * 1024;
 /** The first two letters of SQL that is no BEGIN or START. */
 const notBegin = /^(?!be|st)[a-z]/i;
 

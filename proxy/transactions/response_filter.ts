@@ -1,4 +1,4 @@
-/** Reads a session's responses for `LazyBlock`, and hides those to the block's own requests. */
+/** Reads a session's responses for `LazyBlock` or `BlockReplay`, and hides those to their own requests. */
 import { BACKEND } from "../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { MessageTap, type TapListener } from "../../core/wire/message_tap.ts";
@@ -26,6 +26,8 @@ export class ResponseFilter {
   #partial = noBytes;
   /** The last error of a hidden response. */
   #error: Uint8Array | undefined;
+  /** The last DataRow of a hidden response. */
+  #row: Uint8Array | undefined;
   /** ParameterStatus messages of a rollback that the client does not know of, by name. */
   #reverted: Map<string, Uint8Array> | undefined;
   /** Whether hidden responses are those of a rollback, not of a replay. */
@@ -95,6 +97,7 @@ export class ResponseFilter {
 
   #hide(message: Uint8Array): Uint8Array {
     if (message[0] === BACKEND.ErrorResponse) this.#error = new Uint8Array(message);
+    if (message[0] === BACKEND.DataRow) this.#row = new Uint8Array(message);
     if (message[0] !== BACKEND.ParameterStatus) return noBytes;
     const name = latin1Text(message, HEADER_SIZE, cstringEnd(message, HEADER_SIZE, message.length));
     if (!this.isReverting) return this.#reverted?.delete(name) ? noBytes : message;
@@ -112,6 +115,12 @@ export class ResponseFilter {
     const error = this.#error;
     this.#error = undefined;
     return error;
+  }
+
+  takeRow(): Uint8Array | undefined {
+    const row = this.#row;
+    this.#row = undefined;
+    return row;
   }
 
   /** The reports that the client must get when its block ends. */

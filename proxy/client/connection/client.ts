@@ -356,6 +356,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     const { conn, request, startedAt } = this;
     const { config, clock } = this.cluster;
     this.servers.reconnection?.end(new ChannelClosed("the session is over"));
+    this.monitors.reserveGuard?.replay.end();
     this.monitors.lazy?.block.end();
     conn.handler = noopHandler;
     conn.end(end.kind === "terminate");

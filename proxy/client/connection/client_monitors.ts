@@ -1,11 +1,13 @@
 /**
- * The optional monitors of a client's traffic: statement timing, lazy transactions and timeouts.
- * Each exists only if the configuration needs it, since it scans responses.
+ * The optional monitors of a client's traffic: statement timing, the reserve guard, lazy transactions
+ * and timeouts. Each exists only if it is needed, since it scans responses.
  */
 
 import { replicates } from "../../../core/base/state.ts";
 import type { PoolSettings } from "../../../core/config/pools/resolve.ts";
+import type { ServerConnection } from "../../pool/shared/connections/server_connection.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
+import type { Lease } from "../../pool/shared/lease/lease.ts";
 import type { ByteSink } from "../../session/protocol/pending_response.ts";
 import type { Meter } from "../../stats/meter.ts";
 import type { EngineServices } from "../engine_services.ts";
@@ -17,10 +19,15 @@ import {
 } from "../tracking/statement_tracker.ts";
 import { ClientTimeouts, hasTimeout, type TimedClient } from "./client_timeouts.ts";
 import { type LazyClient, LazyTransactions } from "./lazy_transactions.ts";
+import { openedBlockOf, ReserveGuard } from "./reserve_guard.ts";
 
 type MonitoredClient = TimedClient &
   TrackedClient &
-  LazyClient & { readonly leases: ClientLeases | undefined; readonly meter: Meter };
+  LazyClient & {
+    readonly monitors: { readonly afterReserveGuard: ByteSink };
+    readonly leases: ClientLeases | undefined;
+    readonly meter: Meter;
+  };
 
 export class ClientMonitors {
   readonly #client: MonitoredClient;
@@ -33,6 +40,8 @@ export class ClientMonitors {
   /** Undefined until `lazy_transactions` is on. */
   lazy: LazyTransactions | undefined;
   #isLazyMissing = false;
+  /** Undefined until a block acquires a connection for a local setting during a stall. */
+  reserveGuard: ReserveGuard | undefined;
 
   constructor(client: MonitoredClient, engine: EngineServices) {
     this.#client = client;
@@ -40,12 +49,16 @@ export class ClientMonitors {
     if (this.#needsTracker) this.tracker = new StatementTracker(client, engine);
   }
 
-  /** Responses pass through the tracker, the lazy block, the timeouts and then the socket. */
+  /** Responses pass through the tracker, the reserve guard, the lazy block, the timeouts and then the socket. */
   get sink(): ByteSink {
     return this.tracker ?? this.afterTracker;
   }
 
   get afterTracker(): ByteSink {
+    return this.reserveGuard ?? this.afterReserveGuard;
+  }
+
+  get afterReserveGuard(): ByteSink {
     return this.lazy ?? this.timeouts ?? this.#client.conn;
   }
 
@@ -58,6 +71,18 @@ export class ClientMonitors {
   #updateMonitors(): void {
     if (this.#isTrackerStale) this.#betweenRequests(() => this.#updateTracker());
     if (this.#isLazyMissing) this.#betweenRequests(() => this.#addLazy());
+  }
+
+  onGrantedDuringStall(lease: Lease, server: ServerConnection): void {
+    const { session, leases, meter } = this.#client;
+    if (leases?.mode !== "transaction" || replicates(this.#engine.state) || lease.holdsOther)
+      return;
+    if (session.ended || this.reserveGuard?.replay.isRunning) return;
+    const block = session.run(() => openedBlockOf(session, lease, server));
+    if (block === undefined) return;
+    this.reserveGuard ??= new ReserveGuard(this.#client, leases, this.#engine.gate);
+    this.reserveGuard.watch(block);
+    if (this.lazy === undefined) meter.interpose(this.reserveGuard);
   }
 
   /** Called once the session exists, and after each reload. */

@@ -16,6 +16,7 @@ export function moveReadiness({
 }: Client): "ready" | "busy" | "mid_request" {
   if (isUnfinished(session) || leases?.hasInternalWork || monitors.lazy?.block.isBusy)
     return "busy";
+  if (monitors.reserveGuard?.replay.isRunning) return "busy";
   const isMidRequest =
     session.requests.isMidRequest ||
     leases?.nodesInUse.some((id) => leases.state.awaitsInspection(id));

@@ -11,7 +11,10 @@ import { type BlockHost, LazyBlock } from "../../transactions/lazy_block.ts";
 export interface LazyClient {
   readonly conn: ByteSink;
   readonly session: Session;
-  readonly monitors: { readonly timeouts: ByteSink | undefined };
+  readonly monitors: {
+    readonly timeouts: ByteSink | undefined;
+    readonly reserveGuard: Pick<Session, "fromClient"> | undefined;
+  };
   terminate(error: PgpoolError): void;
 }
 
@@ -112,7 +115,8 @@ export class LazyTransactions implements BlockHost, ByteSink {
   }
 
   toSession(bytes: Uint8Array): void {
-    this.#client.session.fromClient(bytes);
+    const { monitors, session } = this.#client;
+    (monitors.reserveGuard ?? session).fromClient(bytes);
   }
 
   toClient(bytes: Uint8Array): boolean {

@@ -20,7 +20,6 @@ import { UnsuitedWaiters } from "./queue/unsuited_waiters.ts";
 import { WaitFailures } from "./queue/wait_failures.ts";
 import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
 import { StallReserve } from "./stalls/stall_reserve.ts";
-import type { StallStatus } from "./stalls/stall_tracker.ts";
 
 interface PoolDeps extends PoolServer {
   readonly limits: () => PoolLimits;
@@ -44,7 +43,7 @@ export class ServerPool {
   readonly closer: ConnectionCloser;
   readonly waiters: Waiters;
   readonly waitFailures: WaitFailures;
-  readonly stalls: StallStatus;
+  readonly stalls: Pick<StallReserve, "stalledCount" | "tryContinue" | "keepPlace">;
   readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
   readonly #unsuited: UnsuitedWaiters;
@@ -271,8 +270,9 @@ export class ServerPool {
     const isReserve = this.#stallReserve.ownsIdle;
     const server = this.#acquireIdle(borrower, idleIndex);
     if (server === undefined) return false;
+    const place = isReserve ? this.waiters.placeOf(borrower) : undefined;
     this.waiters.remove(borrower, this.now);
-    this.#stallReserve.onGranted(server, borrower, isReserve);
+    this.#stallReserve.onGranted(server, borrower, isReserve, place);
     borrower.onGranted(server);
     return true;
   }

@@ -309,10 +309,10 @@ export class ClientLeases
 
   needsFirstStatement({ id }: NodeLink): boolean {
     const lease = this.#leases[id];
-    return (
-      lease !== undefined &&
-      (lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement)
-    );
+    if (lease === undefined) return false;
+    // A replayed BEGIN must not fail in the queue, even if the stall has just ended.
+    if (lease.nextStatement !== undefined) return true;
+    return lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement;
   }
 
   /** Releases the connections of a cancelled statement. */

@@ -14,7 +14,8 @@ const OVERTAKE_MS = 100;
 /** How long a place in the queue is kept. The absence counts toward query_wait_timeout. */
 const KEPT_PLACE_MS = 1000;
 
-type KeptPlace = { readonly position: number; readonly since: number; readonly until: number };
+export type Place = { readonly position: number; readonly since: number };
+type KeptPlace = Place & { readonly until: number };
 
 /** Called when a borrower leaves the queue, with or without a connection. */
 export type OnWaitEnded = (ms: number, failure?: WaitFailure) => void;
@@ -71,12 +72,17 @@ export class Waiters {
     if (borrower.isBackground) this.#background.add(borrower);
   }
 
-  /** If pgpool reroutes this wait and the borrower returns soon, it gets its place back. */
-  keepPlace(borrower: Borrower): void {
+  /** Undefined if the borrower is not waiting. */
+  placeOf(borrower: Borrower): Place | undefined {
     const { position } = borrower;
     const since = this.queue.sinceOf(borrower);
-    if (position === undefined || since === undefined) return;
-    this.#keptPlaces.set(borrower, { position, since, until: this.#clock() + KEPT_PLACE_MS });
+    return position === undefined || since === undefined ? undefined : { position, since };
+  }
+
+  /** If pgpool reroutes this wait and the borrower returns soon, it gets its place back. */
+  keepPlace(borrower: Borrower, place = this.placeOf(borrower)): void {
+    if (place === undefined) return;
+    this.#keptPlaces.set(borrower, { ...place, until: this.#clock() + KEPT_PLACE_MS });
   }
 
   hasKeptPlace(borrower: Borrower): boolean {

@@ -8,7 +8,8 @@ import type { Borrower } from "../borrower.ts";
 import type { PoolConnections } from "../connections/pool_connections.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { PoolLimits } from "../pool_limits.ts";
-import type { Waiters } from "../queue/waiters.ts";
+import type { Place, Waiters } from "../queue/waiters.ts";
+import type { Kind } from "./similarity.ts";
 import { type StallStatus, StallTracker } from "./stall_tracker.ts";
 
 type ReserveDeps = {
@@ -22,10 +23,16 @@ type ReserveDeps = {
   onShrunk(): void;
 };
 
+/** `place` is the one that the borrower had in the queue. */
+type ReserveLease = { readonly grantedAt: number; readonly place: Place | undefined };
+
+/** A block is requeued only within this time, which counts toward its query_wait_timeout. */
+const REQUEUE_WITHIN_MS = 2000;
+
 export class StallReserve implements StallStatus {
   readonly #deps: ReserveDeps;
   readonly #tracker = new StallTracker();
-  readonly #leased = new Set<ServerConnection>();
+  readonly #leased = new Map<ServerConnection, ReserveLease>();
   /** The waiters that were eligible when last checked. Saves a scan of the queue on each release. */
   #candidates = new Set<Borrower>();
 
@@ -88,8 +95,7 @@ export class StallReserve implements StallStatus {
   /** Whether the borrower waits, and may use the reserve now. */
   isEligible(borrower: Borrower): boolean {
     if (!this.isActive || !this.#deps.waiters.queue.has(borrower)) return false;
-    // A client that holds a connection, or that others wait for, could be part of the stall's cause.
-    if (borrower.isInternal || borrower.hasPriority || borrower.holdsOther) return true;
+    if (isAlwaysEligible(borrower)) return true;
     const kind = borrower.statement;
     return kind === undefined || this.#tracker.mayUseReserve(kind, this.#deps.clock());
   }
@@ -119,11 +125,34 @@ export class StallReserve implements StallStatus {
     borrower.retryBegin?.();
   }
 
-  onGranted(server: ServerConnection, borrower: Borrower, isReserve: boolean): void {
+  onGranted(server: ServerConnection, borrower: Borrower, isReserve: boolean, place?: Place): void {
     if (!this.isActive) return;
-    if (isReserve) this.#leased.add(server);
+    if (isReserve) this.#leased.set(server, { grantedAt: this.#deps.clock(), place });
     const kind = borrower.statement;
     if (kind !== undefined) this.#tracker.onGranted(server, kind, isReserve, this.#deps.clock());
+  }
+
+  /**
+   * Call when a block that has made only local settings continues with `kind`. Returns false if it
+   * should give up its connection, and wait in the queue.
+   */
+  tryContinue(server: ServerConnection, borrower: Borrower, kind: Kind): boolean {
+    if (!this.isActive) return true;
+    const tracker = this.#tracker;
+    const now = this.#deps.clock();
+    const lease = this.#leased.get(server);
+    const mayUseReserve = tracker.mayUseReserve(kind, now);
+    if (lease !== undefined && !mayUseReserve)
+      return isAlwaysEligible(borrower) || now - lease.grantedAt > REQUEUE_WITHIN_MS;
+    // From now on this statement stands for the block, so that a stall is not attributed to the settings.
+    if (mayUseReserve && tracker.onReleased(server, now)) this.#rescanLater();
+    tracker.onGranted(server, kind, lease !== undefined, now);
+    return true;
+  }
+
+  /** If the borrower gives up this connection and waits again soon, it gets its former place. */
+  keepPlace(server: ServerConnection, borrower: Borrower): void {
+    this.#deps.waiters.keepPlace(borrower, this.#leased.get(server)?.place);
   }
 
   onReleased(server: ServerConnection): void {
@@ -151,7 +180,7 @@ export class StallReserve implements StallStatus {
     const { waiters, connections } = this.#deps;
     const wasActive = this.isActive;
     // A borrower can replace its connection without releasing it.
-    for (const server of this.#leased) if (!connections.has(server)) this.onDropped(server);
+    for (const server of this.#leased.keys()) if (!connections.has(server)) this.onDropped(server);
     if (stallReserve > 0 && (wasActive || waiters.queue.size > connections.openingCount))
       this.#tracker.sample(connections.holders, size, now);
     else this.#tracker.reset();
@@ -160,3 +189,7 @@ export class StallReserve implements StallStatus {
     if (wasActive || this.isActive) this.#rescan();
   }
 }
+
+/** A client that holds a connection, or that others wait for, could be part of the stall's cause. */
+const isAlwaysEligible = ({ isInternal, hasPriority, holdsOther }: Borrower): boolean =>
+  isInternal === true || hasPriority === true || holdsOther;

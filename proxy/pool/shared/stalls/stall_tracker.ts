@@ -21,7 +21,7 @@ type Holders = ReadonlyMap<Connection, { readonly statement?: Kind | undefined }
 type Sample = { readonly acquireId: number; readonly kind: Kind; readonly since: number };
 /** How a kind last ended, or else its similarity to the stalled ones. */
 type Prediction = "quick" | "slow" | Similarity;
-/** `kind` is that of the first statement, which stands for its transaction. */
+/** `kind` is that of the first statement, or the first after local settings, which stands for its transaction. */
 type Grant = {
   readonly kind: Kind;
   readonly prediction: Prediction;
