@@ -100,6 +100,7 @@ function usedByCode(model: DatabaseModel, attached: readonly AttachedCode[]): Us
 function usedByCall(model: DatabaseModel, called: AnyFunction): Used {
   if (functionMayUseTime(model, called)) return undefined;
   if (!isStored(called)) return isMovableBuiltin(called) ? [] : undefined;
+  if (called.isAggregate) return usedByCode(model, model.codeOfFunction(called));
   if (called.trust === "pure") return [];
   const ofTrees = hasMovableSource(called) && usedByCode(model, model.codeOfFunction(called));
   if (!ofTrees) return undefined;
@@ -111,6 +112,7 @@ function usedByCall(model: DatabaseModel, called: AnyFunction): Used {
 
 const isMovableBuiltin = ({ name, volatility }: AnyFunction): boolean =>
   (volatility !== "v" || sideEffectFreeFunctions.has(name)) &&
+  !name.includes("_to_xml") &&
   !statefulFunctions.has(name) &&
   !primaryFunctions.has(name) &&
   !showsServerState(name);

@@ -1,6 +1,7 @@
 /** The server settings that apply to a block, which pgpool must know before it keeps one off the servers. */
 import type { Clock } from "../../core/base/ports.ts";
 import type { NodeId } from "../../core/base/state.ts";
+import { withTimeoutOr } from "../../core/base/timer.ts";
 import type { Backend } from "../server/backend.ts";
 import { queryRows } from "../server/backend_query.ts";
 import type { SessionSettings } from "../server/session_settings.ts";
@@ -34,11 +35,14 @@ const names = [
 ];
 const [isolation, ...timeouts] = names.map((name) => `pg_catalog.current_setting('${name}', true)`);
 const inSeconds = (value: string) => `pg_catalog.date_part('epoch', ${value}::pg_catalog.interval)`;
-const SQL = `SELECT ${isolation}, ${timeouts.map(inSeconds).join(", ")}`;
+/** A DEFERRABLE default would make it wait. */
+const SQL = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT ${isolation}, ${timeouts.map(inSeconds).join(", ")}`;
 
 /** A reload changes them without notice. */
 const REFRESH_INTERVAL_MS = 1000;
 const AGE_MAX_MS = 5000;
+/** In a full pool, the statement must enter the queue, where it can be canceled or time out. */
+const REFRESH_WAIT_MS = 100;
 const QUERY_TIMEOUT_MS = 1000;
 const KEYS_MAX = 100;
 
@@ -54,7 +58,7 @@ export class BlockDefaultsCache {
     this.#withConnection = withConnection;
   }
 
-  /** A promise while they are queried. Undefined if that has failed. */
+  /** A promise while old values are refreshed. Undefined if they have never been read. */
   of(
     node: NodeId,
     settings: SessionSettings,
@@ -68,15 +72,10 @@ export class BlockDefaultsCache {
     }
     if (this.#clock() - entry.requestedAt >= REFRESH_INTERVAL_MS)
       entry.pending ??= this.#refresh(entry, node, settings);
-    return this.#current(entry) ?? this.#whenRead(entry);
-  }
-
-  #current({ defaults, readAt }: Entry): BlockDefaults | undefined {
-    return this.#clock() - readAt < AGE_MAX_MS ? defaults : undefined;
-  }
-
-  #whenRead(entry: Entry): Promise<BlockDefaults | undefined> | undefined {
-    return entry.pending?.then(() => this.#current(entry));
+    if (entry.pending === undefined || this.#clock() - entry.readAt < AGE_MAX_MS)
+      return entry.defaults;
+    const waitMs = entry.defaults === undefined ? QUERY_TIMEOUT_MS : REFRESH_WAIT_MS;
+    return withTimeoutOr(entry.pending, waitMs, undefined).then(() => entry.defaults);
   }
 
   async #refresh(entry: Entry, node: NodeId, settings: SessionSettings): Promise<void> {

@@ -60,15 +60,13 @@ const unansweredTypes: readonly number[] = [
 export const isIncomplete = (bytes: Uint8Array): boolean =>
   typesOf(bytes).types.every((type) => unansweredTypes.includes(type));
 
-/** The type of the last message, if the input is `Parse [Describe]` and then a Sync or Flush. */
-export function preparationEndOf(bytes: Uint8Array): number | undefined {
+/** Whether the input is `Parse [Describe] Sync`. After a Flush instead, the block could not move. */
+export function isPreparation(bytes: Uint8Array): boolean {
   const { types, isWhole } = typesOf(bytes);
   const last = types.pop();
   const [first, second = FRONTEND.Describe, third] = types;
   const prepares = first === FRONTEND.Parse && second === FRONTEND.Describe && third === undefined;
-  return isWhole && prepares && (last === FRONTEND.Sync || last === FRONTEND.Flush)
-    ? last
-    : undefined;
+  return isWhole && prepares && last === FRONTEND.Sync;
 }
 
 /** Whether the first message uses the unnamed statement of an earlier request. */

@@ -1,7 +1,7 @@
 /**
  * `lazy_transactions`: keeps a READ COMMITTED block off the servers until it does something that a
- * replay cannot restore. It stands between the client and its session, which sees autocommit reads
- * and ordinary blocks. Any request that is not recognized fixes the block.
+ * replay cannot restore. Until then it runs in short read-only blocks, so the server rejects a write
+ * that the catalog model has missed. Any request that is not recognized fixes the block.
  */
 import type { PgpoolError } from "../../core/base/errors.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
@@ -19,11 +19,11 @@ import {
   type Execution,
   executionOf,
   isIncomplete,
+  isPreparation,
   isReplayableSetting,
   LOG_SIZE_MAX,
   LOGGED_REQUEST_SIZE_MAX,
   plainEndOf,
-  preparationEndOf,
   usesUnnamed,
 } from "./block_request.ts";
 import { BlockTimers } from "./block_timers.ts";
@@ -33,8 +33,6 @@ import { ResponseFilter } from "./response_filter.ts";
 export interface BlockHost {
   /** Whether the session is idle, holds no connection and may have a lazy block. */
   readonly mayBegin: boolean;
-  /** Whether a read-only block may read from a standby. */
-  readonly balancesReads: boolean;
   /** The Parse of the session's unnamed statement. */
   readonly unnamedParse: Uint8Array | undefined;
   defaults(): BlockDefaults | Promise<BlockDefaults | undefined> | undefined;
@@ -51,8 +49,8 @@ export interface BlockHost {
 }
 
 /**
- * `declared`: no server has the block. `movable`: one has it, and closing it there would lose
- * nothing. `failed`: an error was reported, and no server has it. A fixed block is the session's.
+ * `declared`: no server has the block. `movable`: one has its read-only stand-in. `failed`: an error
+ * was reported, and no server has it. A fixed block is the session's.
  */
 type State = "declared" | "movable" | "failed";
 
@@ -61,10 +59,9 @@ type Block = {
   readonly begin: StatementText;
   /** The requests that made its local settings. */
   readonly log: Uint8Array[];
-  /** Undefined until the defaults are known. False if they require a server. */
+  /** Undefined until the defaults are known. False once it must be fixed. */
   isLazy: boolean | undefined;
-  /** Whether the server has a read-only stand-in for the client's block. */
-  isStandIn: boolean;
+  hasSnapshot: boolean;
   /** The client's unnamed statement, which an internal request has replaced. */
   unnamedParse: Uint8Array | undefined;
 };
@@ -78,6 +75,7 @@ const INPUT_SIZE_MAX = 64 * 1024;
 const notBegin = /^(?!be|st)[a-z]/i;
 
 const beginStandIn = queryMessage("BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY");
+const takeSnapshot = queryMessage("SELECT");
 const rollback = queryMessage("ROLLBACK");
 /** A syntax error, which explains itself in the server's log. */
 const abort = queryMessage("pgpool restores a failed transaction");
@@ -152,7 +150,7 @@ export class LazyBlock {
       begin,
       log: [],
       isLazy: undefined,
-      isStandIn: false,
+      hasSnapshot: false,
       unnamedParse: undefined,
     };
     // A pipeline that would fix the block anyway keeps its single round trip.
@@ -190,7 +188,10 @@ export class LazyBlock {
     const execution = executionOf(bytes);
     if (execution?.size !== bytes.length || !execution.isSynced) {
       if (bytes.length < INPUT_SIZE_MAX && isIncomplete(bytes)) return "wait";
-      return preparationEndOf(bytes) === undefined ? "fix" : "prepare";
+      const prepared = isPreparation(bytes) ? host.statementOf(bytes) : undefined;
+      const mayMove =
+        prepared && (host.isMovableRead(prepared) || isReplayableSetting(prepared.analysis));
+      return mayMove ? "prepare" : "fix";
     }
     if (usesUnnamed(bytes) && block.state !== "movable") return "fix";
     const statement = host.statementOf(bytes);
@@ -213,40 +214,18 @@ export class LazyBlock {
     this.#timers.onBusy();
     if (action === "terminate" || (action === "end" && block.state === "movable")) this.#fix(bytes);
     else if (action === "end") this.#finish(block, bytes);
-    else if (action === "fix" || block.state === "failed" || !block.isLazy) {
-      if (block.state === "movable" && !block.isStandIn) this.#fix(bytes);
-      else this.#open(block, bytes, { fixes: true, isStandIn: false });
-    } else if (block.state === "declared" && action === "read" && block.log.length === 0)
-      this.#readAlone(block, bytes);
-    else {
-      // Nothing can be inserted after a Parse, so it needs the client's own block.
-      const isStandIn =
-        action !== "prepare" && this.#host.balancesReads && !isReadOnly(block.begin.analysis);
-      const isOpen = block.state === "movable" && (isStandIn || !block.isStandIn);
-      if (isOpen) this.#runMovable(block, bytes, action);
-      else this.#open(block, bytes, { fixes: false, isStandIn });
-    }
-  }
-
-  /** At READ COMMITTED each statement has its own snapshot anyway. */
-  #readAlone(block: Block, bytes: Uint8Array): void {
-    block.unnamedParse = undefined;
-    this.#send(bytes, "autocommit", (status) => {
-      if (status === FAILED) block.state = "failed";
-      this.#timers.onIdle();
-    });
+    else if (action === "fix" || block.state === "failed" || !block.isLazy)
+      this.#open(block, bytes, "fixed");
+    else if (block.state === "declared") this.#open(block, bytes, "movable");
+    else this.#runMovable(block, bytes, action);
   }
 
   #runMovable(block: Block, bytes: Uint8Array, action: Action): void {
-    if (action === "prepare" && preparationEndOf(bytes) === FRONTEND.Flush) {
-      this.#responses.mode = "watch";
-      this.#host.toSession(bytes);
-      return;
-    }
     if (action === "setting") block.log.push(new Uint8Array(bytes));
+    if (action === "read") block.hasSnapshot = true;
     this.#send(bytes, "watch", (status) => {
-      if (status === FAILED && block.isStandIn) this.#release(block, "failed");
-      else if (status !== IN_TRANSACTION) this.#close();
+      if (status === FAILED) this.#release(block, "failed");
+      else if (status === IDLE) this.#close();
       // A migration must not come between a Parse and its first Execute.
       else if (action !== "prepare")
         this.#timers.releaseLater(() => this.#host.guard(() => this.#release(block, "declared")));
@@ -282,8 +261,10 @@ export class LazyBlock {
   // ---------------------------------------------------------------- moves
 
   /** Gives a server the block, and then handles `bytes` again. */
-  #open(block: Block, bytes: Uint8Array, to: { fixes: boolean; isStandIn: boolean }): void {
+  #open(block: Block, bytes: Uint8Array, to: "fixed" | "movable"): void {
     this.#buffer(bytes);
+    // The model may change before the request is handled again.
+    if (to === "fixed") block.isLazy = false;
     if (block.state === "movable") {
       this.#release(block, "declared");
       return;
@@ -291,9 +272,11 @@ export class LazyBlock {
     const unnamed = usesUnnamed(bytes)
       ? (block.unnamedParse ?? this.#host.unnamedParse)
       : undefined;
+    const needsSnapshot = block.hasSnapshot && differsAsFirst(this.#host.statementOf(bytes));
+    const log = needsSnapshot ? [...block.log, takeSnapshot] : block.log;
     const requests = [
-      to.isStandIn ? beginStandIn : queryMessage(block.begin.sql),
-      ...(block.state === "failed" ? [abort] : block.log),
+      to === "movable" ? beginStandIn : queryMessage(block.begin.sql),
+      ...(block.state === "failed" ? [abort] : log),
       ...(unnamed && block.state !== "failed" ? [concatenated([unnamed, syncMessage])] : []),
     ];
     const next = (status: number) => {
@@ -302,8 +285,9 @@ export class LazyBlock {
       // The client's statements must never run in autocommit.
       if (status === IDLE) throw new Error("could not begin the transaction");
       const wasFailed = block.state === "failed";
-      Object.assign(block, { state: "movable", isStandIn: to.isStandIn, unnamedParse: undefined });
-      if (!to.fixes && status === IN_TRANSACTION) return;
+      block.state = "movable";
+      block.unnamedParse = undefined;
+      if (to === "movable" && status === IN_TRANSACTION) return;
       this.#close();
       if (wasFailed) this.#responses.takeError();
       else if (status === FAILED) this.#responses.mode = "explain";
@@ -332,7 +316,7 @@ export class LazyBlock {
     this.#send(request, "hide", then);
   }
 
-  #send(bytes: Uint8Array, mode: "watch" | "autocommit" | "hide", then: (status: number) => void) {
+  #send(bytes: Uint8Array, mode: "watch" | "hide", then: (status: number) => void) {
     this.#continuation = then;
     this.#responses.mode = mode;
     this.#host.toSession(bytes);
@@ -377,7 +361,13 @@ const beginOf = ({ statement, multiStatement }: StatementAnalysis) =>
     : undefined;
 
 const isolationOf = (analysis: StatementAnalysis) => beginOf(analysis)?.isolation;
-const isReadOnly = (analysis: StatementAnalysis) => beginOf(analysis)?.readOnly === true;
+
+/**
+ * PostgreSQL accepts a change of the transaction's modes only before its first query. And a first
+ * set_config() may get a connection that is unusable until it has run.
+ */
+const differsAsFirst = (text: StatementText | undefined): boolean =>
+  text !== undefined && /\b(?:transaction|begin|set_config)/i.test(text.sql);
 
 /** It is sent again as a Query, so it must have the same bytes in every encoding. */
 const mayBeLazy = ({ analysis, sql }: StatementText): boolean =>

@@ -4,14 +4,13 @@ import { HEADER_SIZE } from "../../core/wire/frame.ts";
 import { MessageTap, type TapListener } from "../../core/wire/message_tap.ts";
 import { cstringEnd, latin1Text } from "../session/protocol/messages.ts";
 import { concatenated } from "../session/protocol/partial_frame.ts";
-import { FAILED, IN_TRANSACTION } from "../session/protocol/pending_response.ts";
 import { endOfFrame } from "../session/protocol/server_frames.ts";
 
 /**
- * `watch` reports each ReadyForQuery. `autocommit` also gives it the status of a block. `hide` does
- * so for an internal request. `explain` replaces the next error with that of a hidden response.
+ * `watch` reports each ReadyForQuery, and `hide` also drops the response. `explain` replaces the
+ * next error with that of a hidden response.
  */
-export type FilterMode = "pass" | "watch" | "autocommit" | "hide" | "explain";
+export type FilterMode = "pass" | "watch" | "hide" | "explain";
 
 const noBytes: Uint8Array = new Uint8Array();
 
@@ -19,9 +18,6 @@ export class ResponseFilter {
   #mode: FilterMode = "pass";
   readonly #onReady: (status: number) => void;
   #tap: MessageTap<ResponseFilter> | undefined;
-  #hasFailed = false;
-  /** The distance of the status byte from the end of the current chunk; 0 if it has none. */
-  #statusFromEnd = 0;
   /** The start of a message that must be read whole. */
   #partial = noBytes;
   /** The last error of a hidden response. */
@@ -40,7 +36,6 @@ export class ResponseFilter {
   /** Must be called between responses, except for `pass` and an unchanged mode. */
   set mode(mode: FilterMode) {
     if (mode === "pass") this.#tap = undefined;
-    if (mode !== this.#mode) this.#hasFailed = false;
     this.#mode = mode;
   }
 
@@ -53,25 +48,14 @@ export class ResponseFilter {
 
   #watch(chunk: Uint8Array): Uint8Array {
     this.#tap ??= new MessageTap(ResponseFilter.#listener);
-    this.#statusFromEnd = 0;
     this.#tap.push(this, chunk);
-    if (this.#statusFromEnd === 0) return chunk;
-    const at = chunk.length - this.#statusFromEnd;
-    let bytes = chunk;
-    if (this.#mode === "autocommit") {
-      bytes = new Uint8Array(chunk);
-      bytes[at] = this.#hasFailed ? FAILED : IN_TRANSACTION;
-    }
-    this.#hasFailed = false;
-    this.#onReady(bytes[at] as number);
-    return bytes;
+    return chunk;
   }
 
   static readonly #listener: TapListener<ResponseFilter> = {
     prefixSize: (type) => (type === BACKEND.ReadyForQuery ? 1 : 0),
     onMessage(filter, type, bytes, from) {
-      if (type === BACKEND.ErrorResponse) filter.#hasFailed = true;
-      else if (type === BACKEND.ReadyForQuery) filter.#statusFromEnd = bytes.length - from;
+      if (type === BACKEND.ReadyForQuery) filter.#onReady(bytes[from] as number);
     },
   };
 

@@ -64,14 +64,14 @@ export class SessionModel {
   }
 
   get source(): ModelSource {
-    return this.#sourceOn(this.#client.modelNode);
+    return this.sourceOn(this.#client.modelNode);
   }
 
   get #lacksCode(): boolean {
     return this.#session.catalogAccess.isGranted === false;
   }
 
-  #sourceOn(node: NodeId): ModelSource {
+  sourceOn(node: NodeId): ModelSource {
     return this.#lacksCode ? this.#catalog.sourceWithoutCodeOn(node) : this.#catalog.sourceOn(node);
   }
 
@@ -142,7 +142,7 @@ export class SessionModel {
       read.isStale(now)
     ) {
       this.reset();
-      const source = this.#sourceOn(node);
+      const source = this.sourceOn(node);
       this.#isRoutine = this.source.model !== undefined && !this.source.isSuspected;
       const steps = isPoll
         ? this.source.pollStandby(source)
@@ -161,7 +161,7 @@ export class SessionModel {
     read.onResult(value, this.#clock());
     this.#readGeneration = this.#catalog.generation;
     if (read.sql !== undefined || read.isPrivate) return;
-    const { absentNames } = this.#sourceOn(read.node);
+    const { absentNames } = this.sourceOn(read.node);
     if (read.model !== undefined)
       for (const [kind, { key }] of namesIn(lookups)) absentNames.set(kind + key, true);
     if (isPoll || (read.node === this.#client.modelNode && this.shared() !== undefined))

@@ -81,15 +81,10 @@ export class LazyTransactions implements BlockHost, ByteSink {
     if (!this.isEnabled || session.busy || session.inTransaction) return false;
     if (stream.hasUnhandled || stream.isMidMessage) return false;
     if (requests.expects !== "request" || requests.segmentState !== "closed") return false;
-    // This value keeps the reads of later blocks on the primary, but not autocommit reads.
+    // This value keeps the reads of later blocks on the primary, but a stand-in's would not be.
     if (router.rules.onWrite === "trans_transaction") return false;
     if (leases.listener?.isShared || leases.hasInternalWork) return false;
     return leases.nodesInUse.length === 0 && !leases.state.isInspectionDue;
-  }
-
-  get balancesReads(): boolean {
-    const { rules, cluster } = this.#client.session.router;
-    return rules.loadBalance && cluster.nodes.length > 1;
   }
 
   get unnamedParse(): Uint8Array | undefined {
@@ -109,7 +104,10 @@ export class LazyTransactions implements BlockHost, ByteSink {
   }
 
   isMovableRead({ analysis, sql }: StatementText): boolean {
-    const { model, changes } = this.#client.session.router.catalog.model.source;
+    const { router, primaryLink } = this.#client.session;
+    // The session's own source is the standby's while its BEGIN is deferred.
+    const sources = [router.catalog.model.sourceOn(primaryLink.id), router.catalog.model.source];
+    const { model, changes } = sources.find((source) => source.model !== undefined) ?? {};
     const isCurrent = model !== undefined && (changes === "none" || changes === "unknown");
     return isCurrent && isMovableRead(model, analysis, sql);
   }

@@ -29,6 +29,9 @@ const schema = `
   CREATE POLICY valid ON expiring USING (until > now());
   CREATE FUNCTION total() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT sum(n) FROM t';
   CREATE FUNCTION started() RETURNS timestamptz STABLE LANGUAGE sql AS 'SELECT now()';
+  CREATE FUNCTION append(int, int) RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (3) RETURNING n';
+  CREATE AGGREGATE appending(int) (SFUNC = append, STYPE = int);
+  CREATE VIEW writing AS SELECT append(1, 1);
   CREATE ROLE app LOGIN;
   CREATE ROLE eager LOGIN;
   CREATE ROLE repeatable LOGIN;
@@ -54,10 +57,9 @@ beforeAll(async () => {
   });
   await pgpool.untilServing();
   // Nothing can move before the database's catalogs are read.
-  await eventually(
-    () => inBlock("app", ["TABLE t"], async () => (await openBlocks()) === "0"),
-    Boolean,
-  );
+  const isReleased = () =>
+    eventually(openBlocks, (count) => count === "0", { deadlineMs: 200 }).catch(() => false);
+  await eventually(() => inBlock("app", ["TABLE t"], isReleased), Boolean);
 }, 300_000);
 afterAll(() => scope.close());
 
@@ -96,6 +98,8 @@ test.each([
   ["app", "TABLE recent"],
   ["app", "TABLE expiring"],
   ["app", "SELECT started()"],
+  ["app", "SELECT appending(n) FROM t"],
+  ["app", "SELECT table_to_xml('writing', true, true, '')"],
   ["repeatable", "TABLE t"],
   ["eager", "TABLE t"],
 ])("a block of %s stays in its transaction after %s", (user, sql) =>
@@ -122,9 +126,25 @@ test("tenants that share a connection keep their local settings", () => {
 test("a failed read leaves a failed block that holds no connection", () =>
   inBlock("app", [], async (client) => {
     expect((await client.query("SELECT 1 / (n - 1) FROM t")).status).toBe("E");
-    expect(await openBlocks()).toBe("0");
+    await untilReleased();
     expect((await client.query("INSERT INTO t VALUES (2)")).errors[0]?.C).toBe("25P02");
     expect((await client.query("COMMIT")).tags).toEqual(["ROLLBACK"]);
+  }));
+
+test("a write through a view that pgpool does not know yet is not committed", async () => {
+  await inBlock("app", ["TABLE t"], async (client) => {
+    await primary.sql(
+      "CREATE VIEW recently_added AS TABLE writing; GRANT ALL ON recently_added TO app",
+    );
+    await client.query("TABLE recently_added");
+  });
+  expect(await primary.value("SELECT count(*) FROM t")).toBe("1");
+});
+
+test("the isolation level cannot change after a read", () =>
+  inBlock("app", ["TABLE t"], async (client) => {
+    const { errors } = await client.query("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE");
+    expect(errors[0]?.C).toBe("25001");
   }));
 
 test("the server's idle timeout ends a block that no server has", async () => {
