@@ -10,15 +10,14 @@ import { HEADER_SIZE } from "../../../core/wire/frame.ts";
 import type { ServerConnection } from "../../pool/shared/connections/server_connection.ts";
 import type { ClientLeases } from "../../pool/shared/lease/client_leases.ts";
 import type { Lease } from "../../pool/shared/lease/lease.ts";
-import type { ByteSink, NodeLink } from "../../session/protocol/pending_response.ts";
+import type { ByteSink } from "../../session/protocol/pending_response.ts";
 import type { Session } from "../../session/session.ts";
 import { endOfMessage, peekStatement } from "../../session/statements/peek_statement.ts";
 import { BlockOpening } from "../../transactions/block_opening.ts";
 import { BlockReplay, type ReplayHost } from "../../transactions/block_replay.ts";
+import { type FilteredClient, SessionFilter } from "./session_filter.ts";
 
-interface GuardedClient {
-  readonly conn: ByteSink;
-  readonly session: Session;
+interface GuardedClient extends FilteredClient {
   readonly monitors: { readonly afterReserveGuard: ByteSink };
 }
 
@@ -42,15 +41,14 @@ export function openedBlockOf(
   return analysis && opening.tryAdd(request, analysis) ? { opening, lease, server } : undefined;
 }
 
-export class ReserveGuard implements ReplayHost, ByteSink {
+export class ReserveGuard extends SessionFilter<GuardedClient> implements ReplayHost {
   readonly replay = new BlockReplay(this);
-  readonly #client: GuardedClient;
   readonly #leases: ClientLeases;
   readonly #gate: { readonly isAnyPaused: boolean };
   #block: OpenedBlock | undefined;
 
   constructor(client: GuardedClient, leases: ClientLeases, gate: { isAnyPaused: boolean }) {
-    this.#client = client;
+    super(client);
     this.#leases = leases;
     this.#gate = gate;
   }
@@ -74,11 +72,11 @@ export class ReserveGuard implements ReplayHost, ByteSink {
 
   /** Separate, since a closure would make its caller allocate on every request. */
   #inspect(block: OpenedBlock, chunk: Uint8Array): void {
-    this.#client.session.run(() => this.#beforeRequest(block, chunk));
+    this.client.session.run(() => this.#beforeRequest(block, chunk));
   }
 
   #beforeRequest({ opening, lease, server }: OpenedBlock, request: Uint8Array): void {
-    const { session } = this.#client;
+    const { session } = this.client;
     const isIdle = lease.server === server && isIdleInBlock(session);
     const analysis = isIdle ? firstAnalysisOf(session, request) : undefined;
     if (analysis !== undefined && opening.tryAdd(request, analysis)) return;
@@ -109,25 +107,17 @@ export class ReserveGuard implements ReplayHost, ByteSink {
     const [type] = request;
     if (type === FRONTEND.Query || (type === FRONTEND.Parse && request[HEADER_SIZE] === 0))
       return true;
-    return this.#client.session.router.statements.parsed("") === undefined;
+    return this.client.session.router.statements.parsed("") === undefined;
   }
 
   // ---------------------------------------------------------------- in place of the session
 
   get busy(): boolean {
-    return this.replay.isRunning || this.#client.session.busy;
+    return this.replay.isRunning || this.client.session.busy;
   }
 
   get inTransaction(): boolean {
-    return this.replay.isRunning || this.#client.session.inTransaction;
-  }
-
-  get stream(): Session["stream"] {
-    return this.#client.session.stream;
-  }
-
-  fromNode(link: NodeLink, chunk: Uint8Array): void {
-    this.#client.session.fromNode(link, chunk);
+    return this.replay.isRunning || this.client.session.inTransaction;
   }
 
   // ---------------------------------------------------------------- in place of the socket
@@ -136,36 +126,14 @@ export class ReserveGuard implements ReplayHost, ByteSink {
     return this.replay.fromSession(bytes);
   }
 
-  pause(): void {
-    this.#client.conn.pause();
-  }
-
-  resume(): void {
-    this.#client.conn.resume();
-  }
-
-  get reportsHangup(): boolean {
-    return this.#client.conn.reportsHangup === true;
-  }
-
   // ---------------------------------------------------------------- ReplayHost
 
   toSession(bytes: Uint8Array): void {
-    this.#client.session.fromClient(bytes);
+    this.client.session.fromClient(bytes);
   }
 
   toClient(bytes: Uint8Array): boolean {
-    return this.#client.monitors.afterReserveGuard.send(bytes);
-  }
-
-  pauseClient(isPaused: boolean): void {
-    if (isPaused) this.pause();
-    else this.resume();
-  }
-
-  guard(task: () => void): void {
-    const { session } = this.#client;
-    if (!session.ended) session.guard(task);
+    return this.client.monitors.afterReserveGuard.send(bytes);
   }
 }
 
