@@ -62,7 +62,7 @@ describe.each([
         return fixture;
       };
       for (const turn of [0, 1]) {
-        const loss = { node: 0, goodbye: turn === 1, turns: Array(30).fill(turn) };
+        const loss = { node: 0, sendsFatal: turn === 1, turns: Array(30).fill(turn) };
         for (const { fixture } of lostAtEachStep(begin, loss)) {
           expect(outcomes(fixture, from)).toBe("BEGIN T");
           expect(exchange(fixture, `Q ${write}`)).toBeOneOf(["57P01 E", "INSERT 0 1 T"]);

@@ -13,11 +13,11 @@ export type Move =
     }
   | { readonly kind: "tasks" }
   | { readonly kind: "slow"; readonly id: number; readonly full: boolean }
-  /** `goodbye`: it says so, and of what it has said this many bytes still arrive. */
+  /** `sendsFatal`: it reports its shutdown first. `bytes` of its pending output still arrive. */
   | {
       readonly kind: "lose";
       readonly id: number;
-      readonly goodbye: boolean;
+      readonly sendsFatal: boolean;
       readonly bytes: number;
     }
   | { readonly kind: "verdict"; readonly alive: boolean }
@@ -52,7 +52,7 @@ export const anyMove: fc.Arbitrary<Move> = fc.oneof(
     arbitrary: fc.record({
       kind: fc.constant("lose"),
       id: fc.constantFrom(0, 0, 0, 1, 2),
-      goodbye: fc.boolean(),
+      sendsFatal: fc.boolean(),
       bytes: arrivals,
     }),
   },
@@ -70,7 +70,7 @@ export const anyMove: fc.Arbitrary<Move> = fc.oneof(
   { weight: 2, arbitrary: fc.record({ kind: fc.constant("renew"), id: anyNode }) },
 );
 
-const goodbyeMessage = encodeBackend({
+const fatalMessage = encodeBackend({
   kind: "ErrorResponse",
   fields: Object.entries({ S: "FATAL", V: "FATAL", C: "57P01", M: "shutting down" }).map(
     ([code, value]) => ({ code, value }),
@@ -81,7 +81,7 @@ const goodbyeMessage = encodeBackend({
 export class FaultInjector {
   readonly fixture: Fixture;
   readonly happened: string[];
-  /** The server that said goodbye was still there: the session had been meant. */
+  /** The server was still up after its FATAL error, so only the session was terminated. */
   wasMeant = false;
 
   constructor(fixture: Fixture, happened: string[]) {
@@ -120,7 +120,7 @@ export class FaultInjector {
         if (!node.sink.paused) fixture.arrive(node, move.bytes);
         return;
       case "lose":
-        this.#lose(node, move.goodbye, move.bytes);
+        this.#lose(node, move.sendsFatal, move.bytes);
         return;
       case "detach":
         this.happened.push(`node ${move.id} is detached`);
@@ -141,9 +141,9 @@ export class FaultInjector {
 
   #isUp = ({ id }: FixtureNode): boolean => this.fixture.state.nodes[id]?.status === "up";
 
-  #lose(node: FixtureNode, goodbye: boolean, bytes: number): void {
-    this.happened.push(`node ${node.id} is lost${goodbye ? " with a goodbye" : ""}`);
-    if (goodbye) node.put(goodbyeMessage);
+  #lose(node: FixtureNode, sendsFatal: boolean, bytes: number): void {
+    this.happened.push(`node ${node.id} is lost${sendsFatal ? " after a FATAL error" : ""}`);
+    if (sendsFatal) node.put(fatalMessage);
     if (!node.sink.paused) this.fixture.arrive(node, bytes);
     node.gone = true;
     this.fixture.session.nodeLost(node.link, "lost");

@@ -11,7 +11,7 @@ import { Report, traceOf } from "./model_runner.ts";
 export type Loss = {
   readonly node: number;
   /** The server shuts down, and says so. */
-  readonly goodbye: boolean;
+  readonly sendsFatal: boolean;
   /** Who goes on at each step: a server answers one message, or pgpool does what it has put off. */
   readonly turns: readonly number[];
 };
@@ -19,7 +19,7 @@ export type Loss = {
 export const anyLoss = (node: fc.Arbitrary<number>): fc.Arbitrary<Loss> =>
   fc.record({
     node,
-    goodbye: fc.boolean(),
+    sendsFatal: fc.boolean(),
     turns: fc.array(fc.nat(5), { maxLength: 30, size: "max" }),
   });
 
@@ -36,13 +36,13 @@ function advance(fixture: Fixture, steps: number, turns: readonly number[]): boo
 }
 
 /** `begin` makes a stage whose client has sent its requests. Each stage is yielded when all is over. */
-export function* lostAtEachStep(begin: () => Fixture, { node, goodbye, turns }: Loss) {
+export function* lostAtEachStep(begin: () => Fixture, { node, sendsFatal, turns }: Loss) {
   for (let steps = 0; ; steps++) {
     const fixture = begin();
     if (!advance(fixture, steps, turns)) return;
     const happened = [`${steps} steps`];
     const faults = new FaultInjector(fixture, happened);
-    faults.move({ kind: "lose", id: node, goodbye, bytes: 10_000 });
+    faults.move({ kind: "lose", id: node, sendsFatal, bytes: 10_000 });
     faults.conclude();
     const report = new Report();
     report.record("what happened", happened);

@@ -49,7 +49,7 @@ const beforeStandbyAnswers: Case = {
   nodes: 2,
   shares: true,
   script: `Q ${read} | ${run("BEGIN")} | S | Q ${write} | Q ${write} | Q ROLLBACK`,
-  loss: { node: 0, goodbye: false, turns: [0, 0, 1] },
+  loss: { node: 0, sendsFatal: false, turns: [0, 0, 1] },
 };
 
 function check({ nodes, shares, script, loss }: Case): void {

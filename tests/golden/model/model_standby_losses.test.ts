@@ -50,19 +50,19 @@ test.each([
     `Q BEGIN | Q SELECT 1/0 | Q ROLLBACK | Q BEGIN | Q ${write}`,
   ],
 ])("%s", (_, line) => {
-  for (const goodbye of [false, true])
-    check(false, scriptOf(line), { node: 1, goodbye, turns: [] });
+  for (const sendsFatal of [false, true])
+    check(false, scriptOf(line), { node: 1, sendsFatal, turns: [] });
 });
 
 test("a SET does not persist on the next standby when its segment fails before a COMMIT for the primary alone", () => {
   const commit = 'P "c" COMMIT | B "" "c" | E ""';
   const line = `${commit} | ${run("SET statement_timeout = '7'")} | ${commit} | S`;
-  check(false, scriptOf(line), { node: 2, goodbye: false, turns: [] });
+  check(false, scriptOf(line), { node: 2, sendsFatal: false, turns: [] });
 });
 
 test("the next standby's shared connection does not lack a SET of the same pipeline", () => {
   const script = scriptOf("Q SET statement_timeout = '7' | Q SELECT n FROM t");
-  check(true, script, { node: 2, goodbye: true, turns: [] });
+  check(true, script, { node: 2, sendsFatal: true, turns: [] });
 });
 
 test(
