@@ -122,7 +122,7 @@ export class AutoPreparer implements AutoPreparing {
     if (replacesLiterals && ownParameters < plan.lastNonLiteral) return "literal_required";
     if (exceedsLimit(values, plan.valueLimits)) return "too_long";
     const bind = entry.shared.bindOf(values);
-    const isInBlock = start !== "idle";
+    const isInBlock = needsSavepoint(start);
     const use: Use = execution
       ? { kind: "query", replacedSize, isInBlock, changesLog: true, bind, execution }
       : { kind: "unnamed", replacedSize, isInBlock, changesLog: replacesLiterals, bind };
@@ -183,7 +183,7 @@ export class AutoPreparer implements AutoPreparing {
     if (typeof plan === "string") return plan;
     if (start === undefined) return "pipelined";
     const replacedSize = shared.messagesOf(parse).length + shared.describe.length;
-    const use = { replacedSize, isInBlock: start !== "idle", changesLog: false };
+    const use = { replacedSize, isInBlock: needsSavepoint(start), changesLog: false };
     return this.#guard(link, entry, plan, start, { kind: "parse", ...use });
   }
 
@@ -279,3 +279,7 @@ export class AutoPreparer implements AutoPreparing {
     return "prepared";
   }
 }
+
+/** A block that a replay has just opened is rolled back as a whole. */
+const needsSavepoint = (start: RequestStart): boolean =>
+  typeof start === "string" ? start !== "idle" : start.rolledBack === undefined;

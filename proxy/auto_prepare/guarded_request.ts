@@ -50,6 +50,7 @@ type State =
   | "checking"
   /** A check failed, and the server skips to the Sync. */
   | "failed"
+  /** The failed check is being undone. */
   | "rolling_back"
   /** The BEGIN failed, and the server must skip messages as it would have after a Query. */
   | "skipping"
@@ -77,6 +78,11 @@ export class GuardedRequest {
   #queuedSize = 0;
   /** The number of responses to the checks so far. */
   #position = 0;
+  /** The statements of the opening that have completed. */
+  #openedCount = 0;
+  /** The ROLLBACK that was sent with the request, and whether the response to it is still to come. */
+  #rollback = noBytes;
+  #awaitsRollback = false;
   /** The beginning of a message whose end has not arrived. */
   #partial = noBytes;
   /** Set once the checks of a Query have passed. */
@@ -98,6 +104,11 @@ export class GuardedRequest {
     return this.#state === "resolved" && this.#simple?.isComplete !== false;
   }
 
+  /** The messages that open the block, if it is rolled back right after the request. */
+  get #opening(): Uint8Array | undefined {
+    return typeof this.#start === "object" ? this.#start.rolledBack : undefined;
+  }
+
   get #isQuery(): boolean {
     return this.#original[0] === FRONTEND.Query;
   }
@@ -114,8 +125,12 @@ export class GuardedRequest {
     this.#state = this.#start === "idle" || this.#start === "block" ? "checking" : "beginning";
     const pieces = [messages, bytes.subarray(replacedSize, size)];
     if (!this.#isSynced) pieces.push(flushMessage);
-    const isWritable = this.#transport.transmit(concatenated(pieces));
-    return (size === bytes.length || this.#enqueue(bytes.subarray(size))) && isWritable;
+    // If a check fails, the opening is sent again, so the ROLLBACK need not wait.
+    if (this.#opening !== undefined) this.#rollback = new Uint8Array(bytes.subarray(size));
+    this.#awaitsRollback = this.#rollback.length > 0;
+    const isWritable = this.#transport.transmit(concatenated([...pieces, this.#rollback]));
+    const isAll = size + this.#rollback.length === bytes.length;
+    return (isAll || this.#enqueue(bytes.subarray(size))) && isWritable;
   }
 
   /** The end of the complete messages that the server would skip after a failed check. */
@@ -178,8 +193,12 @@ export class GuardedRequest {
     if (type === BACKEND.NoticeResponse) return true;
     if (type === BACKEND.ErrorResponse) return this.#onError(bytes.subarray(at, end), passed);
     if (this.#state === "beginning") {
-      const last = this.#start === "after_begin" ? BACKEND.CommandComplete : BACKEND.ReadyForQuery;
-      if (type === last) this.#state = "checking";
+      const start = this.#start;
+      const isLast =
+        typeof start === "object"
+          ? type === BACKEND.CommandComplete && ++this.#openedCount === start.statementCount
+          : type === BACKEND.ReadyForQuery;
+      if (isLast) this.#state = "checking";
       return true;
     }
     if (this.#state === "checking") {
@@ -199,7 +218,7 @@ export class GuardedRequest {
       return true;
     }
     if (this.#state === "beginning") {
-      if (this.#start === "after_begin") this.#onBeginFailed(error);
+      if (typeof this.#start === "object") this.#onBeginFailed(error);
       return true;
     }
     if (this.#state === "checking") this.#onCheckFailed(error, passed);
@@ -233,12 +252,18 @@ export class GuardedRequest {
 
   #onReady(status: number): void {
     if (this.#state === "skipping") return;
-    if (this.#state === "failed" && status !== IDLE) {
-      this.#state = "rolling_back";
-      this.#transport.transmit(rollBackSavepoint);
+    const opening = this.#opening;
+    if (this.#awaitsRollback) {
+      this.#awaitsRollback = false;
       return;
     }
-    this.#transport.transmit(this.#original);
+    // The original must not run in autocommit, even if a cancel request has hit the BEGIN.
+    if (opening ? status === IDLE : this.#state === "failed" && status !== IDLE) {
+      this.#state = "rolling_back";
+      this.#transport.transmit(opening ? concatenated([opening, syncMessage]) : rollBackSavepoint);
+      return;
+    }
+    this.#transport.transmit(concatenated([this.#original, this.#rollback]));
     this.#resolve();
   }
 }

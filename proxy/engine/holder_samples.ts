@@ -74,8 +74,8 @@ function holderOf(borrower: Borrower, budget: Budget): Holder {
 }
 
 /** An estimate: the router counts a local setting as a write, and ignores a use of `now()`. */
-function couldBeLazy(lease: Lease, { session, leases, monitors }: Client): boolean {
-  if (leases?.mode !== "transaction" || lease.isPinned || monitors.lazy?.isEnabled) return false;
+function couldBeLazy(lease: Lease, { session, leases }: Client): boolean {
+  if (leases?.mode !== "transaction" || lease.isPinned || leases.hasLazyTransactions) return false;
   const { written, isolation } = session.run(() => session.router.transaction) ?? {};
   const isReadCommitted = isolation === "read_committed" || isolation === "unknown";
   return !session.router.rules.replicates && written === "nothing" && isReadCommitted;

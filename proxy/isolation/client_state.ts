@@ -315,9 +315,9 @@ export class ClientState implements PooledState {
     return this.#tracker?.needsInspection(node) === true;
   }
 
-  /** Whether changes that must be inspected on this node were also made on others. */
-  needsMultiNodeInspection(node: NodeId): boolean {
-    return this.#tracker?.needsMultiNodeInspection(node) === true;
+  /** Whether the client's settings are all that this connection has. */
+  canReplaySettingsOf(node: NodeId): boolean {
+    return !this.needsInspection(node) && this.#tracker?.hasUntrackedSettings(node) !== true;
   }
 
   /** Whether a session-mode client's deferred inspection must run now. */

@@ -1,6 +1,11 @@
 /** Replays a session's settings on a replacement connection. */
+
 import { BackendRefused } from "../../core/auth/client.ts";
 import { BackendUnavailable } from "../../core/base/errors.ts";
+import {
+  resetParserSettings,
+  setParserSettings,
+} from "../../core/sql/analysis/setting_statements.ts";
 import { catalogQueryOn } from "../catalog/backend_read.ts";
 import type { DatabaseCatalog } from "../catalog/database_catalog.ts";
 import { routingFactsOf } from "../catalog/routing_facts.ts";
@@ -13,8 +18,6 @@ import type { Backend } from "../server/backend.ts";
 import { queryRows } from "../server/backend_query.ts";
 
 const QUERY_TIMEOUT_MS = 5000;
-const setParserSettings = "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
-const resetParserSettings = "RESET client_encoding; RESET standard_conforming_strings";
 
 /** Terminates a session whose settings cannot be restored. */
 export class SettingsLost extends BackendUnavailable {

@@ -23,8 +23,6 @@ export type Reader = {
   readonly applicationName: string;
   /** Nodes to which the session has no connection. */
   readonly lostNodes: ReadonlySet<NodeId>;
-  /** Nodes whose connection has missed one of the session's settings. */
-  readonly nodesWithoutSettings: ReadonlySet<NodeId>;
 };
 
 const isStreaming = (cluster: ClusterState): boolean =>
@@ -37,7 +35,7 @@ export const isUsable = (reader: Reader, node: BackendNode): boolean =>
   isLive(node) && !reader.lostNodes.has(node.id);
 
 export const mayRead = (reader: Reader, node: BackendNode): boolean =>
-  isUsable(reader, node) && !node.noLoadBalance && !reader.nodesWithoutSettings.has(node.id);
+  isUsable(reader, node) && !node.noLoadBalance;
 
 /**
  * Calls `random` once, or twice if no redirect decides. It is not called when load balancing is

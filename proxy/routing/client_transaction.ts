@@ -1,8 +1,8 @@
 /**
  * The client's transaction state, shared by all parts of a session. `reportedStatus` goes into the
  * client's ReadyForQuery; `status` is used to route the next statement. They differ while a request
- * is in flight: `reportedStatus` changes first when the primary responds before other nodes, and
- * last when BEGIN, COMMIT or ROLLBACK is executed without a Sync.
+ * is in flight: `reportedStatus` changes first when a response is read, and last when BEGIN, COMMIT or
+ * ROLLBACK is executed without a Sync.
  */
 import type { NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis, TransactionControl } from "../../core/sql/analysis/analyze.ts";
@@ -11,19 +11,30 @@ import type { TransactionStatus } from "../../core/wire/backend.ts";
 import { Serializable } from "./serializable.ts";
 
 type Isolation = "unknown" | "read_committed" | "repeatable_read" | "serializable";
-export type FailureOrigin = "primary" | "elsewhere";
+export type BeginModes = Extract<TransactionControl, { kind: "begin" }>;
 
 /** The state last reported by the session's servers. */
 interface Servers {
-  /** The primary or main node; undefined when it cannot have a transaction of the client. */
-  readonly primaryLink: { readonly statusCode: TransactionStatus } | undefined;
-  readonly links: readonly ({ readonly hasFailed: boolean } | undefined)[];
+  readonly transactionStatus: TransactionStatus;
 }
+
+/** Where the client's transaction block is, when PostgreSQL replicates. */
+export interface BlockLocation {
+  /** Undefined while no server has the block. */
+  readonly node: NodeId | undefined;
+  /** Whether it could be rolled back now, and replayed on any server. */
+  readonly isMovable: boolean;
+  /** Whether it can move, and stays so after a read on the primary (`lazy_transactions`). */
+  readonly isLazy: boolean;
+}
+
+const noBlock: BlockLocation = { node: undefined, isMovable: false, isLazy: false };
 
 export class ClientTransaction {
   servers: Servers | undefined;
+  block = noBlock;
   /**
-   * The status after the last statement that completed on all its nodes. The fields below change
+   * The status after the last completed statement. The fields below change
    * with it.
    */
   status: TransactionStatus = "I";
@@ -33,18 +44,15 @@ export class ClientTransaction {
    * turning it into the client's block.
    */
   internalState: "none" | "open" | "doomed" | "adopted" = "none";
-  /** Where the first error occurred. */
-  failure: "none" | FailureOrigin = "none";
-  /**
-   * Where a transaction was open after the last statement. `primary`: it began in a multi-statement
-   * query, so no other node has it. Even with `all` a node may lack it; see its link's status.
-   */
-  begunOn: "none" | "all" | "primary" = "none";
+  /** Whether the block is aborted. */
+  failed = false;
+  /** Whether a transaction was open after the last statement, so that BEGIN only warns. */
+  wasOpen = false;
   /** What ROLLBACK TO depends on. `savepoint`: only SAVEPOINT or RELEASE. `saved`: a savepoint follows data. */
   written: "nothing" | "savepoint" | "data" | "saved" = "nothing";
   /** Whether a statement may have taken a lock that standbys replay. */
   hasLocked = false;
-  /** Whether local settings were broadcast. Nodes outside the transaction lack them. */
+  /** Whether the block has changed a setting, which a statement outside it would lack. */
   hasLocalSettings = false;
   isolation: Isolation = "unknown";
   /**
@@ -62,53 +70,32 @@ export class ClientTransaction {
   #hasSavepoint = false;
   /** The node that ran the first snapshot-taking statement. */
   snapshotNode: NodeId | undefined;
-  /** Whether the nodes besides `snapshotNode` know that the transaction has read, or need not know it. */
-  areReadsPropagated = false;
   /** Native replication: whether a read has run on only one node. */
   hasSingleNodeRead = false;
   /** Native replication: whether every node that needs this transaction's snapshot has taken it. */
   isSnapshotShared = false;
-  /**
-   * Whether the load-balance node may lack the transaction: it was selected after BEGIN, or ran a
-   * COMMIT that the primary skipped.
-   */
-  mayLackBegin = false;
-  /** Whether load_balance_transactions has kept this block's BEGIN from the standbys. */
-  isPrimaryBlock = false;
-  /** The last pending statement that begins such a block or ends any block. */
-  pendingBoundary: "none" | "primary_begin" | "end" = "none";
+  /** The last pending statement that begins or ends a block. */
+  pendingBoundary: "none" | "begin" | "end" = "none";
   /** default_transaction_read_only, as reported by PostgreSQL 14 and later. */
   isReadOnlyByDefault = false;
-
-  /** `isPrimaryBlock` for the next statement, assuming that the pending ones succeed. */
-  get staysOnPrimary(): boolean {
-    const { pendingBoundary } = this;
-    return pendingBoundary === "none" ? this.isPrimaryBlock : pendingBoundary === "primary_begin";
-  }
 
   /** Whether a BEGIN would start a new block, assuming that the pending statements succeed. */
   get isBetweenBlocks(): boolean {
     return this.pendingBoundary === "none" ? this.status === "I" : this.pendingBoundary === "end";
   }
 
-  /** The status of the primary, or failed when the transaction has failed on any node. */
   get reportedStatus(): TransactionStatus {
-    const status = this.servers?.primaryLink?.statusCode ?? "I";
-    return status === "T" && this.servers?.links.some((link) => link?.hasFailed) ? "E" : status;
+    return this.servers?.transactionStatus ?? "I";
   }
 
   /** Whether `reportedStatus` indicates a transaction block, failed or not. */
   get isOpen(): boolean {
-    return (this.servers?.primaryLink?.statusCode ?? "I") !== "I";
+    return this.reportedStatus !== "I";
   }
 
   /** Whether the next statement runs in an open block, either the client's or an internal one. */
   get hasBegun(): boolean {
     return this.status !== "I" || this.internalState !== "none";
-  }
-
-  get failed(): boolean {
-    return this.failure !== "none";
   }
 
   /**
@@ -142,53 +129,41 @@ export class ClientTransaction {
     else if (end === "none" && this.status === "I" && isBegin(statement)) this.status = "T";
   }
 
-  /** Called after each statement, whether it succeeded or failed. */
-  onStatement(inTransaction: boolean): void {
-    if (!inTransaction) this.begunOn = "none";
-    else if (this.begunOn === "none") this.begunOn = "all";
-  }
-
-  /** `inTransaction`: whether the primary or the node with the error is in a transaction block. */
-  onError(where: FailureOrigin, inTransaction: boolean): void {
-    if (this.begunOn !== "primary") this.onStatement(inTransaction);
-    if (inTransaction && this.failure === "none") this.failure = where;
+  /** `inTransaction`: whether the client is in a transaction block. */
+  onError(inTransaction: boolean): void {
+    this.wasOpen = inTransaction;
+    this.failed ||= inTransaction;
     this.pendingBoundary = "none";
   }
 
   /** No transaction is open after a Sync or an error, although no statement may have ended the last one. */
   onTransactionOver(): void {
-    this.failure = "none";
-    this.begunOn = "none";
-    this.isPrimaryBlock = false;
+    this.failed = false;
+    this.wasOpen = false;
   }
 
-  /**
-   * Marks a transaction that a multi-statement query may have begun on the primary only. `false`
-   * clears the mark.
-   */
-  onMultiStatementBegin(hasBegun: boolean): void {
-    if (hasBegun) this.begunOn = "primary";
-    else if (this.begunOn === "primary") this.begunOn = "all";
-  }
-
-  onBegin(modes: Extract<TransactionControl, { kind: "begin" }>, defaultLevel: Isolation): void {
+  onBegin(modes: BeginModes, defaultLevel: Isolation): void {
     if (this.internalState === "adopted") this.internalState = "none";
     else this.#resetState();
     this.isolationByDefault = modes.isolation === undefined;
     this.isolation = modes.isolation === undefined ? defaultLevel : levelOf(modes.isolation);
-    this.readOnlyTransaction = modes.readOnly;
-    this.mayLackBegin = this.isPrimaryBlock = false;
+    this.readOnlyTransaction = this.beginsReadOnly(modes);
+    if (this.pendingBoundary === "begin") this.pendingBoundary = "none";
   }
 
-  /** Follows `onBegin` if the block stays on the primary. */
-  onPrimaryBegin(): void {
-    this.isPrimaryBlock = true;
-    if (this.pendingBoundary === "primary_begin") this.pendingBoundary = "none";
+  beginsReadOnly({ readOnly, readWrite }: BeginModes): boolean {
+    return readOnly || (this.isReadOnlyByDefault && !readWrite);
   }
 
-  /** The load-balance node has joined a block that began on the primary. */
-  onLateBegin(): void {
-    this.isPrimaryBlock = this.mayLackBegin = false;
+  /** Continues a block that has run only what its log repeats, and reads. */
+  inheritBlock(previous: ClientTransaction): void {
+    this.status = previous.status;
+    this.failed = previous.failed;
+    this.wasOpen = true;
+    this.hasLocalSettings = previous.hasLocalSettings;
+    this.readOnlyTransaction = previous.readOnlyTransaction;
+    this.isolation = previous.isolation;
+    this.isolationByDefault = false;
   }
 
   /** Called when the internal block begins or ends. */
@@ -197,25 +172,25 @@ export class ClientTransaction {
     this.onEnd(false, defaultLevel);
   }
 
-  /** A chained transaction keeps the characteristics and the nodes of its predecessor. */
+  /** A chained transaction keeps the characteristics of its predecessor. */
   onEnd(chain: boolean, defaultLevel: Isolation): void {
     this.#resetState();
     if (chain) return;
-    this.onMultiStatementBegin(false);
+
     this.isolationByDefault = true;
     this.isLevelSet = false;
     this.isolation = defaultLevel;
     this.readOnlyTransaction = false;
-    this.mayLackBegin = this.isPrimaryBlock = false;
+
     if (this.pendingBoundary === "end") this.pendingBoundary = "none";
   }
 
   #resetState(): void {
-    this.failure = "none";
+    this.failed = false;
     this.written = "nothing";
     this.hasLocked = this.hasLocalSettings = this.#hasSavepoint = false;
     this.snapshotNode = undefined;
-    this.areReadsPropagated = this.hasSingleNodeRead = this.isSnapshotShared = false;
+    this.hasSingleNodeRead = this.isSnapshotShared = false;
   }
 
   recordWrite(what: "data" | "savepoint" | "release"): void {
@@ -230,7 +205,7 @@ export class ClientTransaction {
 
   onRollbackTo(): void {
     this.#hasSavepoint = true;
-    this.failure = "none";
+    this.failed = false;
     if (this.written === "saved") return;
     this.written = "nothing";
     this.hasLocked = false;
@@ -249,14 +224,6 @@ export class ClientTransaction {
   /** Records the node that takes the snapshot, unless one already has. */
   recordSnapshot(node: NodeId): void {
     if (this.status !== "I") this.snapshotNode ??= node;
-  }
-
-  /** Returns the node whose read was not propagated to the others. `ends`: it never needs to be. */
-  takeUnpropagatedRead(ends: boolean): NodeId | undefined {
-    const node = this.areReadsPropagated ? undefined : this.snapshotNode;
-    // Reads pipelined after the end belong to the next transaction.
-    this.areReadsPropagated = ends || node !== undefined;
-    return node;
   }
 }
 

@@ -214,11 +214,11 @@ function ruleOf(route: NodesRoute, context: ExplainContext): string {
     case "set_on_primary":
     case "old_protocol":
     case "multi_statement":
-    case "multi_statement_transaction":
+
     case "segment":
     case "backend_pid":
     case "transaction_id":
-    case "not_begun":
+    case "open_on_primary":
     case "exclusive_lock":
     case "transaction_time":
     case "retried":

@@ -1,25 +1,39 @@
 /**
- * PostgREST and similar frameworks start each read-only transaction with SET LOCAL or
- * set_config(…, true). If the standby runs these too, it can still serve the transaction's reads.
+ * The statements whose only effect ends with their transaction, and is the same on any server. A
+ * block that has run only these can be replayed elsewhere.
  */
-import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
+
+import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
+import { isBegin, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { isTransactionMode } from "../../core/sql/analysis/tree_scan.ts";
 import type { ClientTransaction } from "./client_transaction.ts";
 import type { RoutingRules } from "./rules.ts";
 
-/** Whether the statement may run on all nodes of the transaction without counting as a write. */
-export function mayBroadcastLocalSettings(
-  analysis: StatementAnalysis,
-  transaction: ClientTransaction,
-  rules: RoutingRules,
-): boolean {
-  const { readOnlyTransaction, status, begunOn, mayLackBegin, isolation } = transaction;
-  if (!readOnlyTransaction || status !== "T" || begunOn === "primary" || mayLackBegin) return false;
-  if (isolation !== "read_committed" && isolation !== "unknown") return false;
-  return rules.onWrite === "transaction" && !rules.replicates && onlySetsLocally(analysis);
+/** pgpool depends on the session's values of these, to read SQL and to enforce timeouts. */
+const unreplayableSettings: ReadonlySet<string> = new Set([
+  ...["client_encoding", "standard_conforming_strings"],
+  ...["idle_in_transaction_session_timeout", "transaction_timeout"],
+]);
+
+/** Local settings, savepoints and SET TRANSACTION. */
+export function isReplayable(analysis: StatementAnalysis, transaction: ClientTransaction): boolean {
+  const { statement, multiStatement, destination } = analysis;
+  if (multiStatement) return false;
+  if (statement.kind === "transaction")
+    return transactionEndOf(statement) === "none" && !isBegin(statement);
+  if (isSetTransaction(analysis)) return destination === "both";
+  // Above READ COMMITTED, set_config() takes the transaction's snapshot.
+  if (statement.kind === "select" && transaction.isolation !== "read_committed") return false;
+  return (
+    onlySetsLocally(analysis) &&
+    !analysis.settingChanges.some(({ name = "" }) => unreplayableSettings.has(name))
+  );
 }
 
-/** Whether its only effect is to change transaction-local settings, identically on any node. */
+export const isSetTransaction = ({ statement }: StatementAnalysis): boolean =>
+  statement.kind === "set" && statement.name === "transaction";
+
+/** SET LOCAL, or a SELECT of only set_config(…, true) with constants or parameters. */
 export function onlySetsLocally(analysis: StatementAnalysis): boolean {
   const { statement, settingChanges, calledFunctions } = analysis;
   if (settingChanges.length === 0 || analysis.multiStatement) return false;
@@ -32,6 +46,20 @@ export function onlySetsLocally(analysis: StatementAnalysis): boolean {
     analysis.cache.isCacheable &&
     analysis.readTables.length === 0 &&
     analysis.userFunctions.length === 0 &&
-    calledFunctions.every(({ name }) => name === "set_config")
+    !analysis.usesCurrentTime &&
+    calledFunctions.every(({ name }) => name === "set_config") &&
+    analysis.cache.functions.every(({ name }) => name === "set_config")
   );
 }
+
+/**
+ * PostgREST and similar frameworks start each transaction with local settings. In a block that is
+ * read-only or lazy, these do not count as writes.
+ */
+export const exemptsLocalSettings = (
+  { block, readOnlyTransaction }: ClientTransaction,
+  { onWrite }: RoutingRules,
+): boolean =>
+  onWrite !== "always" &&
+  onWrite !== "trans_transaction" &&
+  (block.isLazy || (block.isMovable && readOnlyTransaction));

@@ -15,7 +15,6 @@ import {
   wroteTable,
 } from "./reads.ts";
 import type { Route } from "./routes.ts";
-import { routeToSessionNodes } from "./session_nodes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
@@ -32,12 +31,11 @@ export function decidePrepared(
   const { catalog, cluster, rules } = view;
   const primary = primaryOf(cluster);
   const { name } = statement;
-  if (name === undefined) {
-    const several = analysis.multiStatement || session.begunOn === "primary";
-    return several
-      ? rules.routes.one(primary, "multi_statement")
-      : routeToSessionNodes(session, view, "session_setting");
-  }
+  if (name === undefined)
+    return rules.routes.one(
+      primary,
+      analysis.multiStatement ? "multi_statement" : "session_setting",
+    );
   const prepared = session.statements.infoOf(name);
   if (prepared === undefined) {
     return rules.routes.one(primary, "unknown_statement");
@@ -82,7 +80,7 @@ export function decidePrepared(
     const standby = nodes.find((node) => node !== primary) ?? primary;
     return rules.routes.one(standby, "prepared_statement");
   }
-  return rules.routes.several(nodes, isOnPrimary ? primary : first, "prepared_statement");
+  return rules.routes.one(isOnPrimary ? primary : first, "prepared_statement");
 }
 
 /**
@@ -135,17 +133,18 @@ function mustMove(
   if (nodes.every(isUnavailable)) return true;
   if (analysis.multiStatement) return true;
   if (analysis.statement.kind === "deallocate") return false;
-  if (nodes.some((id) => isUnavailable(id) || session.nodesWithoutSettings.has(id))) return true;
+  if (nodes.some(isUnavailable)) return true;
   if (
     session.isRetrying ||
     argumentsNeedPrimary(analysis, view) ||
     needsPrimaryTime(analysis, session, catalog) ||
-    isInReadWriteBlock(session, rules)
+    isInReadWriteBlock(session, rules) ||
+    session.pendingBoundary === "begin"
   )
     return true;
   if (!rules.loadBalance) return false;
   if (nodes.some((id) => isLagging(cluster, rules, id))) return true;
-  if (session.status !== "I" && readsOnPrimary(session, view)) return true;
+  if (session.status !== "I" && readsOnPrimary(session, catalog)) return true;
   if (session.setOnPrimary !== "nothing" || session.hasLocalSettings) return true;
   if (functionEffects(session, catalog) === "settings" || mayHoldLock(session, catalog))
     return true;

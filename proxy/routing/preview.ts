@@ -2,7 +2,7 @@
 import type { RouteExplanation } from "../../core/reports/show/route.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { explainRoute, RecordedLookups } from "./explain.ts";
-import { decideRoute, type Protocol } from "./route.ts";
+import { decideRoute } from "./route.ts";
 import type { LookupRoute, Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
@@ -20,7 +20,7 @@ export type RoutePreview =
 export function previewRoute(
   analysis: StatementAnalysis,
   sql: string,
-  protocol: Protocol,
+
   session: RoutingSession,
   view: RoutingView,
   routeOverride: Route | undefined,
@@ -29,7 +29,7 @@ export function previewRoute(
   const recording = { ...view, catalog: lookups };
   // Copy-on-write, so that routing does not modify the session.
   const after: RoutingSession = Object.create(session);
-  const route = routeOverride ?? decideRoute(analysis, sql, protocol, after, recording);
+  const route = routeOverride ?? decideRoute(analysis, sql, after, recording);
   if (route.kind === "lookup") return route;
   const why = explainRoute(analysis, sql, route, after, recording, lookups);
   return { kind: "preview", route, why };

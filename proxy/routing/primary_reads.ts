@@ -16,8 +16,7 @@ export function standbyProblem(
   if (node.isSuperseded) return "does not follow the current primary";
   if (isLagging(cluster, rules, node.id))
     return Number.isFinite(node.delay) ? "exceeds the delay threshold" : "has an unknown delay";
-  if (reader.lostNodes.has(node.id)) return "has no connection for this session";
-  return reader.nodesWithoutSettings.has(node.id) ? "lacks this session's settings" : undefined;
+  return reader.lostNodes.has(node.id) ? "has no connection for this session" : undefined;
 }
 
 /** Must not depend on the user or application name, since sessions share cached routes. */

@@ -15,12 +15,11 @@ import type { CatalogLookup, CatalogLookups } from "./catalog_lookups.ts";
 import { executedFunctionLookups, functionEffects } from "./executed_functions.ts";
 import { routeToFallback } from "./fallback_standby.ts";
 import { callsWriter, isWriter, withIndirectCalls } from "./functions.ts";
-import { mayBroadcastLocalSettings } from "./local_settings.ts";
 import { primaryReadReason } from "./primary_reads.ts";
 import type { RecentlyWritten } from "./recently_written.ts";
 import type { Route, RouteReason } from "./routes.ts";
 import type { RoutingRules } from "./rules.ts";
-import { readingNode, reselectReadNode, routeToSessionNodes } from "./session_nodes.ts";
+import { readingNode, reselectReadNode } from "./session_nodes.ts";
 import { isRead, isTraced, type RoutingSession } from "./session_routing.ts";
 import { readsOnPrimary, snapshotLookups } from "./snapshot_routing.ts";
 import { isInReadWriteBlock } from "./transaction_blocks.ts";
@@ -41,9 +40,7 @@ export function decideRead(
     if (hasPreparedStatements(session, node)) return rules.routes.one(node, "prepared_statement");
   }
   if (early !== undefined) return rules.routes.one(primary, early);
-  const forcedRoute =
-    routeLocalSettings(analysis, sql, session, view) ??
-    routeByCatalog(analysis, sql, session, view);
+  const forcedRoute = routeByCatalog(analysis, sql, session, view);
   if (forcedRoute !== undefined) return forcedRoute;
   if (session.isRetrying) return rules.routes.one(primary, "retried");
   // Select the node only after all lookups, so that retries do not skew the distribution.
@@ -64,24 +61,6 @@ export function decideRead(
       routeToFallback(analysis, node, session, view) ?? rules.routes.one(primary, "not_replayed")
     );
   return { kind: "lookup", lookups: [], freshness: visibility };
-}
-
-/** Routes set_config(…, true) like SET LOCAL if a standby may serve the following reads. */
-function routeLocalSettings(
-  analysis: StatementAnalysis,
-  sql: string,
-  session: RoutingSession,
-  view: RoutingView,
-): Route | undefined {
-  const { catalog, cluster, rules } = view;
-  if (!mayBroadcastLocalSettings(analysis, session, rules) || matchesPattern(sql, rules))
-    return undefined;
-  const route = routeToSessionNodes(session, view, "session_setting");
-  // `mayLackBegin`: the read node may have been replaced just now.
-  if (route.nodes.length === 1 || session.mayLackBegin) return undefined;
-  if (isLagging(cluster, rules, readingNode(session, view))) return undefined;
-  const lookups = snapshotLookups(session, catalog);
-  return lookups.length > 0 ? { kind: "lookup", lookups } : route;
 }
 
 /**
@@ -119,14 +98,15 @@ function primaryReasonFromSession(
   const hasCharacteristics =
     session.status !== "I" || session.mayHaveDefaults || session.usesTransactionPooling;
   if (hasCharacteristics && showsTransaction(analysis.statement)) return "asks_session";
-  if (session.pendingBoundary === "primary_begin") return "read_write_transaction";
+  if (session.pendingBoundary === "begin") return "read_write_transaction";
   if (session.status === "I")
     return session.startsSerializable || session.serializable.isSetAsDefault
       ? "serializable"
       : undefined;
   if (session.writing) return "wrote_in_transaction";
   if (session.failed) return "failed_transaction";
-  if (!readsOnPrimary(session, view))
+  if (session.hasLocalSettings && !session.block.isMovable) return "set_on_primary";
+  if (!readsOnPrimary(session, view.catalog))
     return isInReadWriteBlock(session, rules) ? "read_write_transaction" : undefined;
   return session.isolation === "serializable" ? "serializable" : "one_snapshot";
 }

@@ -26,8 +26,6 @@ export type NodesRoute = {
    */
   readonly main: NodeId;
   readonly why: RouteReason;
-  /** The SQL for nodes other than `main`, if different. */
-  readonly otherNodesSql: string | undefined;
   readonly reprepare: Reprepare | undefined;
   /** Pgpool-II's log text for why a read is not load balanced. */
   readonly notBalanced: string | undefined;
@@ -57,19 +55,14 @@ export type LookupRoute = {
   readonly freshness?: FenceStep;
   /** No node can run the statement correctly, so it fails with this ErrorResponse. */
   readonly rejection?: Uint8Array;
-  /** This standby must first join the transaction. */
-  readonly lateBegin?: { readonly node: NodeId; readonly sql: string };
 };
 
 /** Caches the routes for one configuration of one engine. */
 export class RouteTable {
   readonly showPool: Route = { kind: "proxy", why: "show_pool" };
   readonly pgpoolCommand: Route = { kind: "proxy", why: "pgpool_command" };
-  readonly failedTransaction: Route = { kind: "proxy", why: "failed_transaction" };
   readonly #singles = new Map<RouteReason, NodesRoute[]>();
   readonly #sets = new Map<string, NodesRoute>();
-  /** The last multi-node route, since BEGIN, COMMIT and SET request the same one repeatedly. */
-  #last: NodesRoute | undefined;
 
   one(node: NodeId, why: RouteReason): NodesRoute {
     let routes = this.#singles.get(why);
@@ -79,7 +72,7 @@ export class RouteTable {
     }
     const cached = routes[node];
     if (cached !== undefined) return cached;
-    const created = route([node], node, why, undefined);
+    const created = route([node], node, why);
     routes[node] = created;
     return created;
   }
@@ -102,48 +95,21 @@ export class RouteTable {
   readonly #all = new Map<RouteReason, NodesRoute>();
   #cluster: ClusterState | undefined;
 
-  pair(main: NodeId, other: NodeId, why: RouteReason, otherNodesSql?: string): NodesRoute {
-    if (main === other) return this.one(main, why);
-    const last = this.#last;
-    if (
-      last !== undefined &&
-      last.nodes.length === 2 &&
-      last.main === main &&
-      last.why === why &&
-      last.otherNodesSql === otherNodesSql &&
-      (last.nodes[0] === other || last.nodes[1] === other)
-    ) {
-      return last;
-    }
-    const nodes = main < other ? [main, other] : [other, main];
-    return this.several(nodes, main, why, otherNodesSql);
-  }
-
   /** `nodes` ascending, `main` among them. */
-  several(
-    nodes: readonly NodeId[],
-    main: NodeId,
-    why: RouteReason,
-    otherNodesSql?: string,
-  ): NodesRoute {
+  several(nodes: readonly NodeId[], main: NodeId, why: RouteReason): NodesRoute {
     if (nodes.length === 1) return this.one(main, why);
-    const key = `${why} ${main} ${otherNodesSql ?? ""} ${nodes.join()}`;
+    const key = `${why} ${main}  ${nodes.join()}`;
     let cached = this.#sets.get(key);
     if (cached === undefined) {
-      cached = route(nodes, main, why, otherNodesSql);
+      cached = route(nodes, main, why);
       this.#sets.set(key, cached);
     }
-    this.#last = cached;
+
     return cached;
   }
 }
 
-function route(
-  nodes: readonly NodeId[],
-  main: NodeId,
-  why: RouteReason,
-  otherNodesSql: string | undefined,
-): NodesRoute {
+function route(nodes: readonly NodeId[], main: NodeId, why: RouteReason): NodesRoute {
   const notBalanced = notBalancedTexts[why];
-  return { kind: "nodes", nodes, main, why, otherNodesSql, reprepare: undefined, notBalanced };
+  return { kind: "nodes", nodes, main, why, reprepare: undefined, notBalanced };
 }

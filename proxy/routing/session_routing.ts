@@ -8,7 +8,7 @@ import type {
   TransactionControl,
 } from "../../core/sql/analysis/analyze.ts";
 import { areOnlyJit, mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
-import { isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
+import { isBegin, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
@@ -21,10 +21,10 @@ import {
   setExecutionPhase,
 } from "./executed_functions.ts";
 import { callsWriter, withIndirectCalls } from "./functions.ts";
-import { mayBroadcastLocalSettings } from "./local_settings.ts";
+import { exemptsLocalSettings, isReplayable, isSetTransaction } from "./local_settings.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
-import { beginsPrimaryBlock } from "./transaction_blocks.ts";
+import { isPlainEnd } from "./transaction_blocks.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 
 /** Transaction and session state in one object, since every routing decision reads both. */
@@ -49,11 +49,6 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
   isRetrying = false;
   /** Nodes of the cluster to which this session has no connection. */
   lostNodes: Set<NodeId> = emptySet;
-  /**
-   * Nodes whose connection missed a SET. In transaction pooling this applies only until the
-   * primary's settings are queried.
-   */
-  nodesWithoutSettings: ReadonlySet<NodeId> = emptySet;
 
   /** Whether there was a write, as disable_load_balance_on_write defines it. */
   writing = false;
@@ -126,7 +121,8 @@ export function recordWriteSent(
   rules: RoutingRules,
 ): void {
   if (session.status !== "T" || rules.onWrite !== "transaction") return;
-  if (mayBroadcastLocalSettings(analysis, session, rules)) return;
+  if (exemptsLocalSettings(session, rules) && (session.block.isLazy || isLogged(analysis, session)))
+    return;
   const { statement } = analysis;
   const { kind } = statement;
   const isSet = kind === "set" && statement.effect !== "read_only";
@@ -134,61 +130,47 @@ export function recordWriteSent(
   if (kind === "write" || isSet || isSavepoint) session.writing = true;
 }
 
-/** Call when a statement is sent, so that a read-write block can be pipelined to the primary. */
-export function recordBoundarySent(
-  session: RoutingSession,
-  analysis: StatementAnalysis,
-  rules: RoutingRules,
-): void {
-  const { statement, multiStatement } = analysis;
-  if (rules.balancesAllBlocks || statement.kind !== "transaction" || multiStatement) return;
-  const { kind } = statement.control;
-  if ((kind === "commit" || kind === "rollback") && !isChained(statement))
-    session.pendingBoundary = "end";
-  else if (session.isBetweenBlocks && beginsPrimaryBlock(analysis, session, rules))
-    session.pendingBoundary = "primary_begin";
+/** Call when a statement is sent, so that a block can be pipelined to the primary. */
+export function recordBoundarySent(session: RoutingSession, analysis: StatementAnalysis): void {
+  if (isPlainEnd(analysis)) session.pendingBoundary = "end";
+  else if (session.isBetweenBlocks && isBegin(analysis.statement) && !analysis.multiStatement)
+    session.pendingBoundary = "begin";
 }
 
-/**
- * Call this when a statement has succeeded. `nodes` are those that have run it, and so have its
- * settings.
- */
+/** Whether the statement makes settings that the block replays wherever it goes. */
+const isLogged = (analysis: StatementAnalysis, session: RoutingSession): boolean =>
+  session.block.isMovable &&
+  analysis.statement.kind !== "transaction" &&
+  isReplayable(analysis, session);
+
+/** Call when a statement has succeeded. */
 export function recordSuccess(
   session: RoutingSession,
   analysis: StatementAnalysis,
   rules: RoutingRules,
   catalog: CatalogLookups,
-  nodes: readonly NodeId[],
 ): void {
-  if (nodes.length > 1 && mayBroadcastLocalSettings(analysis, session, rules)) {
-    session.hasLocalSettings = true;
-    return;
-  }
   const { statement } = analysis;
   const control = statement.kind === "transaction" ? statement.control : undefined;
   if (control !== undefined && !analysis.multiStatement) session.onBoundary(statement);
   const inTransaction = session.status !== "I";
-  const begins = control?.kind === "begin" && session.begunOn === "none";
-  if (control !== undefined) recordTransactionControl(session, control, rules);
-  else recordWrite(session, analysis, rules, catalog);
-  if (analysis.multiStatement) recordMultiStatement(session, analysis, rules);
-  else if (begins) recordBeginNodes(session, analysis, rules, nodes);
-  recordObjects(session, analysis, inTransaction);
-  recordNodeLocalChanges(session, analysis, rules, catalog);
-  // Last, because a reset that the read node has missed must also keep reads on the primary.
-  if (setsSessionScope(analysis)) recordSettings(session, nodes);
-  session.onStatement(inTransaction);
+  if (isLogged(analysis, session)) {
+    if (!exemptsLocalSettings(session, rules)) recordWrite(session, analysis, rules, catalog);
+    else if (statement.kind === "set") recordTransactionModes(session, statement);
+  } else {
+    if (control !== undefined) recordTransactionControl(session, control, rules);
+    else recordWrite(session, analysis, rules, catalog);
+    if (analysis.multiStatement) recordMultiStatement(session, analysis, rules);
+    recordObjects(session, analysis, inTransaction);
+    recordNodeLocalChanges(session, analysis, rules, catalog);
+  }
+  recordLocalSettings(session, analysis);
+  session.wasOpen = inTransaction;
 }
 
-function recordBeginNodes(
-  session: RoutingSession,
-  analysis: StatementAnalysis,
-  rules: RoutingRules,
-  nodes: readonly NodeId[],
-): void {
-  if (beginsPrimaryBlock(analysis, session, rules)) session.onPrimaryBegin();
-  // The configuration or the read-only default may have changed since the BEGIN was routed.
-  if (nodes.length === 1 && nodes[0] !== session.loadBalanceNode) session.mayLackBegin = true;
+function recordLocalSettings(session: RoutingSession, analysis: StatementAnalysis): void {
+  if (session.status === "I" || (isSetTransaction(analysis) && !analysis.multiStatement)) return;
+  session.hasLocalSettings ||= analysis.settingChanges.length > 0;
 }
 
 /** Call when a query string has failed but some of its effects may persist. */
@@ -203,16 +185,8 @@ export function recordPartialSuccess(
   session.hasSetRole ||= analysis.settingChanges.some(
     (each) => isRole(each) && each.to === "value",
   );
+  recordLocalSettings(session, analysis);
   recordNodeLocalChanges(session, analysis, rules, catalog);
-}
-
-/**
- * A query string changed savepoints on the primary only, so the rest of the transaction reads
- * there. `mayHaveSet`: the transaction ran a session-level SET, which may now persist on only some
- * nodes.
- */
-export function recordSavepointsOnPrimary(session: RoutingSession, mayHaveSet: boolean): void {
-  recordSetOnPrimary(session, mayHaveSet ? "session" : "transaction", session.status !== "I");
 }
 
 /** Records settings and locks that may exist only on the node that ran the query. */
@@ -226,9 +200,7 @@ function recordNodeLocalChanges(
   session.hasSetRole ||= analysis.mayChangeRole;
   if (analysis.locksExclusively) session.recordLock();
   if (!rules.replicates) recordExecutedCode(session, analysis, catalog);
-  const setsHere =
-    primaryOnlyIsolationScope(analysis) ??
-    (session.begunOn === "primary" ? primaryOnlySettingScope(analysis) : analysis.nodeSettingScope);
+  const setsHere = primaryOnlyIsolationScope(analysis) ?? analysis.nodeSettingScope;
   if (setsHere !== "nothing" && !selectsOnlyJit(analysis))
     recordSetOnPrimary(session, setsHere, inTransaction);
   const effect = effectOnDefaults(analysis, catalog);
@@ -290,19 +262,6 @@ export function setsSessionScope({ statement, reason, onlySettings }: StatementA
   return statement.kind !== "set" || !(statement.local || statement.name === "transaction");
 }
 
-/** What the statement sets on the primary alone, as no other node has the transaction. */
-function primaryOnlySettingScope(analysis: StatementAnalysis): NodeSettingScope {
-  if (analysis.statement.kind !== "set" || analysis.nodeSettingScope === "session")
-    return analysis.nodeSettingScope;
-  return setsSessionScope(analysis) ? "session" : "transaction";
-}
-
-function recordSettings(session: RoutingSession, nodes: readonly NodeId[]): void {
-  // The load-balance node gets no statements of a transaction that it has not begun.
-  const { loadBalanceNode: reader } = session;
-  if (reader !== undefined && !nodes.includes(reader)) session.setOnPrimary = "session";
-}
-
 function recordSetOnPrimary(
   session: RoutingSession,
   sets: NodeSettingScope,
@@ -321,8 +280,6 @@ function recordMultiStatement(
   if (analysis.laterWrites) markWriting(session, rules);
   if (analysis.savepointsWithin !== "none") markWriting(session, rules, "savepoint");
   if (session.status === "I") endTransaction(session, rules);
-  else if (session.begunOn === "none") session.onMultiStatementBegin(true);
-  else if (analysis.containsTransactionEnd && !rules.balancesAllBlocks) session.onPrimaryBegin();
 }
 
 function recordTransactionControl(
@@ -333,7 +290,7 @@ function recordTransactionControl(
   switch (control.kind) {
     case "begin":
       // Inside a transaction BEGIN only warns. (Pgpool-II clears its write flag here.)
-      if (session.begunOn !== "none") return;
+      if (session.wasOpen) return;
       if (areWritesTransactionScoped(rules)) session.writing = false;
       session.dmlTables = emptySet;
       session.onBegin(control, session.defaultIsolation);
@@ -383,7 +340,10 @@ function markWriting(
 ): void {
   const inTransaction = session.status !== "I";
   const appliesInTransaction = onWrite === "transaction" || onWrite === "trans_transaction";
-  if (onWrite === "always" || (inTransaction && appliesInTransaction)) session.writing = true;
+  // A lazy block replays its savepoints.
+  const isExempt = what !== "data" && session.block.isLazy;
+  if (onWrite === "always" || (inTransaction && appliesInTransaction && !isExempt))
+    session.writing = true;
   if (session.hasBegun) session.recordWrite(what);
 }
 

@@ -1,52 +1,70 @@
-/**
- * load_balance_transactions = read_only: a read-write block runs only on the primary, so that its
- * locks have the same effect as on a single server.
- */
-import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
-import type { ClientTransaction } from "./client_transaction.ts";
-import { onlySetsLocally } from "./local_settings.ts";
-import type { RoutingRules } from "./rules.ts";
+/** Decides which transaction blocks may use a standby, and routes the statements that control one. */
 
-/** Whether the statement begins a block that no standby takes part in. */
-export function beginsPrimaryBlock(
-  { statement }: StatementAnalysis,
-  transaction: ClientTransaction,
+import type { ClusterState, NodeId } from "../../core/base/state.ts";
+import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
+import { isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
+import { isLagging, primaryOf } from "./balance.ts";
+import type { BeginModes } from "./client_transaction.ts";
+import { exemptsLocalSettings, isReplayable, onlySetsLocally } from "./local_settings.ts";
+import type { Route } from "./routes.ts";
+import type { RoutingRules } from "./rules.ts";
+import { readingNode } from "./session_nodes.ts";
+import type { RoutingSession } from "./session_routing.ts";
+import { isolationLookup } from "./snapshot_routing.ts";
+import type { RoutingView } from "./view.ts";
+
+/** load_balance_transactions = read_only: the locks of such a block must work as on a single server. */
+export const isInReadWriteBlock = (session: RoutingSession, rules: RoutingRules): boolean =>
+  session.status !== "I" &&
+  !rules.balancesAllBlocks &&
+  !session.readOnlyTransaction &&
+  !session.block.isLazy;
+
+/** Whether the first read of a block that begins with these modes may go to a standby. */
+export function mayBeginOnStandby(
+  modes: BeginModes,
+  session: RoutingSession,
+  cluster: ClusterState,
   rules: RoutingRules,
 ): boolean {
-  if (rules.balancesAllBlocks || statement.kind !== "transaction") return false;
-  const { control } = statement;
-  if (control.kind !== "begin" || control.readOnly) return false;
-  return control.readWrite || !transaction.isReadOnlyByDefault;
+  if (!rules.loadBalance || cluster.mode === "raw" || cluster.nodes.length === 1) return false;
+  if (session.setOnPrimary === "session" || modes.isolation === "serializable") return false;
+  const needsReadOnly = !rules.balancesAllBlocks || modes.isolation === "repeatable read";
+  if (needsReadOnly && !session.beginsReadOnly(modes)) return false;
+  return rules.statementLevel || session.loadBalanceNode !== primaryOf(cluster);
 }
 
-/** Whether reads must use the primary. Also covers blocks begun in a multi-statement query. */
-export function isInReadWriteBlock(transaction: ClientTransaction, rules: RoutingRules): boolean {
-  if (transaction.staysOnPrimary) return true;
-  const { begunOn, readOnlyTransaction } = transaction;
-  return !rules.balancesAllBlocks && begunOn === "primary" && !readOnlyTransaction;
-}
-
-/**
- * The BEGIN with which a standby can join the block before this statement. Undefined unless the
- * block has run only SET TRANSACTION READ ONLY, since the standby would miss anything else.
- */
-export function lateBeginSql(
+/** Routes the end of a movable block, and what it can replay. Undefined for other statements. */
+export function routeInMovableBlock(
   analysis: StatementAnalysis,
-  transaction: ClientTransaction,
-): string | undefined {
-  if (!transaction.isPrimaryBlock || !transaction.readOnlyTransaction) return undefined;
-  const { begunOn, isolation, pendingBoundary, reportedStatus, snapshotNode, written } =
-    transaction;
-  if (reportedStatus !== "T" || begunOn !== "all" || pendingBoundary !== "none") return undefined;
-  if (written !== "nothing" || snapshotNode !== undefined || analysis.multiStatement)
-    return undefined;
-  const mayUseStandby = analysis.destination === "either" || onlySetsLocally(analysis);
-  return mayUseStandby ? BEGIN_SQL[isolation] : undefined;
+  session: RoutingSession,
+  view: RoutingView,
+): Route | undefined {
+  const { cluster, rules } = view;
+  const { node } = session.block;
+  const reason = analysis.statement.kind === "select" ? "session_setting" : analysis.reason;
+  if (isPlainEnd(analysis)) return rules.routes.one(node ?? primaryOf(cluster), reason);
+  const isWorthLookup = node !== primaryOf(cluster) || exemptsLocalSettings(session, rules);
+  if (session.isolation === "unknown" && isWorthLookup && onlySetsLocally(analysis))
+    return { kind: "lookup", lookups: isolationLookup };
+  if (!isReplayable(analysis, session)) return undefined;
+  return rules.routes.one(node ?? expectedNode(session, view), reason);
 }
 
-const BEGIN_SQL = {
-  unknown: "BEGIN READ ONLY",
-  read_committed: "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY",
-  repeatable_read: "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
-  serializable: undefined,
-} as const;
+/** The node on which the block's next read would probably run. */
+export function expectedNode(session: RoutingSession, view: RoutingView): NodeId {
+  const { cluster, rules } = view;
+  const mayUseStandby =
+    rules.loadBalance &&
+    exemptsLocalSettings(session, rules) &&
+    session.setOnPrimary === "nothing" &&
+    !(session.writing || session.failed || session.isRetrying);
+  const node = mayUseStandby ? readingNode(session, view) : undefined;
+  return node === undefined || isLagging(cluster, rules, node) ? primaryOf(cluster) : node;
+}
+
+/** COMMIT or ROLLBACK, alone and without AND CHAIN. */
+export function isPlainEnd({ statement, multiStatement }: StatementAnalysis): boolean {
+  const end = multiStatement || isChained(statement) ? "none" : transactionEndOf(statement);
+  return end === "commit" || end === "rollback";
+}

@@ -9,22 +9,8 @@ import type { RoutingRules } from "./rules.ts";
 import { isRead, type RoutingSession } from "./session_routing.ts";
 
 /**
- * Call when each statement is sent, as dml_adaptive also counts failed writes. A transaction that
- * follows COMMIT or ROLLBACK within a query string exists only on the primary.
- */
-export function recordSent(
-  session: RoutingSession,
-  analysis: StatementAnalysis,
-  rules: RoutingRules,
-): void {
-  const mayContinue = analysis.containsTransactionEnd && !analysis.onlySettings;
-  if (mayContinue && session.status !== "I") session.onMultiStatementBegin(true);
-  recordWrittenTables(session, analysis, rules);
-}
-
-/**
- * Call again after the response, which may be the first sign that the statement ran in a
- * transaction.
+ * Call when each statement is sent, as dml_adaptive also counts failed writes, and again after the
+ * response, which may be the first sign that the statement ran in a transaction.
  */
 export function recordWrittenTables(
   session: RoutingSession,

@@ -10,11 +10,7 @@ import { CanceledWhileWaiting, type PgpoolError } from "../../core/base/errors.t
 import type { NodeId } from "../../core/base/state.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import { stateLevelOfFlags } from "../../core/sql/analysis/session_effects.ts";
-import {
-  onAllNodes,
-  type SessionStateFlags,
-  stateFlag,
-} from "../../core/sql/analysis/session_state_flags.ts";
+import { type SessionStateFlags, stateFlag } from "../../core/sql/analysis/session_state_flags.ts";
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { countReleased } from "../transport/garbage.ts";
@@ -45,16 +41,6 @@ const copyTypes: readonly number[] = [
   FRONTEND.Flush,
   FRONTEND.Sync,
   FRONTEND.Terminate,
-];
-
-/** The messages that a failed transaction can reject. */
-const statementTypes: readonly number[] = [
-  FRONTEND.Query,
-  FRONTEND.Parse,
-  FRONTEND.Bind,
-  FRONTEND.Describe,
-  FRONTEND.Execute,
-  FRONTEND.FunctionCall,
 ];
 
 export class Session implements HandledSession {
@@ -141,10 +127,6 @@ export class Session implements HandledSession {
     return this.stateLevel === "nothing";
   }
 
-  get activeSettings(): SessionStateFlags {
-    return this.#stateFlags & onAllNodes;
-  }
-
   /**
    * The statements that restore the session state on a new connection, if it consists only of known
    * settings.
@@ -208,8 +190,6 @@ export class Session implements HandledSession {
       const isHandled = error && requests.rejectStatement(bytes.subarray(at, end), error);
       if (isHandled !== undefined) return isHandled;
     }
-    if (expects === "rollback" && statementTypes.includes(type))
-      return requests.afterFailedBegin?.(bytes.subarray(at, end), isComplete) === true;
     switch (type) {
       case FRONTEND.Query:
         return requests.query(bytes, at, end, isComplete);

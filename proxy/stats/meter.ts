@@ -219,7 +219,7 @@ type MeteredSession<Link> = {
 
 /** Forwards messages to a session and measures their latency. */
 export class Meter<Link = unknown> {
-  #session: MeteredSession<Link>;
+  readonly #session: MeteredSession<Link>;
   readonly #all: Meters;
   readonly #traffic: Float64Array;
   /** The current request's sample weight; 0 if not sampled. */
@@ -238,11 +238,6 @@ export class Meter<Link = unknown> {
     this.#session = session;
     this.#all = all;
     this.#traffic = all.of(database);
-  }
-
-  /** Sends all further messages through a filter of the session. */
-  interpose(filter: MeteredSession<Link>): void {
-    this.#session = filter;
   }
 
   /** The counters of the session's database. */

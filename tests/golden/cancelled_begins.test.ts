@@ -2,12 +2,12 @@
  * A cancel request hits a deferred BEGIN. The client sees what it would see if the request had hit
  * its statement on a direct connection, and the connection stays.
  */
+
 import { describe, expect, test } from "bun:test";
 import { errorResponse } from "../../core/wire/backend.ts";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { enablePooling } from "./mock_leases.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { traceOf } from "./model/model_runner.ts";

@@ -1,8 +1,8 @@
 /** The statement after a rejected or lost BEGIN leaves a failed transaction. */
+
 import { describe, expect, test } from "bun:test";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { ModelPostgres } from "./model/model_postgres.ts";
 import { traceOf } from "./model/model_runner.ts";
 import { ModelStore } from "./model/model_sql.ts";

@@ -29,6 +29,7 @@ import type {
 import { SnapshotGate } from "../../proxy/session/handler/snapshots.ts";
 import type { UnnamedBudget } from "../../proxy/session/handler/unnamed_budget.ts";
 import type { ByteSink, NodeLink } from "../../proxy/session/protocol/pending_response.ts";
+import { endOfFrame } from "../../proxy/session/protocol/server_frames.ts";
 import type { CacheDeps } from "../../proxy/session/query_cache/session_cache.ts";
 import { SessionRouter } from "../../proxy/session/router/router.ts";
 import { Session } from "../../proxy/session/session.ts";
@@ -446,10 +447,7 @@ export class Fixture {
   #ports({ statements }: FixtureOptions): SessionPorts {
     const fixture = this;
     return {
-      leases: this.mockLeases?.leases((id, bytes) => {
-        const link = this.session.currentLinks()[id];
-        if (link !== undefined) this.#notify(link, new Uint8Array(bytes));
-      }),
+      leases: this.mockLeases?.leases(),
       statements,
       get client() {
         return fixture.client;
@@ -518,4 +516,13 @@ export function concat(pieces: readonly Uint8Array[]): Uint8Array {
     at += piece.length;
   }
   return whole;
+}
+
+export function messagesIn(bytes: Uint8Array): Uint8Array[] {
+  const messages: Uint8Array[] = [];
+  for (let at = 0, end = 0; at < bytes.length; at = end) {
+    end = endOfFrame(bytes, at);
+    messages.push(bytes.subarray(at, end));
+  }
+  return messages;
 }

@@ -3,7 +3,6 @@
  * statement. Only pgpool's named statements survive a release.
  */
 
-import { DeferredBegin } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { PooledConnections } from "../../proxy/session/handler/ports.ts";
 import { IDLE, type NodeLink } from "../../proxy/session/protocol/pending_response.ts";
 import type { Session } from "../../proxy/session/session.ts";
@@ -20,6 +19,7 @@ export class MockLeases {
   #settings: ReadonlyMap<string, string> | undefined;
   /** The nodes acquired since the last check. */
   readonly taken = new Set<number>();
+  isLazy = false;
   readonly implicitCode = { readsChangeState: false };
   /** The statements that the fast path reported in addition to counting them. */
   readonly noted: unknown[] = [];
@@ -53,9 +53,8 @@ export class MockLeases {
     this.#servers[id] = server;
   }
 
-  /** `deliverSynthetic` delivers a response that pgpool generates on behalf of a server. */
-  leases(heardInstead: PooledConnections["deliverSynthetic"]): PooledConnections {
-    const lent = this.#lent;
+  leases(): PooledConnections {
+    const [mock, lent] = [this, this.#lent];
     return {
       get loads() {
         return lent.size > 0 ? undefined : { loadOf: () => ({ demand: 0, isFull: false }) };
@@ -66,10 +65,17 @@ export class MockLeases {
         for (const { id } of links) this.#acquire(id);
         return true;
       },
-      canDeferBegin: (id) => !this.#lent.has(id) && !this.#lost.has(id),
+      mayMoveBlocks: true,
+      get hasLazyTransactions() {
+        return mock.isLazy;
+      },
+      blockDefaults: () => ({ isReadCommitted: true, idleTimeoutMs: 0, totalTimeoutMs: 0 }),
+      terminate(error) {
+        throw error;
+      },
       isFree: (id) => !this.#lent.has(id) && !this.#lost.has(id),
       inspectNow() {},
-      deliverSynthetic: heardInstead,
+
       rejectsBlocks: false,
       rejectBlock() {},
       state: {
@@ -105,6 +111,8 @@ export class MockLeases {
       this.#learn(leased, server.sql.settings, link === session.primaryLink);
       this.#lent.delete(id);
       session.released(link);
+      if (link === session.primaryLink && session.router.session.setOnPrimary === "session")
+        session.router.onSettingsReplayable();
       for (const name of server.sql.statements.keys())
         if (!name.startsWith("pgpool_")) server.sql.statements.delete(name);
       server.sql.portals.clear();
@@ -132,8 +140,7 @@ const isAtRest = (link: NodeLink): boolean =>
 /** Statements that remain on the connections; `kept` tracks them per node. */
 export function enablePooling(kept: readonly StatementCache[]): StatementSharing {
   const known = new StatementTable();
-  // A node on which the transaction has not begun has no connection.
-  const on = ({ id, sink }: NodeLink) => (sink instanceof DeferredBegin ? undefined : kept[id]);
+  const on = ({ id }: NodeLink) => kept[id];
   return {
     of: (parse) => known.of(parse, ""),
     find: (link, statement) => on(link)?.find(statement),

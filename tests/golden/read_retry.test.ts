@@ -1,10 +1,10 @@
 /** A read that fails on a standby is retried on the primary, and the client sees one response. */
+
 import { describe, expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { errorResponse, noticeResponse } from "../../core/wire/backend.ts";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { likeOneServer, reportsLoss, responsesOf } from "./model/model_loss_errors.ts";
 import { numRuns, Report, runDirect, seed, timeoutMs, traceOf } from "./model/model_runner.ts";
 import { mixed, mixedWithNames, type Script } from "./model/model_scripts.ts";

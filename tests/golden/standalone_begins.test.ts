@@ -2,12 +2,12 @@
  * A request that is only a BEGIN succeeds, and the first statement reports why no server has the
  * block. psycopg sends no ROLLBACK after a failed BEGIN, so its session would never recover.
  */
+
 import { describe, expect, test } from "bun:test";
 import { decodeBackend, errorField } from "../../core/wire/backend.ts";
 import { frameOf } from "../../core/wire/frame.ts";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { FaultInjector } from "./model/model_faults.ts";
 import { lostAtEachStep } from "./model/model_loss_steps.ts";
 

@@ -1,11 +1,11 @@
 /** A standby serves a session's reads only with the settings that the primary has. */
+
 import { expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import { messageOf } from "./conversation.ts";
-import { concat, Fixture, type FixtureNode } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, messagesIn } from "./fixture.ts";
 import { numRuns, seed, timeoutMs } from "./model/model_runner.ts";
 import { mixed, query, type Script } from "./model/model_scripts.ts";
 import { ModelError } from "./model/model_sql.ts";

@@ -1,17 +1,17 @@
 /** A statement policy sees each Query and Bind exactly once, on every path, and can reject it. */
+
 import { describe, expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { errorResponse } from "../../core/wire/backend.ts";
 import { BACKEND, FRONTEND } from "../../core/wire/codes.ts";
 import { QueryCache } from "../../proxy/query_cache/query_cache.ts";
-import { messagesIn } from "../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { StatementText } from "../../proxy/session/statements/peek_statement.ts";
 import { StatementCache } from "../../proxy/session/statements/statement_cache.ts";
 import type { StatementPolicy } from "../../proxy/session/statements/statement_policies.ts";
 import { cacheParams } from "../proxy/query_cache/cache_params.ts";
 import { messageOf } from "./conversation.ts";
 import { fastPathOf } from "./fast_path/fast_path_of.ts";
-import { concat, Fixture, type FixtureNode, type FixtureOptions } from "./fixture.ts";
+import { concat, Fixture, type FixtureNode, type FixtureOptions, messagesIn } from "./fixture.ts";
 import { enablePooling } from "./mock_leases.ts";
 import { numRuns, seed } from "./model/model_runner.ts";
 

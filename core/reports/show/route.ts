@@ -20,8 +20,6 @@ export type RouteExplanation = {
 type RouteTarget = {
   readonly node: number;
   readonly role: string;
-  /** Sent instead of the statement. */
-  readonly rewrittenSql: string | undefined;
   /** Sent before the statement. */
   readonly precedingSql: string | undefined;
 };
@@ -56,7 +54,6 @@ export function routeTable(why: RouteExplanation, targets: readonly RouteTarget[
 function explanationOf({ target, why }: Row): string {
   let text = REASON_TEXTS[why.why];
   if (target?.precedingSql !== undefined) text += ` Sent before it: ${target.precedingSql}`;
-  if (target?.rewrittenSql !== undefined)
-    text += ` This node is sent instead: ${target.rewrittenSql}`;
+
   return text;
 }

@@ -41,7 +41,7 @@ const PRIMARY_REASONS: readonly RouteReason[] = [
   "prepared_again",
   "primary_only",
   "one_snapshot",
-  "not_begun",
+  "open_on_primary",
   "exclusive_lock",
   "transaction_time",
   "row_lock",

@@ -17,7 +17,6 @@ export type RouteReason =
   | "not_a_read"
   | "old_protocol"
   | "multi_statement"
-  | "multi_statement_transaction"
   | "segment"
   | "wrote_earlier"
   | "wrote_in_transaction"
@@ -48,7 +47,7 @@ export type RouteReason =
   | "backend_pid"
   | "primary_only"
   | "one_snapshot"
-  | "not_begun"
+  | "open_on_primary"
   | "read_write_transaction"
   | "exclusive_lock"
   | "transaction_time";
@@ -68,8 +67,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   copy_in: "COPY writes data or accesses a server file.",
   cursor: "Cursors run on the primary.",
   notification: "LISTEN, UNLISTEN and NOTIFY work on the primary only.",
-  table_lock:
-    "LOCK runs on the primary; ACCESS SHARE mode also runs on the node that may hold the snapshot.",
+  table_lock: "LOCK runs on the primary.",
   two_phase: "Two-phase commit runs on the primary.",
   utility: "It is a utility command that may write.",
   unparsable: "It could not be parsed, so it is treated as a write.",
@@ -77,8 +75,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
     "It is treated as a write: it is too long to analyze, has over 500 consecutive operator characters or comments, or uses legacy string escapes.",
   serializable_setting: "A standby cannot run serializable transactions.",
   read_write_setting: "A standby cannot run read-write transactions.",
-  session_setting: "It changes session state, which must match on all nodes that the session uses.",
-  transaction_control: "Transaction control applies to all nodes that the session uses.",
+  session_setting: "It changes a setting, which a standby gets before its next read.",
+  transaction_control: "It goes to the server that has the transaction block.",
   prepared_statement: "It is routed like the prepared statement that it refers to.",
   pgpool_command: "It is a PGPOOL command, which pgpool handles in the simple protocol only.",
   show_pool: "pgpool handles it without a server.",
@@ -88,8 +86,6 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
     "It is not eligible for load balancing. If it starts with a comment or whitespace, check allow_sql_comments and ignore_leading_white_space.",
   old_protocol: "The client uses a protocol version older than 3.",
   multi_statement: "The query string has multiple statements, any of which may write.",
-  multi_statement_transaction:
-    "The transaction began in a multi-statement query, so it is open only on the primary.",
   segment:
     "Earlier messages have run on the primary, and all messages up to a Sync are one transaction.",
   wrote_earlier: "It follows a write in the same session.",
@@ -123,7 +119,8 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   snapshot_setting: "An exported snapshot can be imported only on the primary.",
   one_snapshot: "The transaction uses a single snapshot, so it stays on one node.",
   primary_only: "It works correctly only on the primary.",
-  not_begun: "The transaction is not open on the session's standby.",
+  open_on_primary:
+    "Its transaction block must be on the primary, and it cannot run outside the block.",
   exclusive_lock:
     "The transaction may hold an ACCESS EXCLUSIVE lock, for which the read would wait on a standby.",
   unreadable_catalogs: "The catalog lookup for its tables failed or is not permitted.",

@@ -165,23 +165,22 @@ export function partsBeforeSnapshot(sql: string, context: PartsContext): readonl
  * With `hasSnapshot`, a standby holds the snapshot. Then no parts are returned if a statement would
  * create state there that the primary needs.
  */
-export function partsInBlock(
-  sql: string,
-  analyze: PartsContext["analyze"],
-  hasSnapshot: boolean,
-): readonly QueryPart[] {
+export function partsInBlock(sql: string, analyze: PartsContext["analyze"]): readonly QueryPart[] {
   if (lexerSettings.test(sql)) return [];
   const parts: { from: number; to: number }[] = [];
   let followsRead = false;
   for (const { from, to } of statementRanges(sql, true)) {
     const analysis = analyze(sql.slice(from, to));
     const { statement } = analysis;
-    if (
-      transactionEndOf(statement) !== "none" ||
-      (statement.kind === "copy" && statement.fromClient)
-    )
+    if (statement.kind === "copy" && statement.fromClient)
       return [...parts, { from, to: sql.length }];
-    if (hasSnapshot && preventsSplit(analysis)) return [];
+    // The statements after the block are one implicit transaction.
+    if (transactionEndOf(statement) !== "none") {
+      const hasRest = statementRanges(sql.slice(to), true).length > 0;
+      const end = { from, to: hasRest ? to : sql.length };
+      return [...parts, end, ...(hasRest ? [{ from: to, to: sql.length }] : [])];
+    }
+    if (preventsSplit(analysis)) return [];
     const isRead =
       statement.kind === "select" &&
       analysis.nodeSettingScope === "nothing" &&

@@ -15,6 +15,11 @@ export type SettingStatement = {
 /** The key of RESET ALL. */
 export const ALL_SETTINGS = "";
 
+/** The logged SQL must be parsed with these settings, which a separate query string sets. */
+export const setParserSettings =
+  "SET client_encoding = 'UTF8'; SET standard_conforming_strings = on";
+export const resetParserSettings = "RESET client_encoding; RESET standard_conforming_strings";
+
 const none: readonly never[] = [];
 
 /**
@@ -39,9 +44,8 @@ export function settingStatementsOf(
 const timeZoneCall = /^SELECT set_config\('TimeZone', ('[\w+\-/]+'), false\)$/;
 
 /**
- * Django sets the time zone with set_config(), which would run only on the primary. Appends an
- * equivalent SET, so that the analysis routes the call to all nodes and replays it on new
- * connections. The result is never sent. Undefined for other queries.
+ * Django sets the time zone with set_config(), which cannot be replayed. Appends an equivalent SET,
+ * which other connections get instead. The result is never sent. Undefined for other queries.
  */
 export function withEquivalentSet(sql: string): string | undefined {
   const [, zone] = timeZoneCall.exec(sql) ?? [];

@@ -1,13 +1,9 @@
 /** Where a SELECT must run while a standby has the only snapshot of its transaction. */
 import type { StatementAnalysis } from "./analyze.ts";
 import { primaryFunctions, showsServerState } from "./builtin_functions.ts";
-import type { SettingChange } from "./tree_scan.ts";
 
-/**
- * `both`: it changes a setting needed on the primary and on that standby. `neither`: it needs the
- * primary, but would get a second snapshot or transaction time there.
- */
-export type SnapshotTarget = "standby" | "primary" | "both" | "neither";
+/** `neither`: it needs the primary, but also the transaction's snapshot, time or settings. */
+export type SnapshotTarget = "standby" | "primary" | "neither";
 
 /** Functions that a standby refuses, or that concern the session on the primary. */
 const primaryOnly: ReadonlySet<string> = new Set([
@@ -25,37 +21,25 @@ const transactionInfoFunctions: ReadonlySet<string> = new Set([
 const advisoryLockFunction = /^pg_(?:try_)?advisory_/;
 
 export function snapshotTarget(analysis: StatementAnalysis): SnapshotTarget {
-  const { readTables, calledFunctions, needsPrimary, usesTransactionTime } = analysis;
-  if (!usesTransactionTime && readTables.every(({ name }) => name.startsWith("pg_")))
-    return needsPrimary ? "primary" : targetOfEffects(analysis);
-  if (calledFunctions.some(({ name }) => isWrongOnStandby(name))) return "neither";
-  const target = targetOfEffects(analysis);
-  if (target === "both" && analysis.settingChanges.every(isLocalCustomSetting)) return "standby";
-  return target === "standby" ? "standby" : "neither";
+  const { readTables, calledFunctions, needsPrimary, usesTransactionTime, settingChanges } =
+    analysis;
+  if (settingChanges.some(({ isLocal }) => !isLocal)) return "neither";
+  const needsBlock =
+    usesTransactionTime ||
+    settingChanges.length > 0 ||
+    readTables.some(({ name }) => !name.startsWith("pg_"));
+  if (!needsBlock) return needsPrimary || actsOnPrimary(analysis) ? "primary" : "standby";
+  const isWrong = calledFunctions.some(({ name }) => isWrongOnStandby(name));
+  return isWrong || actsOnPrimary(analysis) ? "neither" : "standby";
 }
-
-/** The primary can do without it: it ends with the transaction and has no effect on the server. */
-const isLocalCustomSetting = ({ isLocal, name }: SettingChange): boolean =>
-  isLocal && name?.includes(".") === true;
 
 const isWrongOnStandby = (name: string): boolean =>
   showsServerState(name) || (primaryFunctions.has(name) && !transactionInfoFunctions.has(name));
 
-function targetOfEffects(analysis: StatementAnalysis): SnapshotTarget {
-  const {
-    calledFunctions: called,
-    stateLevel,
-    nodeSettingScope,
-    multiStatement,
-    readTables,
-    userFunctions,
-  } = analysis;
-  if (called.some(({ name }) => advisoryLockFunction.test(name))) return "primary";
-  const callsPrimaryOnly = called.some(({ name }) => primaryOnly.has(name));
-  if (stateLevel === "state")
-    return nodeSettingScope === "nothing" || multiStatement || callsPrimaryOnly
-      ? "primary"
-      : "both";
-  const mayReadTables = readTables.length > 0 || userFunctions.length > 0;
-  return callsPrimaryOnly && !mayReadTables ? "primary" : "standby";
+function actsOnPrimary(analysis: StatementAnalysis): boolean {
+  const { calledFunctions, stateLevel, nodeSettingScope, readTables, userFunctions } = analysis;
+  if (calledFunctions.some(({ name }) => advisoryLockFunction.test(name))) return true;
+  const callsPrimaryOnly = calledFunctions.some(({ name }) => primaryOnly.has(name));
+  if (stateLevel === "state") return nodeSettingScope === "nothing" || callsPrimaryOnly;
+  return callsPrimaryOnly && readTables.length + userFunctions.length === 0;
 }

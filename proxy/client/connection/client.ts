@@ -220,13 +220,13 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   #inherit(previous: Client, leases: ClientLeases): void {
     const { session } = this;
     this.leases?.inherit(leases);
-    session.requests.inherit?.(previous.session.router);
+    session.requests.inherit?.(previous.session.requests);
     session.admission.inherit(previous.session.admission);
     if (previous.#config) this.#ensureConfig().inherit(previous.#config, session.router);
     session.observer = this.recorder.observer;
     this.servers.attachAll();
     this.idle.inherit(previous.idle);
-    this.monitors.inherit(previous.monitors);
+
     this.cancellation.inherit(previous.cancellation);
   }
 
@@ -287,7 +287,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   get activity(): SlotActivity {
     if (this.wait !== undefined) return "Wait for server connection";
     if (this.session.busy) return "Execute command";
-    return (this.monitors.lazy ?? this.session).inTransaction ? "Idle in transaction" : "Idle";
+    return this.session.inTransaction ? "Idle in transaction" : "Idle";
   }
 
   // ---------------------------------------------------------------- errors and termination
@@ -330,7 +330,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
   disconnectIfIdle(): boolean {
     const { config, session, leases } = this;
     if (!config.disconnect_idle_on_shutdown || session.busy || isUnfinished(session)) return false;
-    if (this.monitors.lazy?.block.isOpen) return false;
+    if (session.inTransaction) return false;
     // A running or deferred inspection may still find session state.
     if (session.stateLevel === "state" || leases?.hasInternalWork) return false;
     if (leases?.state.isInspectionDue) return false;
@@ -356,8 +356,7 @@ export class Client implements SessionOwner, PoolClient, NoticeRecipient {
     const { conn, request, startedAt } = this;
     const { config, clock } = this.cluster;
     this.servers.reconnection?.end(new ChannelClosed("the session is over"));
-    this.monitors.reserveGuard?.replay.end();
-    this.monitors.lazy?.block.end();
+
     conn.handler = noopHandler;
     conn.end(end.kind === "terminate");
     this.cancellation.revokeKey(end);

@@ -9,14 +9,9 @@ import { isUnfinished } from "./paused_messages.ts";
  * `busy`: a transaction, statement or internal query is running. `mid_request`: nothing is running,
  * but the client has not sent the Sync after a Bind or an error.
  */
-export function moveReadiness({
-  session,
-  leases,
-  monitors,
-}: Client): "ready" | "busy" | "mid_request" {
-  if (isUnfinished(session) || leases?.hasInternalWork || monitors.lazy?.block.isBusy)
-    return "busy";
-  if (monitors.reserveGuard?.replay.isRunning) return "busy";
+export function moveReadiness({ session, leases }: Client): "ready" | "busy" | "mid_request" {
+  if (isUnfinished(session) || leases?.hasInternalWork) return "busy";
+
   const isMidRequest =
     session.requests.isMidRequest ||
     leases?.nodesInUse.some((id) => leases.state.awaitsInspection(id));

@@ -103,7 +103,7 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
 export function isUnfinished(session: Session): boolean {
   session.requests.catchUp();
   const { expects, segmentState } = session.requests;
-  if (session.inTransaction) return true;
+  if (session.inTransaction && !session.requests.isBlockParked) return true;
   if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
   const { isMidMessage, isOverBudget } = session.stream;
   if (expects === "data" || isMidMessage || isOverBudget) return true;

@@ -2,9 +2,10 @@
  * Counts a client's advisory locks on one connection from the results of its calls, which saves a
  * query of pg_locks after each of them. A lock that is acquired twice must be released twice.
  */
+
 import type { LockCall } from "../../../core/sql/analysis/advisory_locks.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import { BeginReplay, subjectOf } from "../../session/forwarding/responses/subjects.ts";
+import { REPLAY, subjectOf } from "../../session/forwarding/responses/subjects.ts";
 import type { NodeLink, PendingResponse } from "../../session/protocol/pending_response.ts";
 import type { RowObserver } from "../settings/outcome_reader.ts";
 
@@ -62,7 +63,7 @@ function mayReturnRows(pending: PendingResponse): boolean {
   const { kind, form } = pending;
   if (kind !== "Query" && kind !== "Execute" && form === "message") return false;
   const subject = subjectOf(pending);
-  if (subject instanceof BeginReplay) return false;
+  if (subject === REPLAY) return false;
   if (typeof subject !== "object") return true;
   const analysis: Partial<StatementAnalysis> | object =
     "analysis" in subject ? subject.analysis : subject;

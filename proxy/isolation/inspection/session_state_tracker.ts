@@ -148,12 +148,8 @@ export class SessionStateTracker {
     return this.#stateIfDirty(node)?.needsInspection === true;
   }
 
-  /** Whether this node and at least one other need inspection. */
-  needsMultiNodeInspection(node: NodeId): boolean {
-    if (!this.needsInspection(node)) return false;
-    for (const [id, { needsInspection }] of this.#nodes)
-      if (needsInspection && id !== node) return true;
-    return false;
+  hasUntrackedSettings(node: NodeId): boolean {
+    return this.#stateOf(node).untracked.hasSettings || this.pinReason === "unreadable_settings";
   }
 
   /** Whether the node may have changes that the SQL does not name. */

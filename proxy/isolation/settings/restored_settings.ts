@@ -12,7 +12,6 @@ import { literal } from "../../server/internal_sql.ts";
 import type { ReportedParameters } from "../../server/reported_parameters.ts";
 import {
   AUTHORIZATION,
-  ISOLATION,
   isRoleSetting,
   ROLE,
   type SessionSettings,
@@ -72,12 +71,7 @@ function decideRestoration(
   const isRestored = ([reportedName]: [string, Uint8Array]) =>
     restored.some(({ name }) => name === reportedName.toLowerCase());
   return {
-    onPrimary: restored.map(({ name, value, head }) => `${head} ${argumentsOf(name, value)}`),
-    // A standby runs no statement while `serializable` is the default.
-    onStandbys: restored.map(({ name, value, head }) => {
-      const isRefused = name === ISOLATION && value === "serializable";
-      return `${head} ${isRefused ? "DEFAULT" : argumentsOf(name, value)}`;
-    }),
+    statements: restored.map(({ name, value, head }) => `${head} ${argumentsOf(name, value)}`),
     changes: restored.map(({ name, value, isLocal }) => {
       const formatted = identifierListSettings.has(name) ? identifierList(namesIn(value)) : value;
       return { name, to: "value", isLocal, value: formatted };

@@ -28,9 +28,9 @@ import { IdentityReplaced, type ReplacedObject, type Role } from "../../server/l
 import { isDenied, isTooManyConnections } from "../../server/login_refused.ts";
 import { noSettings, type SessionSettings } from "../../server/session_settings.ts";
 import type { Meters } from "../../stats/meter.ts";
-import { BlockDefaultsCache } from "../../transactions/block_defaults.ts";
 import { isSameAccess, type LoginInfo, UNVERIFIABLE_TTL_MS } from "../access_validator.ts";
 import type { Gate } from "../gate.ts";
+import { BlockDefaultsCache } from "./block_defaults.ts";
 import type { Borrower } from "./borrower.ts";
 import type { ConnectionCaps } from "./connection_caps.ts";
 import { byNode, ConnectionOpener, type OpeningEngine } from "./connections/connection_opener.ts";

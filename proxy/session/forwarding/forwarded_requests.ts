@@ -9,7 +9,6 @@
  */
 
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import { isOnlyControl } from "../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../core/wire/codes.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
@@ -27,18 +26,21 @@ import type {
 import type { UnnamedBudget } from "../handler/unnamed_budget.ts";
 import { LARGE_MESSAGE_SIZE } from "../protocol/messages.ts";
 import type { ByteSink, NodeLink, PendingResponse } from "../protocol/pending_response.ts";
+import { IDLE } from "../protocol/pending_response.ts";
 import { type CacheDeps, SessionCache } from "../query_cache/session_cache.ts";
 import type { SessionRouter } from "../router/router.ts";
+import { ClientNames } from "../statements/client_names.ts";
 import { InternalStatement } from "../statements/confirmed_statements.ts";
 import { movedStatement } from "../statements/moved_statements.ts";
 import type { StatementAdmission } from "../statements/statement_admission.ts";
 import type { SessionContext } from "./context.ts";
-import { rejectStatement } from "./dispatch/blocked_statements.ts";
+import { Executions } from "./dispatch/executions.ts";
 import { FencedReads, type FencedReadsDeps } from "./dispatch/fenced_reads.ts";
 import { SessionNodes } from "./dispatch/nodes.ts";
 import { Outbound } from "./dispatch/outbound.ts";
+import { Placement } from "./dispatch/placement.ts";
 import { balanceReads, retryOnStandby } from "./dispatch/read_balancing.ts";
-import { WaitingMessage } from "./dispatch/waiting_message.ts";
+import { Rejections } from "./dispatch/rejections.ts";
 import { handleClose } from "./extended/client_closes.ts";
 import { handleDescribe } from "./extended/client_describes.ts";
 import { Extended } from "./extended/extended.ts";
@@ -46,26 +48,28 @@ import { LargeUnnamed } from "./extended/large_unnamed.ts";
 import { Segment } from "./extended/segment.ts";
 import { flush, sync } from "./extended/sync.ts";
 import { ConnectionLosses } from "./failover/connection_losses.ts";
+import { Eviction } from "./failover/eviction.ts";
 import { adopt, followPrimary, inspectBeforeSwitch } from "./failover/node_changes.ts";
-import { retryAfterError } from "./failover/read_retry.ts";
+import { retryOnPrimary } from "./failover/read_retry.ts";
 import { RetiringNodes } from "./failover/retiring_nodes.ts";
 import { RetryBuffer } from "./failover/retry_buffer.ts";
-import { requiresPrimary } from "./failover/standby_errors.ts";
 import type { FastPath } from "./fast_path/fast_path.ts";
 import type { SharedFastPathCache } from "./fast_path/fast_path_cache.ts";
+import { StatelessRequests } from "./fast_path/stateless_requests.ts";
+import { InternalQueries } from "./internal_queries/internal_queries.ts";
 import { sendSync } from "./internal_queries/internal_sends.ts";
 import { CachedResponses } from "./responses/cached_responses.ts";
 import type { ResponseEvents } from "./responses/pending_queue.ts";
 import { pendingBeforeControl } from "./responses/pending_statements.ts";
 import { ResponseEffects } from "./responses/response_effects.ts";
 import { PENDING_MAX, Responses } from "./responses/responses.ts";
-import type { NodeSettings } from "./settings/node_settings.ts";
+import { NodeSettings } from "./settings/node_settings.ts";
 import { CopyIn } from "./simple/copy_in.ts";
 import { SimpleQueries } from "./simple/simple_queries.ts";
 import { StreamedSql } from "./simple/streamed_sql.ts";
-import { FailedBegin } from "./transactions/failed_begin.ts";
-import { NodeTransactions } from "./transactions/node_transactions.ts";
-import { skippedIn } from "./transactions/waiting_begin.ts";
+import { BlockControl } from "./transactions/block_control.ts";
+import { LocalParameters } from "./transactions/local_parameters.ts";
+import { TransactionBlock } from "./transactions/transaction_block.ts";
 
 export type ForwardingOptions = SessionOptions & {
   readonly commonRequests: SharedFastPathCache;
@@ -83,20 +87,29 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   readonly out: Outbound;
   readonly nodes: SessionNodes;
   readonly transaction: ClientTransaction;
-  readonly nodeTransactions: NodeTransactions;
+  readonly block = new TransactionBlock(this);
+  readonly control = new BlockControl(this);
+  readonly parameters = new LocalParameters((frame) => this.#reportParameter(frame));
+  readonly names: ClientNames;
+  readonly placement = new Placement(this);
+  readonly executions = new Executions(this);
+  readonly rejections = new Rejections(this);
+  readonly internalQueries = new InternalQueries(this);
+  readonly stateless = new StatelessRequests(this);
+  readonly settings = new NodeSettings(this);
   readonly segment: Segment;
   readonly copyIn = new CopyIn(this);
   readonly effects: ResponseEffects;
-  readonly #extended: Extended;
+  readonly extended: Extended;
   /** Undefined if the session started without `cache`. */
   readonly #cached: CachedResponses | undefined;
   readonly #queries: SimpleQueries;
-  readonly #waiting: WaitingMessage;
-  readonly #losses: ConnectionLosses;
+
+  readonly losses: ConnectionLosses;
   /** Created lazily. */
   #retiring: RetiringNodes | undefined;
-  /** Created when pgpool first rejects a waiting message. */
-  #failedBegin: FailedBegin | undefined;
+  /** Created by the first eviction. */
+  #eviction: Eviction | undefined;
   readonly retryBuffer = new RetryBuffer();
   readonly retainsMessages = false;
   /** Undefined without the query cache. */
@@ -121,23 +134,22 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     const primaryLink = this.responses.links[options.primary];
     if (primaryLink === undefined) throw new Error(`no connection to node ${options.primary}`);
     this.responses.primaryLink = primaryLink;
-    this.#losses = new ConnectionLosses(this, session);
-    this.nodes = new SessionNodes(this.responses, ports, this.#losses, router, this);
-    this.nodeTransactions = new NodeTransactions(this);
+    this.losses = new ConnectionLosses(this, session);
+    this.nodes = new SessionNodes(this);
+    this.names = new ClientNames(router.statements);
+    this.transaction.servers = this.transaction.block = this.block;
     this.segment = new Segment(this);
     this.#transparent = options.transparent === true;
-    this.#extended = new Extended(this);
-    this.#cached = options.cache && new CachedResponses(this, this.#extended);
-    this.#queries = new SimpleQueries(this, this.#extended, this.#cached);
-    this.#waiting = new WaitingMessage(this, this.#extended, this.#queries);
-    this.effects = new ResponseEffects(this, this.#extended, this.#losses);
+    this.extended = new Extended(this);
+    this.#cached = options.cache && new CachedResponses(this);
+    this.#queries = new SimpleQueries(this, this.#cached);
+
+    this.effects = new ResponseEffects(this);
     this.cache = options.cache && this.#newCache(options.cache);
-    router.fence =
-      options.fence &&
-      new FencedReads(options.fence, this, this.#extended.internalQueries, this.#waiting);
+    router.fence = options.fence && new FencedReads(options.fence, this);
     router.requests = this;
     router.catalog.pooledState = ports.leases?.state;
-    router.statements.locator = this.#extended.locations;
+    router.statements.locator = this.extended.locations;
   }
 
   get lastStatement(): StatementAnalysis | undefined {
@@ -147,17 +159,24 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   get defersPrimary(): boolean {
-    return this.nodes.deferred?.has(this.primaryLink) === true;
+    const { id, lost } = this.primaryLink;
+    return (
+      this.transaction.isOpen &&
+      this.block.isMovable &&
+      (lost || this.ports.leases?.isFree(id) === true)
+    );
   }
 
   get isPinnedToNode(): boolean {
+    const { block, primaryLink, responses, transaction } = this;
+    const isBound = transaction.hasBegun && (!block.isMovable || block.link === primaryLink);
     const isUnderWay =
-      !this.responses.empty || this.transaction.isOpen || this.primaryLink.inSegment;
+      !responses.empty || isBound || primaryLink.status !== IDLE || primaryLink.inSegment;
     return isUnderWay || this.nodes.awaitsInspection;
   }
 
   #newCache(deps: CacheDeps): SessionCache {
-    const { internalQueries } = this.#extended;
+    const { internalQueries } = this;
     const cache = new SessionCache(deps, this, {
       row: (...args) => internalQueries.row(...args),
       catalog: (args, protocol) => internalQueries.catalog(args, protocol, true),
@@ -169,19 +188,24 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   get isMidRequest(): boolean {
     if (!this.responses.empty || this.expects !== "request") return true;
-    const [portal] = this.#extended.names.portals.values();
+    const [portal] = this.names.portals.values();
     return this.#queries.hasUnsentParts || (this.segment.isOpen && portal !== undefined);
   }
 
-  inherit(previous: SessionRouter): void {
+  inherit(handler: RequestHandler): void {
+    if (!(handler instanceof ForwardedRequests)) return;
+    const previous = handler.router;
     const { statements, session } = this.router;
     for (const statement of previous.statements.values()) {
       statements.set(statement.name, movedStatement(statement, this.ports.statements));
-      if (statement instanceof InternalStatement) this.#extended.internal.ensureStatements();
+      if (statement instanceof InternalStatement) this.extended.internal.ensureStatements();
     }
     this.#onUnnamedParse(statements.parsed("")?.message.length ?? 0);
     session.mayHaveDefaults = previous.session.mayHaveDefaults;
     session.hasSetRole = previous.session.hasSetRole;
+    if (!handler.block.isOffline) return;
+    this.block.inherit(handler.block);
+    session.inheritBlock(previous.session);
   }
 
   get observer(): Observer | undefined {
@@ -209,15 +233,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   get inTransaction(): boolean {
     if (this.fastPath?.bypassesSession === true) return this.fastPath.inTransaction;
-    return this.transaction.isOpen || this.hasFailedBegin;
+    return this.transaction.isOpen;
   }
 
-  get hasFailedBegin(): boolean {
-    return this.failedBeginStatus !== undefined;
-  }
-
-  get failedBeginStatus(): number | undefined {
-    return this.#failedBegin?.status;
+  get isBlockParked(): boolean {
+    return this.block.isOffline && (this.block.isLazy || this.block.error !== undefined);
   }
 
   get segmentState(): SegmentState {
@@ -241,26 +261,18 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.#session.stateLevel;
   }
 
-  get activeSettings(): SessionStateFlags {
-    return this.#session.activeSettings;
-  }
-
-  get settings(): NodeSettings | undefined {
-    return this.effects.settings;
-  }
-
   get settingStatements(): readonly string[] | undefined {
-    return this.settings?.statements;
+    return this.settings.statements;
   }
 
   lacksSettings(node: NodeLink["id"]): boolean {
-    return this.settings?.areOn(node) === false;
+    const link = this.links[node];
+    return link !== undefined && !this.settings.areAllOn(link);
   }
 
   get expects(): Expected {
     if (this.segment.discarding) return "sync";
-    if (this.#waiting.isBeingCancelled) return "nothing";
-    if (this.hasFailedBegin) return "rollback";
+    if (this.rejections.isBeingCancelled || this.#eviction?.blocksClient) return "nothing";
     return this.copyIn.mayRead ? "data" : "request";
   }
 
@@ -284,15 +296,12 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   get releasable(): Releasable {
     const { fastPath } = this;
     if (fastPath?.isIdle !== true) return "unknown";
-    if (fastPath.inTransaction) return "none";
-    return fastPath.wasSentToBoth ? "all" : "responder";
+    return fastPath.inTransaction ? "none" : "responder";
   }
 
   get mayHaveIdleNodes(): boolean {
-    if (this.fastPath?.bypassesSession === true) return this.fastPath.isOnBoth;
-    const { rules, snapshotNode } = this.router;
-    if (this.usesQueryCache || snapshotNode !== undefined) return true;
-    return rules.loadBalance && !this.transaction.isPrimaryBlock;
+    if (this.fastPath?.bypassesSession === true) return false;
+    return this.usesQueryCache || this.block.hasUnseenRead;
   }
 
   recordLastStatements(): void {
@@ -303,8 +312,8 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.fastPath = fastPath;
   }
 
-  get hasOnlyFastPathBegin(): boolean {
-    return this.fastPath?.hasOnlyBegun === true;
+  get hasOfflineBlock(): boolean {
+    return this.fastPath?.bypassesSession ? this.fastPath.hasOnlyBegun : this.block.isOffline;
   }
 
   onBeginTimeout(): void {
@@ -315,7 +324,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   refreshClientSink(): boolean {
     this.fastPath = undefined;
-    this.#extended.stateless.learner.clear();
+    this.stateless.learner.clear();
     this.responses.client = this.ports.client;
     return !this.responses.midMessage;
   }
@@ -323,7 +332,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   clearRequestCache(): void {
     this.catchUp();
     this.fastPath = undefined;
-    this.#extended.stateless.clear();
+    this.stateless.clear();
     this.router.stateless.clearPrivate();
     this.responses.clearSpares();
   }
@@ -351,14 +360,15 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   fromClient(chunk: Uint8Array): void {
     this.router.fence?.onClientData();
-    if (this.router.isAdaptive && !this.isClientWaiting)
-      balanceReads(this, this.#extended.stateless.learner);
+
+    if (this.router.isAdaptive && !this.isClientWaiting) balanceReads(this, this.stateless.learner);
     if (this.fastPath?.fromClient(chunk) === true) {
       this.#largeUnnamed?.onMessages(chunk, 0, chunk.length);
       return;
     }
     this.catchUp();
     this.stream.receive(chunk);
+    this.block.setIdle(!this.isClientWaiting);
   }
 
   rebalanceWaiting(node: NodeLink["id"]): void {
@@ -367,8 +377,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       if (node === this.primaryLink.id && retryOnStandby(this) === "reroute") this.nodesChanged();
     } else if (router.isAdaptive && !this.inTransaction) {
       this.catchUp();
-      if (responses.empty && balanceReads(this, this.#extended.stateless.learner, true))
-        this.nodesChanged();
+      if (responses.empty && balanceReads(this, this.stateless.learner, true)) this.nodesChanged();
     }
   }
 
@@ -407,8 +416,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     if (to === from) return;
     if (!this.segment.isOpen) this.router.session.isRetrying = false;
     const link = this.responses.lastToRespond;
-    if (link === this.primaryLink) this.retryBuffer.invalidate();
-    else if (link !== undefined) this.retryBuffer.add(bytes, from, to);
+    if (link !== undefined) this.retryBuffer.add(bytes, from, to, link === this.primaryLink);
     if (this.responses.size > PENDING_MAX) this.#awaitResponses();
   }
 
@@ -423,17 +431,17 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   canStream(type: number, bytes: Uint8Array, at: number, end: number): boolean | "wait" {
     this.#streamed = undefined;
-    if (type === FRONTEND.CopyData || this.hasFailedBegin) return true;
+    if (type === FRONTEND.CopyData || this.block.error !== undefined) return true;
     const { mayRead, reading, probing } = this.copyIn;
     if (reading || probing) return false; // COPY reads the message and fails
-    if (!mayRead) return this.#extended.canStream(type, bytes, at, end);
+    if (!mayRead) return this.extended.canStream(type, bytes, at, end);
     // The pending response will show whether the statement is a COPY.
     this.waitDrained();
     return "wait";
   }
 
   acquireConnection(): boolean {
-    return this.hasFailedBegin || this.nodes.acquireAny();
+    return this.block.error !== undefined || this.nodes.acquireAny();
   }
 
   analyseStreamed(prefix: string): StatementAnalysis {
@@ -469,23 +477,39 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   // ---------------------------------------------------------------- the client's messages
 
   query(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
+    const isHandled = this.#queries.hasUnsentParts
+      ? undefined
+      : this.#control(bytes, at, end, isComplete);
+    if (isHandled !== undefined) return isHandled;
     return isComplete
       ? this.#queries.query(bytes, at, end)
       : this.#queries.streamedQuery(bytes, at, end);
   }
 
+  #control(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean | undefined {
+    const isHandled = this.control.handle(bytes, at, end, isComplete);
+    // Drivers prepend BEGIN to their first statement.
+    if (isHandled && this.block.isOffline && !this.block.error)
+      this.#markRetryStart(this.stream.consumedUpTo(end));
+    return isHandled;
+  }
+
   parse(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
-    const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
+    const sent =
+      this.#control(bytes, at, end, isComplete) ??
+      (isComplete ? this.#batch(bytes, at, end) : undefined);
     if (sent !== undefined) return sent;
-    if (!this.#extended.parses.parse(bytes, at, end, isComplete)) return false;
+    if (!this.extended.parses.parse(bytes, at, end, isComplete)) return false;
     if (bytes[at + 5] === 0) this.#onUnnamedParse(end - at);
     return true;
   }
 
   bind(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
     this.#largeUnnamed?.onMessages(bytes, at, end);
-    const sent = isComplete ? this.#batch(bytes, at, end) : undefined;
-    return sent ?? this.#extended.bind(bytes, at, end);
+    const sent =
+      this.#control(bytes, at, end, isComplete) ??
+      (isComplete ? this.#batch(bytes, at, end) : undefined);
+    return sent ?? this.extended.bind(bytes, at, end);
   }
 
   /**
@@ -493,8 +517,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
    * incomplete or not eligible.
    */
   #batch(bytes: Uint8Array, at: number, end: number): boolean | undefined {
-    const handler =
-      this.#cached && this.cache?.cachesResults ? this.#cached : this.#extended.stateless;
+    const handler = this.#cached && this.cache?.cachesResults ? this.#cached : this.stateless;
     switch (handler.batch(bytes, at)) {
       case "sent":
         this.#session.stream.skip(handler.end - end);
@@ -510,24 +533,25 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   describe(bytes: Uint8Array, at: number, end: number): boolean {
-    return handleDescribe(this, this.#extended, bytes, at, end);
+    return handleDescribe(this, this.extended, bytes, at, end);
   }
 
   execute(bytes: Uint8Array, at: number, end: number): boolean {
-    return this.#extended.execute(bytes, at, end);
+    return this.extended.execute(bytes, at, end);
   }
 
   close(bytes: Uint8Array, at: number, end: number): boolean {
-    const isHandled = handleClose(this, this.#extended, bytes, at, end);
+    const isHandled = handleClose(this, this.extended, bytes, at, end);
     // Drivers prepend a Close to their next statement, and pgpool may have responded itself.
     if (isHandled) this.#markRetryStart(end);
     return isHandled;
   }
 
-  sync(_: Uint8Array, at: number, end: number): boolean {
-    if (!this.transaction.isOpen) this.#extended.names.internal?.clearPortals();
-    this.#failedBegin?.onSync();
-    return sync(this, at, end);
+  sync(bytes: Uint8Array, at: number, end: number): boolean {
+    if (!this.transaction.isOpen) this.names.internal?.clearPortals();
+    this.control.onSync();
+    this.rejections.onSync();
+    return sync(this, at, end, end === bytes.length);
   }
 
   flushMessage(_: Uint8Array, at: number, end: number): boolean {
@@ -535,21 +559,14 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   skipped(bytes: Uint8Array, at: number, end: number): void {
-    this.#extended.onMessageDropped();
+    this.extended.onMessageDropped();
     const message = bytes.subarray(at, end);
-    if (this.#failedBegin?.onSkipped(message) || !this.primaryLink.lost) return;
-    const analysis = skippedIn(message, this.router, this.#extended.names);
-    if (analysis !== undefined) this.#losses.skipped(analysis);
-  }
-
-  afterFailedBegin(message: Uint8Array, isComplete: boolean): boolean {
-    return this.#failedBegin?.handle(message, isComplete) === true;
+    if (!this.rejections.onSkipped(message) && this.primaryLink.lost) this.losses.skipped(message);
   }
 
   rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined {
     if (this.#queries.hasUnsentParts) return undefined;
-    if (this.responses.empty) this.#failedBegin?.onError();
-    return rejectStatement(this, this.#extended, this.#queries, message, error);
+    return this.rejections.statement(message, error);
   }
 
   functionCall(_: Uint8Array, at: number, end: number): boolean {
@@ -593,7 +610,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
 
   dropStalled(): void {
     this.#queries.clearParts();
-    this.#extended.onMessageDropped();
+    this.extended.onMessageDropped();
     this.#session.stream.dropStalled();
   }
 
@@ -601,48 +618,48 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     return this.responses.empty && (this.primaryLink.lost || this.nodes.isPooled);
   }
 
-  onStalledRejected(): void {
-    const { stalled } = this.stream;
-    if (stalled === undefined) return;
-    this.#failedBegin ??= new FailedBegin(this, this.#extended, this.#queries);
-    this.#failedBegin.onRejected(stalled);
-  }
-
-  deferRejection(error: Uint8Array): boolean {
-    const { stalled } = this.stream;
-    if (stalled === undefined) return false;
-    this.#failedBegin ??= new FailedBegin(this, this.#extended, this.#queries);
-    return this.#failedBegin.defer(stalled, error);
-  }
-
   rejectWaiting(type: number, error: Uint8Array): boolean {
-    return this.#mayLackConnection && this.#waiting.reject(type, error);
+    return this.#mayLackConnection && this.rejections.waiting(type, error);
+  }
+
+  get isEvictable(): boolean {
+    return this.#eviction?.blocksClient !== true && Eviction.linkOf(this) !== undefined;
+  }
+
+  evict(done: Promise<unknown>): void {
+    this.#eviction ??= new Eviction(this);
+    this.#eviction.begin(done);
   }
 
   onCancel(sending: Promise<unknown> | undefined): void {
     this.retryBuffer.invalidate();
-    this.#waiting.onCancel(sending);
+    this.#eviction?.onClientCancel();
+    this.rejections.onCancel(sending);
     this.router.fence?.onCancel();
   }
 
   /** No responses are pending, so the waiting message is retried. */
   onDrained(): void {
     this.retryBuffer.clear();
-    this.#extended.stateless.onDrained();
+    this.stateless.onDrained();
     this.cache?.onDrained();
     this.nodes.onDrained();
-    this.#extended.parses.onDrained();
+    this.extended.parses.onDrained();
     this.copyIn.onDrained();
     this.#retiring?.drop();
     if (this.ended) return;
     const { waitingType } = this.#session.stream;
-    this.#waiting.rejectIfCancelled();
-    this.#extended.locations.onDrained();
+    this.#eviction?.onDrained();
+    this.block.onDrained(waitingType === undefined);
+    if (this.responses.empty) this.rejections.rejectIfCancelled();
+    this.extended.locations.onDrained();
     if (waitingType === undefined) this.segment.releaseLocks();
     followPrimary(this);
     if (this.ended) return;
-    this.nodeTransactions.onDrained();
+    this.transaction.pendingBoundary = "none";
+    this.executions.onDrained();
     if (!this.responses.empty) return;
+    this.block.setIdle(waitingType === undefined);
     if (waitingType === undefined) this.#session.onIdle();
     else inspectBeforeSwitch(this, this.#session);
   }
@@ -662,7 +679,6 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
       return;
     }
     this.responses.receive(link, chunk);
-    if (!this.responses.isSteady) this.nodes.deferred?.onResponse();
   }
 
   recordState(analysis: StatementAnalysis): void {
@@ -674,17 +690,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   onBatchSplit(): void {
-    this.#extended.stateless.onBatchSplit();
+    this.stateless.onBatchSplit();
   }
 
   onStatelessResponse(): void {
-    this.#extended.stateless.onResponse();
-  }
-
-  diverged(link: NodeLink, hasFailed: boolean): void {
-    this.#retiring ??= new RetiringNodes(this);
-    this.#retiring.diverged(link);
-    if (hasFailed) this.#losses.diverged(link);
+    this.stateless.onResponse();
   }
 
   retire(link: NodeLink, graceful: boolean): void {
@@ -696,23 +706,35 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   onInvalidMessage(link: NodeLink): void {
     const reason = "invalid message length from backend";
     // The server's state is unknown after an invalid message, so it cannot be emulated.
-    if (link === this.primaryLink) this.#losses.terminate(link, reason, link.fatal);
+    if (link === this.primaryLink) this.losses.terminate(link, reason, link.fatal);
     else this.#session.nodeLost(link, reason);
   }
 
   onUnreplicatedCommit(link: NodeLink): void {
-    this.#losses.onUnreplicatedCommit(link);
+    this.losses.onUnreplicatedCommit(link);
   }
 
   shutdownError(link: NodeLink, frame: Uint8Array): boolean {
     if (this.#transparent) return false;
-    this.#losses.shutdownError(link, frame);
+    this.losses.shutdownError(link, frame);
     return true;
   }
 
+  mayRetryOn(link: NodeLink): boolean {
+    return (
+      link !== this.primaryLink ||
+      this.block.isLazy ||
+      this.#eviction?.expectsErrorOn(link) === true
+    );
+  }
+
   onRetryableError(link: NodeLink, error: Uint8Array): void {
-    if (requiresPrimary(error)) this.router.suspectExternalDdl();
-    retryAfterError(this, link, error);
+    if (this.#eviction?.onError(link, error) !== true) retryOnPrimary(this, link, error);
+  }
+
+  #reportParameter(frame: Uint8Array): void {
+    this.cache?.parameterChanged(this.primaryLink, this.router.onParameterStatus(frame));
+    this.responses.sendAsync(frame);
   }
 
   onCopyIn(pending: PendingResponse): void {
@@ -722,11 +744,11 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   // ---------------------------------------------------------------- node changes
 
   nodeLost(link: NodeLink, message: string): void {
-    if (!this.ended) this.#losses.lost(link, message);
+    if (!this.ended) this.losses.lost(link, message);
   }
 
   onShutdownChecked(link: NodeLink, isAlive: boolean): void {
-    this.#losses.onShutdownChecked(link, isAlive);
+    this.losses.onShutdownChecked(link, isAlive);
   }
 
   nodesChanged(): void {
@@ -739,7 +761,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     if (!this.ended) followPrimary(this);
     if (this.ended) return;
     stream.resume();
-    if (!stream.isBusy) this.nodes.deferred?.nodesChanged();
+    if (!stream.isBusy) this.control.openIfDue();
   }
 
   adopt(id: NodeLink["id"], sink: ByteSink): NodeLink {
@@ -748,8 +770,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   dependsOn(link: NodeLink): boolean {
-    if (this.#transparent || this.nodes.deferred?.has(link) === true) return false;
-    return link === this.primaryLink || this.#losses.endsAtTimeout(link);
+    return !this.#transparent && link === this.block.link;
   }
 
   syncIdle(links: readonly NodeLink[]): boolean {
@@ -763,12 +784,12 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
     this.catchUp();
     link.markClean();
     this.#largeUnnamed?.onReleased();
-    if (link.fatal) this.#losses.released(link);
-    return this.#extended.released(link);
+    if (link.fatal) this.losses.released(link);
+    return this.extended.released(link);
   }
 
   onInternalQuery(link: NodeLink): void {
-    this.#extended.onInternalQuery(link);
+    this.extended.onInternalQuery(link);
   }
 
   // ---------------------------------------------------------------- the session
@@ -793,6 +814,7 @@ export class ForwardedRequests implements RequestHandler, ResponseEvents, Sessio
   }
 
   finished(): void {
+    this.block.stopTimers();
     this.#largeUnnamed?.end();
     this.cache?.onClosed();
     this.out.flush();

@@ -15,9 +15,9 @@ import type { CallTracker, Observer } from "./ports.ts";
 /**
  * What the client may send next. `request`: anything. `data`: only COPY messages, since COPY FROM
  * STDIN may be active. `sync`: the segment failed, so messages are ignored until Sync. `nothing`:
- * messages must wait for responses. `rollback`: pgpool rejected a BEGIN, so statements fail.
+ * messages must wait for responses.
  */
-export type Expected = "request" | "data" | "sync" | "nothing" | "rollback";
+export type Expected = "request" | "data" | "sync" | "nothing";
 
 /** What `ClientStream` needs of a `RequestHandler`. */
 export interface MessageReader {
@@ -266,6 +266,9 @@ export class ClientStream {
       if (this.#reservation !== undefined) this.#releaseReservation();
       const next = at + needed + this.#extraConsumed;
       this.#extraConsumed = 0;
+      if (this.#observer !== undefined)
+        for (let each = at + needed; each < next; each = endOfFrame(bytes, each))
+          this.#observe(this.#observer, bytes, each, endOfFrame(bytes, each));
       session.admission.onConsumed(bytes, at, next);
       at = next;
     }
@@ -276,6 +279,11 @@ export class ClientStream {
   /** The session has processed `size` more bytes together with the present message. */
   skip(size: number): void {
     this.#extraConsumed = size;
+  }
+
+  /** The end of what was handled with the message that ends at `end`. */
+  consumedUpTo(end: number): number {
+    return end + this.#extraConsumed;
   }
 
   /**

@@ -15,10 +15,7 @@ export interface TimedNodes {
   readonly usesQueryCache: boolean;
   /** False if one server is known to run the whole transaction, so its timer is correct. */
   readonly mayHaveIdleNodes: boolean;
-  /**
-   * Whether the session would end if this node ended the transaction. A standby counts only when no other node has
-   * the transaction, as the client must not wait for a standby that hangs and that it does not need.
-   */
+  /** Whether the session would end if this node ended the transaction. */
   dependsOn(link: NodeLink): boolean;
   /** Sends each of these nodes a Sync while the client waits for nothing. False when the client's segment is open. */
   syncIdle(links: readonly NodeLink[]): boolean;

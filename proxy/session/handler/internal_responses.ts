@@ -37,7 +37,6 @@ import type { SessionPorts } from "./ports.ts";
 /** The nodes for a routed statement. `reason` overrides the route's reason. */
 export type Targets = {
   readonly nodes: readonly NodeId[];
-  readonly main: NodeId;
   readonly reason?: RouteReason | undefined;
 };
 
@@ -45,7 +44,7 @@ type SessionDeps = {
   readonly ports: SessionPorts;
   readonly router: SessionRouter;
   readonly names: Pick<ClientNames, "internal" | "deallocatedInternal" | "statements" | "portals">;
-  targetsOf(analysis: StatementAnalysis, route: NodesRoute, protocol: Protocol): Targets;
+  targetsOf(analysis: StatementAnalysis, route: NodesRoute): Targets;
 };
 
 export const needsLookup = (response: unknown): response is LookupRoute =>
@@ -167,7 +166,7 @@ export class InternalResponses {
     if (preview.kind === "lookup") return preview;
     const { route, why: reason } = preview;
     if (route.kind === "proxy") return routeTable(reason, []);
-    const targets = this.#session.targetsOf(analysis, route, protocol);
+    const targets = this.#session.targetsOf(analysis, route);
     const reprepare = route.reprepare;
     const first = reprepare && (reprepare.sql ?? `the Parse of "${reprepare.name}"`);
     return routeTable(
@@ -175,7 +174,7 @@ export class InternalResponses {
       targets.nodes.map((node) => ({
         node,
         role: router.roleOf(node),
-        rewrittenSql: node === targets.main ? undefined : route.otherNodesSql,
+
         precedingSql: first,
       })),
     );

@@ -1,5 +1,6 @@
 /** The interfaces between the parts of a session, and between a session and the program around it. */
 
+import type { PgpoolError } from "../../../core/base/errors.ts";
 import type { NodeId } from "../../../core/base/state.ts";
 import type { Config } from "../../../core/config/schema.ts";
 import type { AdminResponse } from "../../../core/reports/show/response.ts";
@@ -107,6 +108,14 @@ export type RepeatedRoute = {
   readonly request: Uint8Array;
 };
 
+/** The server settings that apply to a block, which pgpool must know before it keeps one off the servers. */
+export type BlockDefaults = {
+  readonly isReadCommitted: boolean;
+  /** idle_in_transaction_session_timeout and transaction_timeout; 0 if disabled. */
+  readonly idleTimeoutMs: number;
+  readonly totalTimeoutMs: number;
+};
+
 /** A session's connections in a shared pool. */
 export interface PooledConnections {
   readonly state: PooledState;
@@ -135,8 +144,12 @@ export interface PooledConnections {
   wouldWait?(node: NodeId): boolean;
   /** Undefined while the client holds a connection, whose state other nodes may lack. */
   readonly loads?: PoolLoads | undefined;
-  /** Whether a transaction can begin before the session has a connection to this node. */
-  canDeferBegin(node: NodeId): boolean;
+  /** False in statement mode, and while notifications must wait for the end of a block on the primary. */
+  readonly mayMoveBlocks: boolean;
+  readonly hasLazyTransactions: boolean;
+  /** A promise while old values are refreshed. Undefined if they cannot be read. */
+  blockDefaults(): BlockDefaults | Promise<BlockDefaults | undefined> | undefined;
+  terminate(error: PgpoolError): void;
   /** Whether the node's pool must see a transaction's first statement before it grants a connection. */
   needsFirstStatement?(link: NodeLink): boolean;
   /**
@@ -146,8 +159,6 @@ export interface PooledConnections {
   inspectNow(): void;
   /** Releases the connections that are idle. */
   onResponse?(): void;
-  /** Delivers a synthetic response as if this node had sent it. */
-  deliverSynthetic(node: NodeId, bytes: Uint8Array): void;
   /** Whether each request must end outside of a transaction block (`pool_mode = statement`). */
   readonly rejectsBlocks: boolean;
   /** Terminates the session because a request left a transaction block open. */
@@ -194,12 +205,10 @@ export interface PooledState {
 }
 
 /**
- * The SETs that restore the client's startup parameters on a pooled connection. Both lists have the
- * same length.
+ * The SETs that restore the client's startup parameters on a pooled connection.
  */
 export type Restoration = {
-  readonly onPrimary: readonly string[];
-  readonly onStandbys: readonly string[];
+  readonly statements: readonly string[];
   /** What they do to the settings. */
   readonly changes: readonly SettingChange[];
   /** The ParameterStatus messages with these values, by name. */

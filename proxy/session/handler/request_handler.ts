@@ -6,7 +6,6 @@
 
 import type { NodeId } from "../../../core/base/state.ts";
 import type { SessionStateLevel, StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
-import type { SessionStateFlags } from "../../../core/sql/analysis/session_state_flags.ts";
 import type { ByteSink, NodeLink } from "../protocol/pending_response.ts";
 import type { CacheDeps } from "../query_cache/session_cache.ts";
 import type { SessionRouter } from "../router/router.ts";
@@ -47,8 +46,6 @@ export interface HandledSession {
   readonly ended: boolean;
   /** The session state on the servers. */
   readonly stateLevel: SessionStateLevel;
-  /** The kinds of settings changed by SET that may still be in effect. */
-  readonly activeSettings: SessionStateFlags;
   /** Records the session state that a successful statement may have created. */
   recordState(analysis: StatementAnalysis): void;
   /** A query of the client has succeeded, and no rollback can undo it. */
@@ -81,11 +78,13 @@ export type SegmentState = "closed" | "open" | "executed";
  * The pooled connections that can be released after a response without calling `released`.
  * `responder`: the one that sent it. `unknown`: the caller must check each link.
  */
-export type Releasable = "none" | "responder" | "all" | "unknown";
+export type Releasable = "none" | "responder" | "unknown";
 
 /** Reading these has no side effect. The links and `segmentState` may lag until `catchUp`. */
 interface HandlerState extends TimedNodes {
   readonly inTransaction: boolean;
+  /** Whether the client is in a lazy or failed block that no server has, so that nothing need wait for it. */
+  readonly isBlockParked?: boolean;
   /** Whether a request is pending, stalled or partly sent. */
   readonly isClientWaiting: boolean;
   /** The client's segment as the servers see it. */
@@ -117,8 +116,6 @@ interface ClientMessages extends MessageReader {
   copyEnd(bytes: Uint8Array, at: number, end: number): void;
   /** Another message came during COPY. If COPY reads it, COPY fails; otherwise it is an ordinary one. */
   unexpectedInCopy(type: number, at: number, end: number): boolean;
-  /** Handles a statement's message while `expects` is `rollback`. */
-  afterFailedBegin?(message: Uint8Array, isComplete: boolean): boolean;
   /**
    * Fails a Query, Parse or Bind that a policy has rejected, as a server error would. Undefined if
    * the statement is already running.
@@ -131,6 +128,13 @@ interface ClientMessages extends MessageReader {
    * Correct without `catchUp`.
    */
   readonly lastStatement?: StatementAnalysis | undefined;
+  /** Whether the only pending request could be canceled and sent again unnoticed. */
+  readonly isEvictable?: boolean;
+  /**
+   * Call before canceling that request, which then waits for a connection again. `done` resolves when
+   * no cancel request can arrive any more: to false if there was none.
+   */
+  evict?(done: Promise<unknown>): void;
   /** Fails an unsent message that is waiting for a node. Returns false if there is none. */
   rejectWaiting(type: number, error: Uint8Array): boolean;
   /** A cancel request arrived. `sending` resolves when the busy nodes, if any, have received it. */
@@ -174,8 +178,8 @@ interface HandlerLifecycle {
   refreshClientSink(): boolean;
   /** Whether a request is partly handled, so that no other session could continue it. */
   readonly isMidRequest?: boolean;
-  /** Takes over the prepared statements of the client's session on another server. */
-  inherit?(previous: SessionRouter): void;
+  /** Takes over the prepared statements and the parked block of the client's session on another server. */
+  inherit?(previous: RequestHandler): void;
   /**
    * Starts ending the session, and sends `error` if still possible. Returns false if the nodes must
    * finish first; `Session.onIdle` follows then.

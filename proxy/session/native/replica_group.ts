@@ -1,5 +1,7 @@
 /** The servers of a session in native replication, and the state of the transaction on them. */
+
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
+import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { errorResponse } from "../../../core/wire/backend.ts";
 import type { LookupQuery } from "../../catalog/lookups/session_catalog.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
@@ -127,6 +129,11 @@ export class ReplicaGroup {
    */
   get primaryLink(): Replica | undefined {
     return this.internal ? undefined : this.main;
+  }
+
+  get transactionStatus(): TransactionStatus {
+    const status = this.primaryLink?.statusCode ?? "I";
+    return status === "T" && this.links.some((link) => link?.hasFailed) ? "E" : status;
   }
 
   /** Whether the client has an open transaction. */

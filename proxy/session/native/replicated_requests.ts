@@ -95,7 +95,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
       ports,
       router,
       names: this.names,
-      targetsOf: (_, { nodes, main }) => ({ nodes, main }),
+      targetsOf: (_, { nodes }) => ({ nodes }),
     });
     this.#output = new ClientOutput(this, this.group, options.parameters);
     this.#losses = new ReplicaLosses(this);
@@ -475,7 +475,7 @@ export class ReplicatedRequests implements RequestHandler, SegmentsHost {
     const { router, group } = this;
     router.onReady(router.transaction.reportedStatus);
     if (failed) {
-      router.onError("primary", group.inTransaction);
+      router.onError(group.inTransaction);
       if (!group.inTransaction) router.onTransactionOver();
       if (mayPartlyPersist(analysis, group.inTransaction)) router.onPartialSuccess(analysis);
       return;

@@ -9,6 +9,7 @@ import {
 import { isParseNeutral } from "../../../core/sql/analysis/set_values.ts";
 import { isBegin, isRollbackTo } from "../../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../../core/sql/syntax/statement.ts";
+import { commandComplete } from "../../../core/wire/backend.ts";
 import { mayEnd } from "./transaction_ends.ts";
 
 /**
@@ -209,15 +210,6 @@ export function mustPrecedeQueries({ statement }: StatementAnalysis): boolean {
 }
 
 /**
- * Whether the statement may need an exclusive lock on a table, which a standby takes too when it replays
- * the statement.
- */
-export function mayLockTables(analysis: StatementAnalysis): boolean {
-  const { kind } = analysis.statement;
-  return mayBeMultiStatement(analysis) || kind === "other" || kind === "drop_table";
-}
-
-/**
  * Whether the statement may change transaction characteristics, which PostgreSQL rejects after a
  * query.
  */
@@ -227,15 +219,6 @@ export function maySetTransactionMode(analysis: StatementAnalysis): boolean {
     return beginsTransaction(analysis) || onlySettings || nodeSettingScope !== "nothing";
   if (statement.kind === "set") return /transaction/i.test(statement.name);
   return beginsTransaction(analysis) || statement.kind === "unparsable";
-}
-
-/**
- * Whether the statement affects all nodes, wherever the segment runs: settings, transaction control
- * and prepared statement names.
- */
-export function affectsAllNodes({ destination, statement }: StatementAnalysis): boolean {
-  const { kind } = statement;
-  return destination === "both" || kind === "deallocate" || kind === "prepare";
 }
 
 /** The session state after this statement succeeds. Its transaction may still roll back. */
@@ -310,3 +293,12 @@ const harmlessKinds: ReadonlySet<StatementAnalysis["statement"]["kind"]> = new S
 /** Whether the server caches a plan for the statement. */
 export const hasPlan = ({ statement: { kind } }: StatementAnalysis): boolean =>
   kind === "select" || kind === "write";
+
+const begun = commandComplete("BEGIN");
+const started = commandComplete("START TRANSACTION");
+
+/** The CommandComplete of BEGIN or START TRANSACTION. */
+export function beginComplete({ statement }: StatementAnalysis): Uint8Array {
+  const control = statement.kind === "transaction" ? statement.control : undefined;
+  return control?.kind === "begin" && control.isStart ? started : begun;
+}

@@ -68,6 +68,7 @@ export const parseComplete = encodeBackend({ kind: "ParseComplete" });
 export const bindComplete = encodeBackend({ kind: "BindComplete" });
 export const closeComplete = encodeBackend({ kind: "CloseComplete" });
 export const noData = encodeBackend({ kind: "NoData" });
+export const committed = commandComplete("COMMIT");
 export const rolledBack = commandComplete("ROLLBACK");
 
 /** Matches PostgreSQL's message and SQLSTATE exactly. */

@@ -23,8 +23,6 @@ export interface ByteSink {
   acquire?(): boolean;
   /** The fast path's form of `PooledConnections.beforeStatement`, for an idle session. */
   beforeStatement?(analysis: StatementAnalysis, sql: string, isAlone: boolean): void;
-  /** The node's BEGIN is deferred, so messages are buffered and responses emulated. */
-  readonly isDeferred?: boolean;
 }
 
 /** Discards all bytes. */
@@ -41,26 +39,22 @@ export const FORCED_ABORT = "forced_abort";
 /** One pending response. Instances are reused and must not be retained after completion. */
 export class PendingResponse {
   kind: ResponseKind = "Query";
-  main: NodeLink | undefined;
-  /** All nodes that were sent the message. */
-  links: readonly NodeLink[] = noLinks;
-  /** Number of nodes that have yet to respond. */
-  remaining = 0;
-  /** The number of nodes that were sent the message. */
-  nodeCount = 0;
+  link = nullLink;
+  /** Whether the node has responded, or never will. */
+  isComplete = false;
   /**
    * What the client sees of the response. Internal responses are hidden, except for errors that
    * also fail the client's message, such as when re-preparing for a Bind.
    */
   visibility: Visibility = "all";
   /**
-   * The result on the main node so far. `skipped`: an earlier message has failed, and the server has
+   * The result so far. `skipped`: an earlier message has failed, and the server has
    * discarded this one.
    */
   outcome: Outcome = "good";
   /** The server was lost while it was running the message, so the result is not known. */
   interrupted = false;
-  /** The error for the client when the main node was lost. */
+  /** The error for the client when the node was lost. */
   lossError: Uint8Array | undefined;
   /** Sent to the client before this internal message's error. */
   beforeError: Uint8Array | undefined;
@@ -71,12 +65,8 @@ export class PendingResponse {
   errorOverride: Uint8Array | undefined;
   /** The message ends a request of which a part was lost with its node. */
   hasLostPart = false;
-  /** The number of statements of a Query that the main node has completed. */
+  /** The number of statements of a Query that have completed. */
   completed = 0;
-  /** Whether another node than the main one has completed a statement. */
-  ranElsewhere = false;
-  /** Other nodes that sent an ErrorResponse, which is not forwarded. */
-  othersFailed: NodeLink[] | undefined;
   /**
    * Whether the server reads the message. It ignores a Sync that arrives while COPY reads (manual: "COPY
    * Operations"), and never answers it.
@@ -87,34 +77,19 @@ export class PendingResponse {
    * stateless batch; the entry also covers the messages before it.
    */
   form: "message" | "query" | "batch" = "message";
-  /** Part of a deferred BEGIN with client statements pipelined after it. */
-  isDeferredBegin = false;
   /** The client's BEGIN follows statements of its own segment, which become part of its transaction. */
   joinsWork = false;
-  /** The message describes a statement without columns, which no server refuses. So messages for other nodes need not wait. */
-  cannotFail = false;
   /** Set for a part of a split query. `before` is the SQL that precedes it. */
   part: { readonly before: string; readonly isLast: boolean } | undefined;
   /** Opaque in this layer. The forwarding code narrows it to `Subject` with `subjectOf`. */
   subject: unknown;
+  /** Called when the message has succeeded. */
+  onSuccess: ((pending: PendingResponse) => void) | undefined;
   /** Receives the DataRows of an internal response, or the response to a Describe. */
   collect: ((row: Uint8Array) => void) | undefined;
 
   get failed(): boolean {
     return this.outcome !== "good";
-  }
-
-  /**
-   * Whether this Parse or Close goes only to a node with a deferred BEGIN, where it cannot fail.
-   */
-  get isEmulated(): boolean {
-    const isName = this.kind === "Parse" || this.kind === "Close";
-    return (
-      isName &&
-      this.nodeCount === 1 &&
-      this.subject !== FORCED_ABORT &&
-      this.main?.sink.isDeferred === true
-    );
   }
 
   /** Whether the split query continues, so that ReadyForQuery is suppressed. */
@@ -123,7 +98,7 @@ export class PendingResponse {
   }
 
   /**
-   * Whether this message type is forwarded from the main node. ParameterStatus always is: a server
+   * Whether this message type is forwarded. ParameterStatus always is: a server
    * sends it only once, possibly in an internal response after a reload or forced abort.
    */
   forwards(type: number): boolean {
@@ -145,9 +120,9 @@ export class PendingResponse {
 
   /** Clears the entry for reuse. `PendingQueue` sets the other fields. */
   reset(): void {
-    this.main = undefined;
+    this.link = nullLink;
     this.subject = undefined;
-    this.links = noLinks;
+    this.onSuccess = undefined;
     this.collect = undefined;
     this.lossError = undefined;
     this.beforeError = undefined;
@@ -157,12 +132,11 @@ export class PendingResponse {
     this.outcome = "good";
     this.interrupted = false;
     this.completed = 0;
-    this.othersFailed = undefined;
+
     this.isRead = "yes";
-    this.isDeferredBegin = false;
+
     this.joinsWork = false;
-    this.cannotFail = false;
-    this.ranElsewhere = false;
+
     this.part = undefined;
   }
 }
@@ -205,11 +179,6 @@ export class NodeLink {
   #inSegment = false;
   /** The server sent an error and discards messages until Sync. */
   #skipping = false;
-  /**
-   * The node failed where the main node did not, or is shutting down. It is dropped once no
-   * responses are pending.
-   */
-  #diverged = false;
   /** Output that waits for an earlier response from another node. */
   buffered: Uint8Array[] | undefined;
   bufferedBytes = 0;
@@ -248,13 +217,6 @@ export class NodeLink {
     this.#status = status;
   }
 
-  /** A Sync was buffered with a deferred BEGIN, so no ReadyForQuery will arrive. */
-  onDeferredSync(status: number): void {
-    this.#status = status;
-    this.#skipping = false;
-    this.#inSegment = false;
-  }
-
   get skipping(): boolean {
     return this.#skipping;
   }
@@ -287,14 +249,6 @@ export class NodeLink {
 
   leaveSegment(): void {
     this.#inSegment = false;
-  }
-
-  get diverged(): boolean {
-    return this.#diverged;
-  }
-
-  markDiverged(): void {
-    this.#diverged = true;
   }
 
   get connection(): ConnectionState {
@@ -350,7 +304,6 @@ export class NodeLink {
 
   /** Whether the client's transaction has failed here. */
   get hasFailed(): boolean {
-    if (this.#diverged) return false;
     return this.#status === FAILED || (this.#skipping && this.#status === IN_TRANSACTION);
   }
 

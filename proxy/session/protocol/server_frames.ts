@@ -109,3 +109,10 @@ export function isBeforePortal(error: Uint8Array): boolean {
   if (code === "08P01") return (fieldOf(error, "R") ?? "exec_bind_message") === "exec_bind_message";
   return code === "26000" || code === "25P02" || code === "42P03";
 }
+
+/** A cancel request, or a timeout such as statement_timeout. */
+export const isCancellation = (error: Uint8Array): boolean => fieldOf(error, "C") === "57014";
+
+/** Only the text distinguishes a cancel request from a timeout. */
+export const isCancelRequest = (error: Uint8Array): boolean =>
+  isCancellation(error) && fieldOf(error, "M")?.includes("timeout") !== true;

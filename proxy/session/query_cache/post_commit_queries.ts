@@ -46,11 +46,11 @@ export class PostCommitQueries {
     else if (transactionEndOf(statement) === "commit") this.#mayBeOpen = false;
   }
 
-  /** Call after a commit was sent to `links`. */
-  checkOrphans(links: readonly NodeLink[]): void {
+  /** Call after a commit was sent to `link`. */
+  checkOrphans(link: NodeLink): void {
     const { primaryLink, router } = this.#session;
     if (this.#mayBeOpen || this.#orphanCheckLink !== undefined) return;
-    if (!links.includes(primaryLink) || primaryLink.lost) return;
+    if (link !== primaryLink || primaryLink.lost) return;
     const pids = primaryLink.id === router.primary ? this.#cache.orphans() : undefined;
     if (pids === undefined) return;
     this.#orphanCheckLink = primaryLink;

@@ -33,12 +33,12 @@ export class ResponseRecorder {
 
   /**
    * The first call sets the pending response that ends the recording. Returns false unless it comes
-   * from the read's node alone.
+   * from the read's node.
    */
   track(pending: PendingResponse): boolean {
     if (this.#pending !== undefined) return true;
     this.#pending = pending;
-    return pending.main === this.#read.link && pending.nodeCount <= 1;
+    return pending.link === this.#read.link;
   }
 
   endsWith(pending: PendingResponse): boolean {

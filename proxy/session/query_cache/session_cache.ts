@@ -147,7 +147,7 @@ export class SessionCache {
     const hint = cacheHintOf(lookup.sql);
     const wanted = hint === "force" ? cache.isForceCacheable : cache.isCacheable && hint === "none";
     if (!wanted && cache.functions.length === 0) return "pass";
-    const state = this.#checkUsable(protocol);
+    const state = this.#checkUsable(lookup.link, protocol);
     if (state !== "open") return state;
     if (!wanted)
       return this.#metadata.cacheability(analysis, hint, protocol) === "stall" ? "stall" : "pass";
@@ -171,7 +171,7 @@ export class SessionCache {
   }
 
   /** Whether the session may currently read from and write to the cache. */
-  #checkUsable(protocol: Protocol): "open" | "pass" | "stall" {
+  #checkUsable(link: NodeLink, protocol: Protocol): "open" | "pass" | "stall" {
     const { responses, router, transaction, primaryLink } = this.#session;
     if (responses.clientFull || primaryLink.lost || primaryLink.inSegment) return "pass";
     // The session may still be on a former primary, which lacks some writes.
@@ -180,6 +180,8 @@ export class SessionCache {
     if (reportedStatus === "E" || !this.#changes.isClean) return "pass";
     if (reportedStatus === "I") return "open";
     if (failed) return "pass";
+    // Only the block's own server can report the settings that are part of the key.
+    if (transaction.hasLocalSettings && transaction.block.node !== link.id) return "pass";
     if (isolation === "unknown")
       return this.#runner.catalog([{ kind: "isolation" }], protocol) || "stall";
     return isolation === "read_committed" ? "open" : "pass";
@@ -319,10 +321,10 @@ export class SessionCache {
     return this.#changes.maySend(analysis);
   }
 
-  /** Must be called before each statement is sent to a server. */
-  onSent(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+  /** Must be called before each statement is sent. `link` is undefined if pgpool responds to it. */
+  onSent(analysis: StatementAnalysis, link: NodeLink | undefined): void {
     this.#fetch = undefined; // its message has bypassed the cache
-    const mayWrite = links.includes(this.#session.primaryLink);
+    const mayWrite = link === this.#session.primaryLink;
     if (mayWrite) this.#onSentToPrimary();
     else if (changesNothing(analysis) && this.#changes.isClean) return;
     if (analysis.cache.mayChangeSession || analysis.nodeSettingScope !== "nothing")
@@ -344,9 +346,9 @@ export class SessionCache {
     this.#postCommit.onSent(analysis);
   }
 
-  /** Called after a message that may commit was sent to `links`. */
-  checkOrphans(links: readonly NodeLink[]): void {
-    if (this.#changes.areCommitting) this.#postCommit.checkOrphans(links);
+  /** Called after a message that may commit was sent to `link`. */
+  checkOrphans(link: NodeLink): void {
+    if (this.#changes.areCommitting) this.#postCommit.checkOrphans(link);
   }
 
   #onSentToPrimary(): void {

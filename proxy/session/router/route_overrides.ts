@@ -2,7 +2,12 @@
  * Routes for statements about objects that exist only on certain nodes. They override all other
  * rules.
  */
-import { type ClusterState, type NodeId, primaryOrMain } from "../../../core/base/state.ts";
+import {
+  type ClusterState,
+  type NodeId,
+  primaryOrMain,
+  replicates,
+} from "../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../core/sql/analysis/analyze.ts";
 import type { ClientTransaction } from "../../routing/client_transaction.ts";
 import type { Protocol } from "../../routing/route.ts";
@@ -43,9 +48,9 @@ export function routeOfDuplicateName(
     primary !== undefined
   )
     return routes.one(primary, "prepared_statement");
-  const first = nodes[0] ?? primary;
-  if (first === undefined) return undefined;
-  if (nodes.length === 0) return routes.one(first, "prepared_statement");
-  const main = primary !== undefined && nodes.includes(primary) ? primary : first;
-  return routes.several(nodes, main, "prepared_statement");
+  const main = primary !== undefined && nodes.includes(primary) ? primary : (nodes[0] ?? primary);
+  if (main === undefined) return undefined;
+  return replicates(cluster) && nodes.length > 0
+    ? routes.several(nodes, main, "prepared_statement")
+    : routes.one(main, "prepared_statement");
 }

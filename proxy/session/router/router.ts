@@ -21,8 +21,9 @@ import {
   primaryOf,
   seededRandom,
 } from "../../routing/balance.ts";
-import type { ClientTransaction, FailureOrigin } from "../../routing/client_transaction.ts";
+import type { BeginModes, ClientTransaction } from "../../routing/client_transaction.ts";
 import { endFunctionEffects, takeCreatedTempFlag } from "../../routing/executed_functions.ts";
+import { fixedStandbyOf } from "../../routing/fixed_standby.ts";
 import type { SessionFence } from "../../routing/freshness.ts";
 import { withIndirectCalls } from "../../routing/functions.ts";
 import { onlySetsLocally } from "../../routing/local_settings.ts";
@@ -40,14 +41,10 @@ import {
   recordSuccess,
   recordWriteSent,
 } from "../../routing/session_routing.ts";
-import { acquiresSnapshot, standbySnapshotNode } from "../../routing/snapshot_routing.ts";
+import { acquiresSnapshot } from "../../routing/snapshot_routing.ts";
+import { expectedNode, mayBeginOnStandby } from "../../routing/transaction_blocks.ts";
 import type { RoutingView } from "../../routing/view.ts";
-import {
-  recordSent,
-  recordWrittenTables,
-  takeChanged,
-  takeCommitted,
-} from "../../routing/written_tables.ts";
+import { recordWrittenTables, takeChanged, takeCommitted } from "../../routing/written_tables.ts";
 import { endsWithTransaction, looksStateless, mayCreateTemporary } from "../protocol/effects.ts";
 import { isAllowedWhenAborted } from "../protocol/transaction_ends.ts";
 import { StatementRegistry } from "../statements/statement_registry.ts";
@@ -79,9 +76,9 @@ export interface RoutingEngine {
 }
 
 interface RoutedRequests {
-  /** True while an in-flight message may begin a transaction. */
+  /** True while the primary has a transaction of the client, or an in-flight message may begin one. */
   readonly isPinnedToNode: boolean;
-  /** True while the primary has not received the BEGIN of the transaction. */
+  /** True in a block that has no connection to the primary. */
   readonly defersPrimary?: boolean;
 }
 
@@ -202,13 +199,8 @@ export class SessionRouter extends SqlDecoder {
     logChoice(this.#log, node);
   }
 
-  /** Whether this node is the one for all reads of the session. */
-  keepsReadsOn(node: NodeId): boolean {
-    return this.session.loadBalanceNode === node && !this.rules.statementLevel;
-  }
-
   get isPinnedToNode(): boolean {
-    return this.session.status !== "I" || this.requests?.isPinnedToNode === true;
+    return this.requests?.isPinnedToNode ?? this.session.status !== "I";
   }
 
   get transaction(): ClientTransaction {
@@ -317,8 +309,7 @@ export class SessionRouter extends SqlDecoder {
     const view = this.#view(cluster);
     const { selectionCount } = this.session;
     const route =
-      this.#routeOverride(analysis, protocol) ??
-      decideRoute(analysis, sql, protocol, this.session, view);
+      this.#routeOverride(analysis, protocol) ?? decideRoute(analysis, sql, this.session, view);
     if (this.session.selectionCount !== selectionCount) {
       this.stateless.invalidate();
       logChoice(this.#log, this.session.loadBalanceNode);
@@ -372,14 +363,14 @@ export class SessionRouter extends SqlDecoder {
     return rules.tracksWrites || rules.dmlAdaptive || !areWritesTransactionScoped(rules);
   }
 
-  /**
-   * Whether a standalone BEGIN opened the transaction, it has not failed, and its reads stay on one
-   * node.
-   */
-  get isInStatelessTransaction(): boolean {
-    const { status, failed, begunOn, isPrimaryBlock } = this.session;
-    if (status !== "T" || failed || begunOn === "primary") return false;
-    return isPrimaryBlock || !this.rules.statementLevel;
+  /** Whether a block that begins with these modes may read on a standby first. */
+  mayBeginOnStandby(modes: BeginModes): boolean {
+    return mayBeginOnStandby(modes, this.session, this.#engine.state, this.rules);
+  }
+
+  /** The node on which the open block's next read would probably run. */
+  get expectedNode(): NodeId {
+    return expectedNode(this.session, this.#view(this.#cluster.follow()));
   }
 
   readonly #log: Log | undefined;
@@ -393,7 +384,7 @@ export class SessionRouter extends SqlDecoder {
     this.#checkTempTables();
     const view = { ...this.#view(this.#cluster.follow()), isPreview: true };
     const routeOverride = this.#routeOverride(analysis, protocol);
-    const preview = previewRoute(analysis, sql, protocol, this.session, view, routeOverride);
+    const preview = previewRoute(analysis, sql, this.session, view, routeOverride);
     if (preview.kind !== "lookup") this.lookups.afterPreview();
     return preview;
   }
@@ -403,20 +394,9 @@ export class SessionRouter extends SqlDecoder {
     return this.#engine.state.mode === "streaming_replication";
   }
 
-  /** The node with the transaction's only snapshot and its cursors, if it is not the primary. */
-  get snapshotNode(): NodeId | undefined {
-    return standbySnapshotNode(this.session, this.#cluster.state);
-  }
-
-  /**
-   * The node for a function call with unknown effects that may read data: the primary, unless the
-   * transaction has its only snapshot on another node.
-   */
-  nodeForFunctionCall(primary: NodeId): NodeId {
-    const standby = this.snapshotNode;
-    if (standby !== undefined) return standby;
-    if (this.session.status !== "I") this.session.snapshotNode = primary;
-    return primary;
+  /** The standby that has the block, if that cannot move. */
+  get fixedStandby(): NodeId | undefined {
+    return fixedStandbyOf(this.session, this.#cluster.state);
   }
 
   /** The role as SHOW pool_nodes shows it. */
@@ -471,14 +451,14 @@ export class SessionRouter extends SqlDecoder {
     this.lookups.onSent(analysis, this.statements);
     if (isAllowedWhenAborted(analysis)) this.catalog.recheckTemporaries();
     this.session.serializable.onSent(analysis, this.session.hasBegun);
-    recordSent(this.session, analysis, this.rules);
+    recordWrittenTables(this.session, analysis, this.rules);
     recordWriteSent(this.session, analysis, this.rules);
-    recordBoundarySent(this.session, analysis, this.rules);
+    if (!this.rules.replicates) recordBoundarySent(this.session, analysis);
   }
 
   /** Lets later statements be routed while this BEGIN is pending. `onDone` must still follow. */
   assumeBegun(analysis: StatementAnalysis): void {
-    recordSuccess(this.session, analysis, this.rules, this.catalog, []);
+    recordSuccess(this.session, analysis, this.rules, this.catalog);
   }
 
   override onParameterStatus(frame: Uint8Array): string {
@@ -501,7 +481,7 @@ export class SessionRouter extends SqlDecoder {
   }
 
   onTransactionOver(): void {
-    if (this.session.failed || this.session.begunOn !== "none") this.stateless.invalidate();
+    if (this.session.failed || this.session.wasOpen) this.stateless.invalidate();
     this.session.onTransactionOver();
     if (this.session.executedFunctions.size > 0) endFunctionEffects(this.session);
   }
@@ -511,7 +491,7 @@ export class SessionRouter extends SqlDecoder {
     const rules = this.rules;
     const { failed } = this.session;
     this.statements.onSqlDone(analysis, nodes, this.catalog, this.#rewriter?.rewritten);
-    recordSuccess(this.session, analysis, rules, this.catalog, nodes);
+    recordSuccess(this.session, analysis, rules, this.catalog);
     // A function has not been looked up yet, or may have changed session state.
     if (
       this.session.executedFunctions.size > 0 &&
@@ -550,12 +530,23 @@ export class SessionRouter extends SqlDecoder {
     this.#log?.write("DEBUG2", `track_table_mutation: marked written: ${committed.join(", ")}`);
   }
 
-  /**
-   * The client is pinned to a connection with unknown settings, which cannot be replayed elsewhere.
-   */
+  /** The primary has settings that no other connection can get, until `onSettingsReplayable`. */
+  onSettingsUnknown(): void {
+    this.stateless.invalidate();
+    this.session.setOnPrimary = "session";
+  }
+
+  /** Other connections get the client's settings again, although it keeps the one to the primary. */
+  onSettingsCopied(): void {
+    if (this.session.setOnPrimary !== "session") return;
+    this.stateless.invalidate();
+    this.session.setOnPrimary = "nothing";
+  }
+
+  /** The client is pinned to a connection with unknown settings. */
   onSettingsPinned(): void {
     this.invalidateTempTables();
-    this.session.setOnPrimary = "session";
+    this.onSettingsUnknown();
   }
 
   /**
@@ -580,9 +571,9 @@ export class SessionRouter extends SqlDecoder {
     this.catalog.clearTemporaries();
   }
 
-  onError(where: FailureOrigin, inTransaction: boolean): void {
+  onError(inTransaction: boolean): void {
     this.stateless.invalidate();
-    this.session.onError(where, inTransaction);
+    this.session.onError(inTransaction);
   }
 
   /** A standby rejected a read that the cached metadata allowed there. */

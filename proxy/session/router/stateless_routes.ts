@@ -128,17 +128,10 @@ export class StatelessRoutes {
     return rules.routes.one(node, "load_balanced");
   }
 
-  /**
-   * The statement may be routed again before it is sent, so only `SessionRouter.onStatelessSent`
-   * records its snapshot.
-   */
   #decideInTransaction(analysis: StatementAnalysis, sql: string, protocol: Protocol): Route {
-    const { catalog, session } = this.#router;
-    const { snapshotNode } = session;
-    catalog.takeExpiry();
+    this.#router.catalog.takeExpiry();
     const route = this.#router.decide(analysis, sql, protocol);
     this.onDecided();
-    session.snapshotNode = snapshotNode;
     return route;
   }
 

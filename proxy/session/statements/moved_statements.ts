@@ -24,11 +24,11 @@ export function movedStatement(
 }
 
 function movedParse(statement: Prepared, sharing: StatementSharing | undefined): Prepared {
-  const { name, sql, analysis, standbyMessage, why, columns } = statement;
+  const { name, sql, analysis, why, columns } = statement;
   const message = typedParse(statement, false);
   const links = [nullLink];
   const entry = statement.entry && sharing?.of(message);
-  const moved = new Prepared({ name, sql, analysis, message, standbyMessage, entry, links, why });
+  const moved = new Prepared({ name, sql, analysis, message, entry, links, why });
   moved.confirm();
   moved.origin = statement.origin;
   if (columns !== undefined && !hasUserTypes(columns)) moved.columns = columns;

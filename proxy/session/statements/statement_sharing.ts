@@ -8,9 +8,18 @@ import type { StatementEntry } from "./statement_table.ts";
 
 /**
  * The server's state when it reads the first message of a request. No earlier response is pending,
- * except that of a BEGIN: `after_begin` has no Sync, and `after_begin_query` is a simple query.
+ * except that of a BEGIN in a simple query (`after_begin_query`) or of an `Opening`.
  */
-export type RequestStart = "idle" | "block" | "after_begin" | "after_begin_query";
+export type RequestStart = "idle" | "block" | "after_begin_query" | Opening;
+
+/** The BEGIN and further statements that precede a request, without a Sync. */
+export type Opening = {
+  readonly statementCount: number;
+  /** Their messages, if a ROLLBACK follows the request in the same write. */
+  readonly rolledBack?: Uint8Array;
+};
+
+export const afterBegin: Opening = { statementCount: 1 };
 
 export interface StatementSharing {
   /** Returns the entry for this Parse message, whatever name the client has given. */

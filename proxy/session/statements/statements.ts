@@ -38,8 +38,6 @@ export class Prepared {
   readonly analysis: StatementAnalysis;
   /** The client's Parse, or the entry's, which has no name. */
   readonly #parse: Uint8Array;
-  /** The Parse message without the options that standbys reject. */
-  readonly standbyMessage: Uint8Array | undefined;
   readonly #on: NodeLink[] = [];
   /**
    * The registry's set of names that may exist on a node. The statement adds its name when prepared
@@ -102,7 +100,6 @@ export class Prepared {
     readonly sql: string;
     readonly analysis: StatementAnalysis;
     readonly message: Uint8Array;
-    readonly standbyMessage?: Uint8Array | undefined;
     readonly entry?: StatementEntry | undefined;
     /** `AutoPreparing.guardParse` has accepted the Parse. */
     readonly isGuarded?: boolean;
@@ -117,7 +114,7 @@ export class Prepared {
     this.sql = entry?.intern(options.sql) ?? options.sql;
     this.analysis = options.analysis;
     this.#parse = entry?.parse ?? options.message;
-    this.standbyMessage = options.standbyMessage;
+
     this.serial = options.serial ?? 0;
     this.parsedIn = this.segment = options.segment ?? 0;
     this.links = options.links;
@@ -335,6 +332,10 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
   previous: this | undefined;
   /** The statement's analysis with the setting names from the Bind, if it has any. */
   boundAnalysis: StatementAnalysis | undefined;
+  /** Whether it has run to its end, or will. */
+  isFinished = false;
+  /** The statement with its parameter values, if a transaction block must be able to repeat it. */
+  replay: Uint8Array | undefined;
   #state: BindState = "sent";
 
   constructor(name: string, statement: S, links: readonly L[], why: RouteReason, segment: number) {

@@ -241,8 +241,8 @@ export function runScenario(options: RunOptions, steps: readonly Step[], variant
   for (const whom of Object.keys(output).filter((each) => each !== "client"))
     output[whom] = linesOf(Buffer.from(output[whom] ?? "", "latin1"), options);
   const { noted, dropped, ended } = fixture;
-  const { status, writing, wroteData, failure, isolation, snapshotNode } = fixture.router.session;
-  const routing = { status, writing, wroteData, failure, isolation, snapshotNode };
+  const { status, writing, wroteData, failed, isolation, snapshotNode } = fixture.router.session;
+  const routing = { status, writing, wroteData, failed, isolation, snapshotNode };
   // A Bind for a lost primary fails before its Execute is counted when it must wait for a repeated Parse.
   const counted = fixture.statements
     .slice(0, countedUntilLoss)

@@ -2,9 +2,10 @@
  * Repeats a conversation, losing a node one step later each time. Random scheduling rarely hits
  * these points.
  */
+
 import * as fc from "fast-check";
-import { messagesIn } from "../../../proxy/session/forwarding/transactions/deferred_begin.ts";
 import type { Fixture } from "../fixture.ts";
+import { messagesIn } from "../fixture.ts";
 import { FaultInjector } from "./model_faults.ts";
 import { Report, traceOf } from "./model_runner.ts";
 

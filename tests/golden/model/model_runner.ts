@@ -193,12 +193,13 @@ function checkScenario(
 
 /**
  * A message in a failed transaction may have a second error. Which one the client gets may differ
- * if a statement or portal must be looked up on another node.
+ * if a statement or portal must be looked up on another node, or a finished portal has not moved with its block.
  */
 export function isSame(expected: string, received: string): boolean {
   const isError = (line: string) => line.includes("ErrorResponse");
   const aborted = expected.includes('"25P02"') || received.includes('"25P02"');
-  return expected === received || (aborted && isError(expected) && isError(received));
+  const isFinished = expected.includes('"55000"') && received.includes('"34000"');
+  return expected === received || isFinished || (aborted && isError(expected) && isError(received));
 }
 
 export const randomFraction = fc.double({ min: 0, max: 1, maxExcluded: true, noNaN: true });

@@ -56,6 +56,7 @@ export type Plan = {
     | "release"
     | "set"
     | "set_local"
+    | "reset"
     | "reset_all"
     | "set_transaction"
     | "constraints"
@@ -89,7 +90,7 @@ type Row = readonly [kind: Plan["kind"], pattern: RegExp, traits?: "rows" | "end
 
 const grammar: readonly Row[] = [
   ["empty", /^$/],
-  ["value", /^SELECT (\d+|\$1)$/, "rows"],
+  ["value", /^SELECT(?: (\d+|\$1))?$/, "rows"],
   ["divide", /^SELECT 1\/(0|\$1)$/, "rows"],
   ["count", /^SELECT n FROM t$/, "rows"],
   ["series", /^SELECT generate_series\(1, (\d+)\)$/, "rows"],
@@ -100,13 +101,17 @@ const grammar: readonly Row[] = [
   ["alter", /^ALTER TABLE t ALTER n TYPE \w+$/],
   ["create_as", /^CREATE TABLE copy AS EXECUTE (\w+)$/],
   ["lasting", /^(?:\w+ DATABASE|CREATE INDEX CONCURRENTLY|DO) .*$/],
-  ["begin", /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|READ COMMITTED|REPEATABLE READ READ ONLY))?$/],
+  [
+    "begin",
+    /^BEGIN(?: ISOLATION LEVEL (SERIALIZABLE|READ COMMITTED|REPEATABLE READ))?( READ ONLY)?$/,
+  ],
   ["commit", /^COMMIT( AND CHAIN)?$/, "ends"],
   ["rollback", /^ROLLBACK( AND CHAIN)?$/, "ends"],
   ["rollback_to", /^ROLLBACK TO (\w+)$/, "ends"],
   ["savepoint", /^SAVEPOINT (\w+)$/],
   ["release", /^RELEASE (\w+)$/],
-  ["set", /^SET (\w+) = '(\w*)'$/],
+  ["set", /^SET (\w+) = '?(\w*)'?$/],
+  ["reset", /^RESET ([a-z_]+)$/],
   ["set_local", /^SET LOCAL (\w+) = '(\w*)'$/],
   ["reset_all", /^RESET ALL$/],
   ["set_transaction", /^SET TRANSACTION ISOLATION LEVEL (SERIALIZABLE|REPEATABLE READ)$/],
@@ -192,7 +197,7 @@ const defaults: ReadonlyMap<string, string> = new Map([
 const blind: ReadonlySet<Plan["kind"]> = new Set([
   ...(["empty", "begin", "commit", "rollback", "savepoint", "rollback_to", "release"] as const),
   ...(["prepare_transaction", "set", "set_local", "set_transaction", "constraints"] as const),
-  ...(["reset_all", "show", "fetch", "listen", "notify"] as const),
+  ...(["reset", "reset_all", "show", "fetch", "listen", "notify"] as const),
 ]);
 /** Statements that PostgreSQL parses and binds without a snapshot. */
 const parsedBlindly: ReadonlySet<Plan["kind"]> = new Set([
@@ -223,6 +228,7 @@ export class SqlSession {
   settings = new Map(defaults);
   #block: "none" | "open" | "failed" = "none";
   #started = false;
+  #isReadOnlyBlock = false;
   /** What took the transaction's snapshot. The isolation level cannot change afterwards. */
   #lookedBy: "run" | "parse" | undefined;
   /**
@@ -335,6 +341,7 @@ export class SqlSession {
     this.#rows = 0;
     this.#savepoints = [];
     this.#block = "none";
+    this.#isReadOnlyBlock = false;
     this.#started = false;
     this.#lookedBy = undefined;
     this.#statementsRun = 0;
@@ -406,6 +413,10 @@ export class SqlSession {
         if (!this.#outside.has(word)) this.#outside.set(word, this.settings.get(word) ?? "");
         this.settings.set(word, plan.words[1] ?? "");
         return done("SET");
+      case "reset":
+        this.settings.set(word, defaults.get(word) ?? "");
+        this.#outside.delete(word);
+        return done("RESET");
       case "reset_all":
         for (const [name, value] of defaults)
           if (name !== "transaction_isolation") this.settings.set(name, value);
@@ -457,8 +468,8 @@ export class SqlSession {
   }
 
   #write(what: string): void {
-    if (!this.readOnly) return;
-    this.misuse.push(`${what} on a standby`);
+    if (this.readOnly) this.misuse.push(`${what} on a standby`);
+    else if (!this.#isReadOnlyBlock || what === "LISTEN" || what === "NOTIFY") return;
     throw new ModelError("25006", `cannot execute ${what} in a read-only transaction`);
   }
 
@@ -468,9 +479,8 @@ export class SqlSession {
         if (this.#block === "open") {
           this.#warn("25001", "there is already a transaction in progress");
         }
-        if (word !== "") {
-          this.#setIsolation(word.replace(" READ ONLY", "").toLowerCase());
-        }
+        if (word !== "") this.#setIsolation(word.toLowerCase());
+        this.#isReadOnlyBlock ||= plan.words[1] !== "";
         this.#block = "open";
         return done("BEGIN");
       case "commit":
@@ -506,8 +516,10 @@ export class SqlSession {
     }
     const commits = commit && this.#block === "open";
     const isolation = this.settings.get("transaction_isolation") ?? "";
+    const isReadOnly = this.#isReadOnlyBlock;
     this.#end(commits);
     if (chain) {
+      this.#isReadOnlyBlock = isReadOnly;
       this.start();
       this.#block = "open";
       this.settings.set("transaction_isolation", isolation);

@@ -11,7 +11,7 @@ import type { RecentWrites } from "../../../proxy/routing/recent_writes.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import { RoutingSession, recordSuccess } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { recordSent, takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
+import { takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { catalogOf, clusterOf, rulesOf, trackingOf } from "./rules.ts";
 
@@ -52,7 +52,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
   for (const [sql, status] of steps) {
     const analysis = parser.analysis(sql);
     const { failed } = session;
-    recordSent(session, analysis, rules);
+    recordWrittenTables(session, analysis, rules);
     session.onReady(status);
     statementsOf(session).onSqlDone(analysis, [nodeId(0)], view.catalog);
     recordSuccess(session, analysis, rules, view.catalog, [nodeId(0)]);

@@ -15,7 +15,6 @@ import {
   recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { recordSent } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf, type Settings } from "./rules.ts";
@@ -81,7 +80,7 @@ function succeed(
   for (const [sql, status] of statements) {
     const analysis = parser.analysis(sql);
     const route = decideRoute(analysis, sql, "simple", session, view);
-    recordSent(session, analysis, view.rules);
+    recordWrittenTables(session, analysis, view.rules);
     session.onReady(status);
     registry.onSqlDone(analysis, nodesOf(route).nodes, view.catalog);
     recordSuccess(session, analysis, view.rules, view.catalog, nodesOf(route).nodes);
@@ -568,7 +567,7 @@ describe("session state created by functions", () => {
   const view = (settings: Settings = {}) => viewOf({ settings, catalog });
   const ran = (sql: string, status: TransactionStatus, settings: Settings = {}) => {
     const analysis = parser.analysis(sql);
-    recordSent(session, analysis, view(settings).rules);
+    recordWrittenTables(session, analysis, view(settings).rules);
     session.onReady(status);
     recordSuccess(session, analysis, view(settings).rules, catalog, [nodeId(0)]);
   };

@@ -15,7 +15,6 @@ import {
   recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { recordSent } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import {
   caseGroups,
@@ -91,7 +90,7 @@ class SimulatedSession {
     const route = this.decide(sql, "simple");
     if (route.kind !== "nodes") return;
     const analysis = parser.analysis(sql);
-    recordSent(session, analysis, view.rules);
+    recordWrittenTables(session, analysis, view.rules);
     if (sql.includes("1/0")) {
       // Where one node's transaction has failed the session makes the others' fail.
       for (const [node, status] of this.#status.entries()) {

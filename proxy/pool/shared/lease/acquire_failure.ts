@@ -32,11 +32,9 @@ export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): vo
  * waiting for this client's locks on the primary.
  */
 export function leaveStalledStandby(session: Session, awaited: Lease, isPinned: boolean): void {
-  const { primaryLink, router } = session;
+  const { primaryLink } = session;
   const link = session.currentLinks()[awaited.node];
-  // Outside a transaction block writes are not tracked, and their locks last until Sync.
-  const { hasBegun, wroteData } = router.transaction;
-  const mayHaveLocks = isPinned || (hasBegun ? wroteData : primaryLink.inSegment);
+  const mayHaveLocks = isPinned || !primaryLink.isQuiescent;
   if (link === undefined || link === primaryLink || !mayHaveLocks) return;
   awaited.cancelWait({ isRerouted: true });
   session.nodeLost(

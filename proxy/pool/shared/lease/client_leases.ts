@@ -59,6 +59,7 @@ export class ClientLeases
   /** Whether that statement has released one of its nodes while waiting for another. */
   #hasYielded = false;
   #rebalancing: Rebalancing | undefined;
+  hasLazyTransactions = false;
   /** Created after the first LISTEN. */
   listener: Listener | undefined;
   /** In session mode, the lease whose connection was idle when the client sent Terminate. */
@@ -170,9 +171,12 @@ export class ClientLeases
     this.host.terminate(new NoTransactions());
   }
 
-  deliverSynthetic(node: NodeId, bytes: Uint8Array): void {
-    this.#leases[node]?.handler.onData(bytes);
-    this.onResponse();
+  terminate(error: PgpoolError): void {
+    this.host.session.guard(() => this.host.terminate(error));
+  }
+
+  blockDefaults(): ReturnType<PooledConnections["blockDefaults"]> {
+    return this.pools.blockDefaults.of(this.host.session.primaryLink.id, this.state.settings);
   }
 
   /** Returns a lease that the session uses like a dedicated connection. */
@@ -218,8 +222,7 @@ export class ClientLeases
 
   /** Releases idle connections to other servers, once the session has stalled the message. */
   #onWait(): void {
-    const { state, host } = this;
-    if (host.session.inTransaction) return;
+    const { state } = this;
     for (const lease of this.#leases) {
       if (lease?.server === undefined || state.isPinned(lease.node) || this.retains(lease.node))
         continue;
@@ -295,23 +298,13 @@ export class ClientLeases
     return this.#leases[node]?.isFree === true;
   }
 
-  /**
-   * Whether BEGIN can be deferred on this node: the lease is open but has no connection. False in
-   * statement mode, which detects transaction blocks from the response. Also false for a primary
-   * without any connection: it may be down, so BEGIN waits for it or its successor.
-   */
-  canDeferBegin(node: NodeId): boolean {
-    const lease = this.#leases[node];
-    if (this.mode === "statement" || lease?.isFree !== true) return false;
-    if (lease.hasSharedChannels) return false; // notifications must not follow the BEGIN
-    return lease.pool.capacity.isServed || this.host.activeSession?.primaryLink.id !== node;
+  get mayMoveBlocks(): boolean {
+    return this.mode !== "statement" && this.listener?.isShared !== true;
   }
 
   needsFirstStatement({ id }: NodeLink): boolean {
     const lease = this.#leases[id];
     if (lease === undefined) return false;
-    // A replayed BEGIN must not fail in the queue, even if the stall has just ended.
-    if (lease.nextStatement !== undefined) return true;
     return lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement;
   }
 
@@ -435,8 +428,7 @@ export class ClientLeases
       const { releasable } = this.host.session;
       if (from === undefined || releasable === "unknown") this.#releaseIfIdle();
       else if (releasable === "none") return;
-      else if (releasable === "responder") this.#releaseDirectly(from);
-      else for (const lease of this.#leases) if (lease?.server) this.#releaseDirectly(lease);
+      else this.#releaseDirectly(from);
       if (this.#rebalancing?.isDue === true) this.#rebalancing.run(this.host.session);
     } catch (error) {
       this.host.session.fail(error);
@@ -478,16 +470,12 @@ export class ClientLeases
     isMessageWaiting: boolean,
   ): void {
     const { state } = this;
-    // Changes on the primary can be inspected only after its transaction or segment. Until then they
-    // cannot be replayed, so other connections with the same changes are not released.
-    const { id, isQuiescent } = session.primaryLink;
-    const isSetting = !isQuiescent && state.needsMultiNodeInspection(id);
     // Yielding only once prevents starvation when both pools are full.
     const mayYield = !this.#hasYielded && !session.inTransaction;
     const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
-      if (isSetting && state.needsInspection(lease.node)) continue;
+
       if (awaited !== undefined && this.#isNext(lease, awaited)) {
         if (!mayYield) continue;
         this.#hasYielded = true;

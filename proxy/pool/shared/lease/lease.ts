@@ -31,7 +31,6 @@ import type { SessionSettings } from "../../../server/session_settings.ts";
 import type { NodeStatementLabel } from "../../../session/handler/ports.ts";
 import { flushMessage } from "../../../session/protocol/internal_messages.ts";
 import { cancelled } from "../../../session/protocol/messages.ts";
-import type { StatementText } from "../../../session/statements/peek_statement.ts";
 import { type Conn, type ConnHandler, noopHandler } from "../../../transport/conn.ts";
 import type { Borrower } from "../borrower.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
@@ -53,7 +52,6 @@ export interface LeaseHost extends ClientHost {
     readonly tracker?:
       | (ClientHost["monitors"]["tracker"] & { beginWait(): void; endWait(): void })
       | undefined;
-    onGrantedDuringStall?(lease: Lease, server: ServerConnection): void;
     readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
   };
   readonly meter?: { recordAssignment(): void } | undefined;
@@ -100,10 +98,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   #state: LeaseState = "idle";
   readonly setup: ConnectionSetup;
   readonly affinity: Affinity;
-  /** Set during a stall, while the client's block has made only local settings. */
-  opening: { onSent(statement: StatementText): void } | undefined;
-  /** Set while that opening is replayed: the statement that follows it. */
-  nextStatement: StatementAnalysis | undefined;
   #guarded: RequestGuard | undefined;
   #observer: ResponseObserver | undefined;
   /** Data buffered until a connection is acquired. */
@@ -163,7 +157,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     if (isBegin(analysis.statement) || analysis.multiStatement) this.setup.onBegin();
     if (label === "Parse") return;
     this.affinity.record(analysis, sql, this.server);
-    this.opening?.onSent({ analysis, sql });
   }
 
   // ---------------------------------------------------------------- acquire
@@ -201,7 +194,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     const awaited = this.awaitedPool;
     if (this.#closed || this.isBusy || (awaited !== undefined && this.server !== undefined))
       return undefined;
-    if (this.nextStatement !== undefined) return this.nextStatement;
+
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
     if (analysis === undefined) return undefined;
@@ -258,8 +251,7 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   onGranted(server: ServerConnection): void {
     this.#endWait();
     this.#prepare(server);
-    if (this.pool.stalls.stalledCount > 0)
-      this.#owner.host.monitors.onGrantedDuringStall?.(this, server);
+
     if (!this.isBusy) this.#owner.onAcquired(this);
   }
 

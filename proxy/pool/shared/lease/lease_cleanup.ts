@@ -19,6 +19,16 @@ export interface ReleasingClient {
   listenerToShare(lease: Lease, server: ServerConnection): Listener | undefined;
 }
 
+/** The settings on a connection that the client keeps are known, so other connections can get them. */
+export function reportKeptSettings(
+  client: ReleasingClient,
+  { router }: Session,
+  { node }: Lease,
+): void {
+  const isOnly = client.nodesInUse.every((id) => id === node);
+  if (isOnly && client.state.canReplaySettingsOf(node)) router.onSettingsCopied();
+}
+
 /** `adopted`: it has become a shared LISTEN connection. */
 type Outcome = "keep" | "release" | "adopted";
 
@@ -162,6 +172,8 @@ export class LeaseCleanup {
   #returnToClient(): void {
     if (this.#session.primaryLink === this.#link)
       this.#client.state.sendChangedParameters(this.#session, this.#server.state);
+    if (this.#readsState && !this.#server.isOutdated)
+      reportKeptSettings(this.#client, this.#session, this.#lease);
     this.#lease.resumeServer(this.#unsolicited);
     this.#client.host.activeSession?.nodesChanged();
   }

@@ -4,7 +4,7 @@ import type { StateChange } from "../../../isolation/client_state.ts";
 import type { NodeLink } from "../../../session/protocol/pending_response.ts";
 import type { Session } from "../../../session/session.ts";
 import type { Lease } from "./lease.ts";
-import { LeaseCleanup, type ReleasingClient } from "./lease_cleanup.ts";
+import { LeaseCleanup, type ReleasingClient, reportKeptSettings } from "./lease_cleanup.ts";
 import { decideRelease } from "./release_decision.ts";
 
 /** If `isMessageWaiting`, an inspection completes asynchronously and then resumes the session. */
@@ -50,6 +50,7 @@ export function release(
     case "keep":
       // A drain or failover must know that the settings can be replayed.
       if (change === "inferred") session.onInternalQuery(link);
+      if (change === "inferred") reportKeptSettings(client, session, lease);
       return;
   }
 }

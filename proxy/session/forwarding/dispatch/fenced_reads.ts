@@ -24,8 +24,6 @@ import type { Protocol } from "../../../routing/route.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionContext } from "../context.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
-import type { WaitingMessage } from "./waiting_message.ts";
 
 export interface FencedReadsDeps {
   readonly fence: WalFence;
@@ -56,8 +54,7 @@ export class FencedReads implements SessionFence {
   readonly #deps: FencedReadsDeps;
   readonly #fence: WalFence;
   readonly #session: FencedSession;
-  readonly #queries: InternalQueries;
-  readonly #waiting: WaitingMessage;
+
   /** What the standby must have replayed. Undefined until the read begins to wait. */
   #point: FencePoint | undefined;
   /** On the session's own connections, `querying` is for the primary and `checked` for the standby. */
@@ -78,17 +75,10 @@ export class FencedReads implements SessionFence {
   #timed: StatementAnalysis | undefined;
   #sentAt = 0;
 
-  constructor(
-    deps: FencedReadsDeps,
-    session: FencedSession,
-    queries: InternalQueries,
-    waiting: WaitingMessage,
-  ) {
+  constructor(deps: FencedReadsDeps, session: FencedSession) {
     this.#deps = deps;
     this.#fence = deps.fence;
     this.#session = session;
-    this.#queries = queries;
-    this.#waiting = waiting;
   }
 
   // ---------------------------------------------------------------- decisions
@@ -159,6 +149,7 @@ export class FencedReads implements SessionFence {
   get #mayHaveUncommittedWrites(): boolean {
     const { primaryLink, transaction } = this.#session;
     if (transaction.status === "I" || transaction.readOnlyTransaction) return false;
+    if (transaction.block.isMovable) return false;
     return transaction.wroteData || transaction.snapshotNode === primaryLink.id;
   }
 
@@ -209,13 +200,14 @@ export class FencedReads implements SessionFence {
     const { nodes, ports, responses } = session;
     const link = this.#node === undefined ? undefined : responses.links[this.#node];
     if (!responses.empty) session.waitDrained();
-    else if (step === "reject") ports.soon(() => this.#waiting.rejectAndResume(noPrimary));
+    else if (step === "reject")
+      ports.soon(() => this.#session.rejections.waitingAndResume(noPrimary));
     else if (link === undefined || this.#steps >= STEPS_MAX) {
       this.#state = "expired";
       ports.soon(() => session.resume());
     } else if (step === "wait") this.#wait(link.id);
     else if (step === "position") this.#queryPrimary(protocol);
-    else if (nodes.mayFollow(link.asList, link)) {
+    else if (nodes.mayFollow(link)) {
       this.#steps++;
       if (step === "acquire") ports.soon(() => session.resume());
       else this.#checkConnection(link, protocol);
@@ -263,7 +255,7 @@ export class FencedReads implements SessionFence {
 
   #queryPrimary(protocol: Protocol): void {
     const { nodes, primaryLink } = this.#session;
-    if (!nodes.mayFollow(primaryLink.asList, primaryLink)) return;
+    if (!nodes.mayFollow(primaryLink)) return;
     this.#steps++;
     this.#state = "querying";
     const onRow = (row?: readonly (string | null)[]) => {
@@ -272,7 +264,7 @@ export class FencedReads implements SessionFence {
       this.#point = { position, receivedAt: this.#fence.clock(), number: this.#numberMin };
       this.#state = position === undefined ? "expired" : "passed";
     };
-    this.#queries.row(primaryLink, primaryPositionSql, protocol, onRow, () =>
+    this.#session.internalQueries.row(primaryLink, primaryPositionSql, protocol, onRow, () =>
       this.#onQueryFailed(),
     );
   }
@@ -283,7 +275,9 @@ export class FencedReads implements SessionFence {
     this.#state = "checked";
     const onRow = (row?: readonly (string | null)[]) =>
       positions.record(serverId, parseReplayPosition(row), sentAt);
-    this.#queries.row(link, replayPositionSql, protocol, onRow, () => this.#onQueryFailed());
+    this.#session.internalQueries.row(link, replayPositionSql, protocol, onRow, () =>
+      this.#onQueryFailed(),
+    );
   }
 
   #onQueryFailed(): void {
@@ -323,7 +317,7 @@ export class FencedReads implements SessionFence {
     if (!this.hasWaited || !this.#session.responses.empty) return;
     this.#steps = 0;
     this.invalidate();
-    this.#waiting.rejectAndResume(canceled);
+    this.#session.rejections.waitingAndResume(canceled);
   }
 
   invalidate(): void {

@@ -2,12 +2,14 @@
  * Sends client messages to the servers. Messages that follow each other in one received chunk and go to the
  * same node are sent in one write, without a copy.
  */
+
 import { withItem } from "../../../../core/base/shared_empty.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { SessionPorts } from "../../handler/ports.ts";
-import { type NodeLink, noLinks } from "../../protocol/pending_response.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionRouter } from "../../router/router.ts";
-import type { RequestStart } from "../../statements/statement_sharing.ts";
+import type { Opening, RequestStart } from "../../statements/statement_sharing.ts";
+import { afterBegin } from "../../statements/statement_sharing.ts";
 import { autoPrepare, pipelinedBeginSize, requestStartOn } from "../prepared/auto_prepare.ts";
 
 interface Client {
@@ -19,6 +21,8 @@ interface Client {
   };
 }
 
+type Replay = Opening & { readonly link: NodeLink; readonly messages: Uint8Array };
+
 const noChunk = new Uint8Array(0);
 
 export class Outbound {
@@ -28,8 +32,8 @@ export class Outbound {
   #to = 0;
   /** Bytes for the same node that must be sent before those of the chunk. */
   #before: Uint8Array[] | undefined;
-  /** What was sent since no request was open: nothing, only the BEGIN for this node, or more. */
-  #sent: "nothing" | NodeLink | "more" = "more";
+  /** What was sent since no request was open: nothing, only the replay of a block, or more. */
+  #sent: "nothing" | Replay | "more" = "more";
   readonly #client: Client;
 
   constructor(client: Client) {
@@ -44,7 +48,6 @@ export class Outbound {
     this.#sent = startsRequest ? "nothing" : "more";
     this.#chunk = chunk;
     this.#link = undefined;
-    this.#broadcastEnd = 0;
   }
 
   /** Flushes and releases the chunk, which may be a large message. */
@@ -57,15 +60,25 @@ export class Outbound {
   /** Undefined unless the next bytes for this node start a request. */
   requestStartOn(link: NodeLink): RequestStart | undefined {
     if (this.#link !== undefined) return undefined;
-    if (this.#sent === link) return "after_begin";
+    if (typeof this.#sent === "object" && this.#sent.link === link) return this.#sent;
     return this.#sent === "nothing" ? requestStartOn(link) : undefined;
   }
 
-  /** Like `send`, for messages whose response ends with the CommandComplete of a BEGIN. */
-  sendBegin(link: NodeLink, bytes: Uint8Array): void {
+  /** Like `send`, for the statements that open a block without a Sync. */
+  sendReplay(link: NodeLink, messages: Uint8Array, statementCount: number): void {
     const isFirst = this.#sent === "nothing" && this.#link === undefined;
-    this.send(link, bytes);
-    if (isFirst) this.#sent = link;
+    this.send(link, messages);
+    if (isFirst) this.#sent = { link, messages, statementCount };
+  }
+
+  /** Like `send`. A request between the replay and the ROLLBACK is sent in one write with the latter. */
+  sendRollback(link: NodeLink, message: Uint8Array): void {
+    const sent = this.#sent;
+    if (this.#link !== link || this.#streamingTo !== undefined) this.send(link, message);
+    else {
+      if (typeof sent === "object") this.#sent = { ...sent, rolledBack: sent.messages };
+      this.flush(message);
+    }
   }
 
   /**
@@ -94,64 +107,41 @@ export class Outbound {
   }
 
   /** Sends `bytes` in place of the chunk's bytes up to `to`, in one write with the bytes around them. */
-  substitute(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
-    const only = links[0];
-    if (links.length > 1 || only === undefined) {
-      this.#writeAll(links, bytes, to);
-      return;
-    }
-    if (this.#link !== only) this.flush();
+  substitute(link: NodeLink, bytes: Uint8Array, to: number): void {
+    if (this.#link !== link) this.flush();
     else if (this.#to > this.#from)
       this.#before = withItem(this.#before, this.#chunk.subarray(this.#from, this.#to));
-    this.#link = only;
+    this.#link = link;
     this.#before = withItem(this.#before, bytes);
     this.#from = this.#to = to;
   }
 
-  forwardAll(links: readonly NodeLink[], from: number, to: number): void {
-    const only = links[0];
-    if (links.length === 1 && only !== undefined) this.forward(only, from, to);
-    else this.#writeAll(links, this.#chunk.subarray(from, to), to);
-  }
-
-  /** `bytes` stand for the chunk's bytes up to `to`. */
-  #writeAll(links: readonly NodeLink[], bytes: Uint8Array, to: number): void {
-    this.flush();
-    for (const link of links) this.#write(link, bytes);
-    this.#broadcastLinks = links;
-    this.#broadcastEnd = to;
-  }
-  /** Targets and end offset of the last multi-node write. */
-  #broadcastLinks: readonly NodeLink[] = noLinks;
-  #broadcastEnd = 0;
-
   /**
-   * Starts streaming the message forwarded up to `to`. Its recipients must get nothing else until
-   * it ends. Returns whether it has any.
+   * Starts streaming the message forwarded up to `to`. Its recipient must get nothing else until it
+   * ends. Returns whether it has one.
    */
   beginMessage(to: number): boolean {
-    if (this.#link !== undefined && this.#to === to) this.#streamingTo = [this.#link];
-    else this.#streamingTo = this.#broadcastEnd === to ? this.#broadcastLinks : noLinks;
-    return this.#streamingTo.length > 0;
+    this.#streamingTo = this.#to === to ? this.#link : undefined;
+    return this.#streamingTo !== undefined;
   }
-  /** Nodes that have received a part of a message. */
-  #streamingTo: readonly NodeLink[] = noLinks;
+  /** The node that has received a part of a message. */
+  #streamingTo: NodeLink | undefined;
   #queued: { readonly link: NodeLink; readonly bytes: Uint8Array }[] | undefined;
 
   /** The first `size` bytes of the chunk continue this message. */
   forwardRest(size: number, isLast: boolean): void {
-    this.forwardAll(this.#streamingTo, 0, size);
+    if (this.#streamingTo !== undefined) this.forward(this.#streamingTo, 0, size);
     if (isLast) this.#endMessage();
   }
 
   #endMessage(): void {
-    this.#streamingTo = noLinks;
+    this.#streamingTo = undefined;
     for (const { link, bytes } of this.#queued?.splice(0) ?? []) this.send(link, bytes);
   }
 
   /** Sends internal messages, after the bytes already forwarded. */
   send(link: NodeLink, bytes: Uint8Array): void {
-    if (this.#streamingTo.length > 0 && this.#streamingTo.includes(link)) {
+    if (this.#streamingTo === link) {
       this.#queued = withItem(this.#queued, { link, bytes });
       return;
     }
@@ -162,7 +152,7 @@ export class Outbound {
   /** Like `send`, but in one write with the bytes already forwarded to this node. */
   append(link: NodeLink, bytes: Uint8Array): void {
     if (this.#link === link && this.#to === this.#chunk.length) this.flush(bytes);
-    else this.substitute(link.asList, bytes, this.#to);
+    else this.substitute(link, bytes, this.#to);
   }
 
   flush(appended?: Uint8Array): void {
@@ -188,7 +178,7 @@ export class Outbound {
     const beginSize = start === "idle" ? pipelinedBeginSize(router, bytes) : 0;
     if (beginSize > 0) {
       this.#write(link, bytes.subarray(0, beginSize));
-      start = bytes[0] === FRONTEND.Query ? "after_begin_query" : "after_begin";
+      start = bytes[0] === FRONTEND.Query ? "after_begin_query" : afterBegin;
       request = bytes.subarray(beginSize);
     }
     if (autoPrepare(ports, link, request, start)) router.statements.parsed("")?.evictFrom(link);

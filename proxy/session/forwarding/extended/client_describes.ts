@@ -1,6 +1,5 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
-import { mayReturnRows } from "../../protocol/effects.ts";
 import { invalidString, transactionFailed } from "../../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
@@ -9,7 +8,6 @@ import { renamed } from "../../statements/shared_statements.ts";
 import { Portal, type Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { Extended } from "./extended.ts";
-import { observe } from "./sync.ts";
 import { sendUnknown, sendUnknownTo } from "./unknown_names.ts";
 
 /** Returns false when the message must wait. */
@@ -20,7 +18,7 @@ export function handleDescribe(
   at: number,
   end: number,
 ): boolean {
-  const { names } = extended;
+  const { names } = session;
   const target = names.named(bytes, at, end);
   if (target === undefined) return session.protocolViolation(invalidString);
   const earlier = session.responses.size;
@@ -40,8 +38,8 @@ function describe(
   at: number,
   end: number,
 ): boolean {
-  const { nodes, responses, segment } = session;
-  const { descriptions, names, parses, placement, locations } = extended;
+  const { block, names, nodes, placement, responses, segment } = session;
+  const { descriptions, parses, locations } = extended;
   if (names.isInternal(kind, name)) return extended.internalRequests.message(bytes, at, end);
   if (statement !== undefined) {
     if (parses.isUnconfirmed(statement)) return session.waitDrained();
@@ -49,22 +47,31 @@ function describe(
     if (link === "wait") return session.waitDrained();
     const cached = statement.on.includes(link) ? undefined : descriptions.of(statement);
     if (cached !== undefined) return extended.internalRequests.reply(cached);
+    if (block.error !== undefined) return extended.internalRequests.reject(block.error);
+    const target = { link, reason: statement.why, use: "none" } as const;
+    if (
+      link !== block.link &&
+      session.transaction.isOpen &&
+      !block.enter(target, undefined, "nothing")
+    )
+      return session.waitDrained();
     // An EXECUTE has the columns of its statement, and none on a node that lacks it.
     const { analysis, sql } = statement;
     if (
       analysis.statement.kind === "execute" &&
-      !locations.prepareUsed(analysis, sql, "extended", link.asList)
+      !locations.prepareUsed(analysis, sql, "extended", link)
     )
       return session.waitDrained();
     return send(session, extended, statement, link, bytes, at, end);
   }
+  if (block.error !== undefined) return extended.internalRequests.reject(block.error);
   if (kind === "S") return describeBySql(session, extended, name, at, end);
   if (portal === undefined || portal.isOpen === "no")
     return sendUnknown(session, "Describe", kind, name, at, end);
   // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
   const isUnconfirmed = !portal.isComplete && portal.segment !== segment.number;
   if (isUnconfirmed && !responses.empty) return session.waitDrained();
-  return send(session, extended, portal, nodes.mainOf(nodes.alive(portal.links)), bytes, at, end);
+  return send(session, extended, portal, nodes.aliveOf(portal.links), bytes, at, end);
 }
 
 /** No Parse has made a statement of this name, but SQL's PREPARE may have. */
@@ -75,22 +82,24 @@ function describeBySql(
   at: number,
   end: number,
 ): boolean {
-  const { names, locations } = extended;
+  const { block, names } = session;
+  const { locations } = extended;
   if (!session.responses.empty && names.mayBeReopened(name)) return session.waitDrained();
   if (locations.isOnNoNode(name)) {
     const cached = names.statements.bySql(name)?.descriptionWithoutColumns;
     if (cached !== undefined) return extended.internalRequests.reply(cached);
     if (!locations.prepareForBind(name)) return locations.waitToPrepare();
   }
-  const links = locations.preparedBySql(name);
-  if (links === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
+  const link = locations.preparedBySql(name);
+  if (link === undefined) return sendUnknown(session, "Describe", "S", name, at, end);
   if (locations.hasChanged(name)) return locations.rejectChanged(name, name);
-  const link = session.nodes.mainOf(links);
+
   // This node may be outside the aborted transaction, in which PostgreSQL rejects a Describe of a
   // statement that returns rows. Only such statements are prepared on standbys.
   if (session.transaction.rejectsStatements && link.status === IDLE)
     return extended.internalRequests.reject(transactionFailed);
-  return sendUnknownTo(session, link, "Describe", at, end);
+  const use = link === block.link ? "none" : "alone";
+  return sendUnknownTo(session, { link, reason: "prepared_statement", use }, "Describe", at, end);
 }
 
 function send(
@@ -102,32 +111,28 @@ function send(
   at: number,
   end: number,
 ): boolean {
-  const { nodes, out, responses, segment } = session;
+  const { nodes, observer, out, responses } = session;
   const { locations } = extended;
   const isPortal = subject instanceof Portal;
   const statement = isPortal ? subject.statement : subject;
-  const { analysis, name, shared, sql } = statement;
+  const { analysis, name, shared } = statement;
   // PostgreSQL rejects a Describe of an EXECUTE whose result type has changed, after sending
   // ParameterDescription.
   const changed =
     analysis.statement.kind === "execute" ? locations.changedFor(analysis) : undefined;
   if (changed !== undefined) return locations.rejectChanged(changed, isPortal ? undefined : name);
-  // The Describe may follow a Parse or Bind that is pending on several nodes.
-  const isOnNode = isPortal || statement.on.includes(link);
-  const followsAll = isOnNode && !responses.isOnlyPendingOn(link) && subject.links.includes(link);
-  if (!nodes.mayFollow(followsAll ? subject.links : link.asList, link, analysis))
-    return session.waitDrained();
+  if (!nodes.mayFollow(link, analysis)) return session.waitDrained();
   // The node with the statement may be gone.
   const rejected = isPortal ? undefined : extended.columns.prepareOrReject(statement, link, true);
   if (rejected !== undefined) return rejected;
-  segment.join(link.asList);
-  observe(session, link.asList, "D message");
-  const pending = responses.expect("Describe", link, link.asList, subject);
-  pending.cannotFail = !mayReturnRows(analysis, sql);
+  link.joinSegment();
+  observer?.toNode(link.id, "D message");
+  const pending = responses.expect("Describe", link, subject);
+
   // Not cached for the unnamed statement, which is rarely reused after a Sync.
   if (name !== "" && (isPortal ? statement.columns : statement.description) === undefined)
     pending.collect = extended.columns.collector(statement, link, isPortal);
   if (isPortal || shared === undefined) out.forward(link, at, end);
-  else out.substitute(link.asList, renamed(bytes.subarray(at, end), 6, shared.name), end);
+  else out.substitute(link, renamed(bytes.subarray(at, end), 6, shared.name), end);
   return true;
 }

@@ -9,11 +9,10 @@ import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { parseComplete } from "../../protocol/messages.ts";
 import type { SignalPortal } from "../../statements/signal_messages.ts";
 import type { SessionContext } from "../context.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 
 interface ExtendedDeps {
   readonly internal: InternalResponses;
-  readonly internalQueries: InternalQueries;
+
   readonly signals: { execute(portal: SignalPortal, rowsMax: number): boolean };
 }
 
@@ -51,7 +50,7 @@ export class InternalRequests {
     );
     switch (reply.kind) {
       case "lookup":
-        return this.#extended.internalQueries.resolveRoute(reply, "extended", false);
+        return session.internalQueries.resolveRoute(reply, "extended", false);
       case "signal":
         return this.#extended.signals.execute(reply.portal, reply.rowsMax);
       case "error":

@@ -1,17 +1,11 @@
 /**
- * A segment: the messages of the extended protocol between two Syncs, which are one implicit transaction.
- * This class knows which nodes have run a part of it, and ends it on all of them: with a Sync, a simple
- * query or an error.
+ * A segment: the messages of the extended protocol between two Syncs, which are one implicit
+ * transaction. Outside a block it may read on a standby before it reaches the primary, so this class
+ * ends it on all its nodes: with a Sync, a simple query or an error.
  */
 
-import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import type { ClientTransaction } from "../../../routing/client_transaction.ts";
-import {
-  affectsAllNodes,
-  mayLockTables,
-  mustPrecedeQueries,
-  takesSnapshot,
-} from "../../protocol/effects.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { mustPrecedeQueries, takesSnapshot } from "../../protocol/effects.ts";
 import {
   closeAndRun,
   closeAndRunKinds,
@@ -22,15 +16,12 @@ import {
   parseOf,
   syncMessage,
 } from "../../protocol/internal_messages.ts";
-import { IDLE, type NodeLink, noLinks } from "../../protocol/pending_response.ts";
-import { endsWithoutChain, isTwoPhase } from "../../protocol/transaction_ends.ts";
-import type { SessionRouter } from "../../router/router.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
-import type { Outbound } from "../dispatch/outbound.ts";
-import { sendSync } from "../internal_queries/internal_sends.ts";
-import type { Responses } from "../responses/responses.ts";
+import type { NodeLink, Visibility } from "../../protocol/pending_response.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
+import type { SessionContext } from "../context.ts";
+import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
 import { BEFORE_QUERY } from "../responses/subjects.ts";
-import type { NodeTransactions } from "../transactions/node_transactions.ts";
 
 const snapshotMessages = Buffer.concat([
   closeInternal,
@@ -38,10 +29,7 @@ const snapshotMessages = Buffer.concat([
   closeOf(INTERNAL_NAME),
 ]);
 
-/**
- * Run on the primary to mirror the segment's work on other nodes, so that it rejects what a single
- * server would.
- */
+/** Run on the primary to mirror the segment's work on a standby, so that it rejects what a single server would. */
 const equivalents = {
   snapshot: { kinds: ["Close", "Close", "Parse", "Close"], messages: snapshotMessages },
   ran: { kinds: closeAndRunKinds, messages: closeAndRun("SHOW transaction_isolation") },
@@ -54,38 +42,17 @@ const equivalents = {
  */
 type StandbyWork = "nothing" | keyof typeof equivalents;
 
-/**
- * What the primary has executed. `set`: only statements for all nodes, such as SET. `ran`: more,
- * which pins the segment to it.
- */
-type PrimaryWork = "nothing" | "set" | "ran";
-
-interface SessionDeps {
-  readonly responses: Responses;
-  readonly out: Outbound;
-  readonly router: SessionRouter;
-  readonly nodes: SessionNodes;
-  readonly transaction: ClientTransaction;
-  readonly nodeTransactions: NodeTransactions;
-}
-
 export class Segment {
-  readonly #session: SessionDeps;
+  readonly #session: SessionContext;
   /** The number of the segment. A Bind in the segment of its Parse uses the route of the Parse. */
   number = 1;
-  /** Incremented when a read routed to a standby may need rerouting, as after BEGIN or SET. */
+  /** Incremented when a read routed to a standby may need rerouting. */
   epoch = 0;
   /** The segment has failed, so messages are ignored until Sync. */
   #discarding = false;
-  #primaryWork: PrimaryWork = "nothing";
+  /** Whether the primary has executed a statement, which pins the rest of the segment to it. */
+  #hasRunOnPrimary = false;
   #standbyWork: StandbyWork = "nothing";
-  /** Several nodes have executed something, such as a SET, which is undone when the segment fails. */
-  #ranOnSeveral = false;
-  /**
-   * The segment has a PREPARE TRANSACTION. After its Sync the transaction has ended on the primary, and
-   * must be ended on the other nodes.
-   */
-  endsTransaction = false;
   /**
    * Resources that the segment holds on a standby outside of a transaction block: locks on the tables of
    * statements that were only parsed, or portals, which a Sync would close.
@@ -96,10 +63,8 @@ export class Segment {
    * on a server outside of a transaction block.
    */
   mayHaveSnapshot = false;
-  /** Nodes on which the segment must still be ended after a simple query has ended it for the client. */
-  #leftOpen: readonly NodeLink[] = noLinks;
 
-  constructor(session: SessionDeps) {
+  constructor(session: SessionContext) {
     this.#session = session;
   }
 
@@ -118,117 +83,75 @@ export class Segment {
 
   /** Whether a node has received messages of a segment without its Sync. */
   get isOpen(): boolean {
-    for (const link of this.#session.responses.links) if (link?.inSegment) return true;
-    return false;
-  }
-
-  /** Whether some nodes must still end the segment that a simple query has ended for the client. */
-  get isLeftOpen(): boolean {
-    return this.#leftOpen.length > 0;
-  }
-
-  /** Whether a node has executed a statement or taken a snapshot in this segment. */
-  get hasWork(): boolean {
-    return this.#primaryWork !== "nothing" || this.#standbyWork !== "nothing";
+    return this.mainLink !== undefined;
   }
 
   /** Whether a node has executed a statement in this segment. */
   get hasExecuted(): boolean {
-    return (
-      this.#primaryWork !== "nothing" || this.#standbyWork === "ran" || this.#standbyWork === "read"
-    );
+    return this.#hasRunOnPrimary || this.#standbyWork === "ran" || this.#standbyWork === "read";
   }
 
   get hasPortals(): boolean {
     return this.#holds === "portals";
   }
 
-  /** Whether the rest of the segment is pinned to the primary. */
   get staysOnPrimary(): boolean {
-    return this.#primaryWork === "ran";
+    return this.#hasRunOnPrimary;
   }
 
-  /** The nodes that have run a part of the segment. */
+  /** The nodes that have received a part of the segment. */
   get links(): readonly NodeLink[] {
-    const { links } = this.#session.responses;
-    let open: NodeLink | undefined;
-    for (const link of links) {
-      if (link === undefined || !link.inSegment) continue;
-      if (open !== undefined) return links.filter((each) => each?.inSegment) as NodeLink[];
-      open = link;
-    }
-    return open === undefined ? noLinks : open.asList;
+    return this.#session.responses.links.filter((link) => link?.inSegment) as NodeLink[];
   }
 
-  /** The nodes for a Sync. There is no need to wait for those with a deferred BEGIN. */
-  get linksForSync(): readonly NodeLink[] {
-    const { responses, nodes } = this.#session;
-    const { links } = this;
-    const [begun, ...others] = nodes.begun(links);
-    if (begun === undefined || others.length > 0 || !responses.isOnlyPendingOn(begun)) return links;
-    return begun.asList;
-  }
-
-  /**
-   * Whether only the primary has pending responses, and an error there needs no rollback elsewhere
-   * before the Sync: the other nodes have only read, or the transaction block stays open.
-   */
-  get dependsOnPrimaryAlone(): boolean {
-    const { nodes, responses, transaction } = this.#session;
-    if (responses.empty || !responses.isOnlyPendingOn(nodes.primaryLink)) return false;
-    const isUnready = (link: NodeLink) => link.skipping || nodes.deferred?.has(link) === true;
-    if (nodes.isBlocked || this.links.some(isUnready)) return false;
-    return !this.#ranOnSeveral || transaction.status === "T";
+  /** The one of them that responds to the client's Sync. Only the primary can have work to commit. */
+  get mainLink(): NodeLink | undefined {
+    const { links, primaryLink } = this.#session.responses;
+    if (primaryLink.inSegment) return primaryLink;
+    for (const link of links) if (link?.inSegment) return link;
+    return undefined;
   }
 
   // ---------------------------------------------------------------- messages
 
-  join(links: readonly NodeLink[]): void {
-    for (const link of links) link.joinSegment();
-  }
-
-  onParse(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    this.join(links);
+  onParse(analysis: StatementAnalysis, link: NodeLink): void {
+    link.joinSegment();
     this.mayHaveSnapshot ||= takesSnapshot(analysis, "Execute");
-    this.#recordSnapshot(analysis, links);
+    this.#recordSnapshot(analysis, link);
     if (this.#holds === "nothing" && analysis.readTables.length > 0) this.#holds = "locks";
   }
 
-  onBind(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    this.join(links);
-    this.#recordSnapshot(analysis, links);
+  onBind(analysis: StatementAnalysis, link: NodeLink): void {
+    link.joinSegment();
+    this.#recordSnapshot(analysis, link);
     this.#holds = "portals";
     this.mayHaveSnapshot = true;
   }
 
-  #recordSnapshot(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    if (links.includes(this.#session.nodes.primaryLink) || !takesSnapshot(analysis, "Parse"))
-      return;
+  #recordSnapshot(analysis: StatementAnalysis, link: NodeLink): void {
+    if (link === this.#session.primaryLink || !takesSnapshot(analysis, "Parse")) return;
     if (this.#standbyWork === "nothing") this.#standbyWork = "snapshot";
     else if (this.#standbyWork === "ran") this.#standbyWork = "read";
   }
 
-  onExecute(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    this.join(links);
-    if (links.length > 1) this.#ranOnSeveral = true;
-    if (affectsAllNodes(analysis)) this.epoch++;
-    if (isTwoPhase(analysis)) this.endsTransaction = true;
-    if (links.includes(this.#session.nodes.primaryLink)) {
+  onExecute(analysis: StatementAnalysis, link: NodeLink): void {
+    link.joinSegment();
+    if (analysis.destination === "both") this.epoch++;
+    if (link === this.#session.primaryLink) {
       const { kind } = analysis.statement;
       if (kind === "select" || kind === "write" || endsWithoutChain(analysis))
         this.#standbyWork = "nothing";
       else if (mustPrecedeQueries(analysis)) this.#mirrorOnPrimary();
-      if (!affectsAllNodes(analysis)) this.#primaryWork = "ran";
-      else if (this.#primaryWork !== "ran") this.#primaryWork = "set";
+      this.#hasRunOnPrimary = true;
       return;
     }
     const reads = this.#standbyWork === "snapshot" || takesSnapshot(analysis, "Execute");
     if (this.#standbyWork !== "read") this.#standbyWork = reads ? "read" : "ran";
   }
 
-  /** The primary executes a portal created by SQL, which may write. */
-  onExecuteUnknown(): void {
-    this.#primaryWork = "ran";
+  /** A node executes a portal created by SQL, which may write. */
+  onExecuteUnknown(link: NodeLink): void {
+    this.#hasRunOnPrimary ||= link === this.#session.primaryLink;
   }
 
   /**
@@ -237,114 +160,70 @@ export class Segment {
    * or COMMIT PREPARED.
    */
   #mirrorOnPrimary(subject?: typeof BEFORE_QUERY): boolean {
-    const { transaction, nodes, responses, out } = this.#session;
+    const { transaction, primaryLink, responses, out } = this.#session;
     const work = this.#standbyWork;
     if (transaction.isOpen || work === "nothing") return false;
     this.#standbyWork = "nothing";
     const { kinds, messages } = equivalents[work];
-    for (const kind of kinds) responses.expectInternal(kind, nodes.primaryLink, subject);
-    out.send(nodes.primaryLink, messages);
+    for (const kind of kinds) responses.expectInternal(kind, primaryLink, subject);
+    out.send(primaryLink, messages);
     return true;
   }
 
-  // ---------------------------------------------------------------- simple queries
-
   /**
-   * Prepares an open segment for a simple query. A segment on the primary is one implicit transaction with
-   * the query, so the query must go there too. A segment of reads on another node is closed first, unless
-   * the query depends on these reads. When the segment has failed, the query is discarded with it.
+   * Prepares an open segment for a simple query. `joined`: the segment is on the primary, and is one
+   * implicit transaction with the query, which must go there too. Reads on a standby are ended first.
    */
-  beforeQuery(analysis: StatementAnalysis): NodeLink | "wait" | undefined {
-    const { responses, nodes } = this.#session;
-    const open = this.links;
-    if (open.length === 0) return undefined;
-    if (!responses.empty && responses.pipeline?.hasOnlyCloses !== true) return "wait";
-    if (mustPrecedeQueries(analysis) && this.#mirrorOnPrimary(BEFORE_QUERY)) {
-      this.join(nodes.primaryOnly);
+  beforeQuery(analysis: StatementAnalysis): "none" | "joined" | "wait" {
+    const { nodes, primaryLink, responses, transaction } = this.#session;
+    if (!this.isOpen) return "none";
+    if (!responses.empty) return "wait";
+    const mustMirror = this.#standbyWork !== "nothing" && mustPrecedeQueries(analysis);
+    if (mustMirror && !transaction.isOpen && !nodes.mayFollow(primaryLink)) return "wait";
+    if (mustMirror && this.#mirrorOnPrimary(BEFORE_QUERY)) {
+      primaryLink.joinSegment();
       return "wait"; // after a cancel error the server would skip the Query
     }
-    if (!open.includes(nodes.primaryLink)) this.close();
-    else if (open.length === 1 || !this.#leavesBlockToPrimary(analysis)) return nodes.primaryLink;
-    // Without a Sync the primary does not report that the block has begun.
-    else if (!this.#session.transaction.isOpen) this.close(true);
-    else for (const link of open) if (link !== nodes.primaryLink) this.#endOn(link);
-    return "wait";
-  }
-
-  /** Whether pgpool must end the transaction block on the other nodes, which it cannot do within their segment. */
-  #leavesBlockToPrimary({
-    containsTransactionEnd,
-    onlySettings,
-    savepointsWithin,
-  }: StatementAnalysis): boolean {
-    if (this.#session.transaction.status === "I" || !this.#ranOnSeveral) return false;
-    return (containsTransactionEnd && !onlySettings) || savepointsWithin === "some";
-  }
-
-  /**
-   * A simple query goes to `links` and ends the segment there. On the other nodes the segment ends with the
-   * query. It ends at once when it has only read, as its locks could keep a standby from replaying the
-   * changes of the query.
-   */
-  querySent(links: readonly NodeLink[], analysis: StatementAnalysis): void {
-    const open = this.links;
-    const onlyReads = !this.#ranOnSeveral;
-    this.ended(links);
-    this.#leftOpen = open.filter((link) => link.inSegment);
-    if (onlyReads && mayLockTables(analysis)) {
-      for (const link of this.#leftOpen) this.#endOn(link);
-      this.#leftOpen = noLinks;
-    }
-    // No ReadyForQuery has shown a COMMIT of the segment. With the old status these nodes could fail a block that the query begins.
-    if (this.#session.transaction.status === "I")
-      for (const link of this.#leftOpen) link.assumeStatus(IDLE);
-    if (this.#leftOpen.length > 0) this.#session.nodes.blockNext("all");
-  }
-
-  /** Applies the outcome of the query that ended the segment to the other nodes. */
-  queryEnded(isUndone: boolean): void {
-    if (this.#leftOpen.length === 0) return;
-    const { responses, nodeTransactions } = this.#session;
-    for (const link of this.#leftOpen) {
-      if (responses.links[link.id] !== link) continue;
-      if (isUndone && !link.skipping) nodeTransactions.fail(link);
-      this.#endOn(link);
-    }
-    this.#leftOpen = noLinks;
+    const isBlockElsewhere = transaction.isOpen && transaction.block.node !== primaryLink.id;
+    if (!primaryLink.inSegment || isBlockElsewhere || transaction.block.isMovable) this.close();
+    else this.syncOthers(primaryLink);
+    return responses.empty ? "joined" : "wait";
   }
 
   // ---------------------------------------------------------------- ending
 
-  #endOn(link: NodeLink): void {
-    sendSync(this.#session, link);
+  /** A Sync or Query was sent to `link`. */
+  endedOn(link: NodeLink): void {
+    this.syncOthers(link);
     link.leaveSegment();
-  }
-
-  /** The segment has been ended on these nodes. */
-  ended(links: readonly NodeLink[]): void {
-    for (const link of links) link.leaveSegment();
     this.number++;
-    this.#primaryWork = "nothing";
+    this.#hasRunOnPrimary = false;
     this.#standbyWork = "nothing";
-    this.endsTransaction = false;
-    this.#ranOnSeveral = false;
     this.#holds = "nothing";
     this.mayHaveSnapshot = false;
   }
 
-  /**
-   * Ends the segment with internal Syncs. `forQuery`: their error becomes the waiting Query's
-   * response.
-   */
-  close(forQuery = false): void {
-    const { responses, nodes, out } = this.#session;
-    const open = this.links;
-    for (const link of open) {
-      const visibility = forQuery && link === nodes.primaryLink ? "errors" : "nothing";
-      responses.expectInternal("Sync", link, undefined, visibility);
-      out.send(link, syncMessage);
+  /** Ends the segment on the other nodes. */
+  syncOthers(except: NodeLink): void {
+    for (const link of this.#session.responses.links) {
+      if (link === undefined || link === except || !link.inSegment) continue;
+      sendSync(this.#session, link);
+      link.leaveSegment();
     }
-    this.ended(open);
+  }
+
+  /** Ends the segment with internal Syncs. `forQuery`: an error becomes the waiting Query's response. */
+  close(forQuery = false): void {
+    this.#sync(forQuery ? "errors" : "nothing");
+  }
+
+  #sync(visibility: Visibility): void {
+    const { responses, out } = this.#session;
+    const link = this.mainLink;
+    if (link === undefined) return;
+    responses.expect("Sync", link, undefined, visibility);
+    out.send(link, syncMessage);
+    this.endedOn(link);
   }
 
   /**
@@ -352,41 +231,29 @@ export class Segment {
    * message failed, if the error is not pgpool's.
    */
   failQuery(link?: NodeLink): void {
-    const { responses, nodes, out } = this.#session;
-    const open = this.links;
     this.fail(link);
-    responses.expect("Sync", nodes.mainOf(open), open, undefined);
-    for (const each of open) out.send(each, syncMessage);
-    this.ended(open);
+    this.#sync("all");
   }
 
   /** Ends the segment without committing its work, as the client disconnects or its Query has failed. */
   abort(): void {
-    if (this.#primaryWork !== "nothing") this.fail();
+    if (this.#hasRunOnPrimary) this.fail();
     this.close();
   }
 
-  /** Aborts the segment on all its nodes other than `except`. */
-  fail(except?: NodeLink): void {
-    for (const link of this.links) {
-      if (link !== except && !link.skipping) this.#session.nodeTransactions.fail(link);
-    }
-  }
-
-  /**
-   * The server has read a Sync that COPY might have ignored. So the segment ends on the other nodes too.
-   */
-  syncOthers(links: readonly NodeLink[]): void {
-    for (const link of this.links) if (!links.includes(link)) this.#endOn(link);
+  /** Aborts the segment on the primary, unless it has failed there. A standby has nothing to undo. */
+  fail(failedOn?: NodeLink): void {
+    const { primaryLink: link } = this.#session;
+    if (link !== failedOn && link.inSegment && !link.skipping) sendAbort(this.#session, link);
   }
 
   /** Fails the segment with an error generated by pgpool. Requires that no response is pending. */
   reject(error: Uint8Array): true {
-    const { responses, nodes, transaction, nodeTransactions } = this.#session;
+    const { block, responses, transaction } = this.#session;
     responses.toClient(error);
     this.discardUntilSync();
     this.fail();
-    if (transaction.isOpen && !nodes.primaryLink.skipping) nodeTransactions.failOnPrimary();
+    if (transaction.isOpen) block.abort();
     return true;
   }
 
@@ -394,9 +261,9 @@ export class Segment {
 
   /** Sends Flush, since the server buffers responses until Sync. */
   flushPending(): void {
-    for (const link of this.links) {
-      if (link.queue.size > 0) this.#session.out.send(link, flushMessage);
-    }
+    const { out, responses } = this.#session;
+    for (const link of responses.links)
+      if (link?.inSegment && link.busy) out.send(link, flushMessage);
   }
 
   /**
@@ -407,8 +274,7 @@ export class Segment {
     if (this.#holds !== "locks") return;
     this.#holds = "nothing";
     for (const link of this.links) {
-      if (link === this.#session.nodes.primaryLink || link.skipping || link.status !== IDLE)
-        continue;
+      if (link === this.#session.primaryLink || link.skipping || link.status !== IDLE) continue;
       sendSync(this.#session, link); // the client's segment stays open
       if (this.#session.nodes.isPooled) link.leaveSegment();
     }

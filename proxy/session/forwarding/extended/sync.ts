@@ -1,71 +1,60 @@
-/** The client's Sync and Flush: chooses the nodes that get them. */
+/** The client's Sync and Flush: chooses the node that gets them. */
 
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionContext } from "../context.ts";
 
-/** Logs a message sent to these nodes, except those with a deferred BEGIN. */
-export function observe(
-  { observer, nodes }: SessionContext,
-  links: readonly NodeLink[],
-  statement: string,
-): void {
-  if (observer === undefined) return;
-  for (const link of nodes.begun(links)) observer.toNode(link.id, statement);
-}
-
-/** Whether a no-op Sync may have to wait for a new primary or a pooled connection. */
-function wouldWait(session: SessionContext): boolean {
-  const { ports, primaryLink, responses, transaction } = session;
-  if (!responses.empty || transaction.isOpen) return false;
-  if (primaryLink.lost || session.hasFailedBegin) return true;
+/** Whether a Sync without an open segment needs no server, or might have to wait for one. */
+function isLocal({ block, ports, primaryLink, responses }: SessionContext): boolean {
+  if (!responses.empty) return false;
+  if (block.isOffline || responses.isMidRequest) return true;
+  if (block.link !== undefined) return false;
   // A canceled statement leaves the wait queue only after the messages behind it are handled.
-  return ports.leases?.isFree(primaryLink.id) === true || ports.leases?.isWaiting === true;
+  return (
+    primaryLink.lost ||
+    ports.leases?.isFree(primaryLink.id) === true ||
+    ports.leases?.isWaiting === true
+  );
 }
 
-/** Ends the segment on its nodes. */
-export function sync(session: SessionContext, at: number, end: number): boolean {
-  const { segment } = session;
-  const open = segment.linksForSync;
+/** Ends the segment. `isLast`: no more input has arrived. */
+export function sync(session: SessionContext, at: number, end: number, isLast: boolean): boolean {
+  const { block, cache, copyIn, nodes, observer, out, responses, segment } = session;
+  const open = segment.mainLink;
   // When pgpool itself has sent the error, no node needs a Sync.
-  if (open.length === 0 && (segment.discarding || wouldWait(session))) {
+  if (open === undefined && (segment.discarding || isLocal(session))) {
     segment.onClientSync();
-    session.responses.sendReady();
+    responses.sendReady();
     return true;
   }
   segment.onClientSync();
-  const duringCopy = session.copyIn.mayRead;
-  if (duringCopy && session.copyIn.reading) {
-    observe(session, session.copyIn.links, "Sync");
-    session.out.forwardAll(session.copyIn.links, at, end);
+  if (copyIn.reading) {
+    if (copyIn.link !== undefined) observer?.toNode(copyIn.link.id, "Sync");
+    copyIn.forward(at, end);
     return true;
   }
-  const links = duringCopy
-    ? session.copyIn.links
-    : open.length === 0
-      ? session.nodes.primaryOnly
-      : open;
-  const main = session.nodes.mainOf(links);
-  const endsSegment = open.length > 0 && !duringCopy;
-  const maySend = endsSegment
-    ? session.nodes.maySync(links, main) || (links.length > 1 && segment.dependsOnPrimaryAlone)
-    : session.nodes.mayFollow(links, main, "nothing");
-  if (!maySend) return session.waitDrained();
-  if (endsSegment) session.nodes.deferred?.sync(links);
-  session.nodes.deferred?.onSync();
-  observe(session, links, "Sync");
-  const pending = session.responses.expect("Sync", main, links, undefined);
-  session.cache?.track(pending);
-  if (duringCopy) pending.isRead = "maybe";
-  session.out.forwardAll(links, at, end);
-  if (!duringCopy) session.cache?.checkOrphans(links);
-  if (segment.endsTransaction) session.nodes.blockNext();
-  if (duringCopy) return true;
-  segment.ended(links);
-  session.nodeTransactions.requestSent();
+  if (open === undefined && block.isOffline) return session.waitDrained();
+  const link = copyIn.link ?? open ?? block.link ?? session.primaryLink;
+  const endsSegment = open !== undefined && !copyIn.mayRead;
+  if (!(endsSegment ? nodes.maySync(link) : nodes.mayFollow(link))) return session.waitDrained();
+  observer?.toNode(link.id, "Sync");
+  const pending = responses.expect("Sync", link, undefined);
+  cache?.track(pending);
+  out.forward(link, at, end);
+  if (copyIn.mayRead) {
+    pending.isRead = "maybe";
+    return true;
+  }
+  cache?.checkOrphans(link);
+  segment.endedOn(link);
+  session.executions.onRequestSent(link, isLast);
   return true;
 }
 
-export function flush({ segment, nodes, out }: SessionContext, at: number, end: number): boolean {
-  out.forwardAll(segment.isOpen ? segment.links : nodes.primaryOnly, at, end);
+export function flush(
+  { block, segment, out, primaryLink }: SessionContext,
+  at: number,
+  end: number,
+): true {
+  if (segment.isOpen) for (const link of segment.links) out.forward(link, at, end);
+  else if (!block.isOffline) out.forward(block.link ?? primaryLink, at, end);
   return true;
 }

@@ -1,19 +1,13 @@
 /**
- * Handles lost server connections. A standby is dropped, and its pending reads are retried if
- * possible. If the primary is lost, `LostServer` responds for the rest of the transaction.
- * The session then moves to the new primary, unless session state was lost too.
+ * Handles lost server connections. Pending reads are retried if possible, and a block that can move
+ * continues elsewhere. If the primary is lost with another transaction, `LostServer` responds for the
+ * rest of it. The session then moves to the new primary, unless session state was lost too.
  */
+
 import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { errorResponse } from "../../../../core/wire/backend.ts";
 import type { SessionEnd } from "../../handler/ports.ts";
-import {
-  IDLE,
-  IN_TRANSACTION,
-  type NodeLink,
-  nullSink,
-  type PendingResponse,
-} from "../../protocol/pending_response.ts";
+import { type NodeLink, nullSink } from "../../protocol/pending_response.ts";
 import {
   fieldOf,
   isIdleTimeout,
@@ -23,14 +17,10 @@ import {
 import type { SessionContext } from "../context.ts";
 import { headOf } from "../responses/node_queue.ts";
 import type { LossResult } from "../responses/pending_queue.ts";
-import {
-  analysisOfPending,
-  followsPendingEnd,
-  isEndPending,
-} from "../responses/pending_statements.ts";
-import { connectionLost, isCompletedBegin, LostServer, standbyLost } from "./lost_server.ts";
+import { isEndPending } from "../responses/pending_statements.ts";
+import { skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
+import { connectionLost, LostServer, standbyLost } from "./lost_server.ts";
 import { retryAfterLoss } from "./read_retry.ts";
-import { DIVERGED } from "./retiring_nodes.ts";
 import { isServerFault } from "./standby_errors.ts";
 
 interface SessionOwner {
@@ -49,8 +39,6 @@ export class ConnectionLosses {
   #awaitingCheck: Map<NodeLink, string> = emptyMap;
   /** FATAL errors of standbys that do not terminate the session, such as recovery conflicts. */
   #faults: Map<NodeLink, Uint8Array> = emptyMap;
-  /** The loss of a standby that was idle in the current transaction. */
-  #unreported: { readonly error: Uint8Array; readonly hasAborted: boolean } | undefined;
   #lostServer: LostServer | undefined;
 
   constructor(session: SessionContext, owner: SessionOwner) {
@@ -58,12 +46,9 @@ export class ConnectionLosses {
     this.#owner = owner;
   }
 
-  /**
-   * Whether it is still unknown if one of these servers is going down or only this backend was
-   * terminated.
-   */
-  awaitsShutdownCheck(links: readonly NodeLink[]): boolean {
-    return this.#awaitingCheck.size > 0 && links.some((link) => this.#awaitingCheck.has(link));
+  /** Whether it is still unknown if this standby is going down or only its backend was terminated. */
+  awaitsShutdownCheck(link: NodeLink): boolean {
+    return this.#awaitingCheck.has(link);
   }
 
   /**
@@ -76,24 +61,21 @@ export class ConnectionLosses {
   }
 
   /**
-   * Handles a standby's FATAL error. A timeout terminates the session unless another server's timer
-   * applies. So does a statement error made fatal by exit_on_error.
+   * Handles a standby's FATAL error. A timeout of the block's server terminates the session. So does a statement error made fatal by exit_on_error.
    */
   onStandbyFatal(link: NodeLink, frame: Uint8Array): void {
-    const { ports, responses, stream, transaction } = this.#session;
+    const { block, ports, responses, stream } = this.#session;
     if (isIdleTimeout(frame)) {
       const isIdle = responses.empty && !stream.hasUnhandled && ports.isPaused !== true;
-      if (isIdle && this.endsAtTimeout(link)) this.shutdownError(link, frame);
+      if (isIdle && link === block.link) this.shutdownError(link, frame);
     } else if (isTransactionTimeout(frame)) {
-      const isReading = headOf(link)?.main === link;
-      if (isReading || (transaction.isOpen && this.#isSoleParticipant(link)))
-        this.shutdownError(link, frame);
+      if (link.busy || link === block.link) this.shutdownError(link, frame);
     } else if (isServerFault(frame)) {
       this.#faults = writableMap(this.#faults);
       this.#faults.set(link, frame.slice());
     } else {
       const pending = headOf(link);
-      if (pending?.main === link && pending.visibility !== "nothing")
+      if (pending !== undefined && pending.visibility !== "nothing")
         this.shutdownError(link, frame);
     }
   }
@@ -104,19 +86,6 @@ export class ConnectionLosses {
     const detail = "The transaction has committed on the primary, but can be lost in a failover.";
     this.shutdownError(link, errorResponse({ severity: "FATAL", code: "08007", message, detail }));
     this.terminate(link, message, false);
-  }
-
-  /** Whether idle_in_transaction_session_timeout on this standby ends the session. */
-  endsAtTimeout(link: NodeLink): boolean {
-    return !this.#session.cache?.cachesResults && this.#isSoleParticipant(link);
-  }
-
-  /** Whether no other node has the transaction. */
-  #isSoleParticipant(link: NodeLink): boolean {
-    const { nodes, responses } = this.#session;
-    const hasTransaction = (each: NodeLink | undefined) =>
-      each !== undefined && each.status !== IDLE && nodes.deferred?.has(each) !== true;
-    return !responses.links.some((each) => each !== link && hasTransaction(each));
   }
 
   /** The terminating connection was released. The session will acquire another. */
@@ -153,7 +122,6 @@ export class ConnectionLosses {
     session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (this.#shutdownErrors.has(link)) {
       session.responses.replace(link, nullSink);
-      link.markDiverged(); // its last status must not make the client's next transaction fail
       this.#awaitingCheck = writableMap(this.#awaitingCheck);
       this.#awaitingCheck.set(link, message);
       session.ports.servers.checkShutdown(link);
@@ -165,67 +133,29 @@ export class ConnectionLosses {
     const fatal = this.#faults.get(link) ?? this.#shutdownErrors.get(link);
     this.#faults.delete(link);
     this.#shutdownErrors.delete(link);
-    const { responses } = this.#session;
-    if (retryAfterLoss(this.#session, link, (fatal && fieldOf(fatal, "M")) ?? message)) {
-      responses.proceed();
-      return;
-    }
-    const hadSnapshot =
-      this.#session.router.snapshotNode === link.id && !isEndPending(responses, link);
+    const { block, responses } = this.#session;
     const error = standbyLost(link, message, fatal);
+    const isEnding = link === block.link && isEndPending(link);
+    block.onServerLost(link, error);
+    const isRetried = retryAfterLoss(
+      this.#session,
+      link,
+      (fatal && fieldOf(fatal, "M")) ?? message,
+    );
     const lost = responses.drop(link, error);
-    if (lost === "none" && (link.status !== IDLE || link.inSegment))
-      this.#unreported = { error, hasAborted: hadSnapshot && !this.#session.transaction.failed };
+    // Drivers send no ROLLBACK after a failed COMMIT.
+    if (lost !== "none" && isEnding) block.end();
     if (lost !== "none") this.#failTransaction(lost);
-    else if (hadSnapshot) this.#snapshotLost(error);
     responses.proceed();
-    this.#session.nodes.deferred?.onResponse();
-    this.#session.nodesChanged();
+    if (!isRetried) this.#session.nodesChanged();
   }
 
-  /**
-   * Returns the loss of a standby if this error, a missing portal or an aborted transaction, is its
-   * first visible consequence.
-   */
-  takeCause(pending: PendingResponse, error: Uint8Array): Uint8Array | undefined {
-    const loss = this.#unreported;
-    if (loss === undefined) return undefined;
-    const code = fieldOf(error, "C");
-    const isPortalLost =
-      code === "34000" && pending.kind !== "Query" && analysisOfPending(pending) !== undefined;
-    if (isPortalLost || loss.hasAborted) this.#unreported = undefined;
-    return isPortalLost || (loss.hasAborted && code === "25P02") ? loss.error : undefined;
-  }
-
-  onTransactionEnd(): void {
-    this.#unreported = undefined;
-  }
-
-  /** The node has failed where the primary has not. So the reads that it was sent meanwhile fail too. */
-  diverged(link: NodeLink): void {
-    const error = connectionLost("ERROR", link, DIVERGED);
-    const lost = this.#session.responses.failPending(link, error);
-    if (lost !== "none") this.#failTransaction(lost);
-  }
-
-  /** The node with the transaction's snapshot was lost while idle. */
-  #snapshotLost(error: Uint8Array): void {
-    const { primaryLink, nodeTransactions, router, transaction } = this.#session;
-    if (!primaryLink.inSegment) {
-      // The primary must reject the next statement, so that `takeCause` sees the error.
-      router.onError("primary", transaction.isOpen);
-      this.#failTransaction("none");
-    } else if (!primaryLink.skipping) nodeTransactions.failSegment(error);
-  }
-
-  /** A part of the transaction is lost, so it fails. */
+  /** The client receives an error for the loss. */
   #failTransaction(lost: LossResult): void {
-    const { primaryLink, transaction, segment } = this.#session;
+    const { block, segment, transaction } = this.#session;
     if (lost === "open") segment.discardUntilSync();
-    // The BEGIN may still be pending.
-    if (primaryLink.status === IN_TRANSACTION || transaction.status === "T")
-      this.#session.nodeTransactions.failOnPrimary();
-    // The segment is one implicit transaction, so its Sync must not commit a SET on the other nodes.
+    if (transaction.isOpen) block.abort();
+    // The segment is one implicit transaction, so its Sync must not commit work on the primary.
     else if (lost === "open") segment.fail();
   }
 
@@ -237,20 +167,17 @@ export class ConnectionLosses {
     session.ports.servers.dropped(link, message);
     const sentShutdownError = this.#shutdownErrors.has(link);
     const isReported = link.fatal && !sentShutdownError;
-    if (
-      isReported ||
-      session.stateLevel === "state" ||
-      session.nodeTransactions.hasUnknownSettings(link)
-    ) {
+    if (isReported || session.stateLevel === "state" || link.uninspected === "committed") {
       this.terminate(link, message, isReported);
       return;
     }
+    const { block, responses, transaction } = session;
+    // A statement that has fixed the block may have had effects that a crash does not undo.
+    const isRetried = block.isMovable && retryAfterLoss(session, link, message);
     const lostServer = new LostServer({
       link,
       reason: message,
-      hasBegun: () =>
-        session.transaction.status !== "I" || isCompletedBegin(session.responses.at(0)),
-      followsEnd: (pending) => followsPendingEnd(session.responses, pending),
+      hasBegun: () => transaction.status !== "I" && block.link === link,
       closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#deliverSynthetic(link, bytes),
       soon: (task) => session.ports.soon(task),
@@ -260,11 +187,13 @@ export class ConnectionLosses {
     session.stream.nodeDrained(); // the lost node may have caused the backpressure
     if (sentShutdownError) session.ports.servers.checkShutdown(link);
     else lostServer.begin();
+    if (isRetried) responses.proceed();
+    else if (responses.empty) block.onPrimaryLost();
   }
 
-  /** An error of the lost primary has made the session skip this statement. */
-  skipped(analysis: StatementAnalysis): void {
-    this.#lostServer?.skipped(analysis);
+  /** An error of the lost primary has made the session skip this message. */
+  skipped(message: Uint8Array): void {
+    this.#lostServer?.skipped(skippedBoundaryIn(message, this.#session.router));
   }
 
   #deliverSynthetic(link: NodeLink, bytes: Uint8Array): void {
@@ -274,7 +203,6 @@ export class ConnectionLosses {
       return;
     }
     this.#session.responses.receiveSynthetic(link, bytes);
-    this.#session.nodes.deferred?.onResponse();
   }
 
   /**

@@ -10,8 +10,17 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isRollbackTo } from "../../../../core/sql/analysis/transaction_end.ts";
 import { errorResponse, readyForQuery } from "../../../../core/wire/backend.ts";
-import { beginsTransaction, isSavepoint } from "../../protocol/effects.ts";
-import { rolledBack, transactionFailed } from "../../protocol/messages.ts";
+import { beginComplete, beginsTransaction, isSavepoint } from "../../protocol/effects.ts";
+import {
+  bindComplete,
+  closeComplete,
+  emptyDescription,
+  noData,
+  parseComplete,
+  rolledBack,
+  transactionFailed,
+} from "../../protocol/messages.ts";
+import type { ByteSink } from "../../protocol/pending_response.ts";
 import {
   endsRequest,
   IDLE,
@@ -20,15 +29,10 @@ import {
 } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
 import { commitOf, mayEnd, standaloneEnd } from "../../protocol/transaction_ends.ts";
+import { Prepared } from "../../statements/statements.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
 import { isQueryMarker } from "../responses/subjects.ts";
-import {
-  ackOf,
-  beginComplete,
-  EmulatedServer,
-  type EmulationOptions,
-  isStandaloneBegin,
-} from "../transactions/emulated_server.ts";
+import { boundaryOf } from "../transactions/skipped_boundaries.ts";
 
 /** The error for a client whose connection to a server was lost. */
 export function connectionLost(
@@ -56,18 +60,24 @@ export function standbyLost(
 
 const unknownOutcome = "The statement may have been executed. Check its outcome before retrying.";
 
-interface LossOptions extends EmulationOptions {
+interface LossOptions {
+  readonly link: NodeLink;
   readonly reason: string;
   /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
-  /** Whether a COMMIT or ROLLBACK before this message is still pending on another node. */
-  readonly followsEnd: (pending: PendingResponse) => boolean;
   /** Ends the open segment with an internal Sync. */
   readonly closeSegment: () => void;
+  /** Handles bytes as if they came from the server. */
+  readonly deliver: (bytes: Uint8Array) => void;
+  /** Runs a task when the session has finished its current work. */
+  readonly soon: (task: () => void) => void;
 }
 
-export class LostServer extends EmulatedServer {
+export class LostServer implements ByteSink {
   readonly #loss: LossOptions;
+  readonly link: NodeLink;
+  #isPaused = false;
+  #isScheduled = false;
   /**
    * The block that the current request opens. `begun`: its BEGIN succeeded, and no error followed.
    * `failed`: the BEGIN or a later message failed or was skipped.
@@ -87,28 +97,63 @@ export class LostServer extends EmulatedServer {
 
   /** Does not respond until `begin` is called. */
   constructor(options: LossOptions) {
-    super(options);
+    this.link = options.link;
     this.#loss = options;
     this.#hasUncommittedWork = options.link.inSegment;
   }
 
   begin(): void {
     if (this.#state === "waiting") this.#state = "unreported";
-    this.schedule();
+    this.#schedule();
+  }
+
+  send(): boolean {
+    this.#schedule();
+    return true;
+  }
+
+  pause(): void {
+    this.#isPaused = true;
+  }
+
+  resume(): void {
+    this.#isPaused = false;
+    this.#schedule();
+  }
+
+  /** Responds asynchronously, like a server, and never while the session is still sending. */
+  #schedule(): void {
+    if (this.#isScheduled) return;
+    this.#isScheduled = true;
+    this.#loss.soon(() => {
+      this.#isScheduled = false;
+      this.#respondAll();
+    });
+  }
+
+  #respondAll(): void {
+    const { link } = this;
+    const { queue } = link;
+    while (!this.#isPaused && link.buffered === undefined && link.sink === this) {
+      const pending = queue.peek();
+      const response = pending && this.#responseTo(pending);
+      if (response === undefined) return;
+      const before = queue.size;
+      this.#loss.deliver(response);
+      if (queue.size === before && queue.peek() === pending) return; // the session has ended
+    }
   }
 
   /** Records a statement skipped after an earlier error in its request. */
-  skipped(analysis: StatementAnalysis): void {
-    if (mayEnd(analysis)) this.#newBlock = "none";
-    else if (beginsTransaction(analysis)) this.#newBlock = "failed";
+  skipped(boundary: "begin" | "end" | undefined): void {
+    if (boundary !== undefined) this.#newBlock = boundary === "end" ? "none" : "failed";
   }
 
-  protected responseTo(pending: PendingResponse): Uint8Array | undefined {
+  #responseTo(pending: PendingResponse): Uint8Array | undefined {
     if (this.#state === "waiting") return undefined;
     if (this.#inTransaction === undefined) {
       this.#inTransaction = this.link.status !== IDLE;
-      if (!this.#inTransaction && this.#loss.hasBegun())
-        this.#newBlock = this.#loss.followsEnd(pending) ? "failed" : "begun";
+      if (!this.#inTransaction && this.#loss.hasBegun()) this.#newBlock = "begun";
     }
     return this.#respond(pending);
   }
@@ -153,7 +198,7 @@ export class LostServer extends EmulatedServer {
   }
 
   #opensBlock(pending: PendingResponse): boolean {
-    return !this.#inTransaction && !pending.failed && isStandaloneBegin(analysisOfPending(pending));
+    return !this.#inTransaction && !pending.failed && isBeginOnly(analysisOfPending(pending));
   }
 
   /** Whether the client's next messages do nothing but execute a COMMIT or ROLLBACK. */
@@ -253,7 +298,7 @@ export class LostServer extends EmulatedServer {
       // The Execute of a statement may still come while its segment is open.
       const mayRun = pending.kind === "Query" || pending.kind === "Execute" || this.link.inSegment;
       if (analysis !== undefined && mayRun) {
-        this.skipped(analysis);
+        this.skipped(boundaryOf(analysis));
         this.#mayHaveEnded ||= mayEnd(analysis);
       }
     }
@@ -270,14 +315,14 @@ export class LostServer extends EmulatedServer {
   }
 }
 
-/**
- * Whether the lost primary executed this BEGIN. The session records it only after the other nodes
- * respond.
- */
-export function isCompletedBegin(pending: PendingResponse | undefined): boolean {
-  if (pending?.kind !== "Execute" || pending.interrupted || pending.failed) return false;
-  const analysis = analysisOfPending(pending);
-  return analysis !== undefined && beginsTransaction(analysis);
+const isBeginOnly = (analysis: StatementAnalysis | undefined): boolean =>
+  analysis !== undefined && beginsTransaction(analysis) && !analysis.multiStatement;
+
+/** The success response to a Parse, Bind, Describe or Close. Describe reports no columns. */
+function ackOf({ kind, subject }: PendingResponse): Uint8Array {
+  if (kind === "Describe") return subject instanceof Prepared ? emptyDescription : noData;
+  if (kind === "Close") return closeComplete;
+  return kind === "Parse" ? parseComplete : bindComplete;
 }
 
 /** How the statement ends the transaction, if it does only that. */

@@ -1,20 +1,17 @@
-/** Moves a session to another primary or to a new connection. Both happen between transactions only. */
+/** Moves a session to another primary or to a new connection. The old one must have no transaction. */
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionContext } from "../context.ts";
-import type { NodeSettings } from "../settings/node_settings.ts";
-
-interface MovingSession extends SessionContext {
-  readonly settings: NodeSettings | undefined;
-}
 
 /** Changes to the new primary, if there is one. Without a connection to it the session's next statement waits for one. */
-export function followPrimary(session: MovingSession): void {
+export function followPrimary(session: SessionContext): void {
   const { router, responses, primaryLink: from } = session;
   const { primary } = router;
-  if (primary === undefined || session.transaction.isOpen || (from.inSegment && !from.lost)) return;
+  if (primary === undefined || (from.inSegment && !from.lost)) return;
+  if (session.transaction.isOpen && !session.block.isMovable) return;
+  if (session.transaction.isOpen && session.block.link === from) return;
   const link = responses.links[primary];
-  const mismatch = link?.lost === false ? settingsMismatch(session, primary) : undefined;
+  const mismatch = link?.lost === false ? settingsMismatch(session, link) : undefined;
   if (link !== undefined && mismatch !== undefined) {
     if (link !== from) session.nodeLost(from, newPrimaryReason(primary));
     link.awaitsFunctionCheck = mismatch === "function_calls";
@@ -37,7 +34,7 @@ export function followPrimary(session: MovingSession): void {
  * Resumes the waiting message. Inspects the old primary's settings first, or a client with an
  * endless pipeline would keep writing to it.
  */
-export function inspectBeforeSwitch(session: MovingSession, client: { onIdle(): void }): void {
+export function inspectBeforeSwitch(session: SessionContext, client: { onIdle(): void }): void {
   const { nodes, ports, primaryLink, responses, router } = session;
   if (!nodes.awaitsInspection || !primaryLink.isQuiescent || router.primary === primaryLink.id) {
     client.onIdle();
@@ -60,13 +57,13 @@ const mismatchReasons = {
  * the effects of functions.
  */
 function settingsMismatch(
-  session: MovingSession,
-  node: NodeId,
+  session: SessionContext,
+  link: NodeLink,
 ): keyof typeof mismatchReasons | undefined {
   const { settings, router, nodes, primaryLink } = session;
-  if (settings?.areOn(node) === false) return "missed_set";
+  if (!settings.areAllOn(link)) return "missed_set";
   const hasCalled = router.session.executedFunctions.size > 0 && !nodes.isPooled;
-  return hasCalled && node !== primaryLink.id ? "function_calls" : undefined;
+  return hasCalled && link !== primaryLink ? "function_calls" : undefined;
 }
 
 const newPrimaryReason = (node: NodeId): string => `DB node ${node} is now the primary`;
@@ -75,12 +72,11 @@ const newPrimaryReason = (node: NodeId): string => `DB node ${node} is now the p
  * Whether the session must leave a former primary that still works, so that clients never write to
  * two servers.
  */
-function mustSwitch({ primaryLink: from, router, stateLevel, settings }: MovingSession): boolean {
+function mustSwitch({ primaryLink: from, router, stateLevel, settings }: SessionContext): boolean {
   if (from.connection !== "open" || !from.isQuiescent || from.uninspected !== "nothing")
     return false;
   // A standby rejects writes, so the session may stay if moving would lose state.
-  const areKnown =
-    settings?.statements !== undefined && router.session.executedFunctions.size === 0;
+  const areKnown = settings.statements !== undefined && router.session.executedFunctions.size === 0;
   const losesNothing = stateLevel === "nothing" || (stateLevel === "settings" && areKnown);
   return !router.replaysWal || (losesNothing && router.cluster.primary !== undefined);
 }
@@ -89,13 +85,12 @@ function mustSwitch({ primaryLink: from, router, stateLevel, settings }: MovingS
  * Attaches a new connection that already has the session's settings. Requires that no response is
  * pending.
  */
-export function adopt(session: MovingSession, id: NodeId, sink: ByteSink): NodeLink {
+export function adopt(session: SessionContext, id: NodeId, sink: ByteSink): NodeLink {
   const { responses, router, cache } = session;
   const before = responses.links[id];
   if (before !== undefined) responses.drop(before);
   const link = responses.attach(id, sink);
-  if (session.settings !== undefined) link.markDirty(); // the next client must not find these settings
-  session.settings?.onConnected(id);
+  session.settings.onConnected(link);
   router.onNodeReconnected(id);
   cache?.onConnected(link);
   if (before === responses.primaryLink) setPrimary(session, link);

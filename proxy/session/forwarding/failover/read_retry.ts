@@ -1,63 +1,88 @@
 /**
- * Retries reads that failed on a standby, if the client has received no part of the response. The
- * pending messages are undone as if the server had skipped them, and are read again from
- * `RetryBuffer`. Routing then selects the primary.
+ * Retries requests of which the client has received no response: reads that failed on a standby, and
+ * statements that pgpool has evicted. The pending messages are undone as if the server had skipped
+ * them, and are read again from `RetryBuffer`. A transaction block is replayed.
  */
-import {
-  endsRequest,
-  IDLE,
-  type NodeLink,
-  type PendingResponse,
-} from "../../protocol/pending_response.ts";
+
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { endsRequest } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
 import { Closing } from "../../statements/client_names.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import { sendClose, sendSync } from "../internal_queries/internal_sends.ts";
 import { executedAnalysis } from "../responses/pending_statements.ts";
-import { ClientNameParse, isQueryMarker } from "../responses/subjects.ts";
+import { ClientNameParse, isQueryMarker, MOVE, REPLAY } from "../responses/subjects.ts";
+import { maySucceedOnPrimary, requiresPrimary } from "./standby_errors.ts";
 
 /** Returns whether the requests will be retried. `Responses.proceed` must follow. */
 export function retryAfterLoss(session: SessionContext, link: NodeLink, cause: string): boolean {
   const requests = retryableRequests(session, link);
   if (requests === undefined) return false;
   session.responses.skipPending(link);
-  session.responses.drop(link);
+  link.markDisconnected();
+  link.leaveSegment();
   session.ports.recorder.onRetry?.(link, cause);
-  replay(session, link, requests);
+  requeue(session, link, requests);
+  // Without a primary, another standby may serve the read.
+  session.router.session.isRetrying = !session.primaryLink.lost;
   return true;
 }
 
-/** Like `retryAfterLoss`, but keeps the connection and discards its remaining responses. */
-export function retryAfterError(
+/** Retries a read on the primary if that may not have this error. Returns whether it does. */
+export function retryOnPrimary(
   session: SessionContext,
   link: NodeLink,
   error: Uint8Array,
 ): boolean {
-  const { ports, primaryLink, responses } = session;
-  const requests = primaryLink.lost ? undefined : retryableRequests(session, link);
-  if (requests === undefined) return false;
-  responses.splitBatch();
-  const pending = [...link.queue];
-  if (!pending.every(canUndo)) return false;
-  responses.skipPending(link);
-  // An internal Sync hides all messages up to a ReadyForQuery.
-  for (const each of pending) if (endsRequest(each)) responses.expectInternal("Sync", link);
-  const closed = pending.filter((each) => evictStatement(session, link, each));
-  if (link.inSegment) sendSync(session, link);
-  for (const { subject } of closed) sendClose(session, link, (subject as Prepared | Closing).name);
-  if (closed.length > 0) sendSync(session, link);
+  const { block, ports, primaryLink, router } = session;
+  // On the primary, only the read-only transaction of a lazy block can be the cause.
+  const mayDiffer =
+    link === primaryLink
+      ? block.isLazy && fieldOf(error, "C") === "25006"
+      : maySucceedOnPrimary(error);
+  if (!mayDiffer) return false;
+  if (requiresPrimary(error)) router.suspectExternalDdl();
+  if (primaryLink.lost || !retryAfterError(session, link)) return false;
   // The message may quote parameter values.
   ports.recorder.onRetry?.(link, `SQLSTATE ${fieldOf(error, "C")}`);
-  replay(session, link, requests);
+  router.session.isRetrying = true;
   return true;
 }
 
-/** The client messages pending on the standby. Empty if a stalled message awaits internal ones. */
+/** Keeps the connection, and discards its remaining responses, which start with or contain an error. */
+export function retryAfterError(session: SessionContext, link: NodeLink): boolean {
+  const { responses } = session;
+  const requests = undoableRequests(session, link);
+  if (requests === undefined) return false;
+  const pending = [...link.queue];
+  responses.skipPending(link);
+  // After a failed replay the server skips to a Sync, even past a Query.
+  const firstSync = pending.findIndex(({ kind }) => kind === "Sync");
+  const isSkipping = pending[0]?.subject === REPLAY;
+  const answered = isSkipping ? pending.slice(firstSync < 0 ? pending.length : firstSync) : pending;
+  // An internal Sync hides all messages up to a ReadyForQuery.
+  for (const each of answered) if (endsRequest(each)) responses.expectInternal("Sync", link, MOVE);
+  const closed = pending.filter((each) => evictStatement(session, link, each));
+  if (link.inSegment || (isSkipping && firstSync < 0)) sendSync(session, link);
+  for (const { subject } of closed) sendClose(session, link, (subject as Prepared | Closing).name);
+  if (closed.length > 0) sendSync(session, link);
+  requeue(session, link, requests);
+  return true;
+}
+
+/** Like `retryableRequests`, for a connection that stays in use. */
+export function undoableRequests(session: SessionContext, link: NodeLink): Uint8Array | undefined {
+  const requests = retryableRequests(session, link);
+  if (requests !== undefined) session.responses.splitBatch();
+  return [...link.queue].every(canUndo) ? requests : undefined;
+}
+
+/** The client messages pending on this node. Empty if a stalled message awaits internal ones. */
 function retryableRequests(session: SessionContext, link: NodeLink): Uint8Array | undefined {
-  const { responses, retryBuffer, segment, stream, transaction } = session;
-  if (responses.isMidRequest || !responses.isOnlyPendingOn(link)) return undefined;
-  if (transaction.isOpen || transaction.status !== "I" || link.status !== IDLE) return undefined;
+  const { block, responses, retryBuffer, segment, stream } = session;
+  if (responses.isMidRequest || !responses.isOnlyPendingOn(link) || !block.mayUndoOn(link))
+    return undefined;
   if (link.skipping || segment.discarding || stream.isMidMessage || stream.isReading)
     return undefined;
   if ([...link.queue].every(({ visibility }) => visibility === "nothing")) return undefined;
@@ -74,7 +99,7 @@ function canUndo(pending: PendingResponse): boolean {
 }
 
 /**
- * The standby may or may not run this message, so its statement is no longer used there. Returns
+ * The server may or may not run this message, so its statement is no longer used there. Returns
  * whether the name must also be closed.
  */
 function evictStatement(
@@ -90,12 +115,11 @@ function evictStatement(
   return subject.name !== "" && subject.shared === undefined;
 }
 
-function replay(session: SessionContext, link: NodeLink, requests: Uint8Array): void {
-  const { primaryLink, retryBuffer, router, segment, stream } = session;
-  segment.ended(link.asList);
+function requeue(session: SessionContext, link: NodeLink, requests: Uint8Array): void {
+  const { block, retryBuffer, router, segment, stream } = session;
+  segment.endedOn(link);
+  block.undoOn(link);
   retryBuffer.invalidate();
   router.stateless.invalidate();
-  // Without a primary, another standby may serve the read.
-  router.session.isRetrying = !primaryLink.lost;
   if (requests.length > 0) stream.unshift(requests);
 }

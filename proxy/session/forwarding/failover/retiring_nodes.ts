@@ -1,21 +1,8 @@
 /** Closes connections that the session no longer needs, once they have no pending responses. */
 
 import { isLive } from "../../../../core/base/state.ts";
-import { IDLE, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
-import { Prepared } from "../../statements/statements.ts";
+import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { SessionContext } from "../context.ts";
-import { analysisOfPending } from "../responses/pending_statements.ts";
-import { subjectOf } from "../responses/subjects.ts";
-
-export const DIVERGED = "its response differs from the main node's";
-
-/** Whether the message leaves no state after its transaction, so that the node can stay in use. */
-export function leavesNoState(pending: PendingResponse): boolean {
-  const { kind } = pending;
-  const subject = subjectOf(pending);
-  if (kind === "Parse" && !(subject instanceof Prepared && subject.name === "")) return false;
-  return kind === "Sync" || analysisOfPending(pending)?.isStateless === true;
-}
 
 type Retiring = { readonly link: NodeLink; readonly reason: string; readonly graceful?: boolean };
 
@@ -25,11 +12,6 @@ export class RetiringNodes {
 
   constructor(session: SessionContext) {
     this.#session = session;
-  }
-
-  /** The node failed where the main node did not, so later reads there could differ. */
-  diverged(link: NodeLink): void {
-    this.#retiring.push({ link, reason: DIVERGED });
   }
 
   /** An operator has detached a node, which may finish what it is doing for this session. */
@@ -68,8 +50,7 @@ export class RetiringNodes {
         this.#retiring.push(retiring);
         continue;
       }
-      // The transaction must fail when its snapshot is lost.
-      if (link === session.primaryLink || link.id === session.router.snapshotNode) {
+      if (link === session.primaryLink || link === session.block.link) {
         session.nodeLost(link, reason);
         continue;
       }

@@ -1,5 +1,5 @@
 /**
- * Buffers requests pending on a standby, to retry them on the primary if it fails. The bytes
+ * Buffers the pending requests, to send them again if their server fails or they are evicted. The bytes
  * are copied because receive buffers are reused.
  */
 import { FRONTEND } from "../../../../core/wire/codes.ts";
@@ -37,13 +37,13 @@ export class RetryBuffer {
     this.#isComplete = false;
   }
 
-  /** The messages at [at, to) were sent. */
-  add(bytes: Uint8Array, at: number, to: number): void {
+  /** The messages at [at, to) were sent. Those for the primary are rarely retried, so only short ones are kept. */
+  add(bytes: Uint8Array, at: number, to: number, isForPrimary: boolean): void {
     if (!this.#isComplete) return;
     const from = Math.max(at, this.#from);
     this.#from = 0;
     const size = this.#size + to - from;
-    if (size > SIZE_MAX) {
+    if (size > (isForPrimary ? RETAINED_SIZE_MAX : SIZE_MAX)) {
       this.#isComplete = false;
       return;
     }

@@ -35,13 +35,17 @@ export function requiresPrimary(error: Uint8Array): boolean {
   return code === "25006" || (code === "55000" && routine !== "MarkPortalActive");
 }
 
-/** Whether the statement may depend on DDL that the standby has not replayed. */
+/** Whether the statement may depend on DDL that the standby has not replayed, such as a new enum value or role. */
 const mayBeReplayLag = (error: Uint8Array): boolean =>
-  notReplayedCodes.test(fieldOf(error, "C") ?? "") || fieldOf(error, "R") === "enum_in";
+  notReplayedCodes.test(fieldOf(error, "C") ?? "") ||
+  ["enum_in", "call_string_check_hook"].includes(fieldOf(error, "R") ?? "");
+
+export const maySucceedOnPrimary = (error: Uint8Array): boolean =>
+  isServerFault(error) || requiresPrimary(error) || mayBeReplayLag(error);
 
 export type ResponsePreview =
-  /** The request failed with this error, and may succeed on the primary. */
-  | { readonly kind: "retryable"; readonly error: Uint8Array }
+  /** The request failed with this error. */
+  | { readonly kind: "error"; readonly error: Uint8Array }
   /** The message at this offset announces that the server will close the connection. */
   | { readonly kind: "terminating"; readonly at: number }
   /** No row has arrived, and the last message is incomplete until offset `end`. */
@@ -66,8 +70,7 @@ export function previewResponse(bytes: Uint8Array, from: number): ResponsePrevie
     if (type !== BACKEND.ErrorResponse) continue;
     const error = bytes.subarray(at, end);
     if (isFatal(error)) return isServerFault(error) ? { kind: "terminating", at } : undefined;
-    const isRetryable = isServerFault(error) || requiresPrimary(error) || mayBeReplayLag(error);
-    return isRetryable ? { kind: "retryable", error } : undefined;
+    return { kind: "error", error };
   }
   return undefined;
 }

@@ -9,7 +9,7 @@
  */
 
 import type { SessionFence } from "../../../routing/freshness.ts";
-import { isOnBoth, isOnNeither, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
+import { isolationIn, NO_TRANSACTION, placeIn, type Stage } from "../../../routing/stage.ts";
 import type { CallTracker } from "../../handler/ports.ts";
 import {
   type ByteSink,
@@ -21,13 +21,14 @@ import { isSuccessResponse, stripDeferredBegin } from "../../protocol/success_re
 import { areCurrent } from "../../router/route_cache.ts";
 import type { StatementPolicies } from "../../statements/statement_policies.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
-import type { DeliveryMode } from "./delivery.ts";
+import { afterBegin } from "../../statements/statement_sharing.ts";
+import { readOnlyBegin } from "../transactions/block_log.ts";
+import type { CachedBegin } from "./cached_begin.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
-import type { FastPathRoute, FastPathRoutes } from "./fast_path_routes.ts";
-import { FastPathTransaction, FirstResponse } from "./fast_path_transaction.ts";
+import type { DeliveryMode, FastPathRoute, FastPathRoutes } from "./fast_path_routes.ts";
+import { FastPathTransaction } from "./fast_path_transaction.ts";
 import { PipelinedBeginResponses } from "./pipelined_begin.ts";
-import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 type ImplicitCode = { readonly readsChangeState: boolean };
 
@@ -63,7 +64,8 @@ export class FastPath {
   #unnamedRoute: FastPathRoute | undefined;
   /** Created lazily. */
   #transaction: FastPathTransaction | undefined;
-  #firstResponse: FirstResponse | undefined;
+  /** Whether a deferred BEGIN has been sent in this epoch. */
+  #hasReplayed = false;
   /** Set if the request follows a pipelined BEGIN. */
   #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
@@ -115,19 +117,9 @@ export class FastPath {
     return this.#stage !== NO_TRANSACTION;
   }
 
-  /** Whether the BEGIN is still deferred on all nodes and no statement is waiting. */
+  /** Whether the BEGIN is still deferred and no statement is waiting. */
   get hasOnlyBegun(): boolean {
-    return this.isIdle && isOnNeither(this.#stage);
-  }
-
-  /** Whether two servers have that transaction, or will have it after the present request. */
-  get isOnBoth(): boolean {
-    return isOnBoth(this.#stage) || (this.#last !== undefined && isOnBoth(this.#last.next));
-  }
-
-  /** Whether the last request has gone to two nodes. */
-  get wasSentToBoth(): boolean {
-    return this.#mode === "both";
+    return this.isIdle && this.inTransaction && placeIn(this.#stage) === "nowhere";
   }
 
   /** Returns false to fall back to the general path. */
@@ -158,8 +150,8 @@ export class FastPath {
   }
 
   /** Under a fence, only reads outside a transaction have routes to a standby. */
-  #fenceOf({ role }: FastPathRoute): SessionFence | undefined {
-    return role === "reader" ? this.#fence : undefined;
+  #fenceOf({ isOnPrimary }: FastPathRoute): SessionFence | undefined {
+    return isOnPrimary ? undefined : this.#fence;
   }
 
   #forwardFenced(
@@ -212,15 +204,11 @@ export class FastPath {
     if (cached === undefined || route === undefined || route.next === NO_TRANSACTION) return false;
     if (!this.#isValid(pipelined.cached, begin) || !this.#isValid(cached, route)) return false;
     const isDeferred = begin.mode === "deferred";
-    if (isDeferred && !this.#host.mayDeferBegin(begin)) return false;
+    if (isDeferred && !this.#host.mayDeferBegin(pipelined.cached)) return false;
     const hasPolicy = this.#policies.isActive;
     if (hasPolicy && !this.#host.admits(pipelined.cached, pipelined.request, 0)) return false;
     if (hasPolicy && !this.#host.admits(cached, request, 1)) return false;
-    const responses = new PipelinedBeginResponses(
-      pipelined,
-      route.link,
-      isDeferred ? [] : begin.links,
-    );
+    const responses = new PipelinedBeginResponses(pipelined, isDeferred);
     this.#pendingBegin = { begin, responses };
     const isForwarded = this.#forward(cached, route, request);
     if (!isForwarded) this.#pendingBegin = undefined;
@@ -235,12 +223,7 @@ export class FastPath {
   }
 
   #forward(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): boolean {
-    const { mode } = route;
-    if (mode !== "alone" && mode !== "after_begin") {
-      const boundary = cached.boundaryOf(bytes);
-      if (boundary === undefined) return false;
-      if (mode === "deferred") return this.#deferBegin(cached, route, boundary);
-    }
+    if (route.mode === "deferred") return this.#deferBegin(cached, route, bytes);
     route.node.beforeStatement?.(cached.analysis, cached.sql, route.stage === NO_TRANSACTION);
     const isAcquired = this.#implicitCode === undefined || this.#acquire(route);
     if (isAcquired && !this.#hasStatements(cached, route)) return false;
@@ -258,8 +241,9 @@ export class FastPath {
     return true;
   }
 
-  #deferBegin(cached: FastPathRequest, route: FastPathRoute, begin: TransactionBoundary): boolean {
-    if (!this.#host.mayDeferBegin(route)) return false;
+  #deferBegin(cached: FastPathRequest, route: FastPathRoute, bytes: Uint8Array): boolean {
+    const begin = cached.beginOf(bytes);
+    if (begin === undefined || !this.#host.mayDeferBegin(cached)) return false;
     this.#last = route;
     this.#onDeferredBegin(cached, route, begin, false);
     this.#tracker?.onFastPath({ sql: begin.sql, analysis: cached.analysis, parse: cached.parse });
@@ -270,7 +254,7 @@ export class FastPath {
   #onDeferredBegin(
     cached: FastPathRequest,
     route: FastPathRoute,
-    begin: TransactionBoundary,
+    begin: CachedBegin,
     isFollowed: boolean,
   ) {
     this.#host.onDeferredBegin(begin, isFollowed);
@@ -301,16 +285,16 @@ export class FastPath {
     return cached.named === undefined || this.#mayBind(cached, route);
   }
 
-  /** Whether the name in the Bind still stands for the same statement, which the nodes may have. */
-  #mayBind(cached: FastPathRequest, { links }: FastPathRoute): boolean {
+  /** Whether the name in the Bind still stands for the same statement, which the node has. */
+  #mayBind(cached: FastPathRequest, { link }: FastPathRoute): boolean {
     if (cached.epoch !== this.#epoch) {
       if (!this.#host.isNameCurrent(cached)) return false;
       cached.epoch = this.#epoch;
       cached.checkedOn = undefined;
     }
-    if (cached.checkedOn === links || cached.renaming !== undefined) return true;
-    if (cached.named?.isOnAll(links) !== true) return false;
-    cached.checkedOn = links;
+    if (cached.checkedOn === link || cached.renaming !== undefined) return true;
+    if (cached.named?.isOn(link) !== true) return false;
+    cached.checkedOn = link;
     return true;
   }
 
@@ -340,12 +324,12 @@ export class FastPath {
     return true;
   }
 
-  /** Whether the pooled connections have the request's prepared statements. */
-  #hasStatements(cached: FastPathRequest, { link, other }: FastPathRoute): boolean {
+  /** Whether the pooled connection has the request's prepared statements. */
+  #hasStatements(cached: FastPathRequest, { link }: FastPathRoute): boolean {
     const responses = this.#pendingBegin?.responses;
     if (responses?.isDeferred === false && !this.#has(responses.pipelined.cached, link))
       return false;
-    return this.#has(cached, link) && (other === undefined || this.#has(cached, other));
+    return this.#has(cached, link);
   }
 
   #has(cached: FastPathRequest, link: NodeLink): boolean {
@@ -364,7 +348,7 @@ export class FastPath {
     const isWritable =
       route.mode === "alone"
         ? this.#sendStatement(route, bytes, pendingBegin?.responses.requestStart)
-        : this.#deliver(route, request, bytes);
+        : this.#sendAfterBegin(route, bytes);
     if (isWritable && isBeginWritable) return;
     this.catchUp();
     this.#host.applyBackpressure("node");
@@ -383,14 +367,12 @@ export class FastPath {
 
   /** Sends the BEGIN that precedes the route's last request. Returns false on backpressure. */
   #sendBegin({ begin, responses }: PendingBegin, route: FastPathRoute): boolean {
-    const { pipelined, other } = responses;
+    const { pipelined } = responses;
     const { cached, request } = pipelined;
     begin.cached = cached;
     begin.store(request, cached);
     this.#onSent(begin, request);
-    const otherRole = route.role === "primary" ? "reader" : "primary";
-    const isWritable = other?.sink.send(pipelined.messagesFor(otherRole, false)) !== false;
-    return route.node.send(pipelined.messagesFor(route.role, true)) && isWritable;
+    return route.node.send(pipelined.renamed);
   }
 
   #onSent(route: FastPathRoute, request: Uint8Array): void {
@@ -403,7 +385,7 @@ export class FastPath {
       if (implicitCode && (!cached.isRead || implicitCode.readsChangeState))
         this.#host.recordOnLease(route, request);
     }
-    if (link !== this.#link || this.#mode === "both") this.#sentElsewhere = this.#sent;
+    if (link !== this.#link) this.#sentElsewhere = this.#sent;
     this.#recordRequest(route);
     this.#sent = route;
     this.#link = link;
@@ -418,50 +400,33 @@ export class FastPath {
     this.#unnamedRoute = route;
   }
 
-  /** Sends `bytes` for the client's `request`. Returns false on backpressure. */
-  #deliver(route: FastPathRoute, request: Uint8Array, bytes: Uint8Array): boolean {
-    const { cached, node, other, role, mode } = route;
-    const begin = mode === "after_begin" ? this.#transaction?.deferredBegin : undefined;
-    let isWritable = begin === undefined || node.send(begin.withoutSync(role));
-    if (!this.#sendStatement(route, bytes, begin && "after_begin")) isWritable = false;
-    if (other === undefined) return isWritable;
-    return other.sink.send(cached.boundaryOf(request)?.forStandby ?? bytes) && isWritable;
+  /** Returns false on backpressure. */
+  #sendAfterBegin(route: FastPathRoute, bytes: Uint8Array): boolean {
+    const { replay } = this.#transaction?.deferredBegin as CachedBegin;
+    const isWritable = route.node.send(
+      route.isOnPrimary ? replay : readOnlyBegin(isolationIn(route.stage)),
+    );
+    this.#hasReplayed = true;
+    return this.#sendStatement(route, bytes, afterBegin) && isWritable;
   }
 
   /** Returns false to fall back to the general path. */
   fromNode(link: NodeLink, bytes: Uint8Array): boolean {
-    if (this.#state !== "sent") return false;
-    if (this.#pendingBegin !== undefined)
-      return this.#receiveAfterBegin(this.#pendingBegin, link, bytes);
+    if (this.#state !== "sent" || link !== this.#link) return false;
+    if (this.#pendingBegin !== undefined) return this.#receiveAfterBegin(this.#pendingBegin, bytes);
     const isOpen = this.#next !== NO_TRANSACTION;
     if (!isSuccessResponse(bytes, isOpen ? IN_TRANSACTION : IDLE)) return false;
-    if (this.#mode === "both") return this.#fromOneOfBoth(link, bytes);
+
     const response = this.#mode === "after_begin" ? stripDeferredBegin(bytes) : bytes;
-    if (link !== this.#link || response === undefined) return false;
+    if (response === undefined) return false;
     if (isOpen || this.#stage !== NO_TRANSACTION)
       this.#recordTransaction(this.#last as FastPathRoute);
     this.#respond(response);
     return true;
   }
 
-  /** Forwards the response once both nodes have sent it. */
-  #fromOneOfBoth(link: NodeLink, response: Uint8Array): boolean {
-    const last = this.#last as FastPathRoute;
-    if (link !== last.link && link !== last.other) return false;
-    this.#firstResponse ??= new FirstResponse();
-    if (this.#firstResponse.from === undefined) return this.#firstResponse.store(link, response);
-    if (!this.#firstResponse.isConfirmedBy(link, response)) return false;
-    this.#recordTransaction(last);
-    this.#respond(response);
-    return true;
-  }
-
-  #receiveAfterBegin(
-    { begin, responses }: PendingBegin,
-    link: NodeLink,
-    bytes: Uint8Array,
-  ): boolean {
-    const response = responses.receive(link, bytes);
+  #receiveAfterBegin({ begin, responses }: PendingBegin, bytes: Uint8Array): boolean {
+    const response = responses.receive(bytes);
     if (response === "incomplete") this.#ackBeginIfReady();
     if (typeof response === "string") return response === "incomplete";
     this.#pendingBegin = undefined;
@@ -487,10 +452,8 @@ export class FastPath {
 
   /** The last request of this route has begun, continued or ended a transaction. */
   #recordTransaction(route: FastPathRoute): FastPathTransaction {
-    const { stage, next } = route;
-    if (stage === NO_TRANSACTION || next === NO_TRANSACTION)
-      for (const link of route.links)
-        link.assumeStatus(next === NO_TRANSACTION ? IDLE : IN_TRANSACTION);
+    const { link, mode, next } = route;
+    if (mode !== "deferred") link.assumeStatus(next === NO_TRANSACTION ? IDLE : IN_TRANSACTION);
     this.#stage = next;
     this.#transaction ??= new FastPathTransaction();
     this.#transaction.succeeded(route);
@@ -529,13 +492,11 @@ export class FastPath {
       this.#host.applyBackpressure("client");
   }
 
-  /** Applies the queued or in-flight request and its responses so far. */
+  /** Applies the queued or in-flight  request. */
   #replayRequest(last: FastPathRoute, state: State): void {
     const host = this.#host;
     if (state === "waiting") host.stall(last.request);
     if (state === "sent") host.expect(last);
-    const first = this.#firstResponse;
-    if (first?.from !== undefined) host.receive(first.from, first.take());
   }
 
   /** Like `#replayRequest`, with a BEGIN that is not deferred. */
@@ -544,18 +505,19 @@ export class FastPath {
     if (state === "waiting")
       host.stall(Buffer.concat([responses.pipelined.messages, last.request]));
     else host.expectAfterBegin(begin, last);
-    responses.replay((link, response) => host.receive(link, response));
+    if (responses.hasBegun) host.receive(last.link, new Uint8Array(responses.pipelined.response));
   }
 
   /** Applies the open transaction and the unnamed statement. `running` is still pending. */
   #replayCompleted(running: FastPathRequest | undefined): void {
     const host = this.#host;
     const transaction = this.inTransaction ? this.#transaction : undefined;
-    const [stage, unnamed] = [this.#stage, this.#unnamed];
+    const unnamed = this.#unnamed;
     this.#stage = NO_TRANSACTION;
     this.#unnamed = undefined;
-    if (transaction !== undefined) host.restoreDeferred(transaction, stage);
-    transaction?.replay((cached, route) => host.recordRun(cached, route));
+    if (this.#hasReplayed) host.evictUnnamed();
+    this.#hasReplayed = false;
+    transaction?.replay((cached, route) => host.recordRun(cached, route, transaction));
     if (unnamed === undefined) return;
     const isOpen = unnamed === running || transaction?.has(unnamed) === true;
     host.replaceUnnamed(unnamed, this.#unnamedRoute as FastPathRoute, !isOpen);

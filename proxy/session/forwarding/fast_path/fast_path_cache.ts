@@ -14,8 +14,8 @@ import { requestKey } from "../../protocol/request_keys.ts";
 import type { StatementRequest } from "../../protocol/statement_request.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
+import { CachedBegin } from "./cached_begin.ts";
 import { BindRenamer, RequestPattern } from "./request_pattern.ts";
-import { TransactionBoundary } from "./transaction_boundary.ts";
 
 /** Maximum size of a cached request, in bytes. ORMs list every column of every joined table. */
 export const CACHED_REQUEST_SIZE_MAX = 32 * 1024;
@@ -47,8 +47,8 @@ export class FastPathRequest extends RequestPattern {
   readonly renaming: BindRenamer | undefined;
   /** For `named`: the fast-path epoch of the last check, and the nodes that had the statement. */
   epoch = -1;
-  checkedOn: readonly NodeLink[] | undefined;
-  #boundary: TransactionBoundary | undefined;
+  checkedOn: NodeLink | undefined;
+  #boundary: CachedBegin | undefined;
   /** The positions in the first such request; undefined for a Query. */
   readonly messages: StatementRequest | undefined;
   /** The Parse message, if the request has one. */
@@ -88,9 +88,8 @@ export class FastPathRequest extends RequestPattern {
    * For matching bytes that begin or end a transaction on two nodes. Returns undefined if a server
    * must validate them.
    */
-  boundaryOf(bytes: Uint8Array): TransactionBoundary | undefined {
-    if (this.#boundary?.matches(bytes) !== true)
-      this.#boundary = new TransactionBoundary(this, bytes);
+  beginOf(bytes: Uint8Array): CachedBegin | undefined {
+    if (this.#boundary?.matches(bytes) !== true) this.#boundary = new CachedBegin(this, bytes);
     return this.#boundary.isValid ? this.#boundary : undefined;
   }
 

@@ -1,12 +1,10 @@
-/** The interface from `FastPath` to the rest of the session. */
-import type { Stage } from "../../../routing/stage.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
+import type { CachedBegin } from "./cached_begin.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathRoute } from "./fast_path_routes.ts";
 import type { FastPathTransaction } from "./fast_path_transaction.ts";
-import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 export interface FastPathHost {
   /** See `StatementAdmission.check`. The general path sends the error of a rejected request. */
@@ -33,9 +31,9 @@ export interface FastPathHost {
   hasShared(cached: FastPathRequest, link: NodeLink): boolean;
   /** Offers the request to `auto_prepare`. `start` is given if a BEGIN was just sent. */
   autoPrepare(route: FastPathRoute, request: Uint8Array, start: RequestStart | undefined): void;
-  mayDeferBegin(route: FastPathRoute): boolean;
+  mayDeferBegin(cached: FastPathRequest): boolean;
   /** Records a deferred BEGIN. `isFollowed`: its first statement is sent immediately. */
-  onDeferredBegin(begin: TransactionBoundary, isFollowed: boolean): void;
+  onDeferredBegin(begin: CachedBegin, isFollowed: boolean): void;
   /**
    * Records the route's last request before it is sent. Returns a counter for later requests, or
    * undefined if each must be recorded.
@@ -55,16 +53,16 @@ export interface FastPathHost {
 
   // ---------------------------------------------------------------- catching up
 
-  /** Registers the nodes whose BEGIN is still deferred at this stage. */
-  restoreDeferred(transaction: FastPathTransaction, stage: Stage): void;
-  /** Such a request has succeeded in the open transaction, on the nodes of this route. */
-  recordRun(cached: FastPathRequest, route: FastPathRoute): void;
+  /** A BEGIN was sent as the unnamed statement, which the client's own may have replaced since. */
+  evictUnnamed(): void;
+  /** Such a request has succeeded in the open transaction. */
+  recordRun(cached: FastPathRequest, route: FastPathRoute, transaction: FastPathTransaction): void;
   /**
    * This request was the last to replace the unnamed statement. `hasEnded`: its transaction is
    * over.
    */
   replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void;
-  /** Records the route's last request, so far only counted, as its nodes' last statement. */
+  /** Records the route's last request, so far only counted, as its node's last statement. */
   recordLast(route: FastPathRoute): void;
   /** The last request waits for a connection or a response. */
   onPending(analysis: FastPathRequest["analysis"]): void;

@@ -2,22 +2,17 @@
  * A client's fast-path routes, valid until their cache dependencies change. An application has
  * hundreds of statements but few routes, so each `routeKey` costs only a map entry.
  */
+
 import type { NodeId } from "../../../../core/base/state.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import type { RouteReason } from "../../../routing/routes.ts";
-import { NO_TRANSACTION, type Role, type Stage } from "../../../routing/stage.ts";
+import type { Place } from "../../../routing/stage.ts";
+import { NO_TRANSACTION, placeIn, type Stage } from "../../../routing/stage.ts";
 import type { StatementCounter } from "../../handler/ports.ts";
 import { takesDefaultIsolation } from "../../protocol/effects.ts";
 import { type ByteSink, type NodeLink, nullSink } from "../../protocol/pending_response.ts";
 import { PerReadNode } from "../../router/per_read_node.ts";
 import type { RouteDependencies } from "../../router/route_cache.ts";
-import {
-  type Delivery,
-  type DeliveryMode,
-  deliveryOf,
-  type Nodes,
-  type Routed,
-} from "./delivery.ts";
 import { FastPathCache, type FastPathRequest } from "./fast_path_cache.ts";
 import type { PipelinedBegin } from "./pipelined_begin.ts";
 import { LastRequest } from "./request_pattern.ts";
@@ -33,7 +28,7 @@ const BINDS_SIZE_MAX = 512 * 1024;
 /** Applications use few distinct BEGIN statements. */
 const PIPELINED_BEGINS_MAX = 4;
 
-/** Counts a request that sends two statements to one node, or one statement to two nodes. */
+/** Counts a request that sends two statements to one node. */
 export class CounterPair implements StatementCounter {
   readonly #one: StatementCounter;
   readonly #other: StatementCounter;
@@ -49,11 +44,31 @@ export class CounterPair implements StatementCounter {
   }
 }
 
-/** A routing decision. */
-export type Decision = Routed & {
+/** A routing decision, and the stages before and after the statement succeeds. */
+export type Decision = {
+  readonly link: NodeLink;
   readonly reason: RouteReason;
+  readonly stage: Stage;
+  readonly next: Stage;
   readonly dependencies: RouteDependencies;
 };
+
+export type DeliveryMode =
+  | "alone"
+  /** pgpool responds to this BEGIN. */
+  | "deferred"
+  /** The server gets the deferred BEGIN, then the request. */
+  | "after_begin";
+
+/** Undefined if the request cannot use the fast path, as when it moves its block or runs outside it. */
+function modeOf({ stage, next }: Decision, isOnPrimary: boolean): DeliveryMode | undefined {
+  const after = next === NO_TRANSACTION ? undefined : placeIn(next);
+  if (stage === NO_TRANSACTION) return after === "nowhere" ? "deferred" : "alone";
+  const before = placeIn(stage);
+  const isHere = (place: Place) => place !== "nowhere" && (place === "primary") === isOnPrimary;
+  if (before === "nowhere") return after !== undefined && isHere(after) ? "after_begin" : undefined;
+  return isHere(before) && isHere(after ?? before) ? "alone" : undefined;
+}
 
 /** The routes for one read node. All have the same cache dependencies. */
 type RouteTable = {
@@ -64,13 +79,11 @@ type RouteTable = {
 const newTable = (): RouteTable => ({ routes: [], byStage: [] });
 
 /** Groups requests with the same routing decision and bookkeeping. Stores the last one. */
-export class FastPathRoute extends LastRequest implements Decision, Delivery {
+export class FastPathRoute extends LastRequest implements Decision {
   cached: FastPathRequest;
   readonly mode: DeliveryMode;
   readonly link: NodeLink;
-  readonly role: Role;
-  readonly other: NodeLink | undefined;
-  readonly links: readonly NodeLink[];
+  readonly isOnPrimary: boolean;
   readonly reason: RouteReason;
   readonly stage: Stage;
   readonly next: Stage;
@@ -89,17 +102,15 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
   constructor(
     cached: FastPathRequest,
     decision: Decision,
-    { mode, link, role, other }: Delivery,
+    { mode, isOnPrimary }: Pick<FastPathRoute, "mode" | "isOnPrimary">,
     table: RouteTable,
   ) {
     super();
-    const { links, reason, stage, next, dependencies } = decision;
+    const { link, reason, stage, next, dependencies } = decision;
     this.cached = cached;
     this.mode = mode;
     this.link = link;
-    this.role = role;
-    this.other = other;
-    this.links = links;
+    this.isOnPrimary = isOnPrimary;
     this.reason = reason;
     this.stage = stage;
     this.next = next;
@@ -119,11 +130,9 @@ export class FastPathRoute extends LastRequest implements Decision, Delivery {
     this.#successor = route;
   }
 
-  isFor(cached: FastPathRequest, { links, reason, stage, next }: Decision): boolean {
+  isFor(cached: FastPathRequest, { link, reason, stage, next }: Decision): boolean {
     if (stage !== this.stage || next !== this.next || reason !== this.reason) return false;
-    const isSame =
-      links.length === this.links.length && links.every((link, at) => link === this.links[at]);
-    return isSame && areEquivalent(cached, this.#first);
+    return link === this.link && areEquivalent(cached, this.#first);
   }
 }
 
@@ -141,14 +150,14 @@ const noPipelinedBegins: readonly PipelinedBegin[] = [];
 
 export class FastPathRoutes {
   readonly #shared: FastPathCache;
-  readonly #nodes: Nodes;
+  readonly #nodes: { readonly primaryLink: NodeLink };
   /** Created lazily. */
   #binds: FastPathCache | undefined;
   #pipelinedBegins: readonly PipelinedBegin[] = noPipelinedBegins;
   #table = newTable();
   #otherTables: PerReadNode<RouteTable> | undefined;
 
-  constructor(shared: FastPathCache, nodes: Nodes) {
+  constructor(shared: FastPathCache, nodes: { readonly primaryLink: NodeLink }) {
     this.#shared = shared;
     this.#nodes = nodes;
   }
@@ -232,8 +241,9 @@ export class FastPathRoutes {
   routeFor(cached: FastPathRequest, decision: Decision): FastPathRoute | undefined {
     const { routes } = this.#table;
     for (const route of routes) if (route.isFor(cached, decision)) return route;
-    const delivery = deliveryOf(cached.analysis, decision, this.#nodes);
-    const route = delivery && new FastPathRoute(cached, decision, delivery, this.#table);
+    const isOnPrimary = decision.link === this.#nodes.primaryLink;
+    const mode = modeOf(decision, isOnPrimary);
+    const route = mode && new FastPathRoute(cached, decision, { mode, isOnPrimary }, this.#table);
     if (route !== undefined) routes.push(route);
     return route;
   }

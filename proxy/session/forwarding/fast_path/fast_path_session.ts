@@ -1,6 +1,6 @@
 /** Gives `FastPath` access to the session, and applies fast-path state to it. */
 import type { RouteReason } from "../../../routing/routes.ts";
-import { beginStateIn, NO_TRANSACTION, type Stage } from "../../../routing/stage.ts";
+import { NO_TRANSACTION } from "../../../routing/stage.ts";
 import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.ts";
 import { text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
@@ -11,7 +11,7 @@ import type { RequestStart } from "../../statements/statement_sharing.ts";
 import type { SessionContext } from "../context.ts";
 import { autoPrepare, requestStartOn } from "../prepared/auto_prepare.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
-import { deferredBeginsOf, defersForPool } from "../transactions/deferred_begins.ts";
+import type { CachedBegin } from "./cached_begin.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
 import { CounterPair, type FastPathRoute, type FastPathRoutes } from "./fast_path_routes.ts";
@@ -23,7 +23,6 @@ import {
   replaceUnnamed,
 } from "./request_effects.ts";
 import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
-import type { TransactionBoundary } from "./transaction_boundary.ts";
 
 /** Whether the query cache or the log needs each request. */
 export const needsEachRequest = ({ cache, ports }: SessionContext): boolean =>
@@ -56,11 +55,11 @@ export class FastPathSession implements FastPathHost {
       analysis,
       cached.messages ? "extended" : "simple",
     );
-    const link = route?.nodes.length === 1 ? responses.links[route.main] : undefined;
+    const link = route && responses.links[route.main];
     const dependencies = link && router.stateless.dependenciesOf(analysis, link.id);
     if (route === undefined || link === undefined || dependencies === undefined) return undefined;
     const decision = {
-      links: link.asList,
+      link,
       reason: route.why,
       stage: NO_TRANSACTION,
       next: NO_TRANSACTION,
@@ -74,12 +73,12 @@ export class FastPathSession implements FastPathHost {
     { stage, next, dependencies }: FastPathRoute,
     why: "stale" | "faster",
   ): FastPathRoute | undefined {
-    const { nodes, primaryLink, responses, router } = this.#session;
+    const { primaryLink, responses, router } = this.#session;
     const mayUseOtherStandby = why === "stale" && responses.links.length > 2;
     if (mayUseOtherStandby || primaryLink.id !== router.primary) return undefined;
     const reason = why === "stale" ? "not_replayed" : "faster_on_primary";
     return this.#routes.routeFor(cached, {
-      links: nodes.primaryOnly,
+      link: primaryLink,
       reason,
       stage,
       next,
@@ -94,15 +93,16 @@ export class FastPathSession implements FastPathHost {
 
   isRouteValid(
     cached: FastPathRequest,
-    { links, stage, next, dependencies }: FastPathRoute,
+    { link, mode, stage, next, dependencies }: FastPathRoute,
   ): boolean {
-    const { responses, router } = this.#session;
+    const { control, responses, router, settings } = this.#session;
     const { analysis } = cached;
-    if (defersForPool(this.#session, analysis, links)) return false;
+    if (control.reasonToDeclare(analysis) !== (mode === "deferred" ? "standby" : undefined))
+      return false;
     if (!this.#isQuiescent || (cached.mayNameStatements && router.statements.hasNamed))
       return false;
-    for (const each of links)
-      if (responses.links[each.id] !== each || each.connection !== "open") return false;
+    if (responses.links[link.id] !== link || link.connection !== "open" || !settings.areOn(link))
+      return false;
     if (!this.#sender.mayRepeat(analysis, stage)) return false;
     // The rest was checked at the BEGIN, or is part of the stage.
     if (stage !== NO_TRANSACTION) return dependencies === router.stateless.currentDependencies;
@@ -136,15 +136,13 @@ export class FastPathSession implements FastPathHost {
     autoPrepare(this.#session.ports, link, request, start ?? requestStartOn(link));
   }
 
-  mayDeferBegin({ links }: FastPathRoute): boolean {
-    const { leases } = this.#session.ports;
-    for (const link of links) if (leases?.canDeferBegin(link.id) !== true) return false;
-    return true;
+  mayDeferBegin({ analysis }: FastPathRequest): boolean {
+    return this.#session.control.reasonToDeclare(analysis) === "standby";
   }
 
-  onDeferredBegin({ sql }: TransactionBoundary, isFollowed: boolean): void {
+  onDeferredBegin({ sql }: CachedBegin, isFollowed: boolean): void {
     this.#session.ports.recorder.statement(sql);
-    if (!isFollowed) deferredBeginsOf(this.#session).onBegin();
+    if (!isFollowed) this.#session.control.startTimer();
   }
 
   record(
@@ -153,16 +151,14 @@ export class FastPathSession implements FastPathHost {
     transaction: FastPathTransaction | undefined,
   ): StatementCounter | undefined {
     const { ports } = this.#session;
-    const { cached, link, other, reason, mode } = route;
+    const { cached, link, reason, mode } = route;
     const sql = sqlOf(cached, bytes);
     const beginCounter =
       mode === "after_begin" && transaction && this.#countBegin(transaction, link);
     ports.recorder.statement(sql);
     const bound = analysisOfRequest(cached.analysis, bytes, cached.messages);
     const counter = this.#onSent(link, cached, sql, reason, false, bound);
-    const extra = beginCounter || (other && this.#onSent(other, cached, sql, reason, true, bound));
-    if (counter === undefined) return undefined;
-    return extra === undefined ? counter : new CounterPair(counter, extra);
+    return counter && beginCounter ? new CounterPair(counter, beginCounter) : counter;
   }
 
   #countBegin({ begin, deferredBegin }: FastPathTransaction, link: NodeLink) {
@@ -189,39 +185,36 @@ export class FastPathSession implements FastPathHost {
     this.#session.ports.leases?.state.recordStatement(link.id, labelOf(cached), sql, analysis);
   }
 
-  recordLast({ cached, link, other, request }: FastPathRoute): void {
-    const { recorder } = this.#session.ports;
-    recorder.setLastStatement?.(link, sqlOf(cached, request));
-    if (other !== undefined) recorder.setLastStatement?.(other, sqlOf(cached, request));
+  recordLast({ cached, link, request }: FastPathRoute): void {
+    this.#session.ports.recorder.setLastStatement?.(link, sqlOf(cached, request));
   }
 
-  restoreDeferred({ begin, deferredBegin }: FastPathTransaction, stage: Stage): void {
-    if (deferredBegin === undefined) return;
-    const { cached, links, reason } = begin;
-    const record = (link: NodeLink) =>
-      void this.#onSent(link, cached, deferredBegin.sql, reason, true);
-    for (const link of links) {
-      const role = link === this.#session.primaryLink ? "primary" : "reader";
-      if (beginStateIn(stage, role) === "deferred")
-        deferredBeginsOf(this.#session).addFromFastPath(
-          link,
-          deferredBegin.standalone(role),
-          record,
-        );
-    }
+  evictUnnamed(): void {
+    const unnamed = this.#session.names.statements.parsed("");
+    for (const link of [...(unnamed?.on ?? [])]) unnamed?.evictFrom(link);
   }
 
   replaceUnnamed(cached: FastPathRequest, route: FastPathRoute, hasEnded: boolean): void {
     const request = this.#requestOf(cached, route);
-    replaceUnnamed(this.#sender, request);
+    replaceUnnamed(this.#session, request);
     // The connection may have been released without notifying the session, so the next Bind must
     // re-prepare.
     if (!hasEnded || !this.#session.nodes.isPooled) return;
-    for (const link of request.links) request.batch?.statement.evictFrom(link);
+    request.batch?.statement.evictFrom(request.link);
   }
 
-  recordRun(cached: FastPathRequest, route: FastPathRoute): void {
-    recordFastPathRun(this.#sender, this.#requestOf(cached, route));
+  recordRun(
+    cached: FastPathRequest,
+    route: FastPathRoute,
+    { deferredBegin }: FastPathTransaction,
+  ): void {
+    const { block } = this.#session;
+    const { analysis } = cached;
+    if (route.mode === "deferred")
+      block.declare({ analysis, sql: (deferredBegin as CachedBegin).sql });
+    else if (route.stage !== NO_TRANSACTION) block.onFastPathSent(route.link, false);
+    else block.onFastPathBegin({ analysis, sql: sqlOf(cached, route.request) });
+    recordFastPathRun(this.#session, this.#requestOf(cached, route));
   }
 
   onPending(analysis: FastPathRequest["analysis"]): void {
@@ -233,25 +226,25 @@ export class FastPathSession implements FastPathHost {
   }
 
   expect(route: FastPathRoute): void {
-    const { nodes, responses, retryBuffer } = this.#session;
-    const { cached, links, link, request: bytes, mode } = route;
+    const { block, responses, retryBuffer } = this.#session;
+    const { cached, link, request: bytes, mode, stage, next } = route;
     const request = this.#requestOf(cached, route);
-    if (mode === "after_begin") nodes.deferred?.joinedByFastPath(link);
+    if (stage === NO_TRANSACTION && next !== NO_TRANSACTION)
+      block.onFastPathBegin({ analysis: cached.analysis, sql: sqlOf(cached, bytes) });
+    else if (next !== NO_TRANSACTION) block.onFastPathSent(link, true);
     if (mode === "alone") this.#sender.expect(request);
-    else expectFastPath(this.#sender, request);
+    else expectFastPath(this.#session, request);
     responses.isMidRequest = false;
     retryBuffer.begin(true);
-    if (request.link !== responses.primaryLink) retryBuffer.add(bytes, 0, bytes.length);
-    const deferred = mode === "one_of_two" ? links.find((each) => each !== link) : undefined;
-    if (deferred) nodes.deferred?.endedByFastPath(deferred, cached.renaming?.of(bytes) ?? bytes);
+    retryBuffer.add(bytes, 0, bytes.length, link === responses.primaryLink);
   }
 
   expectAfterBegin(begin: FastPathRoute, route: FastPathRoute): void {
     const { responses, retryBuffer } = this.#session;
     const first = this.#requestOf(begin.cached, begin);
-    expectPipelinedBegin(this.#sender, first, this.#requestOf(route.cached, route));
+    expectPipelinedBegin(this.#session, first, this.#requestOf(route.cached, route));
     responses.isMidRequest = false;
-    retryBuffer.begin(true);
+    retryBuffer.invalidate();
   }
 
   receive(link: NodeLink, response: Uint8Array): void {
@@ -266,15 +259,14 @@ export class FastPathSession implements FastPathHost {
   /** Builds the request as the general path would. */
   #requestOf(
     cached: FastPathRequest,
-    { links, reason, stage, next, dependencies }: FastPathRoute,
+    { link, reason, stage, next, dependencies }: FastPathRoute,
   ): StatelessRequest {
-    const link = this.#session.nodes.mainOf(links);
     const { sql, analysis, named, messages, parse } = cached;
     const statement = parse
       ? this.#sender.statementOf(cached, parse, dependencies.generation)
       : named;
     const batch = messages && statement && { request: messages, statement };
-    return { sql, analysis, links, link, reason, batch, stage, next, dependencies };
+    return { sql, analysis, link, reason, batch, stage, next, dependencies };
   }
 }
 

@@ -1,53 +1,43 @@
 /** Records a whole request's effects and pending responses in the session. */
 
 import { hasPlan } from "../../protocol/effects.ts";
-import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import { Portal } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
+import type { StatementBatch } from "./fast_path_cache.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
-
-export type RequestContext = { readonly session: SessionContext; readonly names: ClientNames };
 
 /** A Query destroys the unnamed statement, and a Parse replaces it. */
 export function replaceUnnamed(
-  { names }: RequestContext,
-  { analysis, link, links, reason, batch }: StatelessRequest,
+  { names }: SessionContext,
+  { analysis, link, reason, batch }: StatelessRequest,
 ): void {
   if (batch === undefined) names.statements.delete("");
   else if (batch.request.parse !== undefined) {
-    batch.statement.onReparsed(links, reason);
+    batch.statement.onReparsed(link.asList, reason);
     if (link.hasAutoPrepared && hasPlan(analysis)) batch.statement.evictFrom(link);
     names.statements.set("", batch.statement);
   }
 }
 
-/**
- * Records that the connection has the shared statement. Skipped for two nodes, since one may have
- * no connection.
- */
-export function recordUse({ batch, links, link }: StatelessRequest): void {
-  const statement = links.length === 1 ? batch?.statement : undefined;
+/** Records that the connection has the shared statement. */
+export function recordUse({ batch, link }: StatelessRequest): void {
+  const statement = batch?.statement;
   if (statement?.shared !== undefined && !statement.on.includes(link)) statement.addLink(link);
 }
 
 /** Records a sent request whose response the session must process. */
-export function recordRunning(context: RequestContext, request: StatelessRequest): void {
-  const { nodes, nodeTransactions, responses } = context.session;
-  const { analysis, links, batch } = request;
-  recordSent(context, request);
-  responses.leaveSteadyState();
-  if (!endsTransaction(analysis)) return;
-  nodeTransactions.propagateReads(analysis, links, batch ? "extended" : "simple");
-  nodes.blockNext();
+export function recordRunning(session: SessionContext, request: StatelessRequest): void {
+  recordSent(session, request);
+  session.responses.leaveSteadyState();
+  if (endsTransaction(request.analysis)) session.nodes.blockNext();
 }
 
 function recordSent(
-  { session, names }: RequestContext,
+  { names, router }: SessionContext,
   { analysis, link, batch }: StatelessRequest,
 ): void {
-  session.router.onStatelessSent(analysis, link.id);
+  router.onStatelessSent(analysis, link.id);
   link.markDirty();
   if (batch === undefined) names.portals.delete("");
 }
@@ -56,77 +46,76 @@ function recordSent(
  * Like `recordSent`, but preserves the default isolation level, which was valid when the fast-path
  * transaction began.
  */
-function recordFastPathSent(context: RequestContext, request: StatelessRequest): void {
-  const { session: routing } = context.session.router;
+function recordFastPathSent(session: SessionContext, request: StatelessRequest): void {
+  const { session: routing } = session.router;
   const { defaultIsolation } = routing;
-  recordUse(request);
-  recordSent(context, request);
+  // No server has received the client's own BEGIN if it was deferred.
+  if (!session.block.isOffline) recordUse(request);
+  recordSent(session, request);
   routing.defaultIsolation = defaultIsolation;
 }
 
-export function recordSuccess({ session, names }: RequestContext, request: StatelessRequest): void {
-  const { analysis, links, reason, batch } = request;
-  if (batch !== undefined && session.transaction.isOpen) {
-    const portal = new Portal("", batch.statement, links, reason, 0);
+function portalOf(
+  { link, reason }: StatelessRequest,
+  { request, statement }: StatementBatch,
+): Portal {
+  const portal = new Portal("", statement, link.asList, reason, 0);
+  portal.isFinished = !request.isLimited;
+  return portal;
+}
+
+export function recordSuccess(session: SessionContext, request: StatelessRequest): void {
+  const { analysis, link, batch } = request;
+  if (batch !== undefined && session.block.link !== undefined) {
+    const portal = portalOf(request, batch);
     portal.confirm();
-    names.portals.set("", portal);
+    session.names.portals.set("", portal);
   }
-  session.effects.onStatelessSuccess(analysis, links);
+  session.effects.onStatelessSuccess(analysis, link);
 }
 
 /** Records a request that succeeded on the fast path. */
-export function recordFastPathRun(context: RequestContext, request: StatelessRequest): void {
-  recordFastPathSent(context, request);
-  recordSuccess(context, request);
+export function recordFastPathRun(session: SessionContext, request: StatelessRequest): void {
+  recordFastPathSent(session, request);
+  recordSuccess(session, request);
 }
 
 /** Queues pending responses for a Query, or for each message before the Sync. */
 export function expectMessages(
-  { session, names }: RequestContext,
+  { names, responses }: SessionContext,
   request: StatelessRequest,
 ): void {
-  const { responses } = session;
-  const { analysis, links, link, reason, batch } = request;
+  const { analysis, link, batch } = request;
   if (batch === undefined) {
-    responses.expect("Query", link, links, analysis);
+    responses.expect("Query", link, analysis);
     return;
   }
   const { statement } = batch;
   if (batch.request.parse !== undefined) {
     statement.onParseSent();
-    responses.expect("Parse", link, links, statement);
+    responses.expect("Parse", link, statement);
   }
-  const portal = names.bind(new Portal("", statement, links, reason, 0));
-  responses.expect("Bind", link, links, portal);
-  if (batch.request.describes) responses.expect("Describe", link, links, portal);
-  responses.expect("Execute", link, links, statement);
+  const portal = names.bind(portalOf(request, batch));
+  responses.expect("Bind", link, portal);
+  if (batch.request.describes) responses.expect("Describe", link, portal);
+  responses.expect("Execute", link, statement);
 }
 
-/**
- * Queues pending responses for a fast-path request that involves two nodes or follows a BEGIN.
- * `synced` received its Sync.
- */
-export function expectFastPath(
-  context: RequestContext,
-  request: StatelessRequest,
-  synced: readonly NodeLink[] = request.links,
-): void {
-  const { nodes, responses } = context.session;
-  expectMessages(context, request);
-  if (request.batch !== undefined)
-    responses.expect("Sync", nodes.mainOf(synced), synced, undefined);
+/** Queues pending responses for a fast-path request that follows a BEGIN. */
+export function expectFastPath(session: SessionContext, request: StatelessRequest): void {
+  expectMessages(session, request);
+  if (request.batch !== undefined) session.responses.expect("Sync", request.link, undefined);
   recordUse(request);
-  recordRunning(context, request);
+  recordRunning(session, request);
 }
 
-/** Like `expectFastPath`, for a BEGIN and a request that share one Sync. */
+/** Like `expectFastPath`, for the client's own BEGIN and the request after it. */
 export function expectPipelinedBegin(
-  context: RequestContext,
+  session: SessionContext,
   begin: StatelessRequest,
   request: StatelessRequest,
 ): void {
-  expectMessages(context, begin);
-  recordFastPathSent(context, begin);
-  if (begin.links.length > 1) context.session.router.assumeBegun(begin.analysis);
-  expectFastPath(context, request, begin.batch === undefined ? request.links : begin.links);
+  expectMessages(session, begin);
+  recordFastPathSent(session, begin);
+  expectFastPath(session, request);
 }

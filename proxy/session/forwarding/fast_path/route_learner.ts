@@ -44,7 +44,7 @@ export class RouteLearner {
   /** Called for a request sent on the general path. `bytes` are the client's original messages. */
   sent(request: StatelessRequest, bytes: Uint8Array): void {
     const session = this.#session;
-    const { analysis, links, link, reason, stage, next } = this.#withoutFence(request);
+    const { analysis, link, reason, stage, next } = this.#withoutFence(request);
     const { chunkCount, isReadingLast } = session.stream;
     const isFirst = !this.#hasSent;
     this.#hasSent = true;
@@ -59,7 +59,7 @@ export class RouteLearner {
     const cached = dependencies && (entry ?? this.#bindOf(request, bytes));
     if (dependencies !== undefined && cached !== undefined) {
       if (next !== undefined)
-        this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+        this.#lazyFastPath.routes.store(cached, { link, reason, stage, next, dependencies });
       else if (isReadingLast) this.#pending = { request, cached, dependencies, chunkCount };
     }
     this.resume();
@@ -71,12 +71,10 @@ export class RouteLearner {
     if (router.fence === undefined || !isDiverted(request.reason) || request.next === undefined)
       return request;
     const link = responses.links[router.loadBalanceNode ?? -1];
-    return link ? { ...request, link, links: link.asList, reason: "load_balanced" } : request;
+    return link ? { ...request, link, reason: "load_balanced" } : request;
   }
 
-  /**
-   * Called when the general path sends a BEGIN (the first `size` bytes) followed by one request.
-   */
+  /** Called for a BEGIN in the first `size` bytes, followed by one request. It has a `next` if it is deferred. */
   onPipelinedBegin(request: StatelessRequest, bytes: Uint8Array, size: number): void {
     const { router, stream } = this.#session;
     const dependencies = router.stateless.dependenciesOf(request.analysis, request.link.id);
@@ -104,8 +102,8 @@ export class RouteLearner {
       this.#learnPipelinedBegin(pipelined, next);
     else if (pending !== undefined && this.#isLast(pending)) {
       const { request, cached, dependencies } = pending;
-      const { links, reason, stage } = request;
-      this.#lazyFastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+      const { link, reason, stage } = request;
+      this.#lazyFastPath.routes.store(cached, { link, reason, stage, next, dependencies });
     } else return false;
     return true;
   }
@@ -129,24 +127,19 @@ export class RouteLearner {
     next: Stage,
   ): void {
     if (next === NO_TRANSACTION) return;
-    const { nodes, primaryLink, router } = this.#session;
-    const presence = nodes.isPooled && begin.links.length > 1 ? "deferred" : "begun";
-    const stage = stageAfterBegin(router.session, primaryLink.id, presence, begin.links.length);
+    const place = begin.next === undefined ? "primary" : "nowhere";
+    const stage = stageAfterBegin(this.#session.router.session, place);
     const rest = bytes.subarray(size);
     const request = this.#sender.lastRun(rest, stage);
     if (request?.dependencies !== dependencies) return;
-    const { links, reason } = request;
+    const { link, reason } = request;
     const cached = this.#sharedOf(request, rest) ?? this.#bindOf(request, rest);
     const pipelined = this.#pipelinedBeginOf(begin, bytes, size);
     const { routes } = this.#lazyFastPath;
-    if (
-      !cached ||
-      !pipelined ||
-      !routes.store(cached, { links, reason, stage, next, dependencies })
-    )
+    if (!cached || !pipelined || !routes.store(cached, { link, reason, stage, next, dependencies }))
       return;
     routes.store(pipelined.cached, {
-      links: begin.links,
+      link: begin.link,
       reason: begin.reason,
       stage: NO_TRANSACTION,
       next: stage,
@@ -165,7 +158,7 @@ export class RouteLearner {
     if (form === undefined || (named !== undefined && this.#mayBeLost(named))) return undefined;
     const request = Buffer.concat([bytes.subarray(0, size), ...(batch ? [syncMessage] : [])]);
     const cached = new FastPathRequest(request, analysis, form, router.encoding);
-    const boundary = cached.boundaryOf(request);
+    const boundary = cached.beginOf(request);
     const pipelined = boundary && new PipelinedBegin(cached, boundary, request, size);
     if (pipelined !== undefined) routes.addPipelinedBegin(pipelined, bytes);
     return pipelined;
@@ -177,7 +170,7 @@ export class RouteLearner {
    */
   tryQueue(request: StatelessRequest, bytes: Uint8Array): boolean {
     const { nodes, responses, router, stream } = this.#session;
-    const { analysis, links, link, reason, stage, next } = request;
+    const { analysis, link, reason, stage, next } = request;
     if (!nodes.isPooled || link.connection !== "open" || !stream.isReadingLast) return false;
     if (stage !== NO_TRANSACTION || next !== NO_TRANSACTION) return false;
     if (needsEachRequest(this.#session)) return false;
@@ -185,7 +178,7 @@ export class RouteLearner {
     const cached = dependencies && (this.#sharedOf(request, bytes) ?? this.#bindOf(request, bytes));
     if (dependencies === undefined || cached === undefined) return false;
     const fastPath = this.#lazyFastPath;
-    const route = fastPath.routes.store(cached, { links, reason, stage, next, dependencies });
+    const route = fastPath.routes.store(cached, { link, reason, stage, next, dependencies });
     if (route === undefined) return false;
     fastPath.queue(cached, route, bytes);
     responses.enterSteadyState();
@@ -204,9 +197,9 @@ export class RouteLearner {
   }
 
   get #lazyFastPath(): FastPath {
-    const { commonRequests, nodes, ports, router } = this.#session;
+    const { commonRequests, ports, responses, router } = this.#session;
     if (this.#fastPath !== undefined) return this.#fastPath;
-    const routes = new FastPathRoutes(commonRequests, nodes);
+    const routes = new FastPathRoutes(commonRequests, responses);
     this.#fastPath = new FastPath({
       host: new FastPathSession(this.#sender, routes),
       routes,

@@ -4,7 +4,6 @@ import type { RouteReason } from "../../../routing/routes.ts";
 import type { Stage } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { RouteDependencies } from "../../router/route_cache.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import type { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
 import type { FastPathRequest, StatementBatch } from "./fast_path_cache.ts";
@@ -13,8 +12,6 @@ import type { FastPathRequest, StatementBatch } from "./fast_path_cache.ts";
 export type StatelessRequest = {
   readonly sql: string;
   readonly analysis: StatementAnalysis;
-  /** One node, or two for transaction start and end. The response from `link` is forwarded. */
-  readonly links: readonly NodeLink[];
   readonly link: NodeLink;
   readonly reason: RouteReason;
   /** Undefined for a Query. */
@@ -29,7 +26,7 @@ export type StatelessRequest = {
 /** Sends the requests that miss the fast path (`StatelessRequests`). */
 export interface RequestSender {
   readonly session: SessionContext;
-  readonly names: ClientNames;
+
   /** Whether a request with such a statement may be sent as a whole now, if routing chooses the same node. */
   mayRepeat(analysis: StatementAnalysis, stage: Stage): boolean;
   /** Whether the client's name still stands for this statement. `isDescribed`: a Describe follows its Bind. */

@@ -7,10 +7,9 @@
 
 import { isDiverted } from "../../../../core/reports/view/route_reasons.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { mayBroadcastLocalSettings } from "../../../routing/local_settings.ts";
-import { otherNodesSql, type Protocol } from "../../../routing/route.ts";
-import type { RouteReason } from "../../../routing/routes.ts";
-import { type BeginState, NO_TRANSACTION, type Stage, stageOf } from "../../../routing/stage.ts";
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import type { Protocol } from "../../../routing/route.ts";
+import { NO_TRANSACTION, type Stage, stageOf } from "../../../routing/stage.ts";
 import {
   beginsTransaction,
   looksStateless,
@@ -26,15 +25,16 @@ import {
 } from "../../protocol/statement_request.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import { analysisOfRequest } from "../../statements/bound_settings.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import { endOfMessage } from "../../statements/peek_statement.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { Input, Routed } from "../dispatch/placement.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
-import { defersForPool } from "../transactions/deferred_begins.ts";
+import type { Target } from "../transactions/block_use.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import { RecentParses } from "./recent_parses.ts";
 import {
@@ -55,21 +55,17 @@ export type Outcome = "sent" | "wait" | "lookup" | "fallback";
 
 export class StatelessRequests implements RequestSender {
   readonly session: SessionContext;
-  readonly names: ClientNames;
-  readonly #internalQueries: InternalQueries;
+
   readonly #recent = new RecentParses();
   /** The last request, unless it was a Query with no effect on the session. */
   #sent: StatelessRequest | undefined;
-  /** The reason of the last decision. */
-  #reason: RouteReason = "read";
   /** Offset after the last batch's Sync. */
   end = 0;
   readonly learner: RouteLearner;
 
-  constructor(session: SessionContext, names: ClientNames, internalQueries: InternalQueries) {
+  constructor(session: SessionContext) {
     this.session = session;
-    this.names = names;
-    this.#internalQueries = internalQueries;
+
     this.learner = new RouteLearner(session, this);
   }
 
@@ -86,17 +82,18 @@ export class StatelessRequests implements RequestSender {
 
   /** Like `isIdle`, but allows an open transaction that has not failed. */
   get #isQuiescent(): boolean {
-    const { responses, router, segment, copyIn, transaction } = this.session;
+    const { block, responses, router, segment, copyIn, transaction } = this.session;
+    if (!responses.empty || segment.discarding || block.isLazy) return false;
     const inTransaction = transaction.isOpen;
+    if (inTransaction && (transaction.status !== "T" || transaction.failed || block.error))
+      return false;
     if (
-      !responses.empty ||
-      segment.discarding ||
-      (inTransaction && !router.isInStatelessTransaction)
+      router.lookups.areActive ||
+      !router.standardStrings ||
+      this.session.names.statements.hasBySql
     )
       return false;
-    if (router.lookups.areActive || !router.standardStrings || this.names.statements.hasBySql)
-      return false;
-    if (copyIn.mayRead || this.names.internal !== undefined) return false;
+    if (copyIn.mayRead || this.session.names.internal !== undefined) return false;
     for (const link of responses.links) {
       if (link === undefined) continue;
       if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
@@ -130,16 +127,12 @@ export class StatelessRequests implements RequestSender {
   }
 
   get #stage(): Stage {
-    const { primaryLink, responses, router, transaction } = this.session;
+    const { block, primaryLink, router, transaction } = this.session;
     if (!transaction.isOpen) return NO_TRANSACTION;
-    const reader = responses.links[router.loadBalanceNode ?? primaryLink.id];
-    const onReader = reader === primaryLink ? "none" : this.#presenceOn(reader);
-    return stageOf(router.session, primaryLink.id, this.#presenceOn(primaryLink), onReader);
-  }
-
-  #presenceOn(link: NodeLink | undefined): BeginState {
-    if (link === undefined || link.status === IDLE) return "none";
-    return this.session.nodes.deferred?.has(link) === true ? "deferred" : "begun";
+    const { link } = block;
+    if (link === undefined) return stageOf(router.session, "nowhere");
+    if (link === primaryLink) return stageOf(router.session, "primary");
+    return stageOf(router.session, block.isMovable ? "reader" : "snapshot");
   }
 
   /** Looks up the request in the shared cache if it fills `bytes`. A hit avoids SQL analysis. */
@@ -161,13 +154,13 @@ export class StatelessRequests implements RequestSender {
     if (!this.#isEligible) return "fallback";
     const stage = this.#stage;
     if (!this.#isStateless(analysis, stage)) return "fallback";
-    const links = this.#decide(analysis, sql, "simple");
-    if (typeof links === "string") return links;
-    const request = this.#requestOf(sql, analysis, links, stage, undefined);
+    const target = this.#decide({ analysis, sql }, "simple", { bytes, at });
+    if (typeof target === "string") return target;
+    const request = this.#requestOf(sql, analysis, target, stage, undefined);
     if (at === 0 && beginsTransaction(analysis) && isLastRequest(bytes, end))
       this.learner.onPipelinedBegin(request, bytes, end);
-    if (!this.#isSingleNode(request)) return this.#learnOnly(request, bytes, at, end);
-    return this.#send(request, bytes, at, end);
+    if (!this.#isWhole(target)) return this.#learnOnly(request, target, bytes, at, end);
+    return this.#send(request, target, bytes, at, end);
   }
 
   /**
@@ -183,99 +176,145 @@ export class StatelessRequests implements RequestSender {
     const { sql, analysis } = statement;
     const stage = this.#stage;
     if (statement === this.#toPrepare || !this.#isStateless(analysis, stage)) return "fallback";
-    const links = this.#decide(analysis, sql, "extended");
-    if (typeof links === "string") return links;
-    const stateless = this.#requestOf(sql, analysis, links, stage, { request, statement });
-    if (!this.#isSingleNode(stateless)) return this.#learnOnly(stateless, bytes, at, request.end);
+    const target = this.#decide(statement, "extended", { bytes, at });
+    if (typeof target === "string") return target;
+    const stateless = this.#requestOf(sql, analysis, target, stage, { request, statement });
+    if (!this.#isWhole(target)) return this.#learnOnly(stateless, target, bytes, at, request.end);
     const { link } = stateless;
     this.end = request.end;
     recheckCopy(this.session, statement, link);
     if (request.parse === undefined && !statement.on.includes(link)) {
       const { nodes } = this.session;
       // Whether the statement is prepared is known only after acquiring a connection.
-      if (statement.shared !== undefined && !nodes.mayFollow(link.asList, link))
+      if (statement.shared !== undefined && !nodes.mayFollow(link))
         return this.#wait(stateless, bytes, at, request.end);
       if (!hasVerifiedCopy(this.session, statement, link)) {
         this.#toPrepare = statement;
         return "fallback";
       }
     }
-    return this.#send(stateless, bytes, at, request.end);
+    return this.#send(stateless, target, bytes, at, request.end);
   }
 
   /** The bytes may be a BEGIN without a Sync, and one request. */
   #detectPipelinedBegin(bytes: Uint8Array): void {
     const request = this.session.transaction.isOpen ? undefined : executionAt(bytes, 0);
     if (request === undefined || !isLastRequest(bytes, request.end)) return;
-    const statement = this.#statementOf(request, bytes);
-    if (statement === undefined) return;
-    const { sql, analysis } = statement;
-    if (!beginsTransaction(analysis) || !this.#isStateless(analysis, NO_TRANSACTION)) return;
-    const links = this.#decide(analysis, sql, "extended");
-    if (typeof links === "string") return;
-    const begin = this.#requestOf(sql, analysis, links, NO_TRANSACTION, { request, statement });
-    this.learner.onPipelinedBegin(begin, bytes, request.end);
+    const begin = this.#beginRequest(bytes, request);
+    if (begin !== undefined) this.learner.onPipelinedBegin(begin, bytes, request.end);
+  }
+
+  /** The stateless BEGIN at the start of the input, with its route cached. `query` is given for a Query. */
+  #beginRequest(bytes: Uint8Array, request: StatementRequest | undefined, query?: StatementText) {
+    const statement = request && this.#statementOf(request, bytes);
+    const begin = request ? statement : query;
+    if (begin === undefined || !beginsTransaction(begin.analysis)) return undefined;
+    const { sql, analysis } = begin;
+    if (!this.#isStateless(analysis, NO_TRANSACTION)) return undefined;
+    const target = this.#decide(begin, request ? "extended" : "simple", { bytes, at: 0 });
+    if (typeof target === "string") return undefined;
+    const batch = request && statement && { request, statement };
+    return this.#requestOf(sql, analysis, target, NO_TRANSACTION, batch);
+  }
+
+  /** Call before pgpool responds to the BEGIN that starts the input. The result must be called afterwards. */
+  beforeDeclare(begin: StatementText, bytes: Uint8Array): (() => void) | undefined {
+    const isQuery = bytes[0] === FRONTEND.Query;
+    const messages = statementRequestAt(bytes, 0) ?? executionAt(bytes, 0);
+    const size = isQuery ? endOfMessage(bytes, 0) : messages?.end;
+    const request =
+      size && this.#isEligible && this.#beginRequest(bytes, messages, isQuery ? begin : undefined);
+    if (!request) return undefined;
+    return () => {
+      const declared = { ...request, next: this.#stage };
+      if (size === bytes.length && (isQuery || statementRequestAt(bytes, 0))) {
+        this.learner.sent(declared, bytes);
+        this.markSteady();
+      } else if (isLastRequest(bytes, size) && (isQuery || !statementRequestAt(bytes, 0)))
+        this.learner.onPipelinedBegin(declared, bytes, size);
+    };
   }
 
   lastRun(bytes: Uint8Array, stage: Stage): StatelessRequest | undefined {
     const request = statementRequestAt(bytes, 0);
     const statement = request && this.#statementOf(request, bytes);
-    const portal = this.names.portals.get("");
+    const portal = this.session.names.portals.get("");
     if (!request || !statement || portal?.statement !== statement) return undefined;
     const { sql, analysis } = statement;
     if (analysis.statement.kind === "transaction" || !this.#isStateless(analysis, stage))
       return undefined;
     this.session.router.stateless.onDecided();
-    this.#reason = portal.why;
-    return this.#requestOf(sql, analysis, portal.links, stage, { request, statement });
+    const [link] = portal.links;
+    if (link === undefined || !this.#mayLearn(analysis, link)) return undefined;
+    return this.#requestOf(sql, analysis, { link, reason: portal.why }, stage, {
+      request,
+      statement,
+    });
   }
 
   #requestOf(
     sql: string,
     analysis: StatementAnalysis,
-    links: readonly NodeLink[],
+    { link, reason }: Routed,
     stage: Stage,
     batch: StatelessRequest["batch"],
   ): StatelessRequest {
-    const { nodes, primaryLink, router } = this.session;
-    const link = nodes.mainOf(links);
+    const { primaryLink, router } = this.session;
     // Routing may have created new cache dependencies, which must expire with these functions'
     // metadata.
     router.stateless.areStateless(analysis.userFunctions);
     const next = changesNothing(analysis, stage) ? NO_TRANSACTION : undefined;
     // The fence decides by the transaction's state, which the fast path does not update.
-    const isFenced =
-      router.fence !== undefined &&
-      (links.some((each) => each !== primaryLink) || isDiverted(this.#reason));
+    const isFenced = router.fence !== undefined && (link !== primaryLink || isDiverted(reason));
     const dependencies =
       stage === NO_TRANSACTION || isFenced
         ? undefined
         : router.stateless.dependenciesInTransaction(analysis, link !== primaryLink);
-    return { sql, analysis, links, link, reason: this.#reason, batch, stage, next, dependencies };
+    return { sql, analysis, link, reason, batch, stage, next, dependencies };
   }
 
-  /** Whether one server gets the request, and nothing else. */
-  #isSingleNode({ links, link }: StatelessRequest): boolean {
-    return links.length === 1 && this.session.nodes.deferred?.has(link) !== true;
+  /** Whether the server needs nothing but the request, and the block nothing but its result. */
+  #isWhole({ link, use }: Target): boolean {
+    const { block, transaction } = this.session;
+    return !transaction.isOpen || (link === block.link && use !== "log");
   }
 
-  /**
-   * Uses the general path, but learns the route so that the next such request can use the fast
-   * path.
-   */
-  #learnOnly(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
-    if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
+  /** Uses the general path, but learns the route so that the next such request can use the fast path. */
+  #learnOnly(
+    request: StatelessRequest,
+    { use }: Target,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): Outcome {
+    const mayLearn = use !== "alone" && this.#mayLearn(request.analysis, request.link);
+    if (mayLearn && at === 0 && end === bytes.length) this.learner.sent(request, bytes);
     return "fallback";
   }
 
-  #send(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
-    const { cache, nodes, out, ports } = this.session;
+  /** The fast path keeps no log, so its local settings fix the block. That must not cost a standby read. */
+  #mayLearn(analysis: StatementAnalysis, link: NodeLink): boolean {
+    const { primaryLink, router } = this.session;
+    if (analysis.settingChanges.length === 0) return true;
+    return link === primaryLink && (router.rules.onWrite !== "off" || !router.rules.loadBalance);
+  }
+
+  #send(
+    request: StatelessRequest,
+    target: Target,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+  ): Outcome {
+    const { block, cache, out, ports } = this.session;
     const { sql, analysis, link, reason, batch } = request;
     if (end < bytes.length && endsTransaction(analysis)) return "fallback"; // more may follow it at once (`Pipeline`)
     if (cache?.maySend(analysis) === false) return "lookup";
-    if (!nodes.mayFollow(link.asList, link)) return this.#wait(request, bytes, at, end);
-    replaceUnnamed(this, request);
-    cache?.onSent(analysis, link.asList);
+    if (!block.enter(target, request, batch ? "segment" : "query"))
+      return this.#wait(request, bytes, at, end);
+    block.onExecute(analysis);
+    replaceUnnamed(this.session, request);
+    cache?.onSent(analysis, link);
     ports.recorder.statement(sql);
     if (batch?.request.parse) ports.recorder.sent(link, "Parse", sql, analysis, reason);
     if (batch !== undefined) ports.recorder.sent(link, "Bind", sql, analysis, reason);
@@ -291,22 +330,22 @@ export class StatelessRequests implements RequestSender {
       const { nameAt } = batch.request;
       const { serverName } = batch.statement;
       countBind(this.session, batch.statement, link);
-      out.substitute(link.asList, renamed(bytes.subarray(at, end), nameAt - at, serverName), end);
+      out.substitute(link, renamed(bytes.subarray(at, end), nameAt - at, serverName), end);
     }
     if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
     return "sent";
   }
 
   #wait(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
-    const isAlone = at === 0 && end === bytes.length;
+    const isAlone = at === 0 && end === bytes.length && this.session.responses.empty;
     return isAlone && this.learner.tryQueue(request, bytes) ? "sent" : "wait";
   }
 
   expect(request: StatelessRequest): void {
     const { responses } = this.session;
-    const { analysis, links, link, stage, batch } = request;
-    if (batch === undefined) responses.expect("Query", link, links, analysis).form = "query";
-    else responses.expect("Sync", link, links, undefined).form = "batch";
+    const { analysis, link, stage, batch } = request;
+    if (batch === undefined) responses.expect("Query", link, analysis).form = "query";
+    else responses.expect("Sync", link, undefined).form = "batch";
     recordUse(request);
     if (changesNothing(analysis, stage)) {
       this.#sent = batch === undefined ? undefined : request;
@@ -316,7 +355,7 @@ export class StatelessRequests implements RequestSender {
     this.#sent = request;
     const staysOpen = stage !== NO_TRANSACTION && !endsTransaction(analysis);
     responses.expectedStatus = beginsTransaction(analysis) || staysOpen ? IN_TRANSACTION : IDLE;
-    recordRunning(this, request);
+    recordRunning(this.session, request);
   }
 
   /** Called when the last request has succeeded. */
@@ -329,7 +368,7 @@ export class StatelessRequests implements RequestSender {
       return;
     }
     if (request.batch === undefined) this.#sent = undefined; // its text may be long
-    recordSuccess(this, request);
+    recordSuccess(this.session, request);
   }
 
   /** Completes the route of a stateless request, unless more of the request is waiting. */
@@ -418,8 +457,7 @@ export class StatelessRequests implements RequestSender {
     if (ports.statements !== undefined && !isBoundAsText(bytes, at, end)) return undefined;
     const sql = cached?.sql ?? router.decodeSql(bytes, at + 6, sqlEnd);
     const analysis = cached?.analysis ?? router.analysis(sql);
-    if (!this.#isStateless(analysis, this.#stage) || otherNodesSql(analysis) !== undefined)
-      return undefined;
+    if (!this.#isStateless(analysis, this.#stage)) return undefined;
     const message = cached?.parse ?? bytes.slice(at, end);
     return this.#addRecent(sql, analysis, message, router.catalog.generation);
   }
@@ -431,7 +469,7 @@ export class StatelessRequests implements RequestSender {
   }
 
   #addRecent(sql: string, analysis: StatementAnalysis, message: Uint8Array, generation: number) {
-    const serial = this.names.nextSerial();
+    const serial = this.session.names.nextSerial();
     const statement = new Prepared({
       name: "",
       sql,
@@ -448,7 +486,7 @@ export class StatelessRequests implements RequestSender {
 
   /** The named statement, if it is confirmed and its Bind needs no internal query. */
   #named(name: string, isDescribed: boolean): Prepared | undefined {
-    const statement = this.names.statements.parsed(name);
+    const statement = this.session.names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
@@ -456,13 +494,13 @@ export class StatelessRequests implements RequestSender {
     return isKnown && !lacksColumns ? statement : undefined;
   }
 
-  /** The nodes for the statement; "fallback" when one of them lacks the transaction, or when further nodes have it. */
   #decide(
-    analysis: StatementAnalysis,
-    sql: string,
+    statement: StatementText,
     protocol: Protocol,
-  ): readonly NodeLink[] | "lookup" | "fallback" {
-    const { router, nodes, nodeTransactions, ports, primaryLink, transaction } = this.session;
+    input: Input,
+  ): Target | "lookup" | "fallback" {
+    const { analysis, sql } = statement;
+    const { internalQueries, router, nodes, placement, ports, transaction } = this.session;
     if (ports.leases?.beforeStatement(analysis, sql, !transaction.isOpen) === "wait")
       return "fallback";
     // The arguments of a function may name prepared statements, which the node would need.
@@ -470,25 +508,16 @@ export class StatelessRequests implements RequestSender {
     const route = router.stateless.decide(analysis, sql, protocol);
     if (route.kind === "lookup") {
       // Routing again would treat the lookup as already sent.
-      this.#internalQueries.resolveRoute(route, protocol, true);
+      internalQueries.resolveRoute(route, protocol, true);
       return "lookup";
     }
-    if (route.kind !== "nodes" || route.nodes.length > 2) return "fallback";
-    // The fast path does not track settings that a standby must apply.
-    if (route.nodes.length > 1 && mayBroadcastLocalSettings(analysis, router.session, router.rules))
-      return "fallback";
-    this.#reason = route.why;
-    const chosen = nodes.linksOf(route.nodes);
-    const links = nodeTransactions.withFormerReaders(analysis, route.why, chosen);
-    if (links !== chosen || links.length !== route.nodes.length) return "fallback";
-    if (links.length > 1 && !links.includes(primaryLink)) return "fallback";
-    if (defersForPool(this.session, analysis, links)) return "fallback";
-    for (const link of links) if (link.status !== primaryLink.status) return "fallback";
-    return links;
+    if (route.kind !== "nodes") return "fallback";
+    const routed = { link: nodes.linkTo(route.main), reason: route.why };
+    return placement.inBlock(statement, routed, input) ?? "lookup";
   }
 
   onBatchSplit(): void {
-    if (this.#sent?.batch !== undefined) expectMessages(this, this.#sent);
+    if (this.#sent?.batch !== undefined) expectMessages(this.session, this.#sent);
   }
 }
 

@@ -56,9 +56,6 @@ export class InternalQueries {
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
-  /** Fails the waiting message. */
-  onRejection: ((error: Uint8Array) => void) | undefined;
-
   constructor(session: SessionContext) {
     this.#session = session;
   }
@@ -68,11 +65,34 @@ export class InternalQueries {
    * the statement, which is retried after the response.
    */
   catalog(lookups: readonly CatalogLookup[], protocol: Protocol, mayTakeSnapshot: boolean): false {
-    const { nodes, primaryLink } = this.#session;
+    const { primaryLink, router } = this.#session;
     if (lookups.every(isModelLookup))
       return this.#lookup(this.#modelLink(lookups), lookups, protocol, true);
-    if (nodes.deferred?.has(primaryLink) === true) return this.#lookupOnReader(lookups, protocol);
-    return this.#lookup(primaryLink, lookups, protocol, mayTakeSnapshot);
+    const isolation = lookups.filter(({ kind }) => kind === "isolation");
+    const { link = this.#isolationLink } = this.#session.block;
+    if (isolation.length > 0 && link !== primaryLink)
+      return this.#lookup(link, isolation, protocol, false);
+    // A client without a connection to the primary has no temporary objects there.
+    const reader = router.requests?.defersPrimary && !mayTakeStaleSnapshot(router) && this.#reader;
+    return this.#lookup(
+      reader || primaryLink,
+      lookups,
+      protocol,
+      mayTakeSnapshot || this.#session.block.link !== primaryLink,
+    );
+  }
+
+  get #reader(): NodeLink | undefined {
+    const { responses, router } = this.#session;
+    return responses.links[router.loadBalanceNode ?? -1];
+  }
+
+  /** Where to ask for the default isolation level. A standby lacks a SERIALIZABLE that the client has set. */
+  get #isolationLink(): NodeLink {
+    const { ports, primaryLink, router } = this.#session;
+    const hasOwn = ports.leases?.state.setsIsolation === true;
+    const usesReader = !hasOwn && router.requests?.defersPrimary === true;
+    return (usesReader && this.#reader) || primaryLink;
   }
 
   #lookup(
@@ -94,42 +114,30 @@ export class InternalQueries {
     );
   }
 
-  /**
-   * Queries the statement's likely node while the primary's BEGIN is deferred. A standby that
-   * defaults to serializable accepts only SHOW.
-   */
-  #lookupOnReader(lookups: readonly CatalogLookup[], protocol: Protocol): false {
-    const { router, primaryLink, ports } = this.#session;
-    const isolation = lookups.filter(({ kind }) => kind === "isolation");
-    const node = router.loadBalanceNode;
-    const reader = node === undefined ? undefined : this.#session.responses.links[node];
-    if (isolation.length === 0) {
-      const link = mayTakeStaleSnapshot(router) ? undefined : reader;
-      return this.#lookup(link ?? primaryLink, lookups, protocol, true);
-    }
-    const link = ports.leases?.state.setsIsolation === true ? primaryLink : (reader ?? primaryLink);
-    return this.#lookup(link, isolation, protocol, false);
-  }
-
   /** Runs the lookups that a routing decision depends on. */
   resolveRoute(
-    { lookups, freshness, lateBegin, rejection }: LookupRoute,
+    { lookups, freshness, rejection }: LookupRoute,
     protocol: Protocol,
     mayTakeSnapshot: boolean,
   ): false {
-    const { nodes, router, transaction } = this.#session;
-    if (rejection !== undefined) {
-      if (this.#session.responses.empty)
-        this.#session.ports.soon(() => this.onRejection?.(rejection));
-      return this.#session.waitDrained();
-    }
-    if (lateBegin !== undefined) {
-      const link = nodes.mainOf(nodes.linksOf([lateBegin.node]));
-      return this.row(link, lateBegin.sql, protocol, () => transaction.onLateBegin());
-    }
+    const { router } = this.#session;
+    if (rejection !== undefined) return this.rejectWaiting(rejection);
     if (freshness === undefined) return this.catalog(lookups, protocol, mayTakeSnapshot);
     router.fence?.run(freshness, protocol);
     return false;
+  }
+
+  /** Fails the message that is about to wait, unless a pending response may change its route. */
+  rejectWaiting(error: Uint8Array): false {
+    const session = this.#session;
+    if (session.responses.empty)
+      session.ports.soon(() => session.rejections.waitingAndResume(error));
+    return session.waitDrained();
+  }
+
+  /** The client's message waits for other internal messages, so a cancel request must fail it. */
+  onAwaited(): void {
+    if (this.#state === "none") this.#state = "running";
   }
 
   /**
@@ -258,7 +266,7 @@ export class InternalQueries {
 
   #isFree(link: NodeLink): boolean {
     const session = this.#session;
-    return session.responses.empty && session.nodes.mayFollow(link.asList, link);
+    return session.responses.empty && session.nodes.mayFollow(link);
   }
 
   /** Queues the responses to `runInternal`. Returns the Execute's. */
@@ -298,7 +306,7 @@ const mayTakeStaleSnapshot = (router: SessionRouter): boolean =>
 function modelQueryNode(router: SessionRouter, lookups: readonly CatalogLookup[]): NodeId {
   if (mayTakeStaleSnapshot(router)) return router.routedPrimary;
   const { loadBalanceNode, session, modelNode } = router;
-  const isReading = session.status === "I" || (session.begunOn === "all" && !session.writing);
+  const isReading = session.status === "I" || (session.block.isMovable && !session.writing);
   const pollsStandby = isReading && router.replaysWal && router.catalog.model.isOnlyDue(lookups);
   return pollsStandby && loadBalanceNode !== undefined ? loadBalanceNode : modelNode;
 }

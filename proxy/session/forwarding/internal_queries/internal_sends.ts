@@ -1,12 +1,16 @@
 /** Sends internal messages and queues their pending responses. */
 
+import type { NameTarget } from "../../../../core/wire/frontend.ts";
 import {
   closeOf,
   describeOf,
   flushMessage,
+  INTERNAL_NAME,
+  parseOf,
   syncMessage,
 } from "../../protocol/internal_messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { FORCED_ABORT } from "../../protocol/pending_response.ts";
 import type { Outbound } from "../dispatch/outbound.ts";
 import type { Responses } from "../responses/responses.ts";
 import type { Subject } from "../responses/subjects.ts";
@@ -25,6 +29,20 @@ export function sendSync(
 ): void {
   responses.expectInternal("Sync", link, subject);
   out.send(link, syncMessage);
+}
+
+/** Deliberately invalid SQL that aborts the transaction and explains why in the server log. */
+const abortMessage = parseOf(INTERNAL_NAME, "pgpool: aborting transaction after an earlier error");
+
+/**
+ * Aborts the node's transaction for an error that it has not raised. The server then rejects the
+ * following statements itself. The client's prepared statements and portals stay, even the unnamed ones.
+ */
+export function sendAbort(sender: Sender, link: NodeLink): void {
+  sender.responses.expectInternal("Parse", link, FORCED_ABORT);
+  sender.out.send(link, abortMessage);
+  link.skipUntilSync();
+  if (!link.inSegment) sendSync(sender, link, FORCED_ABORT);
 }
 
 /** Flushes the node's responses with Sync, or with Flush if Sync would end the client's segment. */
@@ -47,13 +65,14 @@ export function sendDescribe(
   out.send(link, describeOf(name));
 }
 
-/** Closes a prepared statement on the node. */
+/** Closes a prepared statement or a portal on the node. */
 export function sendClose(
   { responses, out }: Sender,
   link: NodeLink,
   name: string,
   subject?: Subject<"Close">,
+  target?: NameTarget,
 ): void {
   responses.expectInternal("Close", link, subject);
-  out.send(link, closeOf(name));
+  out.send(link, closeOf(name, target));
 }

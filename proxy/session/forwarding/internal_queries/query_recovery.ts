@@ -29,16 +29,14 @@ export type RecoveryMethod = "sync" | "savepoint" | "none";
 
 /** Requires that no response is pending. */
 export function recoveryMethod(session: SessionContext, link: NodeLink): RecoveryMethod {
-  const { segment, transaction, primaryLink, router } = session;
+  const { block, segment, transaction } = session;
   if (!link.inSegment || !segment.hasExecuted) {
     if (link.status === IN_TRANSACTION) return "savepoint";
     return link.status === IDLE && !(link.inSegment && segment.hasPortals) ? "sync" : "none";
   }
   // The segment may have run BEGIN or COMMIT since the last ReadyForQuery.
-  const { status, begunOn, failed, mayLackBegin } = transaction;
-  if (status !== "T" || begunOn === "none" || failed || segment.endsTransaction) return "none";
-  const isReader = begunOn === "all" && !mayLackBegin && router.keepsReadsOn(link.id);
-  return link === primaryLink || isReader ? "savepoint" : "none";
+  const { status, wasOpen, failed } = transaction;
+  return status === "T" && wasOpen && !failed && link === block.link ? "savepoint" : "none";
 }
 
 const successes: Partial<Record<ResponseKind, Uint8Array>> = {

@@ -120,7 +120,7 @@ export class ColumnCheck {
       return "same";
     }
     const session = this.#session;
-    if (!session.responses.empty || !session.nodes.mayFollow(link.asList, link)) {
+    if (!session.responses.empty || !session.nodes.mayFollow(link)) {
       session.waitDrained();
       return "wait";
     }

@@ -29,14 +29,13 @@ export class Descriptions {
   }
 
   /**
-   * Returns the messages that prepare the statement, with a Describe for a single node. Call after
+   * Returns the messages that prepare the statement, with a Describe if that is useful. Call after
    * queuing the Parse response.
    */
-  messagesFor(statement: Prepared, links: readonly NodeLink[]): Uint8Array {
+  messagesFor(statement: Prepared, link: NodeLink): Uint8Array {
     const { shared, message, serverName } = statement;
     const messages = shared?.messagesOf(message) ?? message;
-    const [link] = links;
-    if (link === undefined || links.length > 1 || !mayDescribe(statement)) return messages;
+    if (!mayDescribe(statement)) return messages;
     this.#expectDescription(statement, link);
     return Buffer.concat([messages, describeOf(serverName)]);
   }
@@ -51,11 +50,11 @@ export class Descriptions {
   }
 
   /** Called when the Parse and Describe have completed. */
-  onComplete({ statement, description }: DescribedParse, link: NodeLink | undefined): void {
+  onComplete({ statement, description }: DescribedParse, link: NodeLink): void {
     const { statements } = this.#session.ports;
     const { entry, shared, usage } = statement;
     if (description === undefined) {
-      if (shared !== undefined && link !== undefined) statements?.invalidate(link, shared);
+      if (shared !== undefined) statements?.invalidate(link, shared);
       return;
     }
     const type = entry?.typeOf(description.response);
@@ -64,7 +63,7 @@ export class Descriptions {
     if (type === undefined || shared === undefined || usage === undefined) return;
     usage.signature = type.signature;
     if (!statement.usesFirst) statement.columns ??= type.columns;
-    if (link !== undefined) statements?.describe(link, shared, type.columns, type.signature);
+    statements?.describe(link, shared, type.columns, type.signature);
   }
 
   /** The cached Describe response; undefined if a server is required. */

@@ -43,12 +43,12 @@ export class PreparedColumns {
    * Describes newly prepared statements. In the slot pool the primary can describe them on
    * demand, whereas a standby may then be waiting for a lock of this client.
    */
-  onPrepare(analysis: StatementAnalysis, link: NodeLink | undefined): void {
+  onPrepare(analysis: StatementAnalysis, link: NodeLink): void {
     const isShared = this.#session.ports.statements !== undefined;
     for (const { name, sql, changedTables } of analysis.prepares) {
       this.#changed.delete(name);
       const usesTables = mayChangeColumns(analysis) || changedTables.length > 0;
-      if (link === undefined || !usesTables) continue;
+      if (!usesTables) continue;
       if (!isShared && !this.#session.nodes.replaysLocks(link)) continue;
       if (mayDescribe(analysis, link)) this.#describe(link, name, sql);
       else this.#undescribed.set(name, link);

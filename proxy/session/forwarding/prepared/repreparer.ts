@@ -39,9 +39,7 @@ export class Repreparer {
     if (shared === undefined) this.#reserved.free(link, statement.name);
     else this.makeRoom(link, shared, statement);
     const message = typedParse(statement, session.router.replaysWal);
-    const { standbyMessage = message } = statement;
-    const forNode = link === session.nodes.primaryLink ? message : standbyMessage;
-    this.#parseOn(link, statement, shared?.messagesOf(message) ?? forNode, statement);
+    this.#parseOn(link, statement, shared?.messagesOf(message) ?? message, statement);
     statement.onReprepareSent(link, session.segment.number);
   }
 
@@ -84,7 +82,7 @@ export class Repreparer {
     subject: Prepared | ClientNameParse,
   ): void {
     const { responses, observer, out } = this.#session;
-    responses.expect("Parse", link, link.asList, subject, "errors");
+    responses.expect("Parse", link, subject, "errors");
     observer?.toNode(link.id, `Parse: ${sql}`);
     out.send(link, message);
   }
@@ -116,17 +114,17 @@ export class Repreparer {
   }
 
   /** Called when the statement's Parse completes. */
-  onComplete(statement: Prepared, { links, failed, outcome }: PendingResponse): void {
+  onComplete(statement: Prepared, { link, failed, outcome }: PendingResponse): void {
     const { shared } = statement;
     const { statements } = this.#session.ports;
     if (shared === undefined || statements === undefined) return;
     if (this.#pendingParses?.get(shared) === statement) this.#pendingParses.delete(shared);
     if (this.#pendingParses?.size === 0) this.#pendingParses = undefined;
-    let isShareable = !this.#session.router.catalog.mayHaveChanged(statement.generation);
-    for (const link of links) if (!statements.parsed(link, shared, failed)) isShareable = false;
+    const hasChanged = this.#session.router.catalog.mayHaveChanged(statement.generation);
+    const isShareable = statements.parsed(link, shared, failed) && !hasChanged;
     statement.isDescriptionValid ??= isShareable;
     if (outcome !== "failed") return;
     // The Close before the failed Parse also removed the client's other statements with this query.
-    for (const link of links) this.#names.statements.evictShared(link, shared, statement);
+    this.#names.statements.evictShared(link, shared, statement);
   }
 }

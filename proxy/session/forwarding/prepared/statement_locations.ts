@@ -6,6 +6,7 @@
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stillPrepared } from "../../../../core/sql/analysis/prepare_analysis.ts";
+import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import type { Protocol } from "../../../routing/route.ts";
 import { mayUseNames } from "../../protocol/effects.ts";
 import { INTERNAL_NAME } from "../../protocol/internal_messages.ts";
@@ -55,24 +56,24 @@ export class StatementLocations {
   }
 
   /** Records the statements that a successful query prepared. */
-  onSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    if (analysis.prepares.length > 0) this.#columns.onPrepare(analysis, links[0]);
+  onSuccess(analysis: StatementAnalysis, link: NodeLink): void {
+    if (analysis.prepares.length > 0) this.#columns.onPrepare(analysis, link);
   }
 
   /** Records the statements that a query prepared before it failed. */
-  onFailure(analysis: StatementAnalysis, { completed, main }: PendingResponse): void {
-    if (analysis.prepares.length === 0 || completed === 0 || main === undefined) return;
+  onFailure(analysis: StatementAnalysis, { completed, link }: PendingResponse): void {
+    if (analysis.prepares.length === 0 || completed === 0) return;
     const { ports, router } = this.#session;
     this.#statements.prepared(
       analysis,
       stillPrepared(analysis, completed),
-      [main.id],
+      [link.id],
       router.catalog,
     );
-    this.onSuccess(analysis, main.asList);
+    this.onSuccess(analysis, link);
     // A final PREPARE gets no CommandComplete if the commit fails. It must not leak to the next
     // client.
-    ports.leases?.state.ranUnknown(main.id);
+    ports.leases?.state.ranUnknown(link.id);
   }
 
   /**
@@ -123,20 +124,23 @@ export class StatementLocations {
   }
 
   /**
-   * Prepares the statement of SQL's PREPARE on the primary, where it is bound. Returns false when that is
+   * Prepares the statement of SQL's PREPARE on the node where it is bound. Returns false when that is
    * not possible yet.
    */
   prepareForBind(name: string): boolean {
-    const { transaction, responses, primaryLink } = this.#session;
+    const { block, placement, responses, transaction } = this.#session;
     if (this.#statements.parsed(name) !== undefined) return true;
     const known = this.#statements.bySql(name);
-    if (known === undefined || known.isOn(primaryLink)) return true;
-    if (transaction.failed || !responses.empty) return false;
-    if (!this.#session.nodes.mayFollow(this.#session.nodes.primaryOnly, primaryLink)) return false;
-    if (this.#columns.describeOnHolder(name, primaryLink, "extended")) return false;
-    this.#prepareBySql(primaryLink, name);
-    primaryLink.joinSegment();
-    return !this.#columns.compare(primaryLink, name);
+    if (known === undefined) return true;
+    const target = placement.anyTarget;
+    const { link } = target;
+    if (known.isOn(link)) return true;
+    if (transaction.failed || !responses.empty || !block.enter(target, undefined, "nothing"))
+      return false;
+    if (this.#columns.describeOnHolder(name, link, "extended")) return false;
+    this.#prepareBySql(link, name);
+    link.joinSegment();
+    return !this.#columns.compare(link, name);
   }
 
   /** Whether a SQL PREPARE statement exists only on lost, released or possibly blocked connections. */
@@ -152,38 +156,22 @@ export class StatementLocations {
     });
   }
 
-  /** The nodes on which SQL's PREPARE has made a statement of this name. */
-  preparedBySql(name: string): readonly NodeLink[] | undefined {
-    const nodes = this.#usableNodes(name);
-    return nodes && this.#session.nodes.linksOf(nodes);
+  /** A node on which SQL's PREPARE has made a statement of this name. */
+  preparedBySql(name: string): NodeLink | undefined {
+    const links = this.linksPreparedBySql(name);
+    return links && this.#session.nodes.aliveOf(links);
+  }
+
+  linksPreparedBySql(name: string): readonly NodeLink[] | undefined {
+    return this.#usableNodes(name)?.map((id) => this.#session.nodes.linkTo(id));
   }
 
   /**
    * Prepares the statements that this one executes. Returns false if it must wait for responses.
    */
-  prepareUsed(
-    analysis: StatementAnalysis,
-    sql: string,
-    protocol: Protocol,
-    links: readonly NodeLink[],
-  ): boolean {
-    const { primaryLink } = this.#session;
-    this.#toReserve = undefined;
-    // A standby may lack the statement that it executes when it has the transaction's snapshot.
-    const executes = analysis.statement.kind === "execute" || analysis.executes !== undefined;
-    return links.every(
-      (link) =>
-        (link !== primaryLink && !executes) || this.#prepareUsedOn(link, analysis, sql, protocol),
-    );
-  }
-
-  #prepareUsedOn(
-    to: NodeLink,
-    analysis: StatementAnalysis,
-    sql: string,
-    protocol: Protocol,
-  ): boolean {
+  prepareUsed(analysis: StatementAnalysis, sql: string, protocol: Protocol, to: NodeLink): boolean {
     const { responses, transaction } = this.#session;
+    this.#toReserve = undefined;
     if (!mayUseNames(analysis, sql)) return true;
     const uses = namesUsed({ analysis, sql }, this.#statements.executedBy(analysis));
     if (!responses.empty && [...uses.keys()].some((name) => this.#isUnconfirmed(name)))
@@ -196,7 +184,7 @@ export class StatementLocations {
     const executed = transaction.failed ? [] : missing.filter(isNeeded);
     const nameOnly = missing.filter((name) => !isNeeded(name));
     if (executed.length + nameOnly.length === 0) return true;
-    if (!this.#session.nodes.mayFollow(to.asList, to)) return false;
+    if (!this.#session.nodes.mayFollow(to)) return false;
     if (executed.some((name) => this.#describeOnHolder(name, to, protocol))) return false;
     if (executed.length > 0) {
       const inSegment = protocol === "extended" || to.inSegment;
@@ -241,15 +229,13 @@ export class StatementLocations {
    * Reserves the internal statement names that the next statement uses, so that the server rejects
    * a PREPARE and accepts a DEALLOCATE.
    */
-  reserveInternalNames(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+  reserveInternalNames(analysis: StatementAnalysis, link: NodeLink): void {
     const names = this.#statements.internalNamesIn(analysis);
     if (names.length === 0) return;
     this.#internalNames ??= new Set();
     for (const name of names) this.#internalNames.add(name);
-    for (const link of this.#session.nodes.begun(links)) {
-      for (const name of names) this.#reserved.reserve(link, name);
-      if (!link.inSegment) sendSync(this.#session, link);
-    }
+    for (const name of names) this.#reserved.reserve(link, name);
+    if (!link.inSegment) sendSync(this.#session, link);
   }
   #internalNames: Set<string> | undefined;
 
@@ -300,20 +286,19 @@ export class StatementLocations {
     this.#internalQueries.run(link, statement.sql, () => statement.addNode(link.id));
   }
 
-  /**
-   * DEALLOCATE has removed statements on the nodes that ran it: they are closed on the other nodes, too.
-   */
-  onDeallocate(analysis: StatementAnalysis, { completed, links, main }: PendingResponse): void {
+  /** DEALLOCATE or DISCARD ALL has removed statements on its node. They are closed on the others too. */
+  onDeallocate(analysis: StatementAnalysis, { completed, link }: PendingResponse): void {
     const { statement, multiStatement, deallocates, deallocatesAfter } = analysis;
+    if (discardsAll(statement) && completed > 0) this.#deallocate("", link);
     if (statement.kind === "deallocate" && !multiStatement) {
       if (completed === 0) return;
-      this.#deallocate(statement.name ?? "", links);
-      if (main && statement.name) this.#reserved.deallocated(main, statement.name);
+      this.#deallocate(statement.name ?? "", link);
+      if (statement.name) this.#reserved.deallocated(link, statement.name);
       return;
     }
     for (const [index, name] of deallocates.entries()) {
       if (completed < (deallocatesAfter[index] ?? 0)) this.#undoReservation(name);
-      else this.#deallocate(name, links);
+      else this.#deallocate(name, link);
     }
   }
 
@@ -325,11 +310,11 @@ export class StatementLocations {
     if (isKnown && !on.includes(primaryLink)) this.#closeOn(primaryLink, name);
   }
 
-  /** An empty `name` means all statements. `done`: nodes that have removed them already. */
-  #deallocate(name: string, done: readonly NodeLink[]): void {
+  /** An empty `name` means all statements. `done` has removed them already. */
+  #deallocate(name: string, done: NodeLink): void {
     for (const each of name === "" ? this.#statements.names : [name]) {
       for (const link of this.#linksWith(each, this.#reserved.linksOf(each))) {
-        if (!done.includes(link)) this.#closeOn(link, each);
+        if (link !== done) this.#closeOn(link, each);
       }
       this.#statements.delete(each);
     }

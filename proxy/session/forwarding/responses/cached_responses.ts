@@ -2,36 +2,34 @@
  * Serves requests from the query cache: a simple query, or one extended-protocol statement from
  * Parse or Bind to Sync.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { readyForQuery } from "../../../../core/wire/backend.ts";
 import type { LookupRoute } from "../../../routing/routes.ts";
 import { takesSnapshot } from "../../protocol/effects.ts";
 import { cstringEnd, latin1Text, text } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import { endOfFrame } from "../../protocol/server_frames.ts";
 import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
-import type { SessionCache } from "../../query_cache/session_cache.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
 import { Prepared } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import type { Extended } from "../extended/extended.ts";
 import type { Outcome } from "../fast_path/stateless_requests.ts";
 
 const idleSize = readyForQuery("I").length;
 
 export class CachedResponses {
   readonly #session: SessionContext;
-  readonly #extended: Extended;
+
   /** Chunk offset of the end of the last request served. */
   end = 0;
 
-  constructor(session: SessionContext, extended: Extended) {
+  constructor(session: SessionContext) {
     this.#session = session;
-    this.#extended = extended;
   }
 
   /** Whether this is a stateless read in an idle session, so that its route can be cached. */
   isIdleRead(analysis: StatementAnalysis): boolean {
-    const { stateless } = this.#extended;
+    const { stateless } = this.#session;
     return stateless.isStatelessRead(analysis) && stateless.isIdle;
   }
 
@@ -47,14 +45,12 @@ export class CachedResponses {
 
   /** Tries to serve a Query from the cache. */
   query(
-    cache: SessionCache,
-    analysis: StatementAnalysis,
-    sql: string,
-    links: readonly NodeLink[],
+    { analysis, sql }: StatementText,
+    link: NodeLink,
     isBeforeFence = false,
   ): "hit" | "pass" | "stall" {
-    const [link] = links;
-    if (link === undefined || links.length > 1 || !this.#session.responses.empty) return "pass";
+    const { cache, responses } = this.#session;
+    if (cache === undefined || !responses.empty) return "pass";
     const found = cache.lookUp({
       analysis,
       sql,
@@ -66,7 +62,7 @@ export class CachedResponses {
     });
     if (found === "pass" || found === "stall") return found;
     this.#session.ports.recorder.statement(sql);
-    this.#extended.querySent(analysis);
+    this.#session.extended.querySent(analysis);
     this.#respond(found.bytes);
     return "hit";
   }
@@ -91,8 +87,8 @@ export class CachedResponses {
     const isBeforeFence = route.kind === "lookup";
     const fenced = isBeforeFence && isIdle ? this.fencedLink(route) : undefined;
     if (isBeforeFence && fenced === undefined) return this.#resolve(route, analysis);
-    const [link, another] = route.kind === "nodes" ? session.nodes.linksOf(route.nodes) : [fenced];
-    if (link === undefined || another !== undefined) return "fallback";
+    const link = route.kind === "nodes" ? session.nodes.linkTo(route.main) : fenced;
+    if (link === undefined) return "fallback";
     const values = latin1Text(bytes, batch.valuesAt, batch.bindEnd);
     const parts = `${batch.parse === undefined ? "" : "P"}${batch.describes ? "D" : ""}`;
     const key = `${sql}\0${parts}\0${statement.parameterTypes}\0${values}`;
@@ -113,24 +109,20 @@ export class CachedResponses {
     }
     session.ports.recorder.statement(sql);
     this.#updateNames(batch, statement);
-    this.#observe(bytes, at, batch.end);
+
     this.end = batch.end;
     this.#respond(found.bytes);
     return "sent";
   }
 
   #resolve(route: LookupRoute, analysis: StatementAnalysis): "lookup" {
-    this.#extended.internalQueries.resolveRoute(
-      route,
-      "extended",
-      takesSnapshot(analysis, "Parse"),
-    );
+    this.#session.internalQueries.resolveRoute(route, "extended", takesSnapshot(analysis, "Parse"));
     return "lookup";
   }
 
   /** The batch's statement, if the query cache may serve it now. */
   #statementOf(batch: StatementRequest, bytes: Uint8Array): Prepared | undefined {
-    const { names } = this.#extended;
+    const { names } = this.#session;
     const { transaction, segment, router, cache } = this.#session;
     if (transaction.isOpen || segment.isOpen) return undefined;
     const { parse, nameAt, valuesAt } = batch;
@@ -160,21 +152,10 @@ export class CachedResponses {
 
   /** No server received these messages, so a later Bind must prepare the statement on its node. */
   #updateNames({ parse }: StatementRequest, statement: Prepared): void {
-    const { names } = this.#extended;
+    const { names } = this.#session;
     if (parse !== undefined) names.statements.set("", statement);
     names.portals.delete("");
     names.internal?.clearPortals();
-  }
-
-  /** Skips the first message, which the observer has already seen. */
-  #observe(bytes: Uint8Array, from: number, to: number): void {
-    const { observer } = this.#session;
-    if (observer === undefined) return;
-    for (let at = endOfFrame(bytes, from); at < to;) {
-      const end = endOfFrame(bytes, at);
-      observer.fromClient(bytes, at, end);
-      at = end;
-    }
   }
 
   /** Sends a cached response. It is stored with an idle ReadyForQuery. */

@@ -7,7 +7,7 @@ export function headOf(link: NodeLink): PendingResponse | undefined {
   let pending = link.queue.peek();
   while (pending?.isRead === "no") {
     link.queue.shift();
-    pending.remaining--;
+    pending.isComplete = true;
     pending = link.queue.peek();
   }
   return pending;
@@ -15,7 +15,7 @@ export function headOf(link: NodeLink): PendingResponse | undefined {
 
 export function markComplete(link: NodeLink, pending: PendingResponse): void {
   link.queue.shift();
-  pending.remaining--;
+  pending.isComplete = true;
   headOf(link); // drop ignored messages now, since no more responses may arrive
 }
 
@@ -35,8 +35,7 @@ export function trackResponse(
       pending.collect?.(bytes.subarray(at, end));
       break;
     case BACKEND.CommandComplete:
-      if (pending.main === link) pending.completed++;
-      else pending.ranElsewhere = true;
+      pending.completed++;
       break;
     case BACKEND.ParameterDescription:
     case BACKEND.RowDescription:
@@ -72,7 +71,7 @@ function completes(type: number, kind: ResponseKind): boolean {
 export function skipToSync(link: NodeLink): void {
   const failing = link.queue.peek();
   for (let pending = headOf(link); pending && pending.kind !== "Sync"; pending = headOf(link)) {
-    if (pending.main === link) pending.outcome = pending === failing ? "failed" : "skipped";
+    pending.outcome = pending === failing ? "failed" : "skipped";
     markComplete(link, pending);
   }
 }

@@ -1,6 +1,5 @@
 /**
- * Pending responses in the order the client must receive them. Each is also in the queue of every
- * node that was sent the message.
+ * Pending responses in the order the client must receive them. Each is also in the queue of its node.
  */
 
 import { withItem } from "../../../../core/base/shared_empty.ts";
@@ -10,13 +9,12 @@ import {
   type ByteSink,
   endsRequest,
   NodeLink,
-  noLinks,
   PendingResponse,
   type ResponseKind,
   type Visibility,
 } from "../../protocol/pending_response.ts";
 import { Ring } from "../../protocol/ring.ts";
-import type { Pipeline } from "../extended/pipeline.ts";
+import type { Pipeline } from "../dispatch/pipeline.ts";
 import type { Subject } from "./subjects.ts";
 
 /** A longer pipeline would allocate over 100 MB before the engine starts a GC by itself. */
@@ -26,17 +24,9 @@ const GARBAGE_PER_RESPONSE = 1536;
 
 /** Applies server messages to the session state. */
 export interface EffectEvents {
-  /** Every node has completed the response. */
   onComplete(pending: PendingResponse): void;
-  /** The main node sent an ErrorResponse. Returns whether to forward it. */
+  /** The node sent an ErrorResponse. Returns whether to forward it. */
   failed(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean;
-  /**
-   * Whether this node's settings now differ because only the main node rejected or skipped the
-   * message.
-   */
-  hasDivergedSettings(pending: PendingResponse, link: NodeLink): boolean;
-  /** Whether the message leaves no state after its transaction. */
-  leavesNoState(pending: PendingResponse): boolean;
   /**
    * An internal message failed. `filtered`: pgpool recovers, and `NodeLink.filter` consumes this
    * and later responses. `shown`: the error is now visible to the client.
@@ -63,10 +53,6 @@ export interface ResponseEvents {
   readonly effects: EffectEvents;
   /** Whether the session ends when a request leaves a transaction block open. */
   readonly rejectsBlocks: boolean;
-  /** The status of the client's block if pgpool rejected its BEGIN, so that no server has it. */
-  readonly failedBeginStatus: number | undefined;
-  /** Either this node or the main node failed, but not both. `hasFailed`: it was this one. */
-  diverged(link: NodeLink, hasFailed: boolean): void;
   /** The node sent an invalid message, so its connection is unusable. */
   onInvalidMessage(link: NodeLink): void;
   /** A commit stopped waiting for its synchronous standbys. Ends the session. */
@@ -76,11 +62,13 @@ export interface ResponseEvents {
    * session withholds the error until it knows which.
    */
   shutdownError(link: NodeLink, frame: Uint8Array): boolean;
-  /** A standby's next response ends in this error. A retry replaces its pending responses. */
+  /** Whether a failed request on this node might be retried, so that its response must be previewed. */
+  mayRetryOn(link: NodeLink): boolean;
+  /** The node's next response ends in this error. A retry replaces its pending responses. */
   onRetryableError(link: NodeLink, error: Uint8Array): void;
   /** Called when no responses are pending. */
   onDrained(): void;
-  /** The main node sent CopyInResponse. */
+  /** The node sent CopyInResponse. */
   onCopyIn(pending: PendingResponse): void;
   /** Each message of the batch before its Sync now needs a separate pending response. */
   onBatchSplit(): void;
@@ -92,11 +80,6 @@ export interface ResponseEvents {
 export type LossResult = "none" | "failed" | "open";
 
 const empty = new Uint8Array(0);
-
-/**
- * Limit on the pending responses scanned before pipelining a message. Beyond it the message waits.
- */
-const SCAN_MAX = 64;
 
 export class PendingQueue {
   protected readonly events: ResponseEvents;
@@ -168,17 +151,15 @@ export class PendingQueue {
    * order.
    */
   isOnlyPendingOn(link: NodeLink): boolean {
-    return link.queue.size === this.order.size && this.multiNodeCount === 0;
+    return link.queue.size === this.order.size;
   }
 
-  protected multiNodeCount = 0;
-
   get nextToRespond(): NodeLink | undefined {
-    return this.order.peek()?.main;
+    return this.order.peek()?.link;
   }
 
   get lastToRespond(): NodeLink | undefined {
-    return this.empty ? undefined : this.order.at(this.order.size - 1)?.main;
+    return this.empty ? undefined : this.order.at(this.order.size - 1)?.link;
   }
 
   /** Number of client requests pending on this node. */
@@ -187,37 +168,9 @@ export class PendingQueue {
       .length;
   }
 
-  /**
-   * Whether every pending response comes from exactly these nodes, so that each preserves the
-   * order. False with a pending ReadyForQuery, which is sent only after the last node responds.
-   * Also false if a node is skipping: it would not respond to a message that the main node may
-   * still execute.
-   */
-  isOnlyPendingOnAll(links: readonly NodeLink[], main: NodeLink): boolean {
-    const { size } = this.order;
-    if (size > SCAN_MAX || links.some(({ skipping }) => skipping)) return false;
-    for (let i = 0; i < size; i++) {
-      const pending = this.order.at(i);
-      if (endsRequest(pending)) return false;
-      const isHarmless =
-        pending?.isDeferredBegin ||
-        (pending?.cannotFail && pending.main === main) ||
-        pending?.isEmulated;
-      const isSame = pending?.nodeCount === links.length || isHarmless;
-      if (
-        !isSame ||
-        !links.every((link) => pending.links.includes(link) || pending.nodeCount === 1)
-      )
-        return false;
-    }
-    return true;
-  }
-
-  /** Queues a pending response from `links`. The client receives the one from `main`. */
   expect<K extends ResponseKind>(
     kind: K,
-    main: NodeLink,
-    links: readonly NodeLink[],
+    link: NodeLink,
     subject: Subject<K>,
     visibility: Visibility = "all",
   ): PendingResponse {
@@ -225,19 +178,11 @@ export class PendingQueue {
     const pending = this.#spare ?? this.#spares?.pop() ?? new PendingResponse();
     this.#spare = undefined;
     pending.kind = kind;
-    pending.main = main;
+    pending.link = link;
     pending.subject = subject;
     pending.visibility = visibility;
-    pending.links = links;
-    pending.nodeCount = 1;
-    main.queue.push(pending);
-    for (const link of links) {
-      if (link === main) continue;
-      link.queue.push(pending);
-      pending.nodeCount++;
-    }
-    pending.remaining = pending.nodeCount;
-    if (pending.nodeCount > 1) this.multiNodeCount++;
+    pending.isComplete = false;
+    link.queue.push(pending);
     this.hadPending = true;
     this.order.push(pending);
     if (this.order.size > LONG_PIPELINE_SIZE) countGarbage(GARBAGE_PER_RESPONSE);
@@ -251,17 +196,17 @@ export class PendingQueue {
     subject?: Subject<K>,
     visibility: Exclude<Visibility, "all"> = "nothing",
   ): PendingResponse {
-    return this.expect(kind, link, noLinks, subject, visibility);
+    return this.expect(kind, link, subject, visibility);
   }
 
   /** Expands a batch into one pending response per message, for the general path. */
   splitBatch(): void {
     const sync = this.order.peek();
     if (sync === undefined || sync.form === "message") return;
-    const { form, main } = sync;
+    const { form, link } = sync;
     sync.form = "message";
-    if (form === "query" || main === undefined) return;
-    const { queue } = main;
+    if (form === "query") return;
+    const { queue } = link;
     this.order.shift();
     queue.shift();
     this.events.onBatchSplit();
@@ -298,17 +243,9 @@ export class PendingQueue {
     link.buffered = undefined;
     const affected: PendingResponse[] = [];
     for (let pending = link.queue.shift(); pending !== undefined; pending = link.queue.shift()) {
-      pending.remaining--;
-      if (pending.main !== link) continue;
-      pending.main = undefined;
+      pending.isComplete = true;
       affected.push(pending);
     }
-    return this.#failWith(error, affected);
-  }
-
-  /** Like `drop`, for a node whose responses will arrive but must be discarded. */
-  failPending(link: NodeLink, error: Uint8Array): LossResult {
-    const affected = [...this.order].filter(({ main }) => main === link);
     return this.#failWith(error, affected);
   }
 
@@ -348,9 +285,8 @@ export class PendingQueue {
     this.invalidateShortcuts();
     this.splitBatch();
     for (let pending = link.queue.shift(); pending !== undefined; pending = link.queue.shift()) {
-      pending.remaining--;
+      pending.isComplete = true;
       pending.skip();
-      pending.main = undefined;
     }
   }
 
@@ -383,44 +319,12 @@ export class PendingQueue {
     this.#spares = undefined;
   }
 
-  /**
-   * The main node failed, but others executed the message and those pipelined after it. They have
-   * diverged, unless it was a stateless transaction, which pgpool ends there.
-   */
-  protected divergeAfterFailure(failed: PendingResponse): void {
-    const { links, main, othersFailed } = failed;
-    for (const link of links) {
-      if (link === main || othersFailed?.includes(link) === true || link.diverged) continue;
-      const ran = [failed, ...this.order].filter((pending) => pending.links.includes(link));
-      const continues = !link.skipping && link.queue.size > 0;
-      const keepsState =
-        continues && !ran.every((pending) => this.events.effects.leavesNoState(pending));
-      if (
-        !keepsState &&
-        !ran.some((pending) => this.events.effects.hasDivergedSettings(pending, link))
-      )
-        continue;
-      link.markDiverged();
-      this.events.diverged(link, false);
-    }
-  }
-
-  /** The main node has skipped a statement that others have run, as a message before it has failed there alone. */
-  protected divergeAfterSkip(skipped: PendingResponse): void {
-    for (const link of skipped.links) {
-      if (link === skipped.main || link.diverged) continue;
-      if (!this.events.effects.hasDivergedSettings(skipped, link)) continue;
-      link.markDiverged();
-      this.events.diverged(link, false);
-    }
-  }
-
   /** The other nodes do not know that they must skip the rest of the request. */
   protected skipElsewhere(link: NodeLink): void {
     for (let i = 1; i < this.order.size; i++) {
       const pending = this.order.at(i);
       if (pending === undefined || endsRequest(pending)) return;
-      if (pending.main !== link) pending.skip();
+      if (pending.link !== link) pending.skip();
     }
   }
 }

@@ -2,8 +2,8 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isOnlyControl } from "../../../../core/sql/analysis/transaction_end.ts";
+import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsWithoutChain, mayEnd } from "../../protocol/transaction_ends.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
 import { subjectOf } from "./subjects.ts";
@@ -36,25 +36,9 @@ export function pendingBeforeControl(responses: PendingQueue): StatementAnalysis
   return undefined;
 }
 
-/** Whether a statement that may end the transaction is pending before `later`. */
-export function followsPendingEnd(responses: PendingQueue, later: PendingResponse): boolean {
-  for (let i = 0, each = responses.at(0); each && each !== later; each = responses.at(++i)) {
-    const analysis = executedAnalysis(each);
-    if (analysis !== undefined && mayEnd(analysis)) return true;
-  }
-  return false;
-}
-
-/**
- * Whether a COMMIT or ROLLBACK is pending on the node, so that another message would arrive after
- * the transaction.
- */
-export function isEndPending(responses: PendingQueue, link: NodeLink): boolean {
-  for (let i = 0; i < responses.size; i++) {
-    const pending = responses.at(i);
-    const analysis = pending && executedAnalysis(pending);
-    if (analysis !== undefined && endsWithoutChain(analysis) && pending?.links.includes(link))
-      return true;
-  }
-  return false;
-}
+/** Whether a COMMIT or ROLLBACK is pending on the node. */
+export const isEndPending = ({ queue }: NodeLink): boolean =>
+  [...queue].some((pending) => {
+    const analysis = executedAnalysis(pending);
+    return analysis !== undefined && isPlainEnd(analysis);
+  });

@@ -3,89 +3,73 @@
  * and transaction state.
  */
 
+import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { stateFlag } from "../../../../core/sql/analysis/session_state_flags.ts";
-import {
-  recordResetRollback,
-  recordSavepointsOnPrimary,
-  setsSessionScope,
-} from "../../../routing/session_routing.ts";
-import {
-  anyWriteSql,
-  beginsTransaction,
-  mayBeMultiStatement,
-  mayPartlyPersist,
-} from "../../protocol/effects.ts";
+import { recordResetRollback, setsSessionScope } from "../../../routing/session_routing.ts";
+import { anyWriteSql, mayBeMultiStatement, mayPartlyPersist } from "../../protocol/effects.ts";
+import { syncMessage } from "../../protocol/internal_messages.ts";
 import { positionAfter, withPosition } from "../../protocol/messages.ts";
 import {
   endsRequest,
+  FAILED,
   FORCED_ABORT,
-  IDLE,
   IN_TRANSACTION,
   type NodeLink,
   type PendingResponse,
 } from "../../protocol/pending_response.ts";
-import { fieldOf, isBeforePortal, isFatal } from "../../protocol/server_frames.ts";
-import { endsTransaction, hasRolledBack } from "../../protocol/transaction_ends.ts";
+import { fieldOf, isBeforePortal, isCancellation, isFatal } from "../../protocol/server_frames.ts";
 import { isChange } from "../../statements/client_names.ts";
 import { withClientName } from "../../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../../statements/statements.ts";
 import type { SessionContext } from "../context.ts";
-import type { Extended } from "../extended/extended.ts";
-import type { ConnectionLosses } from "../failover/connection_losses.ts";
-import { leavesNoState } from "../failover/retiring_nodes.ts";
-import { NodeSettings, type SettingSession } from "../settings/node_settings.ts";
 import { handleParameterStatus } from "../settings/parameter_restore.ts";
+import { commitUninspected, recordUninspected } from "../settings/uninspected_settings.ts";
 import type { EffectEvents } from "./pending_queue.ts";
 import { analysisOfPending } from "./pending_statements.ts";
 import {
   AWAITED,
   BEFORE_QUERY,
-  BeginReplay,
   ClientNameParse,
   DescribedParse,
   isQueryMarker,
+  MOVE,
+  REPLAY,
+  SETTINGS,
   type Subject,
   subjectOf,
 } from "./subjects.ts";
 
-const noNodes: readonly NodeLink["id"][] = [];
+const noNodes: readonly NodeId[] = [];
 
 export class ResponseEffects implements EffectEvents {
-  readonly #session: SessionContext & SettingSession;
-  readonly #extended: Extended;
-  readonly #losses: ConnectionLosses;
+  readonly #session: SessionContext;
   /** RESET ALL removed primary-only settings, and its segment is still open. */
   #isResetOpen = false;
-  /** Created by the first SET in the slot pool. */
-  settings: NodeSettings | undefined;
 
-  constructor(
-    session: SessionContext & SettingSession,
-    extended: Extended,
-    losses: ConnectionLosses,
-  ) {
+  constructor(session: SessionContext) {
     this.#session = session;
-    this.#extended = extended;
-    this.#losses = losses;
   }
 
   // ---------------------------------------------------------------- complete responses
 
   onComplete(pending: PendingResponse): void {
-    if (pending.subject instanceof BeginReplay) {
-      this.#session.nodes.deferred?.onReplayed(pending, pending.subject);
-      return;
-    }
-    const { cache, copyIn, router, nodes, segment, transaction, nodeTransactions } = this.#session;
+    const { block, cache, copyIn, primaryLink, router, segment, settings, transaction } =
+      this.#session;
+    const { link, subject } = pending;
+    if (subject === REPLAY || subject === MOVE || subject === SETTINGS) return;
     if (this.#isResetOpen) this.#trackReset(pending);
-    this.settings?.onComplete(pending);
+    settings.onComplete(pending);
     cache?.onResponseComplete(pending);
     copyIn.onComplete(pending);
+    if (!pending.failed) pending.onSuccess?.(pending);
     // A Sync that COPY has ignored ends nothing, and the node's status is still that of an earlier request.
     if (pending.kind === "Sync" && pending.isRead === "no") return;
-    const status = nodes.primaryLink.statusCode;
-    if (endsRequest(pending)) router.onReady(status);
+    if (endsRequest(pending)) {
+      block.onReady(link);
+      router.onReady(transaction.reportedStatus);
+    }
+
     switch (pending.kind) {
       case "Query":
         this.#queryDone(pending);
@@ -94,13 +78,12 @@ export class ResponseEffects implements EffectEvents {
         if (!pending.failed) this.#recordWrite(pending);
         break;
       case "Sync":
-        if (pending.isRead === "maybe") segment.syncOthers(pending.links);
+        if (pending.isRead === "maybe") segment.syncOthers(link);
         break;
       case "Execute":
         if (!pending.failed) this.#executed(pending);
-        else if (pending.outcome === "skipped") transaction.mayLackBegin ||= pending.nodeCount > 1;
-        else if (pending.subject instanceof Prepared)
-          this.#onFailure(pending.subject.analysis, pending);
+        else if (pending.outcome === "failed" && subject instanceof Prepared)
+          this.#onFailure(subject.analysis, pending);
         return;
       case "Parse":
       case "Bind":
@@ -108,119 +91,79 @@ export class ResponseEffects implements EffectEvents {
         this.#onNameComplete(pending);
         return;
       case "Describe":
-        if (pending.subject instanceof DescribedParse)
-          this.#extended.descriptions.onComplete(pending.subject, pending.main);
+        if (subject instanceof DescribedParse)
+          this.#session.extended.descriptions.onComplete(subject, link);
         return;
     }
-    if (status === "I") {
-      if (pending.failed || pending.kind === "Sync") router.onTransactionOver();
-      if (pending.main === nodes.primaryLink) this.settings?.onIdle();
-      const hasFailed =
-        pending.kind === "Query" && pending.failed && pending.main === nodes.primaryLink;
-      const mustUndoSet = hasFailed && nodeTransactions.mayHaveSet;
-      this.#transactionEnded(pending.visibility === "all", mustUndoSet ? "rollback" : "commit");
-    } else if (pending.subject !== FORCED_ABORT && transaction.reportedStatus === "E") {
-      nodeTransactions.failEverywhere(status === "E" ? "primary" : "elsewhere");
-    }
+    if (transaction.reportedStatus === "E" && !transaction.failed) router.onError(true);
+    if (transaction.isOpen) return;
+    if (pending.failed || pending.kind === "Sync") router.onTransactionOver();
+    if (link === primaryLink) settings.onIdle();
+    this.#transactionEnded(pending.visibility === "all");
   }
 
   /** Called when a stateless statement, sent as one request, has succeeded. */
-  onStatelessSuccess(analysis: StatementAnalysis, links: readonly NodeLink[]): void {
-    const { router, primaryLink, transaction } = this.#session;
-    router.onReady(primaryLink.statusCode);
-    this.#record(links, analysis);
+  onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void {
+    const { block, router, primaryLink, settings, transaction } = this.#session;
+    block.onReady(link);
+    router.onReady(transaction.reportedStatus);
+    this.#record(link, analysis);
     if (transaction.isOpen) return;
-    if (links[0] === primaryLink) this.settings?.onIdle();
-    this.#transactionEnded(true, "commit");
+    if (link === primaryLink) settings.onIdle();
+    this.#transactionEnded(true);
   }
 
   /** Called when a Parse, Bind or Close completes. */
   #onNameComplete(pending: PendingResponse): void {
-    const { links, outcome } = pending;
+    const { link, outcome } = pending;
     const subject = subjectOf(pending);
-    const { names, repreparer } = this.#extended;
-    if (subject instanceof Prepared) repreparer.onComplete(subject, pending);
+    const { names, extended } = this.#session;
+    if (subject instanceof Prepared) extended.repreparer.onComplete(subject, pending);
     if (subject instanceof ClientNameParse) subject.onComplete(pending.failed);
-    if (isChange(subject)) names.resolve(subject, links, outcome);
+    if (isChange(subject)) names.resolve(subject, link.asList, outcome);
     if (outcome !== "skipped" || !(subject instanceof Prepared) || subject.name !== "") return;
     // A node that did not fail has run the skipped Parse, replacing its previous unnamed statement.
     const earlier = names.statements.parsed("");
-    if (earlier?.state !== "confirmed") return;
-    for (const link of links) if (!link.skipping) earlier.evictFrom(link);
+    if (earlier?.state === "confirmed" && !link.skipping) earlier.evictFrom(link);
   }
 
   /** `byClient` is false if an internal message ended it while the client's segment is open. */
-  #transactionEnded(byClient: boolean, end: "commit" | "rollback"): void {
-    const { nodes, nodeTransactions, responses, router, segment } = this.#session;
-    const { portals } = this.#extended.names;
-    if (byClient) {
-      router.onIdle();
-      this.#losses.onTransactionEnd();
-    }
-    if (responses.empty && !segment.isOpen) portals.clear();
-    else if (byClient) portals.transactionEnded();
-    nodeTransactions.onTransactionEnd();
-    nodeTransactions.endElsewhere(end);
-    nodes.deferred?.transactionEnded();
+  #transactionEnded(byClient: boolean): void {
+    const { names, primaryLink, responses, router, segment } = this.#session;
+    if (byClient) router.onIdle();
+    if (responses.empty && !segment.isOpen) names.portals.clear();
+    else if (byClient) names.portals.transactionEnded();
+    commitUninspected(primaryLink);
   }
 
   #queryDone(pending: PendingResponse): void {
     if (pending.failed && pending.part?.isLast === false) this.#session.dropStalled();
-    let isUndone = pending.failed;
-    if (pending.visibility === "all") {
-      const analysis = pending.subject as StatementAnalysis;
-      isUndone = hasRolledBack(analysis, pending);
-      this.#session.nodeTransactions.onQueryComplete(analysis, pending);
-      this.#extended.locations.onDeallocate(analysis, pending);
-      if (!pending.failed) this.#querySucceeded(pending, analysis);
-      else this.#queryFailed(pending, analysis);
-      // The other nodes applied the leading COMMIT before its result was known.
-      const commitFailed =
-        analysis.multiStatement && endsTransaction(analysis) && pending.completed === 0;
-      if (analysis.savepointsWithin === "some" || commitFailed) this.settings?.onDiverged();
-      // The query string may have started the transaction itself.
-      if (analysis.savepointsWithin === "some" && pending.completed > 0)
-        recordSavepointsOnPrimary(
-          this.#session.router.session,
-          this.#session.nodeTransactions.mayHaveSet,
-        );
+    if (pending.visibility !== "all") return;
+    const analysis = pending.subject as StatementAnalysis;
+    const { extended, primaryLink, transaction } = this.#session;
+    extended.locations.onDeallocate(analysis, pending);
+    if (!pending.failed) {
+      this.#onSuccess(pending, analysis);
+      if (!transaction.isOpen && pending.link === primaryLink) this.#session.onCommitted(analysis);
+    } else if (!analysis.multiStatement || pending.completed > 0) {
+      // Effects before the error may persist.
+      extended.locations.onFailure(analysis, pending);
+      this.#onFailure(analysis, pending);
     }
-    const { nodeTransactions, router, segment, transaction } = this.#session;
-    // The other nodes commit the segment's SET now. On the primary it has become a part of a block, which may roll back.
-    if (segment.isLeftOpen && nodeTransactions.mayHaveSet && transaction.begunOn === "primary") {
-      router.session.setOnPrimary = "session";
-      this.settings?.onDiverged();
-    }
-    segment.queryEnded(isUndone);
-  }
-
-  #querySucceeded(pending: PendingResponse, analysis: StatementAnalysis): void {
-    this.#onSuccess(pending, analysis);
-    const { transaction, primaryLink } = this.#session;
-    if (transaction.isOpen || !pending.links.includes(primaryLink)) return;
-    this.#session.onCommitted(analysis);
-    this.settings?.onCommitted(analysis, pending.links);
-  }
-
-  /** Effects before the error may persist. */
-  #queryFailed(pending: PendingResponse, analysis: StatementAnalysis): void {
-    if (analysis.multiStatement && pending.completed === 0) return;
-    this.#extended.locations.onFailure(analysis, pending);
-    this.#onFailure(analysis, pending);
   }
 
   #executed(pending: PendingResponse): void {
-    const { links } = pending;
+    const { link } = pending;
     const subject = subjectOf(pending);
     if (subject === UNKNOWN) this.#recordWrite(pending);
     else if (isQueryMarker(subject)) subject.onResult();
     else if (subject instanceof Prepared) {
       const { analysis } = subject;
       subject.ddlGeneration = subject.sentDdlGeneration;
-      if (analysis.statement.kind === "transaction")
-        this.#session.nodeTransactions.onRecovered(links);
-      if (analysis.statement.kind === "deallocate")
-        this.#extended.locations.onDeallocate(analysis, pending);
+      // Only a statement that recovers from the error can succeed. The next ReadyForQuery confirms it.
+      if (analysis.statement.kind === "transaction" && link.status === FAILED && !link.skipping)
+        link.assumeStatus(IN_TRANSACTION);
+      this.#session.extended.locations.onDeallocate(analysis, pending);
       this.#isResetOpen ||= this.#resetsPrimarySettings(analysis);
       this.#onSuccess(pending, analysis);
     }
@@ -244,19 +187,18 @@ export class ResponseEffects implements EffectEvents {
   }
 
   /** A statement with unknown effects has run, so later reads of the transaction go to the same node. */
-  #recordWrite({ links }: PendingResponse): void {
-    this.#record(links, this.#session.router.analysis(anyWriteSql));
+  #recordWrite({ link }: PendingResponse): void {
+    this.#record(link, this.#session.router.analysis(anyWriteSql));
     this.#session.transaction.recordLock();
   }
 
   #onSuccess(pending: PendingResponse, analysis: StatementAnalysis): void {
-    const { links } = pending;
-    this.#record(links, analysis);
+    const { link } = pending;
+    this.#record(link, analysis);
     if (pending.joinsWork) this.#recordWrite(pending); // the work before the BEGIN may have written
-    const { statements } = this.#extended.names;
+    const { statements } = this.#session.names;
     if (analysis.statement.kind === "execute" && !analysis.multiStatement)
-      for (const executed of statements.executedBy(analysis))
-        this.#record(links, executed.analysis);
+      for (const executed of statements.executedBy(analysis)) this.#record(link, executed.analysis);
     else
       for (const name of analysis.executed) this.#recordPartial(statements.parsed(name)?.analysis);
   }
@@ -274,45 +216,43 @@ export class ResponseEffects implements EffectEvents {
   /** Records a statement that may or may not have been rolled back. */
   #recordPartial(analysis: StatementAnalysis | undefined): void {
     if (analysis === undefined) return;
-    this.#session.router.onPartialSuccess(analysis);
-    this.#recordState(analysis);
-    this.settings?.onPartialSuccess(analysis, this.#session.nodes.primaryOnly);
+    const { nodes, router, settings } = this.#session;
+    router.onPartialSuccess(analysis);
+    this.#session.recordState(analysis);
+    if (!nodes.isPooled) settings.onPartialSuccess(analysis);
+    else if (setsSessionScope(analysis)) router.onSettingsUnknown();
   }
 
-  #recordState(analysis: StatementAnalysis): void {
-    const session = this.#session;
-    session.recordState(analysis);
-    if (session.activeSettings !== stateFlag.nothing && !session.nodes.isPooled)
-      this.settings ??= new NodeSettings(session);
-  }
-
-  #record(links: readonly NodeLink[], analysis: StatementAnalysis): void {
-    const { router, cache, primaryLink, transaction } = this.#session;
+  #record(link: NodeLink, analysis: StatementAnalysis): void {
+    const { block, cache, extended, names, nodes, primaryLink, router, settings, transaction } =
+      this.#session;
     const { kind } = analysis.statement;
-    // A pipelined statement may be routed before its BEGIN, or the previous transaction's end,
-    // completes.
-    if ((kind === "write" || kind === "select") && links.length === 1 && links[0] === primaryLink)
-      transaction.recordSnapshot(primaryLink.id);
-    this.#extended.locations.onSuccess(analysis, links);
-    this.#extended.names.onSqlDone(analysis);
-    const needsNodeIds =
-      beginsTransaction(analysis) ||
-      analysis.prepares.length > 0 ||
-      analysis.settingChanges.length > 0 ||
-      setsSessionScope(analysis);
-    router.onDone(analysis, needsNodeIds ? links.map(({ id }) => id) : noNodes);
+    // A pipelined statement is sent before its BEGIN, or the previous transaction's end, completes.
+    if (kind === "write" || kind === "select") transaction.recordSnapshot(link.id);
+    extended.locations.onSuccess(analysis, link);
+    names.onSqlDone(analysis);
+    block.onSuccess(analysis, link);
+    router.onDone(analysis, analysis.prepares.length > 0 ? [link.id] : noNodes);
     if (analysis.counter === "select") cache?.recordSelect();
-    this.#recordState(analysis);
-    this.settings?.onSuccess(analysis, links);
-    this.#session.nodeTransactions.onSuccess(analysis, links);
+    this.#session.recordState(analysis);
+    if (!nodes.isPooled) settings.onSuccess(analysis);
+    else if (link === primaryLink) {
+      recordUninspected(link, analysis);
+      if (setsSessionScope(analysis)) router.onSettingsUnknown();
+    }
   }
 
   // ---------------------------------------------------------------- asynchronous messages
 
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean {
     const session = this.#session;
-    const name = link === session.primaryLink ? session.router.onParameterStatus(frame) : undefined;
-    if (name === "client_encoding") this.#extended.stateless.encodingChanged();
+    const isShown = session.parameters.admits(
+      frame,
+      link.queue.peek(),
+      link === session.primaryLink,
+    );
+    const name = isShown ? session.router.onParameterStatus(frame) : undefined;
+    if (name === "client_encoding") session.stateless.encodingChanged();
     const outcome = name === undefined ? "hidden" : handleParameterStatus(session, name, frame);
     session.ports.servers.parameterStatus(link, frame);
     session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
@@ -326,7 +266,7 @@ export class ResponseEffects implements EffectEvents {
 
   onUnsolicitedError(link: NodeLink, frame: Uint8Array): boolean {
     if (link === this.#session.primaryLink) return link.fatal;
-    this.#losses.onStandbyFatal(link, frame);
+    this.#session.losses.onStandbyFatal(link, frame);
     return false;
   }
 
@@ -336,25 +276,19 @@ export class ResponseEffects implements EffectEvents {
     this.#session.ports.recorder.onFatal?.(link, frame);
   }
 
-  hasDivergedSettings(pending: PendingResponse, link: NodeLink): boolean {
-    return this.#session.nodeTransactions.hasDivergedSettings(pending, link);
-  }
-
-  leavesNoState(pending: PendingResponse): boolean {
-    return !this.#session.nodeTransactions.mayHaveSet && leavesNoState(pending);
-  }
-
   onInternalError(
     link: NodeLink,
     pending: PendingResponse,
     frame: Uint8Array,
   ): "none" | "filtered" | "shown" {
-    if (pending.visibility === "errors")
-      return isQueryMarker(pending.subject) && this.#extended.internalQueries.recover(link, frame)
-        ? "filtered"
-        : "none";
-    if (this.#session.nodes.deferred?.onError(link, pending, frame) === true) return "filtered";
-    return this.#forwardsCancel(pending, link, frame) ? "shown" : "none";
+    const { block, internalQueries, settings } = this.#session;
+    const { subject, visibility } = pending;
+    if (visibility === "errors")
+      return isQueryMarker(subject) && internalQueries.recover(link, frame) ? "filtered" : "none";
+    if (subject === REPLAY) block.onReplayFailed(link, frame.slice());
+    else if (subject === SETTINGS) settings.onRejected(link, frame);
+    else if (this.#forwardsCancel(pending, link, frame)) return "shown";
+    return "none";
   }
 
   /** Handles an ErrorResponse. Returns whether to forward it unchanged. */
@@ -365,27 +299,30 @@ export class ResponseEffects implements EffectEvents {
     session.ports.recorder.onError(link, frame, pending.kind === "Query");
     if (pending.kind === "Bind" && pending.subject instanceof Portal && isBeforePortal(frame))
       pending.subject.onBindRefused();
-    const { primaryLink } = session;
-    if (link !== primaryLink && primaryLink.status === IN_TRANSACTION && !primaryLink.skipping) {
-      session.nodeTransactions.fail(primaryLink);
-    }
-    // The implicit commit failed, but the other nodes still commit the SET at their Sync.
-    if (pending.kind === "Sync" && (!link.lost || link.status === IDLE))
-      this.settings?.onDiverged();
-    const where = link === primaryLink ? "primary" : "elsewhere";
-    session.router.onError(where, session.transaction.isOpen || link.status !== IDLE);
+    if (pending.subject === REPLAY) this.#onReplayFailed(link);
+    session.router.onError(session.transaction.isOpen);
+    session.block.onError(link);
     // In an aborted transaction PostgreSQL sends nothing before the error.
     if (pending.beforeError !== undefined && fieldOf(frame, "C") !== "25P02")
       session.responses.sendAsync(pending.beforeError);
-    const replacement = this.#losses.takeCause(pending, frame) ?? replacementError(pending, frame);
+    const replacement = replacementError(pending, frame);
     if (replacement !== undefined) session.responses.sendAsync(replacement);
     if (pending.kind === "Sync" && pending.visibility === "errors") {
       pending.visibility = "all";
-      session.onStalledRejected();
+      session.rejections.onWaitingFailed();
       session.dropStalled(); // this is the waiting Query's response
     }
     if (!endsRequest(pending)) this.#onSegmentFailed(subjectOf(pending), link);
     return replacement === undefined;
+  }
+
+  /** The server skips the client's request. A Query then needs a Sync to end it. */
+  #onReplayFailed(link: NodeLink): void {
+    const { block, out, responses } = this.#session;
+    block.onReplayFailed(link, undefined);
+    if (link.inSegment || [...link.queue].some(({ kind }) => kind === "Sync")) return;
+    responses.expect("Sync", link, undefined);
+    out.send(link, syncMessage);
   }
 
   /**
@@ -394,10 +331,8 @@ export class ResponseEffects implements EffectEvents {
    * it is.
    */
   #forwardsCancel(pending: PendingResponse, link: NodeLink, frame: Uint8Array): boolean {
-    const isInternal = pending.main === link && !pending.failed && !endsRequest(pending);
-    if (!isInternal || pending.subject === FORCED_ABORT || pending.subject instanceof BeginReplay)
-      return false;
-    if (fieldOf(frame, "C") !== "57014" || !this.#isInClientSegment(link)) return false;
+    if (pending.failed || endsRequest(pending) || pending.subject === FORCED_ABORT) return false;
+    if (!isCancellation(frame) || !this.#isInClientSegment(link)) return false;
     pending.visibility = "errors";
     return true;
   }
@@ -414,7 +349,7 @@ export class ResponseEffects implements EffectEvents {
   /** The segment has failed. The server ignores messages until the Sync, and so does pgpool. */
   #onSegmentFailed(subject: Subject, link: NodeLink): void {
     const { ports, segment } = this.#session;
-    if (isQueryMarker(subject)) this.#extended.internalQueries.failed(link, subject);
+    if (isQueryMarker(subject)) this.#session.internalQueries.failed(link, subject);
     if (subject instanceof Portal && subject.shared !== undefined)
       ports.statements?.invalidate(link, subject.shared);
     let isForQuery =
@@ -424,7 +359,7 @@ export class ResponseEffects implements EffectEvents {
       if (later.kind !== "Sync" || later.isRead === "no") continue;
       if (later.subject === AWAITED) {
         later.visibility = "all";
-        this.#session.onStalledRejected();
+        this.#session.rejections.onWaitingFailed();
         this.#session.dropStalled();
       } else if (isQueryMarker(later.subject)) later.subject.failed();
       // Only this node was sent the Sync, as COPY might have read it.
@@ -432,13 +367,13 @@ export class ResponseEffects implements EffectEvents {
       return;
     }
     if (!link.inSegment) return;
-    if (isForQuery || isQueryMarker(subject)) this.#session.onStalledRejected();
+    if (isForQuery || isQueryMarker(subject)) this.#session.rejections.onWaitingFailed();
     if (isForQuery) {
       segment.failQuery(link);
       this.#session.dropStalled();
       return;
     }
-    // The segment is one implicit transaction, so its work on other nodes is undone.
+    // The segment is one implicit transaction, so its work on the primary is undone.
     segment.discardUntilSync();
     segment.fail(link);
   }
@@ -451,6 +386,8 @@ export class ResponseEffects implements EffectEvents {
 function replacementError(pending: PendingResponse, error: Uint8Array): Uint8Array | undefined {
   const { errorOverride, part } = pending;
   const subject = subjectOf(pending);
+  // A position would refer to another statement.
+  if (subject === REPLAY) return isFatal(error) ? undefined : withPosition(error, () => undefined);
   if (part !== undefined && !isFatal(error)) return withPosition(error, positionAfter(part.before));
   if (errorOverride !== undefined && fieldOf(error, "V") === "ERROR") return errorOverride;
   if (!(subject instanceof Portal)) return undefined;

@@ -1,10 +1,9 @@
 /**
  * Forwards server responses to the client in order.
  *
- * Each `PendingResponse` is in `order`, the client's order, and in the queue of each node that was
- * sent the message. A node's output is forwarded immediately if the node is `main` for the head of
- * `order`. It is buffered while an earlier response is pending on another node. It is discarded if
- * another node is `main` or the message is internal (`visibility`). Only message headers are
+ * Each `PendingResponse` is in `order`, the client's order, and in the queue of its node. A node's
+ * output is forwarded immediately if it is next in `order`. It is buffered while an earlier response
+ * is pending on another node, and discarded if the message is internal (`visibility`). Only message headers are
  * parsed. Rows and COPY data are forwarded undecoded, and streamed if large (manual: "Message
  * Flow").
  */
@@ -39,6 +38,7 @@ import { isSuccessResponse } from "../../protocol/success_response.ts";
 import { previewResponse } from "../failover/standby_errors.ts";
 import { headOf, ignoreSyncs, markComplete, skipToSync, trackResponse } from "./node_queue.ts";
 import { PendingQueue, type ResponseEvents } from "./pending_queue.ts";
+import { REPLAY } from "./subjects.ts";
 
 /** A node's socket is paused when this many bytes are buffered. */
 const BUFFERED_BYTES_MAX = 256 * 1024;
@@ -65,10 +65,7 @@ export class Responses extends PendingQueue {
   observer: { fromNode(node: NodeId, type: number): void } | undefined;
   /** Receives all bytes for the client while it is set. The query cache stores results in this way. */
   tap: ((bytes: Uint8Array) => void) | undefined;
-  /**
-   * The primary or main node. The client sees its transaction status, its parameters, and its
-   * response to multi-node messages.
-   */
+  /** The node that takes writes. */
   primaryLink = nullLink;
   /** Whether the last message sent to the client was not ReadyForQuery. */
   isMidRequest = false;
@@ -78,7 +75,7 @@ export class Responses extends PendingQueue {
   constructor(client: ByteSink, events: ResponseEvents, transaction: ClientTransaction) {
     super(events);
     this.#transaction = transaction;
-    transaction.servers = this;
+
     this.client = client;
   }
 
@@ -159,7 +156,7 @@ export class Responses extends PendingQueue {
   /** Forwards the complete success response to a stateless request, if nothing else is pending. */
   #forwardSuccess(link: NodeLink, chunk: Uint8Array): boolean {
     const pending = this.order.peek();
-    if (pending === undefined || pending.form === "message" || pending.main !== link) return false;
+    if (pending === undefined || pending.form === "message" || pending.link !== link) return false;
     if (link.bodyLeft > 0 || link.partial !== undefined || link.buffered !== undefined)
       return false;
     if (this.observer !== undefined) return false;
@@ -175,12 +172,12 @@ export class Responses extends PendingQueue {
     }
     this.enterSteadyState(); // one of these events may change that
     this.events.onStatelessResponse();
-    // After a COMMIT pgpool may have had to end the transaction on another node.
+    // An event may have sent an internal message.
     if (this.order.size === 0) this.#notifyDrained();
     return true;
   }
 
-  /** Receives bytes of an `EmulatedServer`. An incomplete message of the server before them is dropped. */
+  /** Receives bytes of a `LostServer`. An incomplete message of the server before them is dropped. */
   receiveSynthetic(link: NodeLink, bytes: Uint8Array): void {
     link.partial = undefined;
     link.bodyLeft = 0;
@@ -198,11 +195,8 @@ export class Responses extends PendingQueue {
   /** Whether `pending` is next, ignoring responses with nothing left to forward. */
   #isNext(pending: PendingResponse): boolean {
     let head = this.order.peek();
-    while (head !== undefined && head !== pending && head.remaining === 0 && head.nodeCount === 1) {
-      this.order.shift();
-      this.events.effects.onComplete(head);
-      if (head.lossError !== undefined) this.#sendLossError(head);
-      this.recycle(head);
+    while (head !== undefined && head !== pending && head.isComplete) {
+      this.#dequeue(head);
       head = this.order.peek();
     }
     return head === pending;
@@ -254,43 +248,22 @@ export class Responses extends PendingQueue {
     this.events.onDrained();
   }
 
-  /** The next node to respond, if it has buffered output. */
+  /** The next node to respond, if its buffered output was waiting for that. */
   #nextBuffered(): NodeLink | undefined {
-    const next = this.order.peek();
-    if (next === undefined) return undefined;
-    const { main } = next;
-    if (main !== undefined && this.#waitsFor(main, next)) return main;
-    return next.nodeCount === 1 ? undefined : next.links.find((link) => this.#waitsFor(link, next));
-  }
-
-  /** Whether the node's buffered output was waiting for `next` to reach the head of the queue. */
-  #waitsFor(link: NodeLink, next: PendingResponse): boolean {
-    return link.buffered !== undefined && (link.queue.size === 0 || headOf(link) === next);
+    const link = this.order.peek()?.link;
+    return link?.buffered === undefined ? undefined : link;
   }
 
   #dequeueCompleted(): void {
-    for (let pending = this.order.peek(); pending?.remaining === 0; pending = this.order.peek()) {
-      this.order.shift();
-      if (pending.nodeCount > 1) this.multiNodeCount--;
-      const needsReady = endsRequest(pending) && !pending.hasMoreParts;
-      // Must come first, so that a diverged node's transaction status is ignored.
-      const diverged = pending.failed ? undefined : pending.othersFailed;
-      if (diverged !== undefined) for (const link of diverged) link.markDiverged();
-      if (pending.outcome === "failed" && pending.nodeCount > 1) this.divergeAfterFailure(pending);
-      if (pending.outcome === "skipped" && pending.ranElsewhere) this.divergeAfterSkip(pending);
-      this.events.effects.onComplete(pending);
-      if (pending.lossError !== undefined) this.#sendLossError(pending);
-      else if (
-        needsReady &&
-        pending.nodeCount > 1 &&
-        pending.visibility === "all" &&
-        pending.isRead !== "no"
-      ) {
-        this.#sendReady(pending);
-      }
-      if (diverged !== undefined) for (const link of diverged) this.events.diverged(link, true);
-      this.recycle(pending);
-    }
+    for (let head = this.order.peek(); head?.isComplete; head = this.order.peek())
+      this.#dequeue(head);
+  }
+
+  #dequeue(head: PendingResponse): void {
+    this.order.shift();
+    this.events.effects.onComplete(head);
+    if (head.lossError !== undefined) this.#sendLossError(head);
+    this.recycle(head);
   }
 
   #sendReady(pending: PendingResponse): void {
@@ -302,14 +275,12 @@ export class Responses extends PendingQueue {
   /** The error replaces ReadyForQuery, or the driver would report a successful BEGIN. */
   #isRejected(status: number): boolean {
     const { events } = this;
-    return status !== IDLE && events.rejectsBlocks && events.failedBeginStatus === undefined;
+    return status !== IDLE && events.rejectsBlocks && this.#transaction.block.node !== undefined;
   }
 
   #statusAt(pending: PendingResponse | undefined): number {
-    const { failedBeginStatus } = this.events;
-    if (failedBeginStatus !== undefined) return failedBeginStatus;
     const { reportedStatus } = this.#transaction;
-    // The transaction will fail on the remaining nodes.
+    // The block is about to be aborted.
     return pending?.hasLostPart === true && reportedStatus === "T"
       ? FAILED
       : reportedStatus.charCodeAt(0);
@@ -343,6 +314,7 @@ export class Responses extends PendingQueue {
     let at = 0;
     let runStart = 0;
     let last = 0; // the type of the message before `at`
+    let isResponseStart = !this.isMidRequest && link.bodyLeft === 0;
     if (link.bodyLeft > 0) {
       at = Math.min(link.bodyLeft, end);
       link.bodyLeft -= at;
@@ -350,9 +322,11 @@ export class Responses extends PendingQueue {
       else runStart = at;
     }
     while (at < end) {
-      const isResponseStart = at === 0 ? !this.isMidRequest : last === BACKEND.ReadyForQuery;
+      // The client sees nothing of a replay, so its own response starts after that.
+      const isReplay = link.queue.peek()?.subject === REPLAY;
+      const mayRetry = isResponseStart && (!isReplay || bytes[at] === BACKEND.ErrorResponse);
       const preview =
-        isResponseStart && link !== this.primaryLink ? previewResponse(bytes, at) : undefined;
+        mayRetry && this.events.mayRetryOn(link) ? previewResponse(bytes, at) : undefined;
       if (preview !== undefined) {
         this.#flush(bytes, runStart, at, last);
         if (preview.kind === "incomplete") {
@@ -380,12 +354,9 @@ export class Responses extends PendingQueue {
         return;
       }
       const pending = headOf(link);
-      const isForClient =
-        pending === undefined || (pending.main === link && pending.forwards(type));
-      // The client receives the common transaction status of all nodes.
-      const isMergedReady =
-        type === BACKEND.ReadyForQuery && pending !== undefined && pending.nodeCount > 1;
-      if ((isForClient || isMergedReady) && pending !== undefined && !this.#isNext(pending)) {
+      const isForClient = pending === undefined || pending.forwards(type);
+      isResponseStart = (isResponseStart && isReplay) || type === BACKEND.ReadyForQuery;
+      if (isForClient && pending !== undefined && !this.#isNext(pending)) {
         this.#flush(bytes, runStart, at, last);
         runStart = at;
         this.#dequeueCompleted(); // a synthetic ReadyForQuery may have to precede it
@@ -467,10 +438,6 @@ export class Responses extends PendingQueue {
       }
       at = frameEnd;
       last = type;
-      if (isMergedReady && link.queue.size > 0) {
-        this.#buffer(link, bytes.subarray(at));
-        return;
-      }
     }
     this.#flush(bytes, runStart, at, last);
   }
@@ -499,7 +466,7 @@ export class Responses extends PendingQueue {
         return true;
       case BACKEND.CopyInResponse:
         if (pending === undefined) return true;
-        if (pending.main === link) this.events.onCopyIn(pending);
+        this.events.onCopyIn(pending);
         ignoreSyncs(link);
         return true;
       default:
@@ -517,7 +484,6 @@ export class Responses extends PendingQueue {
     link.onReadyForQuery(bytes[at + 5] as number);
     if (pending === undefined || !endsRequest(pending)) return false;
     markComplete(link, pending);
-    if (pending.nodeCount > 1) return false; // sent by #dequeueCompleted when the last node is ready
     const status = this.#statusAt(pending);
     bytes[at + 5] = status;
     return !pending.hasMoreParts && !this.#isRejected(status);
@@ -532,19 +498,12 @@ export class Responses extends PendingQueue {
     // A standby's FATAL error is not a response. `drop` will follow.
     if (pending === undefined || (link.fatal && link !== this.primaryLink))
       return this.events.effects.onUnsolicitedError(link, frame);
-    let isVisible = true;
-    if (pending.main === link) {
-      pending.fail();
-      isVisible = this.events.effects.failed(pending, link, frame);
-    } else {
-      // The main node may fail too, so compare only after all responses.
-      pending.othersFailed ??= [];
-      pending.othersFailed.push(link);
-    }
+    pending.fail();
+    const isVisible = this.events.effects.failed(pending, link, frame);
     if (!endsRequest(pending)) {
       link.skipUntilSync();
       // A hidden error, such as an internal statement's, does not end the client's request.
-      if (pending.main === link && pending.visibility !== "nothing") this.skipElsewhere(link);
+      if (pending.visibility !== "nothing") this.skipElsewhere(link);
       skipToSync(link);
     }
     return isVisible;

@@ -14,18 +14,18 @@ import type { Portal, Prepared, UNKNOWN } from "../../statements/statements.ts";
 
 /** Subjects that are valid for one kind of message. */
 interface SubjectByKind {
-  Query: StatementAnalysis;
+  Query: StatementAnalysis | typeof MOVE | typeof SETTINGS;
   FunctionCall: never;
   Parse: Prepared | ClientNameParse | typeof FORCED_ABORT;
   Bind: Portal;
   Describe: Prepared | Portal | DescribedParse;
   Execute: Prepared | typeof UNKNOWN;
   Close: Closing;
-  Sync: typeof AWAITED | typeof FORCED_ABORT;
+  Sync: typeof AWAITED | typeof FORCED_ABORT | typeof MOVE;
 }
 
 /** Subjects shared by a sequence of internal messages. */
-type SequenceSubject = QueryMarker | BeginReplay | ParameterRestore | typeof BEFORE_QUERY;
+type SequenceSubject = QueryMarker | typeof REPLAY | ParameterRestore | typeof BEFORE_QUERY;
 
 export type Subject<K extends ResponseKind = ResponseKind> =
   SubjectByKind[K] | SequenceSubject | undefined;
@@ -56,34 +56,14 @@ export const isQueryMarker = (subject: unknown): subject is QueryMarker =>
   "kind" in subject &&
   subject.kind === "internal_query";
 
-/** Marks the server's responses to replayed messages. */
-export class BeginReplay {
-  /** The messages for the server. */
-  readonly bytes: Uint8Array;
-  /** The status of the transaction as the client knows it. */
-  readonly status: number;
-  /** The last status that the server must report. A COMMIT may have followed in an open segment. */
-  readonly reportedStatus: number;
-  /** The status after the last message. */
-  readonly finalStatus: number;
-  /** Whether the server has not received the end of the segment. After an error it skips what follows. */
-  readonly isOpen: boolean;
-  /** The last response of the replay. */
-  last: PendingResponse | undefined;
+/** Marks the messages that open a transaction block on a server. */
+export const REPLAY = "replay";
 
-  constructor(
-    deferred: { readonly status: number; readonly reportedStatus: number | undefined },
-    status: number,
-    bytes: Uint8Array,
-    isOpen: boolean,
-  ) {
-    this.bytes = bytes;
-    this.status = status;
-    this.reportedStatus = deferred.reportedStatus ?? status;
-    this.finalStatus = deferred.status;
-    this.isOpen = isOpen;
-  }
-}
+/** Marks the responses with which a server gives up a block that continues elsewhere. */
+export const MOVE = "move";
+
+/** Marks the queries that give a connection the session's settings. */
+export const SETTINGS = "settings";
 
 /** Marks the response to an internal Describe after a client's Parse. */
 export class DescribedParse {

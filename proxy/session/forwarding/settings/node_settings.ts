@@ -1,158 +1,164 @@
 /**
- * Tracks which connections have the session's settings in the slot pool. A SET reaches only
- * the primary and the current read nodes. Other nodes must not serve later reads, and need a new
- * connection before becoming the primary. In a shared pool, leases apply the settings.
+ * The session's settings in the slot pool. A SET runs only on the primary. Another node gets the
+ * committed settings before its next message. In a shared pool, leases apply the settings.
  */
-import type { NodeId } from "../../../../core/base/state.ts";
-import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
+
+import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
 import {
-  onAllNodes,
-  type SessionStateFlags,
-  stateFlag,
-} from "../../../../core/sql/analysis/session_state_flags.ts";
+  resetParserSettings,
+  setParserSettings,
+} from "../../../../core/sql/analysis/setting_statements.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
-import { setsSessionScope } from "../../../routing/session_routing.ts";
-import { stateFlagsAfter } from "../../protocol/effects.ts";
+import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import type { SessionRouter } from "../../router/router.ts";
+import { IDLE } from "../../protocol/pending_response.ts";
+import { fieldOf, isCancelRequest } from "../../protocol/server_frames.ts";
+import type { SessionContext } from "../context.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
+import { SETTINGS } from "../responses/subjects.ts";
 import { SettingLog } from "./setting_log.ts";
 
-export interface SettingSession {
-  /** By node id. */
-  readonly links: readonly (NodeLink | undefined)[];
-  readonly primaryLink: NodeLink;
-  readonly router: SessionRouter;
-  /** The kinds of settings changed by SET that may still be in effect. */
-  readonly activeSettings: SessionStateFlags;
-}
+type SettingSession = Pick<
+  SessionContext,
+  | "internalQueries"
+  | "names"
+  | "nodeLost"
+  | "observer"
+  | "out"
+  | "ports"
+  | "primaryLink"
+  | "responses"
+  | "router"
+>;
 
 export class NodeSettings {
   readonly #session: SettingSession;
-  readonly #log = new SettingLog();
-  /** The kinds of settings that each node has. */
-  readonly #flags = new Map<NodeId, SessionStateFlags>();
-  /** The nodes whose settings may differ from the session's. */
-  readonly #staleForWrites = new Set<NodeId>();
-  /**
-   * The same, excluding nodes that lack only primary-only settings, such as a serializable default.
-   */
-  readonly #staleForReads = new Set<NodeId>();
-  /** Number of read node selections when the first node became stale. */
-  #choices = 0;
-  /** Whether the current transaction ran a session-level SET. */
-  #hasOpenSet = false;
+  /** Created by the first SET. */
+  #log: SettingLog | undefined;
+  /** The statements for a standby, as one query string. Undefined if they are not known. */
+  #sql: string | undefined = "";
+  /** The last such string that each connection has run. */
+  #applied: Map<NodeLink, string> = emptyMap;
+  /** RESET ALL keeps the role, so a DISCARD ALL must be repeated in part. */
+  #hasDiscarded = false;
+  #planDiscards = 0;
 
   constructor(session: SettingSession) {
     this.#session = session;
-    session.router.session.nodesWithoutSettings = this.#staleForReads;
-  }
-
-  /** Whether this node's connection can replace the primary's. */
-  areOn(node: NodeId): boolean {
-    return !(this.#hasPrimary ? this.#staleForWrites : this.#staleForReads).has(node);
   }
 
   /** The statements that give a new connection the settings. Undefined when they are not known. */
   get statements(): readonly string[] | undefined {
-    return this.#log.statementsFor(this.#hasPrimary ? "primary" : "standby");
+    const { router } = this.#session;
+    // Without a primary the session continues on a standby.
+    const hasPrimary = !router.replaysWal || router.cluster.primary !== undefined;
+    return this.#log?.statementsFor(hasPrimary ? "primary" : "standby");
   }
 
-  /** Without a primary the session continues on a standby. */
-  get #hasPrimary(): boolean {
-    const { router } = this.#session;
-    return !router.replaysWal || router.cluster.primary !== undefined;
+  /** Whether this connection can serve a read now. */
+  areOn(link: NodeLink): boolean {
+    if (this.#sql === "" && this.#applied.size === 0) return true;
+    return link === this.#session.primaryLink || (this.#applied.get(link) ?? "") === this.#sql;
   }
 
-  onSuccess(analysis: StatementAnalysis, ranOn: readonly NodeLink[]): void {
+  /** Whether this connection could replace the primary's. */
+  areAllOn(link: NodeLink): boolean {
+    const lacksPrimaryOnly = this.#log?.needsPrimary && link !== this.#session.primaryLink;
+    return this.areOn(link) && lacksPrimaryOnly !== true;
+  }
+
+  /** Returns false if the settings had to be sent first. Requires that no response is pending. */
+  applyTo(link: NodeLink): boolean {
+    const sql = this.#sql;
+    // Without the statements, reads stay on the primary.
+    if (sql === undefined || this.areOn(link) || link.inSegment || link.status !== IDLE)
+      return true;
+    const { internalQueries, names, observer, out, responses } = this.#session;
+    const earlier = this.#applied.get(link);
+    const resets = earlier === undefined ? [] : [...roleResetsFor(earlier), "RESET ALL"];
+    // The server parses a whole query string with the settings in effect at its start.
+    for (const each of [
+      [...resets, setParserSettings].join("; "),
+      `${resetParserSettings}\n;${sql}`,
+    ]) {
+      responses.expectInternal("Query", link, SETTINGS);
+      out.send(link, queryMessage(each));
+    }
+    observer?.toNode(link.id, sql);
+    names.statements.parsed("")?.evictFrom(link);
+    internalQueries.onAwaited();
+    this.#applied = writableMap(this.#applied);
+    this.#applied.set(link, sql);
+    return false;
+  }
+
+  /** The node has rejected the settings, as a lagging standby does for a new role. */
+  onRejected(link: NodeLink, error: Uint8Array): void {
+    const { ports } = this.#session;
+    this.#applied.set(link, "RESET ROLE /* incomplete */");
+    if (isCancelRequest(error)) return;
+    this.#applied.set(link, this.#sql ?? "");
+    link.markTerminating();
+    const reason = `it rejected the session's settings: ${fieldOf(error, "M")}`;
+    ports.soon(() => this.#session.nodeLost(link, reason));
+  }
+
+  /** Called for a new connection on which `statements` were replayed. */
+  onConnected(link: NodeLink): void {
+    if (this.#log === undefined) return;
+    link.markDirty(); // the next client must not find these settings
+    this.#applied = writableMap(this.#applied);
+    this.#applied.set(link, this.#sql ?? "");
+  }
+
+  // ---------------------------------------------------------------- responses
+
+  onSuccess(analysis: StatementAnalysis): void {
     const { router } = this.#session;
+    const { statement, settingStatements } = analysis;
+    if (statement.kind === "discard" && statement.target === "plans") this.#planDiscards++;
+    else if (discardsAll(statement)) this.#hasDiscarded = true;
+    else if (settingStatements.length === 0 && this.#log === undefined) return;
+    this.#log ??= new SettingLog();
     this.#log.onSuccess(analysis, router.transaction.status !== "I", router.encoding);
-    if (analysis.settingStatements.length === 0 && !discardsAll(analysis.statement)) return;
-    this.#hasOpenSet = true;
-    for (const { id } of ranOn)
-      this.#flags.set(id, stateFlagsAfter(this.#flagsOn(id), analysis) & onAllNodes);
-    this.#markOthers(ranOn, setsSessionScope(analysis));
-    this.#clearStaleNodes();
   }
 
-  /** A query of the client has succeeded on these nodes, and no rollback can undo it. */
-  onCommitted(
-    { stateFlags, settingStatements }: StatementAnalysis,
-    ranOn: readonly NodeLink[],
-  ): void {
-    if (settingStatements.length === 0) return;
-    for (const { id } of ranOn) this.#flags.set(id, this.#flagsOn(id) & ~stateFlags.releases);
-    this.#clearStaleNodes();
-  }
-
-  /** The query may have taken effect on these nodes, or been rolled back. */
-  onPartialSuccess(analysis: StatementAnalysis, ranOn: readonly NodeLink[]): void {
-    this.#log.invalidate();
-    this.onSuccess(analysis, ranOn);
-    this.#log.invalidate();
+  /** The query may have taken effect, or been rolled back. */
+  onPartialSuccess(analysis: StatementAnalysis): void {
+    this.#log?.invalidate();
+    this.onSuccess(analysis);
+    this.#log?.invalidate();
   }
 
   /** An error seen by neither the client nor the primary rolls nothing back. */
   onComplete(pending: PendingResponse): void {
+    if (this.#log === undefined) return;
     const { primaryLink, router } = this.#session;
-    const { outcome, visibility, main, completed } = pending;
+    const { outcome, visibility, link, completed } = pending;
     const isLost = primaryLink.lost;
-    if (!isLost && (outcome !== "failed" || (visibility === "nothing" && main !== primaryLink)))
+    if (!isLost && (outcome !== "failed" || (visibility === "nothing" && link !== primaryLink)))
       return;
     const analysis = visibility === "all" ? analysisOfPending(pending) : undefined;
-    this.#log.onFailure({
-      analysis,
-      completed,
-      inBlock: router.transaction.status !== "I",
-      isLost,
-    });
-  }
-
-  /** The transaction may end in another way on the other nodes than on the primary. */
-  onDiverged(): void {
-    if (!this.#hasOpenSet) return;
-    this.#markOthers([], true);
-    this.#session.router.session.setOnPrimary = "session";
+    const inBlock = router.transaction.status !== "I";
+    this.#log.onFailure({ analysis, completed, inBlock, isLost });
   }
 
   /** The primary reported that no transaction is open. */
   onIdle(): void {
+    if (this.#log === undefined) return;
+    const { router } = this.#session;
     this.#log.end();
-    this.#hasOpenSet = false;
-  }
-
-  /** Called for a new connection on which `statements` were replayed. */
-  onConnected(node: NodeId): void {
-    this.#flags.set(node, this.#session.activeSettings);
-    this.#staleForReads.delete(node);
-    if (!this.#hasPrimary && this.#log.needsPrimary) this.#staleForWrites.add(node);
-    else this.#staleForWrites.delete(node);
-  }
-
-  #flagsOn(node: NodeId): SessionStateFlags {
-    return this.#flags.get(node) ?? stateFlag.nothing;
-  }
-
-  #markOthers(ranOn: readonly NodeLink[], affectsReads: boolean): void {
-    const { links, primaryLink, router } = this.#session;
-    if (this.#staleForReads.size === 0) this.#choices = router.session.selectionCount;
-    for (const link of links) {
-      if (link === undefined || link === primaryLink || ranOn.includes(link)) continue;
-      this.#staleForWrites.add(link.id);
-      if (affectsReads) this.#staleForReads.add(link.id);
-    }
-  }
-
-  /** Once the session has no settings, nodes without any are usable again. */
-  #clearStaleNodes(): void {
-    const { activeSettings, router } = this.#session;
-    if (activeSettings !== stateFlag.nothing) return;
-    for (const node of this.#staleForWrites) {
-      if (this.#flagsOn(node) !== stateFlag.nothing) continue;
-      this.#staleForWrites.delete(node);
-      // Reselect the read node if this one was excluded last time.
-      if (this.#staleForReads.delete(node) && router.session.selectionCount !== this.#choices)
-        router.session.loadBalanceNode = undefined;
-    }
+    const statements = this.#log.statementsFor("standby");
+    const before = this.#hasDiscarded ? ["SET SESSION AUTHORIZATION DEFAULT"] : [];
+    const after = this.#planDiscards > 0 ? [`DISCARD PLANS /* ${this.#planDiscards} */`] : [];
+    // A statement may end with a comment.
+    this.#sql = statements && [...before, ...statements, ...after].join("\n;");
+    if (this.#sql === undefined) router.onSettingsUnknown();
   }
 }
+
+const roleResetsFor = (sql: string): readonly string[] =>
+  /\b(?:role|authorization)\b|_authorization/i.test(sql)
+    ? ["SET SESSION AUTHORIZATION DEFAULT", "RESET ROLE"]
+    : [];

@@ -16,33 +16,29 @@ import { ParameterRestore } from "../responses/subjects.ts";
  */
 type Ending = "query" | "sync" | "later";
 
-/** Must be called when a statement was sent to `links` to be executed. */
+/** Must be called when a statement was sent to `link` to be executed. */
 export function restoreParameters(
-  { nodes, out, ports, primaryLink, responses }: SessionContext,
+  { out, ports, responses }: SessionContext,
   analysis: StatementAnalysis,
-  links: readonly NodeLink[],
+  link: NodeLink,
   ending: Ending,
 ): void {
   if (analysis.settingChanges.length === 0) return;
   const restoration = ports.leases?.state.restorationAfter(analysis);
   if (restoration === undefined) return;
-  const { onPrimary, onStandbys, reports } = restoration;
-  const restore = new ParameterRestore(reports);
-  const main = nodes.mainOf(links);
+  const restore = new ParameterRestore(restoration.reports);
+  if (ending === "query") {
+    responses.expect("Query", link, restore, "nothing");
+    out.send(link, queryMessage(restoration.statements.join("; ")));
+    return;
+  }
   // DISCARD ALL has committed, so no later statement of its segment may undo the SETs.
   const commit = ending === "later" && discardsAll(analysis.statement) ? ["COMMIT"] : [];
-  if (ending === "query") responses.expect("Query", main, links, restore, "nothing");
-  else {
-    // After an error the server skips the rest of the client's segment, so the client must get it.
-    for (const kind of [...onPrimary, ...commit].flatMap(() => closeAndRunKinds))
-      responses.expect(kind, main, links, restore, "errors");
-  }
-  for (const link of links) {
-    const statements = [...(link === primaryLink ? onPrimary : onStandbys), ...commit];
-    const messages =
-      ending === "query" ? [queryMessage(statements.join("; "))] : statements.map(closeAndRun);
-    out.send(link, Buffer.concat(messages));
-  }
+  const statements = [...restoration.statements, ...commit];
+  // After an error the server skips the rest of the client's segment, so the client must get it.
+  for (const kind of statements.flatMap(() => closeAndRunKinds))
+    responses.expect(kind, link, restore, "errors");
+  out.send(link, Buffer.concat(statements.map(closeAndRun)));
 }
 
 /**

@@ -1,13 +1,12 @@
 /**
- * Tracks COPY … FROM STDIN: which nodes read the client's data, and when (manual: "COPY Operations"). Data
+ * Tracks COPY … FROM STDIN: which node reads the client's data, and when (manual: "COPY Operations"). Data
  * messages are passed on before it is certain that a COPY reads them, since PostgreSQL ignores them
  * otherwise. Other messages must wait until it is certain.
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { mayBeMultiStatement, mayReadCopyData } from "../../protocol/effects.ts";
 import { queryMessage } from "../../protocol/messages.ts";
-import { type NodeLink, noLinks, type PendingResponse } from "../../protocol/pending_response.ts";
-import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import type { Outbound } from "../dispatch/outbound.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { Responses } from "../responses/responses.ts";
@@ -17,15 +16,15 @@ const emptyQuery = queryMessage("");
 interface SessionDeps {
   readonly responses: Responses;
   readonly out: Outbound;
-  readonly nodes: SessionNodes;
+
   readonly segment: Segment;
   waitDrained(): false;
 }
 
 export class CopyIn {
   readonly #session: SessionDeps;
-  /** The nodes for the client's data; empty when no COPY can be reading. */
-  links: readonly NodeLink[] = noLinks;
+  /** The node for the client's data; undefined when no COPY can be reading. */
+  link: NodeLink | undefined;
   /** The pending response of the COPY statement. */
   #pending: PendingResponse | undefined;
   /** The query string has several statements, so another COPY may follow. */
@@ -41,7 +40,7 @@ export class CopyIn {
 
   /** Whether a COPY is reading, or an in-flight statement may start one. */
   get mayRead(): boolean {
-    return this.links.length > 0;
+    return this.link !== undefined;
   }
 
   /** Whether the server is in copy-in mode and the client has not ended it. */
@@ -54,10 +53,10 @@ export class CopyIn {
     return this.#isMultiStatement && !this.reading;
   }
 
-  /** Expects data for `links` if the statement that was just sent may read some. */
-  expect(pending: PendingResponse, analysis: StatementAnalysis, links: readonly NodeLink[]): void {
+  /** Expects data if the statement that was just sent may read some. */
+  expect(pending: PendingResponse, analysis: StatementAnalysis): void {
     if (!mayReadCopyData(analysis)) return;
-    this.links = links;
+    this.link = pending.link;
     this.#pending = pending;
     this.#isMultiStatement = mayBeMultiStatement(analysis);
     this.#begun = 0;
@@ -73,20 +72,20 @@ export class CopyIn {
 
   /** Forwards CopyData. PostgreSQL ignores it outside COPY. */
   forward(at: number, end: number): void {
-    if (this.mayRead) this.#session.out.forwardAll(this.links, at, end);
+    if (this.link !== undefined) this.#session.out.forward(this.link, at, end);
   }
 
   /** Forwards CopyDone, CopyFail or a message that COPY rejects. */
   end(at: number, end: number): void {
     this.forward(at, end);
     this.#ended++;
-    if (!this.#isMultiStatement) this.links = noLinks;
+    if (!this.#isMultiStatement) this.link = undefined;
   }
 
   onComplete(pending: PendingResponse): void {
     if (pending !== this.#pending) return;
     this.#pending = undefined;
-    this.links = noLinks;
+    this.link = undefined;
     this.#begun = 0;
   }
 
@@ -102,19 +101,14 @@ export class CopyIn {
    * first whether COPY is still reading.
    */
   unexpectedInCopy(type: number, at: number, end: number): boolean {
-    const { responses, out, nodes, segment } = this.#session;
+    const { responses, out, segment } = this.#session;
     if (this.probing) return false;
     if (!this.reading) return this.#session.waitDrained();
     if (this.#pending?.kind === "Query") {
-      this.#probe = responses.expect(
-        "Query",
-        nodes.mainOf(this.links),
-        this.links,
-        undefined,
-        "nothing",
-      );
+      const { link } = this.#pending;
+      this.#probe = responses.expectInternal("Query", link);
       this.#probedType = type;
-      for (const link of this.links) out.send(link, emptyQuery);
+      out.send(link, emptyQuery);
       return false;
     }
     this.end(at, end);

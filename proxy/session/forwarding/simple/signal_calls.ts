@@ -12,7 +12,6 @@ import { isVirtualPid } from "../../../server/virtual_pids.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { bindComplete, decodeBind } from "../../protocol/messages.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import { alreadyOpen } from "../../statements/internal_statements.ts";
 import {
   pidParameter,
@@ -25,7 +24,6 @@ import {
 } from "../../statements/signal_messages.ts";
 import type { SessionContext } from "../context.ts";
 import type { InternalRequests } from "../extended/internal_requests.ts";
-import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 
 /** How far the waiting message has got. It is read again after each step. */
 type Progress = "running" | "allowed" | Outcome;
@@ -35,10 +33,8 @@ type Outcome =
   | { readonly kind: "done"; readonly isSent: boolean };
 
 interface ExtendedDeps {
-  readonly names: ClientNames;
   readonly internal: InternalResponses;
   readonly internalRequests: InternalRequests;
-  readonly internalQueries: InternalQueries;
 }
 
 export class SignalCalls {
@@ -106,7 +102,8 @@ export class SignalCalls {
     if (target === undefined) return undefined;
     if (target === "wait") return this.#session.waitDrained();
     this.clear();
-    const { internal, internalRequests, names } = this.#extended;
+    const { internal, internalRequests } = this.#extended;
+    const { names } = this.#session;
     const { portal, resultFormats } = bind;
     if (portal !== "" && names.portals.get(portal) !== undefined)
       return internalRequests.reject(alreadyOpen(portal));
@@ -152,7 +149,7 @@ export class SignalCalls {
     const { name } = target.call;
     if (progress === "running") return "wait";
     if (progress === undefined) {
-      this.#extended.internalQueries.row(primaryLink, privilegesSql(target), protocol, (row) => {
+      this.#session.internalQueries.row(primaryLink, privilegesSql(target), protocol, (row) => {
         const error = privilegeError(name, row);
         this.#progress = error === undefined ? "allowed" : { kind: "denied", error };
       });

@@ -1,7 +1,4 @@
-/**
- * Runs the queries and function calls of the simple protocol: chooses their nodes, and ends the segment and
- * the transaction on other nodes as far as the query ends them.
- */
+/** Runs the queries and function calls of the simple protocol. */
 
 import {
   mayContainAdmin,
@@ -12,42 +9,40 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { withEquivalentSet } from "../../../../core/sql/analysis/setting_statements.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { commandComplete } from "../../../../core/wire/backend.ts";
+import type { NodesRoute } from "../../../routing/routes.ts";
 import { countGarbage } from "../../../transport/garbage.ts";
 import { needsLookup } from "../../handler/internal_responses.ts";
 import {
   beginsTransaction,
   looksStateless,
-  mayDropNames,
+  mayUseNames,
   takesSnapshot,
 } from "../../protocol/effects.ts";
 import { invalidString, LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
-import { FAILED, type NodeLink } from "../../protocol/pending_response.ts";
 import { columnsChanged } from "../../statements/columns.ts";
 import type { SessionContext } from "../context.ts";
-import type { Extended } from "../extended/extended.ts";
-import { onCompleteStatement, pipelineAfter } from "../extended/pipeline_starts.ts";
+import type { Routed } from "../dispatch/placement.ts";
 import type { CachedResponses } from "../responses/cached_responses.ts";
 import { restoreParameters } from "../settings/parameter_restore.ts";
-import { applyCachedSet, deferSet, isDeferrableSet } from "../settings/pooled_sets.ts";
+import { applyCachedSet, isDeferrableSet } from "../settings/pooled_sets.ts";
 import { isReset, ResetCache } from "../settings/reset_cache.ts";
-import { deferBegin } from "../transactions/deferred_begins.ts";
-import { needOf } from "../transactions/emulated_server.ts";
+import { replayOfQuery } from "../transactions/block_log.ts";
 import { type SplitQuery, splitForStandby } from "./split_query.ts";
 
 const deallocateComplete = commandComplete("DEALLOCATE");
 
 export class SimpleQueries {
   readonly #session: SessionContext;
-  readonly #extended: Extended;
+
   readonly #cached: CachedResponses | undefined;
   /** The waiting Query runs in parts. */
   #split: SplitQuery | undefined;
   /** Created lazily. */
   #resetCache: ResetCache | undefined;
 
-  constructor(session: SessionContext, extended: Extended, cached: CachedResponses | undefined) {
+  constructor(session: SessionContext, cached: CachedResponses | undefined) {
     this.#session = session;
-    this.#extended = extended;
+
     this.#cached = cached;
   }
 
@@ -59,10 +54,10 @@ export class SimpleQueries {
     if (bytes[end - 1] !== 0) return session.protocolViolation(invalidString);
     if (sql.length > LARGE_MESSAGE_SIZE) countGarbage(sql.length);
     const analysis =
-      this.#extended.stateless.cachedAt(bytes, at, end)?.analysis ?? this.#analyse(sql);
+      this.#session.stateless.cachedAt(bytes, at, end)?.analysis ?? this.#analyse(sql);
     if (originalSql === undefined) {
       if (analysis.isStateless || looksStateless(analysis)) {
-        const outcome = this.#extended.stateless.query(sql, analysis, bytes, at, end);
+        const outcome = this.#session.stateless.query(sql, analysis, bytes, at, end);
         if (outcome === "wait") return session.waitDrained();
         if (outcome !== "fallback") return outcome === "sent";
       }
@@ -73,13 +68,13 @@ export class SimpleQueries {
       const isHandled = this.#trySignal(sql, analysis);
       if (isHandled !== undefined) return isHandled;
       const parts = mayContainAdmin(analysis)
-        ? this.#extended.internal.partsOf(sql, analysis)
+        ? this.#session.extended.internal.partsOf(sql, analysis)
         : undefined;
       if (parts !== undefined) {
         if (!session.responses.empty) return session.waitDrained();
         return this.#respondToParts(parts, sql, bytes);
       }
-      const split = splitForStandby(session, this.#extended.names, analysis, sql);
+      const split = splitForStandby(session, analysis, sql);
       if (split !== undefined) return this.#runPart(split, bytes);
     }
     return this.#run(sql, analysis, originalSql ?? sql, at, end, bytes);
@@ -91,12 +86,12 @@ export class SimpleQueries {
   #maySkipServer(): boolean {
     const { cache, router } = this.#session;
     router.lookups.beforeDecision(); // the last statement's lookups count as open until this call
-    return cache === undefined && this.#extended.stateless.isIdle;
+    return cache === undefined && this.#session.stateless.isIdle;
   }
 
   #hasNothingToReset({ statement }: StatementAnalysis): boolean {
     const { ports, router } = this.#session;
-    const { statements } = this.#extended.names;
+    const { statements } = this.#session.names;
     const hasNames = statements.hasNamed || router.session.tracedTables.size > 0;
     return !(discardsAll(statement) && hasNames) && ports.leases?.state.isInLoginState === true;
   }
@@ -118,24 +113,24 @@ export class SimpleQueries {
       if (isSent && response === undefined && !responses.empty) this.#resetCache.capture(sql);
       return isSent;
     }
-    this.#extended.names.querySent(analysis, false);
+    this.#session.names.querySent(analysis, false);
     router.onSettingsReplayable();
     if (!analysis.multiStatement || /sequences/i.test(sql)) ports.leases?.discardSequenceValues?.();
     ports.recorder.statement(sql);
     responses.toClient(response);
-    if (end === bytes.length) this.#extended.stateless.markSteady();
+    if (end === bytes.length) this.#session.stateless.markSteady();
     return true;
   }
 
   /** Undefined unless the query signals a client of pgpool. */
   #trySignal(sql: string, analysis: StatementAnalysis): boolean | undefined {
-    const result = analysis.signalCall && this.#extended.signals.query(analysis.signalCall);
+    const result = analysis.signalCall && this.#session.extended.signals.query(analysis.signalCall);
     if (result === undefined) return undefined;
     if (result === "wait") return this.#session.waitDrained();
-    this.#extended.querySent(analysis);
+    this.#session.extended.querySent(analysis);
     this.#session.ports.recorder.statement(sql);
     if (!result.isError) return this.#respond(result.response);
-    this.reject(result.response);
+    this.#session.rejections.query(result.response);
     return true;
   }
 
@@ -144,7 +139,7 @@ export class SimpleQueries {
     if (!isDeferrableSet(session, analysis) || !this.#maySkipServer()) return false;
     const response = applyCachedSet(session, analysis, sql);
     if (response === undefined) return false;
-    this.#extended.querySent(analysis);
+    this.#session.extended.querySent(analysis);
     session.ports.recorder.statement(sql);
     return this.#respond(response);
   }
@@ -159,11 +154,12 @@ export class SimpleQueries {
     const { ports, responses, segment, transaction } = this.#session;
     if (!responses.empty || responses.clientFull || segment.isOpen) return false;
     if (transaction.failed || transaction.reportedStatus === "E") return false;
-    const { names, reserved } = this.#extended;
+    const { names } = this.#session;
+    const { reserved } = this.#session.extended;
     const prepared = names.statements.parsedNamed(statement.name ?? "");
     if (prepared?.shared === undefined || prepared.named.length > 0) return false;
     if (reserved.linksOf(prepared.name).length > 0) return false;
-    this.#extended.querySent(analysis);
+    this.#session.extended.querySent(analysis);
     names.statements.delete(prepared.name);
     ports.recorder.statement(sql);
     return this.#respond(deallocateComplete);
@@ -219,150 +215,124 @@ export class SimpleQueries {
     end: number,
     bytes: Uint8Array | undefined,
   ): boolean {
-    const isComplete = bytes !== undefined;
     const session = this.#session;
-    const { cache, nodes, ports, responses, router, segment, transaction } = session;
-    const { names, locations, placement, internalQueries } = this.#extended;
+    const { block, cache, names, placement, ports, responses, router, segment, transaction } =
+      session;
+    const { locations } = session.extended;
+    const statement = { analysis, sql };
+
+    // Choose the node.
     const isAlone = !transaction.isOpen && !segment.isOpen;
     if (ports.leases?.beforeStatement(analysis, sql, isAlone) === "wait")
       return session.waitDrained();
-    const joined = segment.beforeQuery(analysis);
-    if (joined === "wait") return session.waitDrained();
+    const inSegment = segment.beforeQuery(analysis);
+    if (inSegment === "wait") return session.waitDrained();
+    const isJoined = inSegment === "joined";
+    const mayBeCached = !isJoined && this.#split === undefined;
     const isIdle = cache?.cachesResults === true && this.#cached?.isIdleRead(analysis) === true;
-    const route = isIdle
-      ? router.stateless.decide(analysis, sql, "simple")
-      : router.decide(analysis, sql, "simple");
+    const route = (isIdle ? router.stateless : router).decide(analysis, sql, "simple");
     if (route.kind === "lookup") {
-      const mayHit = isIdle && joined === undefined && this.#split === undefined;
-      const fenced = mayHit ? this.#cached?.fencedLink(route) : undefined;
-      const found =
-        fenced && cache && this.#cached?.query(cache, analysis, sql, fenced.asList, true);
+      const fenced = isIdle && mayBeCached ? this.#cached?.fencedLink(route) : undefined;
+      const found = fenced && this.#cached?.query(statement, fenced, true);
       if (found === "hit" || found === "stall") return found === "hit";
-      return internalQueries.resolveRoute(route, "simple", takesSnapshot(analysis, "Execute"));
+      return session.internalQueries.resolveRoute(
+        route,
+        "simple",
+        takesSnapshot(analysis, "Execute"),
+      );
     }
     if (route.kind === "proxy" || names.deallocatedInternal(analysis) !== undefined) {
       // The segment ends before the Query, even one handled internally.
-      if (joined !== undefined) segment.close(true);
+      if (isJoined) segment.close(true);
       if (!responses.empty) return session.waitDrained();
       return this.#respondInternally(route.kind === "proxy" ? route.why : undefined, sql, analysis);
     }
-    let { why: reason } = route;
-    let links = session.nodeTransactions.withFormerReaders(
-      analysis,
-      reason,
-      nodes.linksOf(route.nodes),
-    );
-    if (joined !== undefined && !links.includes(joined)) {
-      links = joined.asList;
-      reason = "segment";
-    }
-    // Without a snapshot on a standby, the reads of a query string see its writes.
-    if (this.#split && router.snapshotNode === undefined && !links.includes(session.primaryLink)) {
-      links = nodes.primaryOnly;
-      reason = "multi_statement";
-    }
-    if (isComplete) links = deferSet(session, analysis, links, bytes, at);
-    const holders = placement.holdersFor(analysis, "simple");
-    if (holders === "wait") return session.waitDrained();
-    links = holders ?? links;
-    if (placement.lacksTransaction(links, reason)) {
-      if (transaction.snapshotNode === links[0]?.id)
-        transaction.snapshotNode = session.primaryLink.id;
-      links = nodes.primaryOnly;
-      reason = "not_begun";
-    }
-    if (joined !== undefined && !links.includes(joined) && transaction.status !== "I") {
-      // Without a Sync the primary does not report that this transaction has begun.
-      segment.close(true);
-      return session.waitDrained();
-    }
-    if (this.#cached && cache?.cachesResults && joined === undefined && this.#split === undefined) {
-      const found = this.#cached.query(cache, analysis, sql, links);
-      if (found !== "pass") return found === "hit";
-    }
+    const routed = this.#nodeFor(analysis, route, isJoined);
+    const target = routed && placement.inBlock(statement, routed, { bytes, at });
+    if (target === undefined) return session.waitDrained();
+    const { link, reason } = target;
+
+    // Respond without it if possible.
+    const found = mayBeCached && cache?.cachesResults && this.#cached?.query(statement, link);
+    if (found === "hit" || found === "stall") return found === "hit";
     if (cache?.maySend(analysis) === false) return false;
-    if (session.nodeTransactions.commitsTooEarly(analysis)) return session.waitDrained();
     const changed = locations.changedFor(analysis);
     if (changed !== undefined) {
       if (!responses.empty) return session.waitDrained();
       locations.closeChanged(changed);
-      this.reject(columnsChanged);
+      session.rejections.query(columnsChanged);
       return true;
     }
-    if (!locations.prepareUsed(analysis, sql, "simple", links)) return session.waitDrained();
-    const main = nodes.mainOf(links);
-    deferBegin(session, analysis, links, bytes, at);
-    if (isComplete && !responses.empty) onCompleteStatement(session, analysis, links);
-    const need = isComplete ? needOf(analysis, sql) : undefined;
-    if (!nodes.mayFollow(links, main, need)) return session.waitDrained();
-    const targets = session.nodeTransactions.targetsOf(analysis, links, main);
-    if (session.nodeTransactions.propagateReads(analysis, targets, "simple"))
+
+    // Give it the block, and the prepared statements that the query uses.
+    if (bytes !== undefined) responses.pipeline?.onCompleteStatement(analysis);
+    const mayFollowReplay = bytes !== undefined && !mayUseNames(analysis, sql);
+    if (!block.enter(target, statement, mayFollowReplay ? "query" : "nothing"))
       return session.waitDrained();
+    if (!locations.prepareUsed(analysis, sql, "simple", link)) return session.waitDrained();
     locations.reserveNames();
-    locations.reserveInternalNames(analysis, targets);
-    const joinsWork = joined !== undefined && segment.staysOnPrimary && beginsTransaction(analysis);
-    pipelineAfter(
-      session,
-      analysis,
-      targets,
-      isComplete && bytes.length > end && joined === undefined,
-    );
-    if (analysis.savepointsWithin === "some" && main === session.primaryLink)
-      session.nodeTransactions.leaveSavepointsToPrimary(analysis, names.portals.hasNamed);
-    if (joined !== undefined) segment.querySent(targets, analysis);
-    if (analysis.containsTransactionEnd && !analysis.onlySettings)
-      session.nodeTransactions.endByMultiStatement(analysis);
-    session.nodeTransactions.onSent(analysis);
-    this.#extended.querySent(analysis);
-    router.onSent(analysis);
+    locations.reserveInternalNames(analysis, link);
+
+    // Send the query.
+    const isFollowed = bytes !== undefined && bytes.length > end;
+    const joinsWork = isJoined && segment.staysOnPrimary && beginsTransaction(analysis);
+    if (isJoined) segment.endedOn(link);
+    session.extended.querySent(analysis);
+    if ((this.#split?.sent ?? 0) === 0) ports.recorder.statement(originalSql);
+    if (bytes !== undefined && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
+    session.executions.onSent({ analysis, sql, link, reason, label: "", isFollowed });
     // Never retry on another server, where the PID is a different process.
     if (analysis.signalledPid !== undefined) session.retryBuffer.invalidate();
-    cache?.onSent(analysis, nodes.begun(targets));
-    if ((this.#split?.sent ?? 0) === 0) ports.recorder.statement(originalSql);
-    if (isComplete && analysis.reason === "unparsable") ports.recorder.unparsable(sql);
-    nodes.whenSent(targets, (link) => ports.recorder.sent(link, "", sql, analysis, reason));
-    const pending = responses.expect("Query", main, targets, analysis);
+    const pending = responses.expect("Query", link, analysis);
     pending.joinsWork = joinsWork;
     pending.part = this.#split?.takePart();
+    if (target.use === "log" && bytes !== undefined)
+      block.log?.expect(
+        { ...statement, messages: replayOfQuery(bytes.subarray(at, end)) },
+        pending,
+      );
     cache?.startRecording();
     cache?.track(pending);
-    this.#send(targets, main, route.otherNodesSql, at, end);
-    restoreParameters(session, names.statements.settingRunBy(analysis), targets, "query");
-    session.copyIn.expect(pending, analysis, targets);
-    if (isComplete && !session.copyIn.mayRead) cache?.checkOrphans(targets);
-    if (mayDropNames(analysis)) nodes.blockNext();
-    session.nodeTransactions.requestSent();
+    session.out.forward(link, at, end);
+    restoreParameters(session, names.statements.settingRunBy(analysis), link, "query");
+    session.copyIn.expect(pending, analysis);
+    const hasEnded = bytes !== undefined && !session.copyIn.mayRead;
+    if (hasEnded) cache?.checkOrphans(link);
+    session.executions.onRequestSent(link, hasEnded && !isFollowed);
     return true;
   }
 
-  #send(
-    targets: readonly NodeLink[],
-    main: NodeLink,
-    otherNodesSql: string | undefined,
-    at: number,
-    end: number,
-  ): void {
-    const { out } = this.#session;
-    if (otherNodesSql === undefined) {
-      out.forwardAll(targets, at, end);
-      return;
-    }
-    const other = queryMessage(otherNodesSql);
-    for (const link of targets) {
-      if (link === main) out.forward(link, at, end);
-      else out.send(link, other);
-    }
+  /** Undefined if the query must wait. `isJoined`: it ends a segment on the primary. */
+  #nodeFor(
+    analysis: StatementAnalysis,
+    { main, why }: NodesRoute,
+    isJoined: boolean,
+  ): Routed | undefined {
+    const { nodes, placement, primaryLink, router } = this.#session;
+    const link = nodes.linkTo(main);
+    if (isJoined) return { link: primaryLink, reason: link === primaryLink ? why : "segment" };
+    const holder = placement.holderFor(analysis, "simple");
+    if (holder !== undefined) return holder === "wait" ? undefined : { link: holder, reason: why };
+    // After its block, the reads of a query string must see its writes.
+    const followsBlock = this.#split !== undefined && router.fixedStandby === undefined;
+    return followsBlock ? { link: primaryLink, reason: "multi_statement" } : { link, reason: why };
   }
 
   functionCall(at: number, end: number): boolean {
     const session = this.#session;
-    const { nodes, cache, ports, primaryLink, responses, router } = session;
-    const link = responses.links[router.nodeForFunctionCall(primaryLink.id)] ?? primaryLink;
-    if (!nodes.mayFollow([link], link)) return session.waitDrained();
+    const { block, cache, placement, ports, responses, transaction } = session;
+    if (block.error !== undefined && responses.empty) {
+      session.rejections.query(block.error);
+      return true;
+    }
+    const target = placement.anyTarget;
+    const { link } = target;
     if (cache?.maySend(undefined) === false) return false;
+    if (!block.enter(target, undefined, "nothing")) return session.waitDrained();
+    transaction.recordSnapshot(link.id);
     cache?.onFunctionCall();
     ports.leases?.state.ranUnknown(link.id);
-    responses.expect("FunctionCall", link, [], undefined);
+    responses.expect("FunctionCall", link, undefined);
     session.out.forward(link, at, end);
     return true;
   }
@@ -376,11 +346,11 @@ export class SimpleQueries {
       session.segment.close(true);
       return session.waitDrained();
     }
-    const response = this.#extended.internal.respondToParts(parts);
+    const response = this.#session.extended.internal.respondToParts(parts);
     if (typeof response === "string") return this.#runRewritten(queryMessage(response), sql, bytes);
     if (needsLookup(response))
-      return this.#extended.internalQueries.resolveRoute(response, "simple", false);
-    this.#extended.querySent(session.router.analysis(sql));
+      return this.#session.internalQueries.resolveRoute(response, "simple", false);
+    this.#session.extended.querySent(session.router.analysis(sql));
     session.ports.recorder.statement(sql);
     return this.#respond(response);
   }
@@ -390,10 +360,10 @@ export class SimpleQueries {
     sql: string,
     analysis: StatementAnalysis,
   ): boolean {
-    this.#extended.querySent(analysis);
-    const response = this.#extended.internal.respond(reason, sql, analysis);
+    this.#session.extended.querySent(analysis);
+    const response = this.#session.extended.internal.respond(reason, sql, analysis);
     if (needsLookup(response))
-      return this.#extended.internalQueries.resolveRoute(response, "simple", false);
+      return this.#session.internalQueries.resolveRoute(response, "simple", false);
     return this.#respond(response);
   }
 
@@ -409,17 +379,5 @@ export class SimpleQueries {
     return this.#session.out.from(message, bytes, () =>
       this.query(message, 0, message.length, originalSql),
     );
-  }
-
-  /** Fails a Query with an error generated by pgpool. */
-  reject(error: Uint8Array): void {
-    const { responses, segment, transaction, nodeTransactions, primaryLink } = this.#session;
-    responses.toClient(error);
-    // No ReadyForQuery has shown a transaction that has begun in the segment.
-    const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
-    if (segment.isOpen) segment.abort(); // the Query would have ended the segment
-    if (transaction.isOpen && !primaryLink.lost) nodeTransactions.failEverywhere("elsewhere");
-    if (isBegun && !primaryLink.lost) primaryLink.assumeStatus(FAILED);
-    responses.sendReady();
   }
 }

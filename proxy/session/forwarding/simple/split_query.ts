@@ -1,11 +1,10 @@
 /**
- * Splits a multi-statement query into separate Query messages, run in order. Its statements may
- * need different nodes when a standby holds the transaction's snapshot or one of its portals.
+ * Splits a multi-statement query into separate Query messages, run in order. While its block is fixed
+ * to a standby, a statement may need the primary, as do those after the block's end.
  */
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { partsInBlock, type QueryPart } from "../../../../core/sql/analysis/query_parts.ts";
 import type { PendingResponse } from "../../protocol/pending_response.ts";
-import type { ClientNames } from "../../statements/client_names.ts";
 import type { SessionContext } from "../context.ts";
 
 export class SplitQuery {
@@ -37,30 +36,17 @@ export class SplitQuery {
   }
 }
 
-const cursorKeywords = /\b(?:fetch|move|close)\b/i;
-
 /** Returns undefined if no split is needed. */
 export function splitForStandby(
-  session: SessionContext,
-  { portals, statements }: ClientNames,
+  { names, router }: SessionContext,
   analysis: StatementAnalysis,
   sql: string,
 ): SplitQuery | undefined {
-  const { multiStatement, isAnalysed, onlySettings, savepointsWithin } = analysis;
-  if (!multiStatement || !isAnalysed || onlySettings || savepointsWithin === "all")
-    return undefined;
-  const { router, transaction, primaryLink } = session;
-  if (transaction.status === "I") return undefined;
-  const concernsPortal =
-    portals.hasNamed &&
-    (savepointsWithin === "some" || cursorKeywords.test(sql)) &&
-    [...portals.values()].some(
-      ({ name, isOpen, links }) => name !== "" && isOpen !== "no" && !links.includes(primaryLink),
-    );
-  const hasSnapshot = router.snapshotNode !== undefined;
-  if (!hasSnapshot && !concernsPortal) return undefined;
+  const { multiStatement, isAnalysed, savepointsWithin } = analysis;
+  if (!multiStatement || !isAnalysed || savepointsWithin === "all") return undefined;
+  if (router.fixedStandby === undefined) return undefined;
   // Internal statement names are reserved on the nodes only for an unsplit query string.
-  if (statements.internalNamesIn(analysis).length > 0) return undefined;
-  const parts = partsInBlock(sql, (part) => router.analysis(part), hasSnapshot);
+  if (names.statements.internalNamesIn(analysis).length > 0) return undefined;
+  const parts = partsInBlock(sql, (part) => router.analysis(part));
   return parts.length > 1 ? new SplitQuery(sql, parts) : undefined;
 }

@@ -1,18 +1,14 @@
-/** The server settings that apply to a block, which pgpool must know before it keeps one off the servers. */
-import type { Clock } from "../../core/base/ports.ts";
-import type { NodeId } from "../../core/base/state.ts";
-import { withTimeoutOr } from "../../core/base/timer.ts";
-import type { Backend } from "../server/backend.ts";
-import { queryRows } from "../server/backend_query.ts";
-import type { SessionSettings } from "../server/session_settings.ts";
-import { GenerationalCache } from "../util/generational_cache.ts";
+/** Reads and caches the server settings that apply to a lazy transaction block. */
 
-export type BlockDefaults = {
-  readonly isReadCommitted: boolean;
-  /** idle_in_transaction_session_timeout and transaction_timeout; 0 if disabled. */
-  readonly idleTimeoutMs: number;
-  readonly totalTimeoutMs: number;
-};
+import type { Clock } from "../../../core/base/ports.ts";
+import type { NodeId } from "../../../core/base/state.ts";
+import { withTimeoutOr } from "../../../core/base/timer.ts";
+import type { Backend } from "../../server/backend.ts";
+import { queryRows } from "../../server/backend_query.ts";
+import type { SessionSettings } from "../../server/session_settings.ts";
+/** The server settings that apply to a block, which pgpool must know before it keeps one off the servers. */
+import type { BlockDefaults } from "../../session/handler/ports.ts";
+import { GenerationalCache } from "../../util/generational_cache.ts";
 
 /** Acquires a pooled connection with these settings for the duration of `work`. */
 type WithConnection = (

@@ -1,0 +1,53 @@
+/** Tells the parts of a session that a statement or request was sent, in either protocol. */
+
+import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import type { SessionContext } from "../context.ts";
+import { StatementPooling } from "../transactions/statement_pooling.ts";
+
+export type Execution = StatementText & {
+  readonly link: NodeLink;
+  readonly reason: RouteReason;
+  readonly label: "" | "Execute";
+  /** The analysis with the setting names from the Bind. */
+  readonly bound?: StatementAnalysis | undefined;
+  /** Whether more input has arrived. */
+  readonly isFollowed: boolean;
+};
+
+export class Executions {
+  readonly #session: SessionContext;
+  /** Created in statement mode. */
+  #statementPooling: StatementPooling | undefined;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /** Call before queuing the response of a Query or Execute. */
+  onSent({ analysis, sql, link, reason, label, bound, isFollowed }: Execution): void {
+    const { block, cache, nodes, ports, router } = this.#session;
+    if (ports.leases?.rejectsBlocks === true) {
+      this.#statementPooling ??= new StatementPooling(this.#session);
+      this.#statementPooling.onExecute(analysis);
+    }
+    nodes.onExecute(analysis, link, isFollowed);
+    block.onExecute(analysis);
+    // PostgreSQL refuses a Parse of several statements, so a COMMIT among them ends nothing.
+    if (label === "" || !analysis.containsTransactionEnd) router.onSent(analysis);
+    cache?.onSent(analysis, link);
+    ports.recorder.sent(link, label, sql, bound ?? analysis, reason);
+  }
+
+  /** Call after the client's Query or Sync. `isLast`: no more input has arrived. */
+  onRequestSent(link: NodeLink, isLast: boolean): void {
+    this.#statementPooling?.onRequestSent();
+    this.#session.block.onRequestSent(link, isLast);
+  }
+
+  onDrained(): void {
+    this.#statementPooling?.onDrained();
+  }
+}

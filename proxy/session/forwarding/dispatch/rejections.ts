@@ -1,0 +1,151 @@
+/**
+ * Fails a client message with an error of pgpool, as a server would: after a cancel request, when no
+ * connection can be acquired, or by a statement policy. Nothing here acquires a connection.
+ */
+
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { cancelled } from "../../protocol/messages.ts";
+import { FAILED } from "../../protocol/pending_response.ts";
+import type { SessionContext } from "../context.ts";
+import { boundaryIn, skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
+
+export class Rejections {
+  readonly #session: SessionContext;
+  #cancelsInFlight = 0;
+  /** Whether a request that began outside a block was rejected, and its Sync has not arrived. */
+  #isSkipping = false;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /** Rejects the Query, Parse or Bind in `message`. Returns false if it must wait. */
+  statement(message: Uint8Array, error: Uint8Array): boolean {
+    const { names, responses, retryBuffer, segment, transaction } = this.#session;
+    // An earlier message may still fail, and this one is then skipped.
+    if (!responses.empty) return this.#session.waitDrained();
+    const [type] = message;
+    // A retry of the segment on another node would run this statement too.
+    if (type !== FRONTEND.Query || segment.isOpen) retryBuffer.invalidate();
+    this.#session.extended.onMessageDropped();
+    // A later Bind must not find the previous unnamed statement.
+    if (type === FRONTEND.Query || (type === FRONTEND.Parse && message[HEADER_SIZE] === 0))
+      names.statements.delete("");
+    if (type !== FRONTEND.Query) return segment.reject(error);
+    // After a COMMIT without Sync, only the server knows the status for ReadyForQuery.
+    if (segment.isOpen && transaction.isOpen && transaction.status === "I") {
+      responses.toClient(error);
+      segment.failQuery();
+    } else this.query(error);
+    return true;
+  }
+
+  /** Fails a Query or FunctionCall. Requires that no response is pending. */
+  query(error: Uint8Array): void {
+    const { block, responses, segment, transaction, primaryLink } = this.#session;
+    responses.toClient(error);
+    // No ReadyForQuery has shown a transaction that has begun in the segment.
+    const isBegun = primaryLink.inSegment && !transaction.isOpen && transaction.status !== "I";
+    if (segment.isOpen) segment.abort(); // the Query would have ended the segment
+    if (transaction.isOpen && !block.link?.lost) block.abort();
+    if (isBegun && !primaryLink.lost) primaryLink.assumeStatus(FAILED);
+    responses.sendReady();
+  }
+
+  // ---------------------------------------------------------------- the waiting message
+
+  /**
+   * Fails the waiting message or, if that is a BEGIN, the statement after it. Returns false for a
+   * Sync, which keeps waiting.
+   */
+  waiting(type: number, error: Uint8Array): boolean {
+    const session = this.#session;
+    const { stalled } = session.stream;
+    if (type === FRONTEND.Sync) return false;
+    if (stalled !== undefined && session.control.tryDeferRejection(stalled, error)) return true;
+    this.onWaitingFailed();
+    session.dropStalled();
+    if (isSimple(type)) this.query(error);
+    else session.segment.reject(error);
+    return true;
+  }
+
+  waitingAndResume(error: Uint8Array): void {
+    const session = this.#session;
+    const type = session.stream.waitingType;
+    if (session.ended || type === undefined || !session.responses.empty) return;
+    this.waiting(type, error);
+    this.#resume();
+  }
+
+  #resume(): void {
+    const session = this.#session;
+    session.resume();
+    if (!session.ended && session.responses.empty) session.ports.leases?.inspectNow();
+  }
+
+  /**
+   * Call before dropping the waiting message. A client that ignores the error of a request with a
+   * BEGIN, or has pipelined more, must not continue in autocommit.
+   */
+  onWaitingFailed(): void {
+    const { block, router, stream, transaction } = this.#session;
+    const { stalled } = stream;
+    if (stalled === undefined || transaction.isOpen || transaction.hasBegun) return;
+    this.#isSkipping = !isSimple(stalled[0]);
+    if (boundaryIn(stalled, router) === "begin") block.declareFailed();
+  }
+
+  /** Returns whether the message belongs to such a request. One that also ends its block leaves none open. */
+  onSkipped(message: Uint8Array): boolean {
+    if (!this.#isSkipping) return false;
+    const { block, router } = this.#session;
+    const boundary = skippedBoundaryIn(message, router);
+    if (boundary === "begin") block.declareFailed();
+    else if (boundary === "end" && block.isOffline) {
+      block.end();
+      router.onReady("I");
+      router.onTransactionOver();
+    }
+    return true;
+  }
+
+  onSync(): void {
+    this.#isSkipping = false;
+  }
+
+  // ---------------------------------------------------------------- cancel requests
+
+  /** Whether a cancel request for an internal query is in flight. It could hit the next statement. */
+  get isBeingCancelled(): boolean {
+    return this.#cancelsInFlight > 0;
+  }
+
+  /** The waiting message fails even if the internal query completes before the cancel request arrives. */
+  onCancel(sending: Promise<unknown> | undefined): void {
+    if (!this.#session.internalQueries.onCancel()) return;
+    this.#cancelsInFlight++;
+    void Promise.resolve(sending).then(() => this.#session.ports.soon(() => this.#delivered()));
+  }
+
+  #delivered(): void {
+    this.#cancelsInFlight--;
+    if (this.#session.ended || !this.#session.responses.empty) return;
+    this.rejectIfCancelled();
+    this.#resume();
+  }
+
+  /** Call when no responses are pending. A cancel request may have missed an internal query. */
+  rejectIfCancelled(): void {
+    const { internalQueries, responses, stream, transaction } = this.#session;
+    if (this.isBeingCancelled || !internalQueries.takeCancelled()) return;
+    // After a COMMIT without Sync only the server knows the ReadyForQuery status, so the message runs.
+    if (transaction.isOpen && transaction.status === "I") return;
+    const { waitingType } = stream;
+    if (waitingType !== undefined && responses.empty) this.waiting(waitingType, cancelled);
+  }
+}
+
+const isSimple = (type: number | undefined): boolean =>
+  type === FRONTEND.Query || type === FRONTEND.FunctionCall;

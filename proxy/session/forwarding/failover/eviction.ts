@@ -1,0 +1,94 @@
+/**
+ * The session's part of stall protection: a statement that pgpool cancels while it waits for a lock
+ * is sent again later, and the client sees neither.
+ */
+
+import { isReplayable } from "../../../routing/local_settings.ts";
+import { looksStateless } from "../../protocol/effects.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { isCancelRequest } from "../../protocol/server_frames.ts";
+import type { SessionContext } from "../context.ts";
+import { analysisOfPending } from "../responses/pending_statements.ts";
+import { retryAfterError, undoableRequests } from "./read_retry.ts";
+
+export class Eviction {
+  readonly #session: SessionContext;
+  /** The node on which a cancellation is pgpool's, and not the client's. */
+  #link: NodeLink | undefined;
+  /** Whether the cancel request may still arrive. */
+  #isInFlight = false;
+  /** Whether the request waits until its connection is released. */
+  #isEvicted = false;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /** The node of the only pending request, if a rollback undoes all that it does. */
+  static linkOf(session: SessionContext): NodeLink | undefined {
+    const { ports, responses, router, stateLevel } = session;
+    const link = responses.nextToRespond;
+    if (link === undefined || link.connection !== "open" || stateLevel === "state")
+      return undefined;
+    if (ports.leases === undefined || responses.requestsOf(link) > 1) return undefined;
+    if (undoableRequests(session, link) === undefined) return undefined;
+    const isUndoable = (pending: PendingResponse) => {
+      const analysis = analysisOfPending(pending);
+      if (analysis === undefined || isReplayable(analysis, router.transaction)) return true;
+      return looksStateless(analysis) && router.stateless.areStateless(analysis.userFunctions);
+    };
+    return [...link.queue].every(isUndoable) ? link : undefined;
+  }
+
+  /** Whether the client's next message must wait. */
+  get blocksClient(): boolean {
+    return this.#isInFlight || this.#isEvicted;
+  }
+
+  /** Whether an error of this node may be the result. */
+  expectsErrorOn(link: NodeLink): boolean {
+    return this.#link === link;
+  }
+
+  /** `done` resolves to true if the statement was canceled. */
+  begin(done: Promise<unknown>): void {
+    this.#link = Eviction.linkOf(this.#session);
+    this.#isInFlight = true;
+    const onDone = (isCanceled: unknown) =>
+      this.#session.ports.soon(() => {
+        this.#isInFlight = false;
+        if (isCanceled === false) this.#link = undefined;
+        if (this.#session.responses.empty) this.#resume();
+      });
+    done.then(onDone, () => onDone(undefined));
+  }
+
+  /** Returns whether the request will be sent again. */
+  onError(link: NodeLink, error: Uint8Array): boolean {
+    if (link !== this.#link || !isCancelRequest(error)) return false;
+    this.#link = undefined;
+    this.#isEvicted = retryAfterError(this.#session, link);
+    if (this.#isEvicted) this.#session.internalQueries.onAwaited();
+    return this.#isEvicted;
+  }
+
+  /** The client's own cancel request must fail its statement. */
+  onClientCancel(): void {
+    this.#link = undefined;
+  }
+
+  onDrained(): void {
+    this.#link = undefined;
+    // The lease is still forwarding the response.
+    if (this.#isEvicted) this.#session.ports.soon(() => this.#resume());
+  }
+
+  #resume(): void {
+    const session = this.#session;
+    if (this.#isInFlight || session.ended || !session.responses.empty) return;
+    // A waiting message would otherwise keep the connection.
+    if (this.#isEvicted) session.ports.leases?.inspectNow();
+    this.#isEvicted = false;
+    session.resume();
+  }
+}

@@ -1,0 +1,294 @@
+/**
+ * Responds without a server: to a BEGIN whose first statement should choose the server, to the end
+ * of a block that no server has, and to the statements of one that has failed there.
+ */
+
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { isAscii } from "../../../../core/wire/encodings.ts";
+import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { onlySetsLocally } from "../../../routing/local_settings.ts";
+import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
+import type { BlockDefaults } from "../../handler/ports.ts";
+import { beginComplete } from "../../protocol/effects.ts";
+import {
+  bindComplete,
+  committed,
+  cstringEnd,
+  noData,
+  parseComplete,
+  readyWith,
+  rolledBack,
+  text,
+  transactionFailed,
+} from "../../protocol/messages.ts";
+import { concatenated } from "../../protocol/partial_frame.ts";
+import { nullLink } from "../../protocol/pending_response.ts";
+import { executionAt } from "../../protocol/statement_request.ts";
+import { isAllowedWhenAborted, standaloneEnd } from "../../protocol/transaction_ends.ts";
+import type { SessionRouter } from "../../router/router.ts";
+import { int16 } from "../../statements/parameters.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
+import { Prepared } from "../../statements/statements.ts";
+import type { SessionContext } from "../context.ts";
+import { hasNoValues, nextStatementAt } from "./request_shape.ts";
+import { isDeclarable } from "./transaction_block.ts";
+
+/** now() is the time of the server's BEGIN, so only a lazy block stays offline for longer. */
+const OPEN_AFTER_MS = 10;
+
+/** The first two letters of SQL that is no BEGIN or START. */
+const notBegin = /^(?!be|st)[a-z]/i;
+
+/** `standby`: only because the block may read there, which the fast path can repeat. */
+type DeclareReason = "standby" | "other" | undefined;
+
+export class BlockControl {
+  readonly #session: SessionContext;
+  /** pgpool has rejected the waiting BEGIN. Drivers send no ROLLBACK after a failed one, so it succeeds. */
+  #rejection: Uint8Array | undefined;
+  /** The result for which the waiting BEGIN has waited. */
+  #defaults: { readonly value: BlockDefaults | undefined } | "pending" | undefined;
+  #declaredCount = 0;
+  #isTimerSet = false;
+
+  constructor(session: SessionContext) {
+    this.#session = session;
+  }
+
+  /** Handles the Query, Parse or Bind at `at`. Undefined if it needs a server. */
+  handle(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean | undefined {
+    const { block, responses, router, transaction } = this.#session;
+    if (!block.isOffline) {
+      const mayBegin = isComplete && transaction.isBetweenBlocks;
+      const statement = mayBegin ? peekStatement(router, bytes, at, notBegin) : undefined;
+      return statement && isDeclarable(statement)
+        ? this.#begin(statement, bytes, at, end)
+        : undefined;
+    }
+    if (!responses.empty) return this.#session.waitDrained();
+    const statement = isComplete ? peekStatement(router, bytes, at) : undefined;
+    if (statement !== undefined && endsOffline(statement, transaction.reportedStatus === "E"))
+      return this.#respond(statement, bytes, at, end, () => this.#end(statement.analysis));
+    const { error } = block;
+    if (
+      error === undefined ||
+      (error === transactionFailed && needsServer(statement, bytes[at], isComplete))
+    )
+      return undefined;
+    return this.#session.rejections.statement(bytes.subarray(at, end), error);
+  }
+
+  // ---------------------------------------------------------------- BEGIN
+
+  reasonToDeclare({ statement }: StatementAnalysis): DeclareReason {
+    const { block, ports, primaryLink, responses, router } = this.#session;
+    if (statement.kind !== "transaction" || statement.control.kind !== "begin") return undefined;
+    if (!block.mayMove || responses.clientFull) return undefined;
+    const { leases } = ports;
+    if (leases?.hasLazyTransactions || leases?.needsFirstStatement?.(primaryLink)) return "other";
+    if (primaryLink.lost) return "other";
+    return router.mayBeginOnStandby(statement.control) ? "standby" : undefined;
+  }
+
+  #begin(begin: StatementText, bytes: Uint8Array, at: number, end: number): boolean | undefined {
+    const session = this.#session;
+    const { block, primaryLink, responses, router, segment, stateless, transaction } = session;
+    const reason = this.#rejection ? "other" : this.reasonToDeclare(begin.analysis);
+    if (reason === undefined || segment.hasExecuted || segment.hasPortals) return undefined;
+    const mayWait = primaryLink.lost || session.ports.leases?.needsFirstStatement?.(primaryLink);
+    if (!this.#rejection && !mayWait && startsPrimaryPipeline(bytes, at, router)) return undefined;
+    if (responses.empty && segment.isOpen) segment.close();
+    if (!responses.empty) return session.waitDrained();
+    if (transaction.isOpen) return undefined;
+
+    const defaults = this.#lazyDefaults(begin.analysis);
+    if (defaults === "pending") return false;
+    const learn =
+      reason === "standby" && at === 0 ? stateless.beforeDeclare(begin, bytes) : undefined;
+    return this.#respond(begin, bytes, at, end, () => {
+      block.declare(begin, defaults, this.#rejection);
+      this.#rejection = this.#defaults = undefined;
+      this.#recordSuccess(begin.analysis);
+      if (defaults === undefined) this.startTimer();
+      else transaction.setModes("read committed", undefined);
+      learn?.();
+      return beginComplete(begin.analysis);
+    });
+  }
+
+  /** Undefined unless the block can be lazy. */
+  #lazyDefaults({ statement }: StatementAnalysis): BlockDefaults | "pending" | undefined {
+    const { ports, primaryLink } = this.#session;
+    const { leases } = ports;
+    if (leases?.hasLazyTransactions !== true || this.#rejection !== undefined) return undefined;
+    const level =
+      statement.kind === "transaction" && statement.control.kind === "begin"
+        ? statement.control.isolation
+        : undefined;
+    if (level !== undefined && level !== "read committed") return undefined;
+    // The client may have changed its defaults.
+    if (primaryLink.uninspected !== "nothing" || leases.state.awaitsInspection(primaryLink.id))
+      return undefined;
+    if (this.#defaults === "pending") return "pending";
+    const defaults = this.#defaults ? this.#defaults.value : leases.blockDefaults();
+    if (!(defaults instanceof Promise))
+      return level !== undefined || defaults?.isReadCommitted ? defaults : undefined;
+    this.#defaults = "pending";
+    void defaults.then((value) => {
+      this.#defaults = { value };
+      ports.soon(() => this.#session.resume());
+    });
+    return "pending";
+  }
+
+  /** Call for each block that is declared and not lazy. */
+  startTimer(): void {
+    this.#declaredCount++;
+    if (!this.#isTimerSet) this.#setTimer();
+  }
+
+  /** One timer serves a series of blocks, since most have a server within microseconds. */
+  #setTimer(): void {
+    const count = this.#declaredCount;
+    this.#isTimerSet = true;
+    this.#session.ports.later?.(() => {
+      this.#isTimerSet = false;
+      if (!this.#session.hasOfflineBlock) return;
+      if (this.#declaredCount === count) this.#session.onBeginTimeout();
+      else this.#setTimer();
+    }, OPEN_AFTER_MS);
+  }
+
+  /** Call while the client is idle, when a connection may have become available. */
+  openIfDue(): void {
+    if (!this.#isTimerSet) this.#session.block.openIfIdle();
+  }
+
+  /** Saves the error if the waiting message is a BEGIN, which must then be retried. */
+  tryDeferRejection(message: Uint8Array, error: Uint8Array): boolean {
+    const { ports, router, segment, transaction } = this.#session;
+    if (this.#rejection !== undefined || transaction.hasBegun || transaction.isOpen) return false;
+    // Work in an open segment needs its Sync, and statement pooling allows no block.
+    if (segment.isOpen || ports.leases?.rejectsBlocks) return false;
+    const isWhole = endOfMessage(message, 0) <= message.length;
+    const statement = isWhole ? peekStatement(router, message, 0, notBegin) : undefined;
+    if (statement === undefined || !isDeclarable(statement)) return false;
+    this.#rejection = error;
+    return true;
+  }
+
+  /** A BEGIN that was only prepared leaves no block. */
+  onSync(): void {
+    this.#rejection = undefined;
+    if (this.#defaults !== "pending") this.#defaults = undefined;
+  }
+
+  // ---------------------------------------------------------------- responses
+
+  /** Returns the command tag. A block that has run nothing since it lost its server has lost nothing. */
+  #end(analysis: StatementAnalysis): Uint8Array {
+    const { block, cache, transaction } = this.#session;
+    const commits = standaloneEnd(analysis) === "commit" && transaction.reportedStatus === "T";
+    block.end();
+    this.#recordSuccess(analysis);
+    cache?.onDrained();
+    return commits ? committed : rolledBack;
+  }
+
+  #recordSuccess(analysis: StatementAnalysis): void {
+    const { cache, effects, primaryLink, router } = this.#session;
+    router.onSent(analysis);
+    cache?.onSent(analysis, undefined);
+    effects.onStatelessSuccess(analysis, primaryLink);
+  }
+
+  /** Responds to a Query, a Parse, or a Bind with its Execute. `run` returns the command tag. */
+  #respond(
+    statement: StatementText,
+    bytes: Uint8Array,
+    at: number,
+    end: number,
+    run: () => Uint8Array,
+  ): true | undefined {
+    const { names, ports, responses, stream } = this.#session;
+    const isQuery = bytes[at] === FRONTEND.Query;
+    const execution = isQuery ? undefined : executionAt(bytes, at);
+    const runs = isQuery || (execution !== undefined && hasNoValues(bytes, execution));
+    if (isQuery ? bytes[end - 1] !== 0 : bytes[at] === FRONTEND.Bind && !runs) return undefined;
+    if (statement instanceof Prepared && statement.parameterCount !== 0) return undefined;
+    const response: Uint8Array[] = [];
+    if (bytes[at] === FRONTEND.Parse) {
+      if (!this.#tryParse(statement, bytes.subarray(at, end))) return undefined;
+      response.push(parseComplete);
+    }
+    if (isQuery) names.querySent(statement.analysis, false);
+    else if (runs && execution !== undefined) {
+      names.portals.delete("");
+      names.internal?.deletePortal("");
+      response.push(bindComplete, ...(execution.describes ? [noData] : []));
+      stream.skip(execution.end - end);
+    }
+    if (runs) {
+      ports.recorder.statement(statement.sql);
+      response.push(run());
+    }
+    if (isQuery) response.push(readyWith(this.#session.transaction.reportedStatus.charCodeAt(0)));
+    responses.isMidRequest = !isQuery;
+    responses.toClient(concatenated(response));
+    return true;
+  }
+
+  /** A server prepares the statement when it first needs it. */
+  #tryParse({ sql, analysis }: StatementText, parse: Uint8Array): boolean {
+    const { names, ports } = this.#session;
+    const nameEnd = cstringEnd(parse, HEADER_SIZE, parse.length);
+    const name = text(parse, HEADER_SIZE, nameEnd);
+    const hasNoTypes =
+      cstringEnd(parse, nameEnd + 1, parse.length) === parse.length - 3 &&
+      int16(parse, parse.length - 2) === 0;
+    if (!hasNoTypes || (name !== "" && names.statements.isTaken(name))) return false;
+    const message = new Uint8Array(parse);
+    const statement = new Prepared({
+      name,
+      sql,
+      analysis,
+      message,
+      entry: name === "" ? undefined : ports.statements?.of(message),
+      links: [nullLink],
+      why: "prepared_statement",
+      serial: names.nextSerial(),
+    });
+    statement.confirm();
+    names.statements.set(name, statement);
+    return true;
+  }
+}
+
+/** PREPARE TRANSACTION needs a server, unless it only rolls back. */
+const endsOffline = ({ analysis, sql }: StatementText, hasFailed: boolean): boolean =>
+  isAscii(sql) && (isPlainEnd(analysis) || (hasFailed && standaloneEnd(analysis) !== undefined));
+
+/** Whether PostgreSQL would do more than reject the message in a failed transaction. */
+function needsServer(
+  statement: StatementText | undefined,
+  type: number | undefined,
+  isComplete: boolean,
+): boolean {
+  if (statement === undefined) return isComplete && type === FRONTEND.Bind;
+  const { kind } = statement.analysis.statement;
+  return isAllowedWhenAborted(statement.analysis) || kind === "empty" || kind === "unparsable";
+}
+
+/**
+ * Whether the BEGIN at `at` is followed by a statement for the primary and by another one. After a
+ * replay, a second request would have to wait for the first.
+ */
+function startsPrimaryPipeline(bytes: Uint8Array, at: number, router: SessionRouter): boolean {
+  const first = nextStatementAt(bytes, at);
+  const second = first + HEADER_SIZE <= bytes.length ? nextStatementAt(bytes, first) : first;
+  if (second === first || second + HEADER_SIZE > bytes.length) return false;
+  const analysis = peekStatement(router, bytes, first)?.analysis;
+  return analysis !== undefined && analysis.destination === "primary" && !onlySetsLocally(analysis);
+}

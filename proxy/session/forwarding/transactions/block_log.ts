@@ -1,0 +1,83 @@
+/** What a transaction block must repeat on another connection: its BEGIN, local settings and savepoints. */
+
+import { FRONTEND } from "../../../../core/wire/codes.ts";
+import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import type { ClientTransaction } from "../../../routing/client_transaction.ts";
+import { parseOf, runMessagesOf } from "../../protocol/internal_messages.ts";
+import { concatenated } from "../../protocol/partial_frame.ts";
+import type { PendingResponse } from "../../protocol/pending_response.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import { renamed } from "../../statements/shared_statements.ts";
+import type { Prepared } from "../../statements/statements.ts";
+
+/** A block with more is fixed to the primary. */
+const ENTRIES_MAX = 16;
+const SIZE_MAX = 32 * 1024;
+
+/** `messages` are a Parse, Bind and Execute of the unnamed statement. */
+export type LogEntry = StatementText & { readonly messages: Uint8Array };
+
+const [bindUnnamed, executeUnnamed] = runMessagesOf("") as [Uint8Array, Uint8Array];
+const runMessages = (sql: string) => concatenated([parseOf("", sql), bindUnnamed, executeUnnamed]);
+
+/** A BEGIN for a server on which the block must not write. */
+const readOnlyBegins = {
+  unknown: runMessages("BEGIN READ ONLY"),
+  read_committed: runMessages("BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY"),
+  repeatable_read: runMessages("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
+  serializable: runMessages("BEGIN READ ONLY"),
+} as const;
+
+export const readOnlyBegin = (isolation: ClientTransaction["isolation"]): Uint8Array =>
+  readOnlyBegins[isolation];
+
+export class BlockLog {
+  /** Its SQL is ASCII, so it has the same bytes in every client encoding. */
+  readonly begin: StatementText;
+  readonly entries: LogEntry[] = [];
+  /** Includes statements that are pending or have failed. */
+  #count = 0;
+  #size = 0;
+
+  constructor(begin: StatementText) {
+    this.begin = begin;
+  }
+
+  /** The client's BEGIN, in the format of an entry. */
+  get beginMessages(): Uint8Array {
+    return runMessages(this.begin.sql);
+  }
+
+  hasRoom(size: number): boolean {
+    return this.#count < ENTRIES_MAX && this.#size + size <= SIZE_MAX;
+  }
+
+  /** Call when the statement is sent. It is logged once it has succeeded. */
+  expect(entry: LogEntry, pending: PendingResponse): void {
+    this.#count++;
+    this.#size += entry.messages.length;
+    pending.onSuccess = () => this.entries.push(entry);
+  }
+
+  /** The statement that matters most for the choice of a pooled connection. */
+  get leading(): StatementText | undefined {
+    const setsPath = ({ analysis }: LogEntry) =>
+      analysis.settingChanges.some(({ name }) => name === "search_path");
+    return this.entries.findLast(setsPath) ?? this.entries[0];
+  }
+}
+
+/** The `messages` of an entry for this Query. The text keeps its bytes, since it is in the client's encoding. */
+export function replayOfQuery(query: Uint8Array): Uint8Array {
+  const parse = Buffer.alloc(query.length + 3); // adds an empty name and no parameter types
+  parse[0] = FRONTEND.Parse;
+  parse.writeInt32BE(parse.length - 1, 1);
+  parse.set(query.subarray(HEADER_SIZE), HEADER_SIZE + 1);
+  return concatenated([parse, bindUnnamed, executeUnnamed]);
+}
+
+/** The `messages` of an entry for this Bind. */
+export function replayOfBind({ message }: Prepared, bind: Uint8Array): Uint8Array {
+  const unnamed = renamed(renamed(bind, HEADER_SIZE, ""), HEADER_SIZE + 1, "");
+  return concatenated([renamed(message, HEADER_SIZE, ""), unnamed, executeUnnamed]);
+}

@@ -1,0 +1,86 @@
+/** The internal messages that open a block on a server, and that roll it back there. */
+
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { isSavepoint } from "../../protocol/effects.ts";
+import { queryMessage } from "../../protocol/messages.ts";
+import { concatenated } from "../../protocol/partial_frame.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
+import type { SessionContext } from "../context.ts";
+import { MOVE, REPLAY } from "../responses/subjects.ts";
+import type { BlockLog } from "./block_log.ts";
+import { readOnlyBegin } from "./block_log.ts";
+
+/**
+ * What follows the replay. `segment` and `query`: the client's message, with no Sync between them, so
+ * that the server skips it if the replay fails. `nothing`: the client's message waits for the result.
+ */
+export type Follower = "segment" | "query" | "nothing";
+
+type ReplaySession = Pick<
+  SessionContext,
+  "names" | "observer" | "out" | "ports" | "responses" | "router"
+>;
+
+export const rollbackMessage = queryMessage("ROLLBACK");
+
+export function sendReplay(
+  session: ReplaySession,
+  link: NodeLink,
+  log: BlockLog,
+  { isReadOnly, isFollowed }: { readonly isReadOnly: boolean; readonly isFollowed: boolean },
+): void {
+  const { observer, out, ports, router } = session;
+  const begin = isReadOnly ? readOnlyBegin(router.transaction.isolation) : log.beginMessages;
+  for (const { sql, analysis } of [log.begin, ...log.entries]) {
+    const reason = analysis.statement.kind === "transaction" ? analysis.reason : "session_setting";
+    // The pool must see each statement before it is recorded, as for the client's own.
+    if (analysis !== log.begin.analysis) ports.leases?.beforeStatement(analysis, sql, false);
+    observer?.toNode(link.id, sql);
+    ports.recorder.sent(link, "Execute", sql, analysis, reason);
+    expectReplayed(session, link, isFollowed);
+  }
+  const messages = concatenated([begin, ...log.entries.map((entry) => entry.messages)]);
+  if (isFollowed) out.sendReplay(link, messages, 1 + log.entries.length);
+  else out.send(link, messages);
+}
+
+/** Queues the responses to one replayed statement. */
+export function expectReplayed(
+  { names, responses }: Pick<ReplaySession, "names" | "responses">,
+  link: NodeLink,
+  isFollowed: boolean,
+): void {
+  const visibility = isFollowed ? "errors" : "nothing";
+  responses.expectInternal("Parse", link, REPLAY, visibility);
+  responses.expectInternal("Bind", link, REPLAY, visibility);
+  responses.expectInternal("Execute", link, REPLAY, visibility);
+  names.statements.parsed("")?.evictFrom(link);
+  link.assumeStatus(IN_TRANSACTION);
+}
+
+/** Requires that the server's segment has ended. */
+export function sendRollback(session: ReplaySession, link: NodeLink): void {
+  const { names, observer, out, responses } = session;
+  if (!link.lost) {
+    observer?.toNode(link.id, "ROLLBACK");
+    responses.expectInternal("Query", link, MOVE);
+    out.sendRollback(link, rollbackMessage);
+    names.statements.parsed("")?.evictFrom(link);
+  }
+  link.assumeStatus(IDLE);
+}
+
+/** Whether nothing before this statement's message would end the replay's segment. */
+export function mayFollowReplay(analysis: StatementAnalysis): boolean {
+  const { kind } = analysis.statement;
+  if (analysis.multiStatement) return false;
+  return (
+    kind === "select" ||
+    kind === "write" ||
+    kind === "set" ||
+    kind === "show" ||
+    kind === "other" ||
+    isSavepoint(analysis)
+  );
+}

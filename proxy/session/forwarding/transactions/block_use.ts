@@ -1,0 +1,103 @@
+/** Decides where a routed statement runs in a transaction block, and what it leaves in the block. */
+
+import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
+import type { ClientTransaction } from "../../../routing/client_transaction.ts";
+import { isReplayable } from "../../../routing/local_settings.ts";
+import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
+import type { StatementText } from "../../statements/peek_statement.ts";
+import type { BlockLog } from "./block_log.ts";
+import type { RequestShape } from "./request_shape.ts";
+
+export type BlockUse =
+  /** It runs by itself, outside the block. */
+  | "alone"
+  /** It leaves nothing that a move would lose. */
+  | "none"
+  /** It is repeated after a move. */
+  | "log"
+  /** It reads, and may give up its table locks. */
+  | "read"
+  /** The block must stay on this server. */
+  | "fix";
+
+export type Target = {
+  readonly link: NodeLink;
+  readonly reason: RouteReason;
+  readonly use: BlockUse;
+};
+
+/** The state of an open block and of its session. */
+export interface BlockView {
+  readonly transaction: ClientTransaction;
+  readonly primaryLink: NodeLink;
+  /** Undefined while no server has the block. */
+  readonly link: NodeLink | undefined;
+  /** Undefined unless the block can move. */
+  readonly log: BlockLog | undefined;
+  /** Whether the statement would have to wait for a connection to this server. */
+  wouldWait(link: NodeLink): boolean;
+  /** Whether the server itself rejects writes. */
+  isStandby(link: NodeLink): boolean;
+  /** Whether the catalogs show that this read depends on nothing in its transaction. */
+  isLazyRead(statement: StatementText): boolean;
+}
+
+/** A statement with its route. `size` is that of its messages. */
+export type RoutedStatement = StatementText & {
+  readonly link: NodeLink;
+  readonly reason: RouteReason;
+  readonly shape: RequestShape;
+  readonly size: number;
+  readonly isParse: boolean;
+};
+
+/** Undefined if the statement needs the primary, and cannot run there. */
+export function targetInBlock(statement: RoutedStatement, block: BlockView): Target | undefined {
+  const { log, link: home = block.primaryLink } = block;
+  if (log !== undefined) return targetInMovable(statement, log, block);
+  const { link, reason, shape } = statement;
+  if (link === home) {
+    const isRead = reason === "load_balanced" && block.transaction.isolation === "read_committed";
+    return { link, reason, use: isRead || reason === "transaction_control" ? "none" : "fix" };
+  }
+  if (mayRunAlone(statement, block)) return { link, reason, use: "alone" };
+  if (home === block.primaryLink) return { link: home, reason: "open_on_primary", use: "fix" };
+  // The Bind is routed again.
+  const mayStay = statement.isParse && shape === "part";
+  return mayStay ? { link: home, reason, use: "none" } : undefined;
+}
+
+function mayRunAlone({ analysis, link, reason, shape }: RoutedStatement, block: BlockView) {
+  if (link === block.primaryLink) return shape === "whole" || shape === "limited";
+  if (reason === "backend_pid") return true;
+  // The holders of that pool may be waiting for this client's locks.
+  return shape === "whole" && analysis.statement.kind !== "deallocate" && !block.wouldWait(link);
+}
+
+function targetInMovable(statement: RoutedStatement, log: BlockLog, block: BlockView): Target {
+  const { analysis, link, reason, shape } = statement;
+  const { primaryLink, transaction } = block;
+  const to = (use: BlockUse): Target => ({ link, reason, use });
+  const toPrimary = (): Target =>
+    link === primaryLink ? to("fix") : { link: primaryLink, reason: "open_on_primary", use: "fix" };
+
+  const { kind } = analysis.statement;
+  const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
+  if (reason === "failed_transaction" || isPlainEnd(analysis) || kind === "empty" || isNameOnly)
+    return { link: block.link ?? link, reason, use: "none" };
+  if (isReplayable(analysis, transaction))
+    return log.hasRoom(statement.size) && shape !== "portal" ? to("log") : toPrimary();
+  if (reason === "backend_pid" && link !== (block.link ?? primaryLink)) return to("alone");
+  if (link === primaryLink) {
+    const isLazy = transaction.block.isLazy && transaction.isolation === "read_committed";
+    return to(isLazy && shape !== "portal" && block.isLazyRead(statement) ? "read" : "fix");
+  }
+  // Only a block that cannot write can stay on a standby.
+  if (transaction.isolation === "repeatable_read" || analysis.settingChanges.length > 0)
+    return transaction.readOnlyTransaction ? to("fix") : toPrimary();
+  if (shape === "portal") return transaction.readOnlyTransaction ? to("read") : toPrimary();
+  const needsNoBlock =
+    transaction.block.isLazy && block.link === undefined && log.entries.length === 0;
+  return to(needsNoBlock && shape === "whole" && block.isStandby(link) ? "alone" : "read");
+}

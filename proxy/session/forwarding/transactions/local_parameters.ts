@@ -1,0 +1,60 @@
+/**
+ * Keeps the client's ParameterStatus values right while a block with local settings runs on a standby
+ * or moves. The client must not see the rollback of a move until its block ends.
+ */
+
+import {
+  emptyMap,
+  emptySet,
+  writableMap,
+  writableSet,
+} from "../../../../core/base/shared_empty.ts";
+import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
+import { cstringEnd, text } from "../../protocol/messages.ts";
+import type { PendingResponse } from "../../protocol/pending_response.ts";
+import { MOVE } from "../responses/subjects.ts";
+
+export class LocalParameters {
+  readonly #report: (frame: Uint8Array) => void;
+  #hasLocalSettings = false;
+  /** The names for which the client has a local value from a standby. */
+  #fromStandby: Set<string> = emptySet;
+  /** The reports of a move's rollback, by name. */
+  #reverted: Map<string, Uint8Array> = emptyMap;
+
+  constructor(report: (frame: Uint8Array) => void) {
+    this.#report = report;
+  }
+
+  onLocalSetting(): void {
+    this.#hasLocalSettings = true;
+  }
+
+  /** Returns whether the client receives this ParameterStatus, which arrives in response to `pending`. */
+  admits(frame: Uint8Array, pending: PendingResponse | undefined, isPrimary: boolean): boolean {
+    if (!this.#hasLocalSettings && this.#fromStandby.size === 0) return isPrimary;
+    const name = text(frame, HEADER_SIZE, cstringEnd(frame, HEADER_SIZE, frame.length));
+    if (pending?.subject === MOVE && this.#hasLocalSettings) {
+      this.#reverted = writableMap(this.#reverted);
+      this.#reverted.set(name, frame.slice());
+      return false;
+    }
+    const isOfClient = pending !== undefined && pending.visibility !== "nothing";
+    if (!isPrimary && (!isOfClient || name === "in_hot_standby")) return false;
+    this.#reverted.delete(name);
+    // The reports of a COMMIT come with its Sync, after the block has ended.
+    if (!this.#hasLocalSettings) return this.#fromStandby.delete(name) || isPrimary;
+    if (!isPrimary) {
+      this.#fromStandby = writableSet(this.#fromStandby);
+      this.#fromStandby.add(name);
+    }
+    return true;
+  }
+
+  onBlockEnd(): void {
+    this.#hasLocalSettings = false;
+    if (this.#reverted.size === 0) return;
+    for (const frame of this.#reverted.values()) this.#report(frame);
+    this.#reverted = emptyMap;
+  }
+}
