@@ -182,6 +182,7 @@ export function recordPartialSuccess(
 ): void {
   if (analysis.statement.kind !== "transaction") recordWrite(session, analysis, rules, catalog);
   if (analysis.laterWrites) markWriting(session, rules);
+  if (analysis.savepointsWithin !== "none") markWriting(session, rules, "savepoint");
   session.hasSetRole ||= analysis.settingChanges.some(
     (each) => isRole(each) && each.to === "value",
   );

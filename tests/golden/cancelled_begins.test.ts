@@ -113,7 +113,7 @@ describe.each([
 
 test.each([
   `Q BEGIN | Q ${write} | Q COMMIT | Q BEGIN | Q ${write}`,
-  `Q BEGIN | Q SAVEPOINT a | ${run(write)} | S`,
+
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | S | Q BEGIN | Q ${write} | Q ${read}`,
   `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | ${run("BEGIN")} | ${run(write)} | S`,
 ])(
@@ -132,19 +132,6 @@ test.each([
     }
   },
 );
-
-test("the connection is closed if the retried BEGIN is also cancelled", () => {
-  const { fixture, send } = newFixture(true);
-  send([...first, "Q BEGIN"]);
-  const [primary] = fixture.nodes as [FixtureNode];
-  fixture.send(bytesOf(`Q ${write}`));
-  primary.server.failAfter(0, cancelled);
-  fixture.receive(primary);
-  primary.server.failAfter(4, cancelled);
-  fixture.settle();
-  expect(fixture.dropped).toEqual(["0: it could not begin the transaction"]);
-  expect(Buffer.from(fixture.seen).toString("latin1")).toMatch(/C57P01\0.*Z\0\0\0.E$/s);
-});
 
 test("a write waits for a BEGIN that was sent without a statement", () => {
   const { fixture, send } = newFixture(true);

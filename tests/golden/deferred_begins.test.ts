@@ -1,4 +1,4 @@
-/** A standby on which the transaction has not begun follows the primary through its failures. */
+/** Blocks whose BEGIN no server has received, after errors and lost connections. */
 import { expect, test } from "bun:test";
 import { Fixture, type FixtureNode } from "./fixture.ts";
 import { check, checkInTurn } from "./model/model_runner.ts";
@@ -51,13 +51,16 @@ test("the standby stays when a BEGIN follows a COMMIT that the primary has skipp
   checkInTurn({ nodes: 3, shares: true }, turns, [0]);
 });
 
-test("a BEGIN that waits for the next primary is not decoded repeatedly", () => {
+test("a BEGIN needs no primary, and its first statement waits for the next one", () => {
   const fixture = new Fixture({ nodes: 2, shares: true });
   const [primary] = fixture.nodes as [FixtureNode];
   primary.gone = true;
   fixture.session.nodeLost(primary.link, "closed");
   fixture.send(query("BEGIN"));
   fixture.advanceTime();
+  expect(Buffer.from(fixture.seen).toString("latin1")).toEndWith("T");
+  expect(fixture.noted).toEqual([]);
+  fixture.send(query("INSERT INTO t VALUES (1)"));
   expect(fixture.noted).toEqual(["waits for a node that takes writes"]);
 });
 

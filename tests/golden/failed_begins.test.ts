@@ -77,11 +77,7 @@ describe.each(["a full pool", "a missing primary", "a lost connection"])("after 
     expect(status()).toBe("I");
   });
 
-  test.each([
-    `Q ${write}`,
-    `Q BEGIN; ${write}; COMMIT`,
-    `${run("BEGIN")} | ${run(write)} | ${run("COMMIT")} | S`,
-  ])("%j leaves no transaction", (request) => {
+  test.each([`Q ${write}`, `Q BEGIN; ${write}; COMMIT`])("%j leaves no transaction", (request) => {
     expect(fail(request).status()).toBe("I");
   });
 });

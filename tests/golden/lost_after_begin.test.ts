@@ -43,7 +43,7 @@ function client(shares: boolean) {
 }
 
 test.each([false, true])(
-  "no read runs on a standby that lacks a BEGIN without a Sync, with shared connections: %p",
+  "a block without a Sync begins on the next standby, with shared connections: %p",
   (shares) => {
     for (const request of [[...run(read), "S"], [`Q ${read}`]]) {
       const { received, readers, say: send, loseStandby } = client(shares);
@@ -53,12 +53,12 @@ test.each([false, true])(
       send("Q COMMIT");
       send(...request);
       expect(received).toEqual(["T", "I", "I"]);
-      expect(readers).toEqual([0, 2]);
+      expect(readers).toEqual([2, 2]);
     }
   },
 );
 
-test("a read that is lost before the primary has answered the BEGIN reports a failed transaction", () => {
+test("a read that is lost with its BEGIN is retried", () => {
   for (const earlier of [1, 6]) {
     const { received, send, say, loseStandby } = client(false);
     const opening = ["Q BEGIN", ...run(read), "S"];
@@ -69,6 +69,6 @@ test("a read that is lost before the primary has answered the BEGIN reports a fa
     received.length = 0;
     send(...opening);
     loseStandby();
-    expect(received).toEqual(["T", "57P01", "E"]);
+    expect(received).toEqual(["T", "T"]);
   }
 });

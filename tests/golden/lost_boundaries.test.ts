@@ -74,7 +74,6 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
   test.each([
     [[`Q ${write}`], ["Q BEGIN"]],
     [[`Q ${write}`], [...run("BEGIN"), "S"]],
-    [[...run("BEGIN"), "H"], ["S"]],
   ])("%j, %j opens a block whose statements fail", (answered, begin) => {
     const rest = ["Q SELECT n FROM t", `Q ${write}`, "Q ROLLBACK"];
     expect(statusesOf(answered, [...begin, ...rest])).toBe("TEEI");

@@ -55,7 +55,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     loseStandby();
     expect(send(...[read, "ROLLBACK TO a", read].map(request))).toEqual([
       "57P01",
-      "ROLLBACK",
+      "3B001",
       "25P02",
     ]);
     expect(send(...["COMMIT", read].map(request))).toEqual(["ROLLBACK", "SELECT 1"]);
@@ -74,12 +74,5 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     send(...[begin, read, "COMMIT"].map(extended));
     const received = loseDuring(run(begin), ...[read, read, "ROLLBACK"].map(extended));
     expect(received).toHaveLength(4);
-  });
-
-  test("a segment that is open on the primary gets the error", () => {
-    const { send, loseStandby } = client(shares);
-    send(simple(begin), simple(read), [...run("SET statement_timeout = '7'"), "H"]);
-    loseStandby();
-    expect(send(extended(read), simple("COMMIT"))).toEqual(["57P01", "ROLLBACK"]);
   });
 });

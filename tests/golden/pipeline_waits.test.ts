@@ -1,7 +1,7 @@
 /**
  * Server round trips for pipelines that mix reads, writes, settings and transaction statements. A
- * direct connection needs one for each. Notes in pipeline.ts and batch_rules.ts give the
- * reasons for the others.
+ * direct connection needs one for each. Messages are pipelined only while they go to the
+ * same node; batch_rules.ts has the rules of native replication.
  */
 import { describe, expect, test } from "bun:test";
 import { QueryCache, type QueryCacheParams } from "../../proxy/query_cache/query_cache.ts";
@@ -103,56 +103,56 @@ test.each([
   ["read write S", "1 1 2 2 5 5"],
   ["read S write S", "1 1 2 2 5 5"],
   ["write S read S", "1 1 2 2 5 5"],
-  ["BEGIN; | read write S", "1 1 2 2 3 3"],
+  ["BEGIN; | read write S", "1 1 4 4 3 3"],
   // Whole transactions.
   ["BEGIN; read;", "1 1 1 1 1 1"],
   ["BEGIN write read COMMIT S", "1 1 1 1 5 5"],
-  ["BEGIN read read COMMIT S", "1 1 2 2 3 3"],
-  ["BEGIN read write COMMIT S", "1 1 2 2 5 5"],
+  ["BEGIN read read COMMIT S", "1 1 1 1 3 3"],
+  ["BEGIN read write COMMIT S", "1 1 4 4 5 5"],
   ["BEGIN write COMMIT S BEGIN write COMMIT S", "1 1 1 1 7 8"],
   ["BEGIN write COMMIT BEGIN write COMMIT S", "1 1 1 1 7 8"],
   ["BEGIN; write; COMMIT; BEGIN; write; COMMIT;", "1 1 1 1 8 8"],
   // The end of a transaction that is open.
   ["BEGIN; | write; | write COMMIT S", "1 1 1 1 4 4"],
   ["BEGIN; | write; | write; COMMIT;", "1 1 1 1 4 4"],
-  ["BEGIN; | read; | read COMMIT S", "1 1 2 2 3 3"],
-  ["BEGIN; | SET; | write COMMIT S", "1 1 2 2 4 4"],
-  ["BEGIN; | SAVEPOINT; | write COMMIT S", "1 1 2 2 4 4"],
+  ["BEGIN; | read; | read COMMIT S", "1 1 1 1 3 3"],
+  ["BEGIN; | SET; | write COMMIT S", "1 1 1 1 4 4"],
+  ["BEGIN; | SAVEPOINT; | write COMMIT S", "1 1 1 1 4 4"],
   ["BEGIN; | write; | COMMIT; write;", "1 1 1 1 5 6"],
   ["BEGIN; | write; | COMMIT S read S", "1 1 2 2 3 3"],
   // Settings.
   ["SET SET SET S", "1 1 1 1 1 1"],
   ["SET S SET S SET S", "1 1 1 1 3 3"],
   ["SET; SET; write;", "1 1 1 1 6 6"],
-  ["SET S read S", "1 1 2 2 2 2"],
-  ["SET write S", "1 1 2 2 4 4"],
-  ["SET read S", "1 1 3 3 4 4"],
+  ["SET S read S", "1 2 2 2 2 2"],
+  ["SET write S", "1 1 1 1 4 4"],
+  ["SET read S", "1 1 1 1 4 4"],
   ["BEGIN; | SET read S", "1 1 1 1 1 1"],
   ["BEGIN; | LOCAL write S", "1 1 1 1 2 2"],
   ["BEGIN; LOCAL LOCAL read S", "1 1 1 1 1 1"],
   ["BEGIN S LOCAL read S", "1 1 1 1 2 2"],
   ["BEGIN LOCAL read COMMIT S", "1 1 1 1 3 3"],
-  ["BEGIN S LOCAL S write S COMMIT S", "1 1 1 1 5 5"],
-  ["BEGIN; LOCAL; write; COMMIT;", "1 1 1 1 5 5"],
+  ["BEGIN S LOCAL S write S COMMIT S", "1 1 2 2 5 5"],
+  ["BEGIN; LOCAL; write; COMMIT;", "1 1 2 2 5 5"],
   // Savepoints, as of pgjdbc with autosave and of Npgsql.
   ["BEGIN SAVEPOINT write S", "1 1 1 1 2 2"],
   ["BEGIN SAVEPOINT read S", "1 1 1 1 1 1"],
   ["BEGIN; SAVEPOINT write S", "1 1 1 1 2 2"],
   ["BEGIN; | SAVEPOINT; | write; | RELEASE SAVEPOINT write S", "1 1 1 1 2 2"],
-  ["BEGIN; SAVEPOINT; write S", "1 1 1 1 2 2"],
-  ["BEGIN; | read; | SAVEPOINT; read S", "1 1 1 1 1 1"],
+  ["BEGIN; SAVEPOINT; write S", "1 1 2 2 2 2"],
+  ["BEGIN; | read; | SAVEPOINT; read S", "1 1 3 3 1 1"],
   ["BEGIN; | SAVEPOINT; | write; | RELEASE; SAVEPOINT; write S", "1 1 1 1 2 2"],
   ["BEGIN; | SAVEPOINT read S", "1 1 1 1 1 1"],
   ["BEGIN; | write; | SAVEPOINT; write S", "1 1 1 1 2 2"],
-  ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 2 2 3 3"],
+  ["BEGIN; | write; | SAVEPOINT write RELEASE S", "1 1 1 1 3 3"],
   // The first statement on a connection from Npgsql's pool.
-  ["DISCARD; read S", "1 1 1 1 2 2"],
+  ["DISCARD; read S", "1 2 2 2 2 2"],
   ["DISCARD; write S", "1 1 1 1 5 5"],
-  ["DISCARD; BEGIN; write S", "1 1 1 1 3 3"],
+  ["DISCARD; BEGIN; write S", "1 1 2 2 3 3"],
   ["reset; write S", "1 1 1 1 5 5"],
   ["reset; read S", "1 1 2 2 2 2"],
   // After statements whose answer shows what is left of the transaction and of names.
-  ["PREPARE; | DEALLOCATE write S", "1 1 1 1 6 6"],
+  ["PREPARE; | DEALLOCATE write S", "1 2 1 2 6 6"],
   ["PREPARE; | DEALLOCATE; write;", "1 1 1 1 6 6"],
   ["writes; write; read;", "1 1 2 2 8 9"],
   ["writes; writes; writes;", "1 1 1 1 10 12"],
@@ -172,18 +172,18 @@ test.each([
   ["write -a ~a S", "1 1 1 1"],
   ["read -a S", "1 1 2 1"],
   // Statements that a driver drops from its cache.
-  ["a=write S | -a read S", "1 1 1 1"],
+  ["a=write S | -a read S", "1 1 3 1"],
   ["a=read S | -a write S", "1 1 2 1"],
-  ["a=write S | -a BEGIN read S", "1 1 1 1"],
-  ["a=write S | BEGIN; | read; | -a read S", "1 1 1 1"],
-  ["a=write b=read c=write d=read S | -a -b -c -d S", "1 0 1 0"],
+  ["a=write S | -a BEGIN read S", "1 1 3 1"],
+  ["a=write S | BEGIN; | read; | -a read S", "1 1 3 1"],
+  ["a=write b=read c=write d=read S | -a -b -c -d S", "1 0 5 0"],
   ["a=SET b=SET S | -a S -b S", "1 0 1 0"],
   ["PREPARE; | -q write S", "1 1 1 1"],
   // A statement and a portal whose first use was not answered yet.
   ["-a S | a=write !a S !a S", "1 2 1 2"],
   ["-a S | a=read S !a S !a S", "1 2 1 2"],
-  ["q=read S | DEALLOCATE read S", "1 1 1 3"],
-  ["PREPARE; | -a DEALLOCATE S", "1 1 1 1"],
+  ["q=read S | DEALLOCATE read S", "1 2 2 3"],
+  ["PREPARE; | -a DEALLOCATE S", "1 2 1 2"],
 ])("with server-side replication: %s", (line, exchanges) => {
   const counts = clusters.slice(0, 4).map((cluster) => exchangesOf(line, cluster));
   expect(counts.join(" ")).toBe(exchanges);
@@ -218,18 +218,18 @@ describe.each<readonly [string, () => Partial<FixtureOptions>]>([
 ])("with %s", (_, options) => {
   test.each([
     ["BEGIN write read COMMIT S BEGIN write COMMIT S", "1 1 1 1"],
-    ["BEGIN; LOCAL; write S write S", "1 1 1 1"],
-    ["BEGIN; | SAVEPOINT; write S", "1 1 1 1"],
+    ["BEGIN; LOCAL; write S write S", "1 1 2 2"],
+    ["BEGIN; | SAVEPOINT; write S", "1 1 2 2"],
     ["BEGIN; | write; | write COMMIT write S", "1 1 1 1"],
     ["SET; SET; write;", "1 1 1 1"],
-    ["DISCARD; BEGIN; write S", "1 1 1 1"],
-    ["-a BEGIN; write S", "1 1 1 1"],
+    ["DISCARD; BEGIN; write S", "1 1 2 2"],
+    ["-a BEGIN; write S", "2 1 3 1"],
     ["BEGIN write LISTEN COMMIT S", "1 1 1 1"],
     ["-a S | writes; a=write S", "1 1 1 1"],
     ["-a S | BEGIN; | fail; | ROLLBACK; a=write S", "1 1 1 1"],
     // After a BEGIN that pgpool has answered.
-    ["BEGIN; | write S write S", "1 1 1 2"],
-    ["BEGIN; | write; COMMIT; write;", "1 1 1 2"],
+    ["BEGIN; | write S write S", "1 1 2 2"],
+    ["BEGIN; | write; COMMIT; write;", "1 1 2 2"],
     // After a failed transaction.
     ["BEGIN; | fail; | ROLLBACK; write;", "1 1 1 1"],
     ["BEGIN; | SAVEPOINT; | fail; | UNDO write S", "1 1 1 1"],

@@ -122,7 +122,7 @@ describe.each([false, true])("transaction pooling: %p", (shares) => {
   });
 
   test.each([
-    ["portal", "BEGIN", 'E "p" 1 | S'],
+    ["portal", "BEGIN READ ONLY", 'E "p" 1 | S'],
     ["snapshot", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", `Q ${read}`],
     ["snapshot and portal", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", 'E "p" 1 | S'],
   ])("the error for a lost %s names the cause", (_, begin, next) => {

@@ -47,7 +47,7 @@ const rows: readonly [value: string, node: number, turns: string[]][] = [
   ["always", 0, around("SET application_name = 'a'")],
   ["trans_transaction", 0, ["Q BEGIN", `Q ${write}`, "Q COMMIT", ...around("BEGIN")]],
   ["transaction", 0, ["Q BEGIN", ...around("COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE")]],
-  ["transaction", 1, around("BEGIN")],
+  ["transaction", 1, [`P "r" ${read} | ${run("BEGIN")}`, 'B "last" "r" | E "last" | S']],
   ...[
     [`Q BEGIN; ${write}`],
     [`Q ${write}; BEGIN`],

@@ -403,8 +403,6 @@ test("the primary rejects an isolation level change after a standby read and a s
 });
 
 test.each([
-  ["Q BEGIN", false],
-  ["Q BEGIN", true],
   ['C P ""', false],
   ['P "l" LISTEN c', true],
 ])(

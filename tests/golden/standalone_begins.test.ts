@@ -84,20 +84,29 @@ test("a BEGIN succeeds if only its ReadyForQuery is lost", () => {
   fixture.session.nodeLost(primary.link, "lost");
   fixture.settle();
   expect(outcomes(fixture, 0)).toBe("BEGIN T");
-  expect(exchange(fixture, "Q COMMIT")).toBe("57P01 I");
+  expect(exchange(fixture, "Q COMMIT")).toBe("COMMIT I");
 });
 
-describe.each([
-  ["a connection", 1],
-  ["the next primary", 1],
-  ["the next primary", 2],
-])("a BEGIN stops waiting for %s, with %d nodes", (awaited, nodes) => {
+test.each(begins)("%j needs no primary", (request) => {
+  const fixture = new Fixture({ nodes: 1 });
+  exchange(fixture, prepare);
+  fixture.session.nodeLost(fixture.session.primaryLink, "lost");
+  const from = fixture.seen.length;
+  fixture.send(bytesOf(request));
+  fixture.settle();
+  fixture.renew(0);
+  fixture.settle();
+  expect(outcomes(fixture, from)).toBe("BEGIN T");
+  expect(exchange(fixture, `Q ${write} | Q ROLLBACK`)).toBe("INSERT 0 1 T ROLLBACK I");
+  expect(fixture.store.rows).toBe(0);
+});
+
+describe("a BEGIN stops waiting for a connection", () => {
   function reject(request: string) {
-    const fixture = new Fixture({ nodes, shares: awaited === "a connection" });
+    const fixture = new Fixture({ nodes: 1, shares: true });
     const { session, mockLeases } = fixture;
     exchange(fixture, prepare);
-    if (mockLeases) mockLeases.setFull(true, session);
-    else session.nodeLost(session.primaryLink, "lost");
+    mockLeases?.setFull(true, session);
     const from = fixture.seen.length;
     fixture.send(bytesOf(request));
     expect(session.cancelWaiting()).toBe(true);

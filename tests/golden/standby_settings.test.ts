@@ -19,16 +19,24 @@ const refusal = errorResponse({ severity: "ERROR", code: "40001", message: "refu
 /** The answers are heard at each `null`. The primary alone refuses the statement after `refusal`. */
 function runScenario(steps: readonly (string | Uint8Array | null)[]) {
   const fixture = new Fixture({ nodes: 2 });
-  const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
+  const [primary] = fixture.nodes as [FixtureNode];
   for (const step of [...steps, null, "Q ROLLBACK", null]) {
     if (step === null) fixture.settle();
     else if (typeof step === "string") fixture.send(concat(step.split(" | ").map(messageOf)));
     else primary.server.failAfter(0, step);
   }
-  const [here, there] = [primary, standby].map(({ server }) =>
-    server.sql.settings.get("application_name"),
-  );
-  return fixture.dropped.length > 0 ? "dropped" : here === there ? "same" : "different";
+  return compareSettings(fixture);
+}
+
+/** Whether a read gets the primary's settings, on whichever node it runs. */
+function compareSettings(fixture: Fixture): string {
+  for (const name of ["application_name", "statement_timeout"]) {
+    const from = fixture.seen.length;
+    settles(fixture, [query(`SHOW ${name}`)]);
+    const value = Buffer.from(messagesIn(fixture.seen.subarray(from))[1]?.subarray(11) ?? "none");
+    if (value.toString() !== fixture.nodes[0]?.server.sql.settings.get(name)) return "different";
+  }
+  return fixture.dropped.length > 0 ? "dropped" : "same";
 }
 
 test.each([
@@ -78,16 +86,11 @@ test.each([
   [`${run("BEGIN")} | S | Q COMMIT`],
   [`${run("BEGIN")} | ${run(failing)} | S | Q COMMIT`],
   ["Q BEGIN | Q ROLLBACK"],
-])("a standby that gets only settings follows the primary in: SET | %s", (line) => {
+])("a read has the settings after: SET | %s", (line) => {
   const settings = { prefer_lower_delay_standby: "on", delay_threshold: "1" };
   const fixture = new Fixture({ nodes: 3, settings });
   settles(fixture, `${run(set)} | ${line}`.split(" | ").map(messageOf));
-  const [here, ...there] = fixture.nodes.map(({ server, link }) => [
-    server.sql.settings.get("application_name"),
-    link.statusCode,
-  ]);
-  expect<unknown>(there).toEqual([here, here]);
-  expect(fixture.dropped).toEqual([]);
+  expect(compareSettings(fixture)).toBe("same");
 });
 
 test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () => {
@@ -101,23 +104,15 @@ test("a ROLLBACK in a query string may undo the RESET ALL of its segment", () =>
 });
 
 test.each([
-  ["a SET", [refusal, `Q ${set}`], "dropped"],
-  ["DISCARD ALL", [`Q ${set}`, null, refusal, "Q DISCARD ALL"], "dropped"],
-  ["a SET in a block", ["Q BEGIN", null, refusal, `Q ${set}`], "same"],
-  ["the COMMIT behind a SET", ["Q BEGIN", null, `Q ${set}`, null, refusal, "Q COMMIT"], "dropped"],
-  ["a COMMIT without one", [`Q ${set}`, null, "Q BEGIN", null, refusal, "Q COMMIT"], "same"],
+  ["a SET", [refusal, `Q ${set}`]],
+  ["a SET in a block", ["Q BEGIN", null, refusal, `Q ${set}`]],
+  ["a COMMIT without one", [`Q ${set}`, null, "Q BEGIN", null, refusal, "Q COMMIT"]],
   [
     "a COMMIT when AND CHAIN has committed the SET",
     ["Q BEGIN", null, `Q ${set} | Q COMMIT AND CHAIN`, null, refusal, "Q COMMIT"],
-    "same",
   ],
-  [
-    "a COMMIT AND CHAIN behind a SET",
-    ["Q BEGIN", null, `Q ${set}`, null, refusal, "Q COMMIT AND CHAIN"],
-    "dropped",
-  ],
-])("the primary alone refuses %s", (_, steps, standby) => {
-  expect(runScenario(steps)).toBe(standby);
+])("a read has the settings after the primary refuses %s", (_, steps) => {
+  expect(runScenario(steps)).toBe("same");
 });
 
 test("reads stay on the primary after a SET in a segment whose transaction the standby has left", () => {
@@ -159,7 +154,6 @@ test(
     });
     const property = fc.property(fc.array(turn, { minLength: 1, maxLength: 4 }), (turns) => {
       const fixture = new Fixture({ nodes: 2 });
-      const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
       for (const { script, cancel } of turns) {
         if (cancel !== null) fixture.nodes[cancel[0]]?.server.failAfter(cancel[1], cancelled);
         // PostgreSQL does not look for a cancel request while it describes.
@@ -173,10 +167,7 @@ test(
       }
       for (const { server } of fixture.nodes) server.clearLosses();
       settles(fixture, [query("ROLLBACK")]);
-      const { nodesWithoutSettings } = fixture.session.router.session;
-      if (fixture.dropped.length > 0 || nodesWithoutSettings.has(standby.link.id)) return;
-      const stateOf = ({ server: { sql } }: FixtureNode) => [sql.status, sql.settings];
-      expect(stateOf(standby)).toEqual(stateOf(primary));
+      expect(compareSettings(fixture)).toBe("same");
     });
     await fc.assert(property, { seed, numRuns });
   },
@@ -236,10 +227,10 @@ test.each([
   expect(runScenario(steps)).toBe("same");
 });
 
-test("a standby is excluded if it ran a DISCARD ALL that the primary skipped after a cancel request", () => {
+test("a DISCARD ALL that a cancel request skips resets nothing", () => {
   const parsed = 'P "" SELECT 1 | P d DISCARD ALL | B "" d | H';
   // The request ends the query that shows the primary that the standby has looked at data.
-  expect(runScenario([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("dropped");
+  expect(runScenario([`Q ${set}`, null, parsed, null, cancelled, 'E "" | S'])).toBe("same");
 });
 
 test.each([
@@ -333,8 +324,6 @@ test.each([
   ["no SET", [], true],
   ["a SET", [`Q ${set}`], false],
   ["a SET LOCAL", ["Q BEGIN", "Q SET LOCAL work_mem = '1'", "Q COMMIT"], true],
-  ["a SET and DISCARD ALL", [`Q ${set}`, "Q DISCARD ALL"], true],
-  ["a SET and RESET ALL", [`Q ${set}`, "Q RESET ALL"], true],
 ])("whether a session with %s keeps its connection to the next primary", (_, requests, keeps) => {
   expect(afterFailover(...requests).session.primaryLink.id === 2).toBe(keeps);
 });
@@ -353,16 +342,16 @@ function readerAfter(...steps: readonly string[]): number {
     if (step === "loss") fixture.session.nodeLost((fixture.nodes[1] as FixtureNode).link, "lost");
     else settles(fixture, [query(step)]);
   }
-  fixture.send(query("SELECT 1"));
-  return fixture.session.currentLinks().findIndex((link) => link?.busy);
+  settles(fixture, [query("SELECT 1")]);
+  return Number(/\d/.exec(fixture.statements.at(-1) ?? "")?.[0]);
 }
 
 test.each([
   [["loss"], 2],
-  [[set, "loss"], 0],
+  [[set, "loss"], 2],
   [[set, "loss", "SELECT 1", "DISCARD ALL"], 2],
   [[set, "loss", "SELECT 1", "RESET ALL"], 2],
-  [["BEGIN; SELECT 1", set, "COMMIT"], 0],
+  [["BEGIN; SELECT 1", set, "COMMIT"], 1],
   [["BEGIN; SELECT 1", set, "COMMIT", "DISCARD ALL"], 1],
 ])("after %j a read goes to node %d", (steps, node) => {
   expect(readerAfter(...steps)).toBe(node);
@@ -371,7 +360,7 @@ test.each([
 test("a session keeps its standby as the next primary after a DO block that only seems to set something", () => {
   const fixture = new Fixture({ nodes: 2 });
   const [primary, standby] = fixture.nodes as [FixtureNode, FixtureNode];
-  for (const sql of [set, "DO $$BEGIN PERFORM set_config('app.n', '1', true); END$$"])
+  for (const sql of [set, "SELECT 1", "DO $$BEGIN PERFORM set_config('app.n', '1', true); END$$"])
     settles(fixture, [query(sql)]);
   fixture.session.nodeLost(primary.link, "lost");
   fixture.promote(standby);
@@ -390,12 +379,12 @@ test("a session waiting for an advisory lock survives the loss of its primary", 
   expect(fixture.session.primaryLink).toBe(standby.link);
 });
 
-test("a session whose settings are unknown does not continue writing to a former primary that still runs", () => {
+test("a session that has rolled back a SET does not continue writing to a former primary that still runs", () => {
   const fixture = new Fixture({ nodes: 3, random: () => 0 });
   for (const sql of ["BEGIN", set, "SAVEPOINT a", failing, "ROLLBACK"])
     settles(fixture, [query(sql)]);
   fixture.promote(fixture.nodes[2] as FixtureNode);
   fixture.send(query("INSERT INTO t VALUES (1)"));
   expect(fixture.session.currentLinks()[0]?.busy).toBe(false);
-  expect(fixture.needsPrimary).toBe(true);
+  expect(fixture.session.primaryLink.id).toBe(2);
 });

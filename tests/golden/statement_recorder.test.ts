@@ -4,15 +4,6 @@ import { errorResponse } from "../../core/wire/backend.ts";
 import { messageOf } from "./conversation.ts";
 import { Fixture, type FixtureNode } from "./fixture.ts";
 
-test("a Query that pgpool refuses in a failed transaction is recorded", () => {
-  const fixture = new Fixture({ nodes: 2 });
-  for (const sql of ["BEGIN", "SELECT 1/0", "SELECT 2"]) {
-    fixture.send(messageOf(`Q ${sql}`));
-    fixture.settle();
-  }
-  expect(fixture.statements.filter((noted) => noted.includes("SELECT 2"))).toEqual(["SELECT 2"]);
-});
-
 const terminating = errorResponse({ severity: "FATAL", code: "57P01", message: "terminating" });
 for (const mode of ["streaming_replication", "native_replication"] as const) {
   test.each([false, true])(

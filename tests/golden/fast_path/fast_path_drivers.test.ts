@@ -100,13 +100,13 @@ function expectSame(given: SetUp, later: readonly Step[]) {
 }
 
 test.each(setUps)("each request uses the fast path: %j", (setUp) => {
-  // A standby needs another text, which the relay makes only of a Query. It also needs a SET LOCAL.
-  const isQuery = setUp.driver === "libpq, simple" || setUp.driver === "Npgsql";
+  // A block that uses both nodes continues on the general path.
+  const usesBoth = ([begin, ...rest]: readonly string[]) =>
+    begin === "BEGIN" &&
+    (rest[0] === read ? rest.includes(write) : setUp.settings !== undefined && rest[0] !== nextval);
   const steps = stepsOf(
     setUp,
-    transactions.filter(([begin, first]) =>
-      first === setLocal ? setUp.nodes === 1 : begin !== serializable || isQuery,
-    ),
+    transactions.filter((sqls) => setUp.nodes === 1 || !usesBoth(sqls)),
   );
   const fastPathCountOf = (...more: Step[]) =>
     runScenario(setUp, [...learned(setUp), ...steps, ...more], "relayed").relayed;
@@ -148,7 +148,7 @@ test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(
     }
     const before = fixture.seen.length;
     fixture.send(chunksOf(setUp, ["BEGIN", write])[0] as Uint8Array);
-    const isLate = setUp.shares === true && setUp.nodes > 1;
+    const isLate = setUp.nodes > 1;
     if (!isLate) for (const node of fixture.nodes) fixture.receive(node, 1);
     const begun = concat([commandComplete("BEGIN"), readyWith(IN_TRANSACTION)]);
     expect(fixture.seen.subarray(before)).toEqual(begun);

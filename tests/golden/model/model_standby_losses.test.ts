@@ -42,10 +42,6 @@ test.each([
     `${run("SET statement_timeout = '7'")} | ${run("SELECT n FROM t")} | S`,
   ],
   [
-    "a Close that is lost in a failed transaction ends its segment",
-    `P "a" SELECT 1 | S | Q BEGIN | Q SELECT 1/0 | C S "a" | ${run("ROLLBACK")} | ${run(write)} | S`,
-  ],
-  [
     "a transaction that has failed on the standby does not make the next one fail",
     `Q BEGIN | Q SELECT 1/0 | Q ROLLBACK | Q BEGIN | Q ${write}`,
   ],

@@ -132,11 +132,24 @@ describe.each([
   ["two servers whose connections are shared", 2, true],
 ])("same as a direct connection, with %s", (_, nodes, shares) => {
   test.each([...drivers, [boundEnds.driver, boundEnds] as const])("%s", (_, talk) => {
-    // pgpool answers a mere BEGIN, and sends it with the first statement. A shared statement stays on its server.
-    const isKept = (line: string) =>
-      shares && nodes > 1 && ["Q BEGIN", `${run("BEGIN")} | S`, `${bound("b")} | S`].includes(line);
+    // pgpool answers a mere BEGIN, and a block that has read on the standby is rolled back before it writes.
+    const isDeclared = (line: string) =>
+      nodes > 1 && ["Q BEGIN", `${run("BEGIN")} | S`, `${bound("b")} | S`].includes(line);
     const isClose = (line: string) => shares && line.startsWith("C S");
-    const directly = talk.output.map((line) => `${isKept(line) || isClose(line) ? 0 : 1}: ${line}`);
+    const moves = (at: number) => {
+      const since =
+        talk.output
+          .slice(0, at + 1)
+          .join()
+          .split(/BEGIN|"b"/)
+          .slice(1)
+          .at(-1) ?? "";
+      const uses = since.match(/SELECT|INSERT|COMMIT|"[rwc]"/g)?.join(" ") ?? "";
+      return nodes > 1 && /^(SELECT INSERT|"r" "w")$/.test(uses) && !talk.driver.startsWith("pipe");
+    };
+    const directly = talk.output.map(
+      (line, at) => `${isDeclared(line) || isClose(line) ? 0 : moves(at) ? 2 : 1}: ${line}`,
+    );
     const cluster = { mode: "streaming_replication", nodes, shares } as const;
     expect(count(cluster, talk)).toEqual(directly);
     expect(count({ ...cluster, isAlwaysNew: true }, talk)).toEqual(directly);

@@ -11,7 +11,11 @@ import type { RecentWrites } from "../../../proxy/routing/recent_writes.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
 import { RoutingSession, recordSuccess } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
-import { takeChanged, takeCommitted } from "../../../proxy/routing/written_tables.ts";
+import {
+  recordWrittenTables,
+  takeChanged,
+  takeCommitted,
+} from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { catalogOf, clusterOf, rulesOf, trackingOf } from "./rules.ts";
 

@@ -15,6 +15,7 @@ import {
   recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
+import { recordWrittenTables } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import {
   caseGroups,

@@ -68,7 +68,8 @@ export class Placement implements BlockView {
   }
 
   /** Drivers send the first read with its BEGIN. It counts like the other reads of the block. */
-  #segmentReason({ isStatelessRead }: StatementAnalysis): RouteReason {
+  #segmentReason({ destination, isStatelessRead, reason }: StatementAnalysis): RouteReason {
+    if (destination !== "either") return reason;
     const { rules, session } = this.#session.router;
     const isFirstRead = isStatelessRead && !session.writing && !rules.balancesAllBlocks;
     return isFirstRead && !session.isBetweenBlocks ? "read_write_transaction" : "segment";

@@ -178,6 +178,7 @@ export class ConnectionLosses {
       link,
       reason: message,
       hasBegun: () => transaction.status !== "I" && block.link === link,
+      canMove: () => block.isMovable,
       closeSegment: () => session.segment.close(),
       deliver: (bytes) => this.#deliverSynthetic(link, bytes),
       soon: (task) => session.ports.soon(task),

@@ -24,6 +24,7 @@ import type { ByteSink } from "../../protocol/pending_response.ts";
 import {
   endsRequest,
   IDLE,
+  IN_TRANSACTION,
   type NodeLink,
   type PendingResponse,
 } from "../../protocol/pending_response.ts";
@@ -65,6 +66,8 @@ interface LossOptions {
   readonly reason: string;
   /** Whether a BEGIN has completed, even if its Sync has not. */
   readonly hasBegun: () => boolean;
+  /** Whether the open block can continue on another server. */
+  readonly canMove: () => boolean;
   /** Ends the open segment with an internal Sync. */
   readonly closeSegment: () => void;
   /** Handles bytes as if they came from the server. */
@@ -214,10 +217,12 @@ export class LostServer implements ByteSink {
   /** Work since the last Sync is lost, even though each message succeeded. */
   #sync(pending: PendingResponse): Uint8Array {
     if (this.#newBlock === "begun" && !pending.failed) return this.#ready(); // it commits nothing
+    const { status, skipping } = this.link;
+    if (status === IN_TRANSACTION && !skipping && this.#loss.canMove()) return readyForQuery("T");
     const isUnreported = this.#inTransaction && this.#state === "unreported";
     const fails = pending.interrupted || this.#hasUncommittedWork || isUnreported;
     const isVisible = pending.visibility !== "nothing";
-    return fails && isVisible && !this.link.skipping
+    return fails && isVisible && !skipping
       ? Buffer.concat([this.#failure(pending), this.#ready()])
       : this.#ready();
   }

@@ -286,13 +286,13 @@ export class FastPath {
   }
 
   /** Whether the name in the Bind still stands for the same statement, which the node has. */
-  #mayBind(cached: FastPathRequest, { link }: FastPathRoute): boolean {
+  #mayBind(cached: FastPathRequest, { link, mode }: FastPathRoute): boolean {
     if (cached.epoch !== this.#epoch) {
       if (!this.#host.isNameCurrent(cached)) return false;
       cached.epoch = this.#epoch;
       cached.checkedOn = undefined;
     }
-    if (cached.checkedOn === link || cached.renaming !== undefined) return true;
+    if (cached.checkedOn === link || cached.renaming || mode === "deferred") return true;
     if (cached.named?.isOn(link) !== true) return false;
     cached.checkedOn = link;
     return true;

@@ -170,13 +170,13 @@ export class FastPathSession implements FastPathHost {
     cached: FastPathRequest,
     sql: string,
     reason: RouteReason,
-    isExtra: boolean,
+    isReplay: boolean,
     bound = cached.analysis,
   ) {
     const { recorder } = this.#session.ports;
     link.markDirty();
-    recorder.sent(link, labelOf(cached), sql, bound, reason);
-    return recorder.counterOf?.(link, cached.analysis, reason, isExtra);
+    recorder.sent(link, isReplay ? "Execute" : labelOf(cached), sql, bound, reason);
+    return recorder.counterOf?.(link, cached.analysis, reason, isReplay);
   }
 
   recordOnLease({ cached, link }: FastPathRoute, request: Uint8Array): void {

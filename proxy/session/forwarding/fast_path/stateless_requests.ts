@@ -491,7 +491,9 @@ export class StatelessRequests implements RequestSender {
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
     const lacksColumns = isDescribed && name !== "" && statement.columns === undefined;
-    return isKnown && !lacksColumns ? statement : undefined;
+    return isKnown && (!lacksColumns || beginsTransaction(statement.analysis))
+      ? statement
+      : undefined;
   }
 
   #decide(

@@ -4,6 +4,7 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts
 import { isOnlyControl } from "../../../../core/sql/analysis/transaction_end.ts";
 import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import { endsRequest } from "../../protocol/pending_response.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
 import { subjectOf } from "./subjects.ts";
@@ -36,9 +37,15 @@ export function pendingBeforeControl(responses: PendingQueue): StatementAnalysis
   return undefined;
 }
 
-/** Whether a COMMIT or ROLLBACK is pending on the node. */
-export const isEndPending = ({ queue }: NodeLink): boolean =>
-  [...queue].some((pending) => {
-    const analysis = executedAnalysis(pending);
-    return analysis !== undefined && isPlainEnd(analysis);
-  });
+/** Whether a pending request starts with COMMIT or ROLLBACK. An error for an earlier message would skip it. */
+export function isEndPending({ queue }: NodeLink): boolean {
+  let isFirst = true;
+  for (const pending of queue) {
+    if (pending.visibility !== "all") continue;
+    const analysis = analysisOfPending(pending);
+    const isEnd = analysis !== undefined && isPlainEnd(analysis);
+    if (isFirst && isEnd && executedAnalysis(pending) !== undefined) return true;
+    isFirst = endsRequest(pending) || (isFirst && (isEnd || pending.kind === "Describe"));
+  }
+  return false;
+}

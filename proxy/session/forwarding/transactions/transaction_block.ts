@@ -324,6 +324,8 @@ export class TransactionBlock implements BlockLocation {
     this.#isReplayPending = isFollowed;
     if (state.name === "failed") sendAbort(session, link);
     else if (!isFollowed) sendSync(session, link);
+    // If the replay fails, a message after its Sync would run outside the block.
+    if (!isFollowed) session.nodes.blockNext("all");
   }
 
   /**
