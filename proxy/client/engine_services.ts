@@ -14,7 +14,7 @@ import type { QueryCache } from "../query_cache/query_cache.ts";
 import type { WalFence } from "../routing/fence/wal_fence.ts";
 import type { CancelKey, CancelKeys, Cancellable } from "../server/cancel_keys.ts";
 import type { ServerProbes } from "../server/server_probes.ts";
-import type { ForwardingOptions } from "../session/forwarding/forwarded_requests.ts";
+import type { ForwardingOptions } from "../session/forwarding/session_parts.ts";
 import type { MessageBudget } from "../session/handler/message_budget.ts";
 import type { ChunkCount } from "../session/handler/other_sessions.ts";
 import type { SnapshotGate } from "../session/handler/snapshots.ts";

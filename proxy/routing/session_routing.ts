@@ -8,7 +8,7 @@ import type {
   TransactionControl,
 } from "../../core/sql/analysis/analyze.ts";
 import { areOnlyJit, mayBeRole } from "../../core/sql/analysis/setting_changes.ts";
-import { isBegin, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
+import { isBegin, isPlainEnd, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
 import { discardsAll } from "../../core/sql/syntax/statement.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";
 import { ClientTransaction } from "./client_transaction.ts";
@@ -24,7 +24,6 @@ import { callsWriter, withIndirectCalls } from "./functions.ts";
 import { exemptsLocalSettings, isReplayable, isSetTransaction } from "./local_settings.ts";
 import { noStatements, type PreparedStatements } from "./prepared_statements.ts";
 import type { RoutingRules } from "./rules.ts";
-import { isPlainEnd } from "./transaction_blocks.ts";
 import { effectOnDefaults } from "./transaction_defaults.ts";
 
 /** Transaction and session state in one object, since every routing decision reads both. */
@@ -64,6 +63,8 @@ export class RoutingSession extends ClientTransaction implements PrimaryOnlyStat
 
   /** Settings that only the primary has. Reads must go there too. (In Pgpool-II they go to any node.) */
   setOnPrimary: NodeSettingScope = "nothing";
+  /** Slot pool: standbys get a SET only once the primary has been outside a transaction. */
+  hasPendingSettings = false;
   executedFunctions: PrimaryOnlyState["executedFunctions"] = emptyMap;
   mayHaveCreatedTemp = false;
   /** Set once a dedicated pooled connection may have had state that standbys lack. */

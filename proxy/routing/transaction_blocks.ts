@@ -2,7 +2,7 @@
 
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
-import { isChained, transactionEndOf } from "../../core/sql/analysis/transaction_end.ts";
+import { isPlainEnd } from "../../core/sql/analysis/transaction_end.ts";
 import { isLagging, primaryOf } from "./balance.ts";
 import type { BeginModes } from "./client_transaction.ts";
 import { exemptsLocalSettings, isReplayable, onlySetsLocally } from "./local_settings.ts";
@@ -61,10 +61,4 @@ export function expectedNode(session: RoutingSession, view: RoutingView): NodeId
     !(session.writing || session.failed || session.isRetrying);
   const node = mayUseStandby ? readingNode(session, view) : undefined;
   return node === undefined || isLagging(cluster, rules, node) ? primaryOf(cluster) : node;
-}
-
-/** COMMIT or ROLLBACK, alone and without AND CHAIN. */
-export function isPlainEnd({ statement, multiStatement }: StatementAnalysis): boolean {
-  const end = multiStatement || isChained(statement) ? "none" : transactionEndOf(statement);
-  return end === "commit" || end === "rollback";
 }

@@ -14,7 +14,8 @@ import { type SessionStateFlags, stateFlag } from "../../core/sql/analysis/sessi
 import { errorResponse, toErrorResponse } from "../../core/wire/backend.ts";
 import { FRONTEND } from "../../core/wire/codes.ts";
 import { countReleased } from "../transport/garbage.ts";
-import { ForwardedRequests, type ForwardingOptions } from "./forwarding/forwarded_requests.ts";
+import { ForwardedRequests } from "./forwarding/forwarded_requests.ts";
+import type { ForwardingOptions } from "./forwarding/session_parts.ts";
 import { ClientStream } from "./handler/client_stream.ts";
 import { internalError } from "./handler/guarded.ts";
 import { startIdleTimers, stopIdleTimers } from "./handler/idle_timeouts.ts";
@@ -174,50 +175,50 @@ export class Session implements HandledSession {
    * streamed message.
    */
   message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean {
-    const { requests } = this;
-    const { expects } = requests;
+    const { messages } = this.requests;
+    const { expects } = messages;
     if (expects !== "request") {
       if (expects === "nothing") return false;
       if (expects === "sync" && type !== FRONTEND.Sync && type !== FRONTEND.Terminate) {
-        requests.skipped(bytes, at, end);
+        messages.skipped(bytes, at, end);
         return true;
       }
       if (expects === "data" && !copyTypes.includes(type))
-        return requests.unexpectedInCopy(type, at, end);
+        return messages.unexpectedInCopy(type, at, end);
     }
     if (this.admission.policies.isActive) {
       const error = this.admission.checkMessage(bytes, at, end);
-      const isHandled = error && requests.rejectStatement(bytes.subarray(at, end), error);
+      const isHandled = error && messages.rejectStatement(bytes.subarray(at, end), error);
       if (isHandled !== undefined) return isHandled;
     }
     switch (type) {
       case FRONTEND.Query:
-        return requests.query(bytes, at, end, isComplete);
+        return messages.query(bytes, at, end, isComplete);
       case FRONTEND.Parse:
-        return requests.parse(bytes, at, end, isComplete);
+        return messages.parse(bytes, at, end, isComplete);
       case FRONTEND.Bind:
-        return requests.bind(bytes, at, end, isComplete);
+        return messages.bind(bytes, at, end, isComplete);
       case FRONTEND.Describe:
-        return requests.describe(bytes, at, end);
+        return messages.describe(bytes, at, end);
       case FRONTEND.Execute:
-        return requests.execute(bytes, at, end);
+        return messages.execute(bytes, at, end);
       case FRONTEND.Close:
-        return requests.close(bytes, at, end);
+        return messages.close(bytes, at, end);
       case FRONTEND.Sync:
-        return requests.sync(bytes, at, end);
+        return messages.sync(bytes, at, end);
       case FRONTEND.Flush:
-        return requests.flushMessage(bytes, at, end);
+        return messages.flushMessage(bytes, at, end);
       case FRONTEND.CopyData:
-        requests.copyData(bytes, at, end);
+        messages.copyData(bytes, at, end);
         return true;
       case FRONTEND.CopyDone:
       case FRONTEND.CopyFail:
-        requests.copyEnd(bytes, at, end);
+        messages.copyEnd(bytes, at, end);
         return true;
       case FRONTEND.FunctionCall:
-        return requests.functionCall(bytes, at, end);
+        return messages.functionCall(bytes, at, end);
       case FRONTEND.Terminate:
-        return requests.terminate();
+        return messages.terminate();
       default:
         return this.protocolViolation(`invalid frontend message type ${type}`);
     }
@@ -374,8 +375,8 @@ export class Session implements HandledSession {
   onIdle(): void {
     const end = this.#pendingEnd;
     // A COPY still gets the data that the client sent before it left.
-    if (end === undefined || this.requests.expects === "data") this.stream.resume();
-    if (end !== undefined && this.requests.expects !== "nothing") this.finish(end);
+    if (end === undefined || this.requests.messages.expects === "data") this.stream.resume();
+    if (end !== undefined && this.requests.messages.expects !== "nothing") this.finish(end);
   }
 
   // ---------------------------------------------------------------- termination

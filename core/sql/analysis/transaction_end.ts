@@ -45,3 +45,15 @@ export function runsInFailedTransaction(statement: Statement): boolean {
   const end = transactionEndOf(statement);
   return end === "commit" || end === "rollback" || isRollbackTo(statement);
 }
+
+/** COMMIT or ROLLBACK, alone and without AND CHAIN. */
+export function isPlainEnd({
+  statement,
+  multiStatement,
+}: {
+  readonly statement: Statement;
+  readonly multiStatement: boolean;
+}): boolean {
+  const end = multiStatement || isChained(statement) ? "none" : transactionEndOf(statement);
+  return end === "commit" || end === "rollback";
+}

@@ -67,7 +67,8 @@ export class ClientMonitors {
     if (session.busy) return;
     session.run(() => {
       const { requests, stream } = session;
-      if (stream.hasUnhandled || stream.isMidMessage || requests.expects !== "request") return;
+      if (stream.hasUnhandled || stream.isMidMessage || requests.messages.expects !== "request")
+        return;
       if (requests.segmentState !== "closed" || !requests.refreshClientSink()) return;
       this.tracker = this.#needsTracker
         ? new StatementTracker(this.#client, this.#engine)

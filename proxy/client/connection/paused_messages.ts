@@ -102,7 +102,10 @@ function endsWithTerminate(bytes: Uint8Array): boolean {
 /** Whether work on a server needs more client messages to finish. */
 export function isUnfinished(session: Session): boolean {
   session.requests.catchUp();
-  const { expects, segmentState } = session.requests;
+  const {
+    messages: { expects },
+    segmentState,
+  } = session.requests;
   if (session.inTransaction && !session.requests.isBlockParked) return true;
   if (expects !== "nothing" && session.router.transaction.internalState !== "none") return true;
   const { isMidMessage, isOverBudget } = session.stream;

@@ -64,7 +64,7 @@ interface SessionDeps {
     later?(task: () => void, afterMs: number): void;
   };
   readonly router: { readonly parserWork: number };
-  readonly requests: MessageReader;
+  readonly requests: { readonly messages: MessageReader };
   readonly admission: Pick<StatementAdmission, "onConsumed" | "onPushedBack">;
   /** Handles a message, or its prefix unless `isComplete`. Returns false if it must wait. */
   message(type: number, bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
@@ -206,16 +206,17 @@ export class ClientStream {
       this.#limitBacklog();
       return;
     }
-    const { requests } = this.#session;
-    if (this.#tryFastPath(chunk) || requests.received(chunk)) return;
-    if (requests.retainsMessages && this.#partial === undefined)
+    const { messages } = this.#session.requests;
+    if (this.#tryFastPath(chunk) || messages.received(chunk)) return;
+    if (messages.retainsMessages && this.#partial === undefined)
       this.#scan(copyOfChunk(chunk), true);
     else this.#scan(chunk, false);
   }
 
   #tryFastPath(chunk: Uint8Array): boolean {
-    const { admission, requests } = this.#session;
-    if (!this.#isBetweenMessages || requests.tryFastPath?.(chunk) !== true) return false;
+    const { admission } = this.#session;
+    const { messages } = this.#session.requests;
+    if (!this.#isBetweenMessages || messages.tryFastPath?.(chunk) !== true) return false;
     admission.onConsumed(chunk, 0, chunk.length);
     return true;
   }
@@ -232,9 +233,9 @@ export class ClientStream {
     const isOwned = isCopy || bytes !== chunk;
     this.#partial = undefined;
     const session = this.#session;
-    const { requests } = session;
+    const { messages } = session.requests;
     this.#state = "reading";
-    requests.begin(bytes);
+    messages.begin(bytes);
     let end = bytes.length;
     let from = this.#forwardBody(bytes);
     let at = from;
@@ -251,10 +252,10 @@ export class ClientStream {
       const rewritten = session.rewrite(bytes, at, at + needed);
       if (rewritten !== undefined) {
         // Continue as if the rest had arrived in a new chunk.
-        requests.flush(bytes, from, at);
+        messages.flush(bytes, from, at);
         bytes = Buffer.concat([rewritten, bytes.subarray(at + needed)]);
         [from, at, end] = [0, 0, bytes.length];
-        requests.begin(bytes);
+        messages.begin(bytes);
         continue;
       }
       if (this.#observer !== undefined) this.#observe(this.#observer, bytes, at, at + needed);
@@ -272,7 +273,7 @@ export class ClientStream {
       session.admission.onConsumed(bytes, at, next);
       at = next;
     }
-    requests.flush(bytes, from, at);
+    messages.flush(bytes, from, at);
     if (this.isReading) this.#state = "ready";
   }
 
@@ -319,7 +320,7 @@ export class ClientStream {
     const taken = Math.min(this.#bodyLeft, bytes.length);
     this.#bodyLeft -= taken;
     if (this.#isForwarded)
-      this.#session.requests.forwardRest(bytes.subarray(0, taken), this.#bodyLeft === 0);
+      this.#session.requests.messages.forwardRest(bytes.subarray(0, taken), this.#bodyLeft === 0);
     return taken;
   }
 
@@ -332,9 +333,9 @@ export class ClientStream {
     const available = end - at;
     if (available < 5) return size;
     const session = this.#session;
-    const { requests } = session;
+    const { messages } = session.requests;
     const type = bytes[at] as number;
-    const isIgnored = requests.expects === "sync";
+    const isIgnored = messages.expects === "sync";
     const isData = type === FRONTEND.CopyData && !isIgnored;
     if (!isData) {
       const smallSizeMax = Math.min(this.#bufferedSizeMax, this.#budget?.exemptSize ?? Infinity);
@@ -348,12 +349,12 @@ export class ClientStream {
         return 0;
       }
     }
-    const canStream = requests.canStream(type, bytes, at, end);
+    const canStream = messages.canStream(type, bytes, at, end);
     if (canStream === false) return size;
     // Streaming would skip the analysis, which must not depend on the load.
     const hasSql = type === FRONTEND.Query || type === FRONTEND.Parse;
     if (canStream === true && hasSql && size <= this.#bufferedSizeMax) {
-      if (requests.acquireConnection?.() !== false) return size;
+      if (messages.acquireConnection?.() !== false) return size;
       this.#stall(bytes.subarray(at));
       return 0;
     }
@@ -363,7 +364,7 @@ export class ClientStream {
       session.admission.onConsumed(bytes, at, end);
       this.#releaseReservation();
       this.#bodyLeft = size - available;
-      this.#isForwarded = requests.beginStreaming(bytes, at);
+      this.#isForwarded = messages.beginStreaming(bytes, at);
     } else {
       if (canStream !== "wait") this.#markObserved();
       this.#stall(bytes.subarray(at));
@@ -392,10 +393,10 @@ export class ClientStream {
   // ---------------------------------------------------------------- waiting
 
   #stall(rest: Uint8Array, isOwned = false): void {
-    const { requests } = this.#session;
+    const { messages } = this.#session.requests;
     this.#state = "stalled";
     this.#backlog ??= [];
-    if (requests.retainsMessages) {
+    if (messages.retainsMessages) {
       this.#backlog.unshift(rest);
       return; // the client is paused when it sends more
     }

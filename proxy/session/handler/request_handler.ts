@@ -65,11 +65,9 @@ export interface HandledSession {
   abortCopy(): true;
 }
 
-export interface RequestHandler
-  extends HandlerState,
-    ClientMessages,
-    ServerEvents,
-    HandlerLifecycle {}
+export interface RequestHandler extends HandlerState, ClientEvents, ServerEvents, HandlerLifecycle {
+  readonly messages: ClientMessages;
+}
 
 /** `executed`: the open segment contains an Execute. */
 export type SegmentState = "closed" | "open" | "executed";
@@ -96,10 +94,7 @@ interface HandlerState extends TimedNodes {
   lacksSettings(node: NodeId): boolean;
 }
 
-interface ClientMessages extends MessageReader {
-  /** Receives raw input, and passes what it cannot handle as a whole to the `ClientStream`. */
-  fromClient(chunk: Uint8Array): void;
-
+export interface ClientMessages extends MessageReader {
   // Each method handles the message at [at, end) and returns false if it must wait. `isComplete` is
   // false if only a prefix has arrived.
   query(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean;
@@ -122,6 +117,11 @@ interface ClientMessages extends MessageReader {
    */
   rejectStatement(message: Uint8Array, error: Uint8Array): boolean | undefined;
   terminate(): boolean;
+}
+
+interface ClientEvents {
+  /** Receives raw input, and passes what it cannot handle as a whole to the `ClientStream`. */
+  fromClient(chunk: Uint8Array): void;
 
   /**
    * The statement that was routed last, or the pending one before a pipelined COMMIT or RELEASE.

@@ -15,6 +15,7 @@ import { InternalResponses } from "../handler/internal_responses.ts";
 import { OtherSessions } from "../handler/other_sessions.ts";
 import type { Observer, ReplicationPorts, SessionPorts } from "../handler/ports.ts";
 import type {
+  ClientMessages,
   HandledSession,
   Releasable,
   RequestHandler,
@@ -49,7 +50,8 @@ import { RequestExecutor } from "./request_executor.ts";
 import { ScriptRunner } from "./script_runner.ts";
 import { type Script, syncAll } from "./scripts.ts";
 
-export class ReplicatedRequests implements RequestHandler, SegmentsHost {
+export class ReplicatedRequests implements RequestHandler, ClientMessages, SegmentsHost {
+  readonly messages = this;
   readonly client: HandledSession;
   readonly ports: SessionPorts;
   readonly replication: ReplicationPorts;

@@ -543,6 +543,11 @@ export class SessionRouter extends SqlDecoder {
     this.session.setOnPrimary = "nothing";
   }
 
+  setPendingSettings(arePending: boolean): void {
+    if (this.session.hasPendingSettings !== arePending) this.stateless.invalidate();
+    this.session.hasPendingSettings = arePending;
+  }
+
   /** The client is pinned to a connection with unknown settings. */
   onSettingsPinned(): void {
     this.invalidateTempTables();

@@ -4,8 +4,17 @@ import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { StatementPoolingContext } from "../transactions/statement_pooling.ts";
 import { StatementPooling } from "../transactions/statement_pooling.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { SessionNodes } from "./nodes.ts";
+
+type ExecutionsContext = Pick<SessionCore, "ports" | "router" | "cache"> &
+  StatementPoolingContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+  };
 
 export type Execution = StatementText & {
   readonly link: NodeLink;
@@ -18,11 +27,11 @@ export type Execution = StatementText & {
 };
 
 export class Executions {
-  readonly #session: SessionContext;
+  readonly #session: ExecutionsContext;
   /** Created in statement mode. */
   #statementPooling: StatementPooling | undefined;
 
-  constructor(session: SessionContext) {
+  constructor(session: ExecutionsContext) {
     this.#session = session;
   }
 

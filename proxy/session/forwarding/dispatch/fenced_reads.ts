@@ -23,7 +23,21 @@ import type { FenceStep, SessionFence, Visibility } from "../../../routing/fresh
 import type { Protocol } from "../../../routing/route.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { SessionNodes } from "./nodes.ts";
+import type { Rejections } from "./rejections.ts";
+
+type FencedReadsContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "primaryLink" | "waitDrained" | "resume"
+> & {
+  readonly nodes: SessionNodes;
+  readonly rejections: Rejections;
+  readonly internalQueries: InternalQueries;
+  /** Sends a read that waits on the fast path, or else routes the waiting message again. */
+  onFenceDone(options?: { readonly isRerouted: true }): void;
+};
 
 export interface FencedReadsDeps {
   readonly fence: WalFence;
@@ -37,11 +51,6 @@ export interface FencedReadsDeps {
   recordWait(node: NodeId, ms: number, hasPassed: boolean): void;
 }
 
-interface FencedSession extends SessionContext {
-  /** Sends a read that waits on the fast path, or else routes the waiting message again. */
-  onFenceDone(options?: { readonly isRerouted: true }): void;
-}
-
 /** A read needs at most a wait, a connection and a check. More steps mean constant interruptions. */
 const STEPS_MAX = 8;
 
@@ -53,7 +62,7 @@ const checkStep: FenceStep = { step: "check" };
 export class FencedReads implements SessionFence {
   readonly #deps: FencedReadsDeps;
   readonly #fence: WalFence;
-  readonly #session: FencedSession;
+  readonly #session: FencedReadsContext;
 
   /** What the standby must have replayed. Undefined until the read begins to wait. */
   #point: FencePoint | undefined;
@@ -75,7 +84,7 @@ export class FencedReads implements SessionFence {
   #timed: StatementAnalysis | undefined;
   #sentAt = 0;
 
-  constructor(deps: FencedReadsDeps, session: FencedSession) {
+  constructor(deps: FencedReadsDeps, session: FencedReadsContext) {
     this.#deps = deps;
     this.#fence = deps.fence;
     this.#session = session;

@@ -8,15 +8,25 @@ import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_
 import { mayDropNames } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { FAILED, IDLE } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { NodeSettings } from "../settings/node_settings.ts";
 import { Pipeline } from "./pipeline.ts";
 
+type NodesContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "cache" | "primaryLink"
+> & {
+  readonly settings: NodeSettings;
+  readonly losses: { awaitsShutdownCheck(link: NodeLink): boolean };
+  readonly segment: { readonly staysOnPrimary: boolean };
+};
+
 export class SessionNodes {
-  readonly #session: SessionContext;
+  readonly #session: NodesContext;
   /** Which messages must wait until no responses are pending. */
   #blocked: "nothing" | "statements" | "all" = "nothing";
 
-  constructor(session: SessionContext) {
+  constructor(session: NodesContext) {
     this.#session = session;
   }
 

@@ -17,11 +17,25 @@ import { isFetch, takesSnapshot } from "../../protocol/effects.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import type { Portal, Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { BlockLog } from "../transactions/block_log.ts";
 import type { BlockView, Target } from "../transactions/block_use.ts";
 import { targetInBlock } from "../transactions/block_use.ts";
 import { shapeOf, statementSize } from "../transactions/request_shape.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { SessionNodes } from "./nodes.ts";
+
+type PlacementContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "names" | "primaryLink"
+> & {
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+  readonly internalQueries: InternalQueries;
+  readonly segment: Segment;
+};
 
 export type Routed = { readonly link: NodeLink; readonly reason: RouteReason };
 
@@ -29,11 +43,11 @@ export type Routed = { readonly link: NodeLink; readonly reason: RouteReason };
 export type Input = { readonly bytes: Uint8Array | undefined; readonly at: number };
 
 export class Placement implements BlockView {
-  readonly #session: SessionContext;
+  readonly #session: PlacementContext;
   /** Whether the last `route` has only guessed the node for a Parse, so that the Bind must decide. */
   isGuess = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: PlacementContext) {
     this.#session = session;
   }
 

@@ -1,11 +1,14 @@
 /** Moves a pooled client's reads to a node that has capacity. */
-import type { NodeId } from "../../../../core/base/state.ts";
-import type { SessionContext } from "../context.ts";
-import type { RouteLearner } from "../fast_path/route_learner.ts";
 
-interface BalancedSession extends SessionContext {
+import type { NodeId } from "../../../../core/base/state.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { RouteLearner } from "../fast_path/route_learner.ts";
+import type { SessionCore } from "../session_core.ts";
+
+type ReadBalancingContext = Pick<SessionCore, "ports" | "router" | "responses" | "transaction"> & {
+  readonly segment: Segment;
   readonly inTransaction: boolean;
-}
+};
 
 /**
  * load_balance_policy = adaptive: changes the read node between transactions. A pipeline or block keeps
@@ -13,7 +16,7 @@ interface BalancedSession extends SessionContext {
  * must ensure that no response is pending.
  */
 export function balanceReads(
-  session: BalancedSession,
+  session: ReadBalancingContext,
   learner: RouteLearner,
   isWaiting = false,
 ): boolean {
@@ -39,7 +42,7 @@ export function retryOnStandby({
   ports,
   responses,
   router,
-}: SessionContext): "reroute" | undefined {
+}: ReadBalancingContext): "reroute" | undefined {
   const { primaryLink, links } = responses;
   const isFree = (node: NodeId | undefined): node is NodeId =>
     node !== undefined &&

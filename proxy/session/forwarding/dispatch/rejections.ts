@@ -7,16 +7,43 @@ import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { cancelled } from "../../protocol/messages.ts";
 import { FAILED } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { BlockControl } from "../transactions/block_control.ts";
 import { boundaryIn, skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+
+type RejectionsContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "stream"
+  | "responses"
+  | "retryBuffer"
+  | "transaction"
+  | "names"
+  | "primaryLink"
+  | "waitDrained"
+  | "resume"
+  | "dropStalled"
+  | "ended"
+> & {
+  readonly block: TransactionBlock;
+  readonly control: BlockControl;
+  readonly internalQueries: InternalQueries;
+  readonly extended: Extended;
+  readonly segment: Segment;
+};
 
 export class Rejections {
-  readonly #session: SessionContext;
+  readonly #session: RejectionsContext;
   #cancelsInFlight = 0;
   /** Whether a request that began outside a block was rejected, and its Sync has not arrived. */
   #isSkipping = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: RejectionsContext) {
     this.#session = session;
   }
 

@@ -4,11 +4,28 @@ import { TARGET } from "../../../../core/wire/codes.ts";
 import { closeComplete, cstringEnd, invalidString } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
 import { sendClose, sendFlushOrSync } from "../internal_queries/internal_sends.ts";
 import type { ReservedNames } from "../prepared/reserved_names.ts";
 import type { StatementLocations } from "../prepared/statement_locations.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { InternalRequests } from "./internal_requests.ts";
+import type { Segment } from "./segment.ts";
+
+type ClientClosesContext = Pick<
+  SessionCore,
+  | "ports"
+  | "responses"
+  | "out"
+  | "names"
+  | "observer"
+  | "primaryLink"
+  | "waitDrained"
+  | "protocolViolation"
+> & {
+  readonly nodes: SessionNodes;
+  readonly segment: Segment;
+};
 
 interface ExtendedDeps {
   readonly locations: StatementLocations;
@@ -21,7 +38,7 @@ interface ExtendedDeps {
  * close it. A Close is pipelined only to their nodes, so it still reaches every node with the name.
  */
 export function handleClose(
-  session: SessionContext,
+  session: ClientClosesContext,
   extended: ExtendedDeps,
   bytes: Uint8Array,
   at: number,
@@ -71,7 +88,7 @@ const linksAmong = (all: readonly (NodeLink | undefined)[], some: readonly NodeL
  * connection to it. Shared statements stay open for other clients.
  */
 function holdersOf(
-  { ports, primaryLink, responses }: SessionContext,
+  { ports, primaryLink, responses }: ClientClosesContext,
   { locations, reserved }: ExtendedDeps,
   { statement, portal, name, kind }: Named,
 ): readonly NodeLink[] {

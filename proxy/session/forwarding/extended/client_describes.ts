@@ -6,13 +6,29 @@ import type { Named } from "../../statements/client_names.ts";
 import { parametersByName } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Portal, type Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Placement } from "../dispatch/placement.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { Extended } from "./extended.ts";
+import type { Segment } from "./segment.ts";
+import type { UnknownNamesContext } from "./unknown_names.ts";
 import { sendUnknown, sendUnknownTo } from "./unknown_names.ts";
+
+type ClientDescribesContext = Pick<
+  SessionCore,
+  "responses" | "out" | "transaction" | "names" | "observer" | "waitDrained" | "protocolViolation"
+> &
+  UnknownNamesContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly placement: Placement;
+    readonly segment: Segment;
+  };
 
 /** Returns false when the message must wait. */
 export function handleDescribe(
-  session: SessionContext,
+  session: ClientDescribesContext,
   extended: Extended,
   bytes: Uint8Array,
   at: number,
@@ -31,7 +47,7 @@ export function handleDescribe(
 }
 
 function describe(
-  session: SessionContext,
+  session: ClientDescribesContext,
   extended: Extended,
   { statement, portal, name, kind }: Named,
   bytes: Uint8Array,
@@ -76,7 +92,7 @@ function describe(
 
 /** No Parse has made a statement of this name, but SQL's PREPARE may have. */
 function describeBySql(
-  session: SessionContext,
+  session: ClientDescribesContext,
   extended: Extended,
   name: string,
   at: number,
@@ -103,7 +119,7 @@ function describeBySql(
 }
 
 function send(
-  session: SessionContext,
+  session: ClientDescribesContext,
   extended: Extended,
   subject: Prepared | Portal,
   link: NodeLink,

@@ -23,13 +23,40 @@ import { alreadyPrepared } from "../../statements/internal_statements.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { StatementEntry } from "../../statements/statement_table.ts";
 import { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Placement } from "../dispatch/placement.ts";
+import type { StreamedMessage } from "../dispatch/streamed_message.ts";
+import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
 import { type Descriptions, hasUnstableTypes } from "../prepared/descriptions.ts";
 import type { Repreparer } from "../prepared/repreparer.ts";
 import type { ReservedNames } from "../prepared/reserved_names.ts";
 import type { StatementLocations } from "../prepared/statement_locations.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { Target } from "../transactions/block_use.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { InternalRequests } from "./internal_requests.ts";
+import type { Segment } from "./segment.ts";
+
+export type ClientParsesContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "out"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "primaryLink"
+  | "waitDrained"
+  | "protocolViolation"
+> & {
+  readonly streaming: StreamedMessage;
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+  readonly placement: Placement;
+  readonly stateless: StatelessRequests;
+  readonly segment: Segment;
+};
 
 interface ExtendedDeps {
   readonly descriptions: Descriptions;
@@ -42,12 +69,12 @@ interface ExtendedDeps {
 }
 
 export class ClientParses {
-  readonly #session: SessionContext;
+  readonly #session: ClientParsesContext;
   readonly #extended: ExtendedDeps;
   /** Whether SQL that is running may define names of prepared statements. */
   #mayDefineNames = false;
 
-  constructor(session: SessionContext, extended: ExtendedDeps) {
+  constructor(session: ClientParsesContext, extended: ExtendedDeps) {
     this.#session = session;
     this.#extended = extended;
   }
@@ -98,7 +125,7 @@ export class ClientParses {
     const sql = isComplete
       ? session.router.decodeSql(bytes, nameEnd + 1, sqlEnd)
       : session.router.decodePrefix(bytes, nameEnd + 1, sqlEnd);
-    const analysis = isComplete ? session.router.analysis(sql) : session.analyseStreamed(sql);
+    const analysis = isComplete ? session.router.analysis(sql) : session.streaming.analyse(sql);
     const isInternal =
       isAdminStatement(analysis) || names.deallocatedInternal(analysis) !== undefined;
     if (isInternal) return this.#extended.internalRequests.parse(name, analysis, sql);

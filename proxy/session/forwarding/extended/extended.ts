@@ -27,19 +27,69 @@ import { alreadyOpen } from "../../statements/internal_statements.ts";
 import { parameterCountError } from "../../statements/parameters.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { Executions } from "../dispatch/executions.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Placement } from "../dispatch/placement.ts";
+import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { ColumnCheckContext } from "../prepared/column_check.ts";
 import { ColumnCheck } from "../prepared/column_check.ts";
+import type { DescriptionsContext } from "../prepared/descriptions.ts";
 import { Descriptions } from "../prepared/descriptions.ts";
+import type { RepreparerContext } from "../prepared/repreparer.ts";
 import { Repreparer } from "../prepared/repreparer.ts";
 import { ReservedNames } from "../prepared/reserved_names.ts";
+import type { SharedCopiesContext } from "../prepared/shared_copies.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
+import type { StatementLocationsContext } from "../prepared/statement_locations.ts";
 import { StatementLocations } from "../prepared/statement_locations.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { ParameterRestoreContext } from "../settings/parameter_restore.ts";
 import { restoreParameters } from "../settings/parameter_restore.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
+import type { SignalCallsContext } from "../simple/signal_calls.ts";
 import { SignalCalls } from "../simple/signal_calls.ts";
 import { replayOfBind } from "../transactions/block_log.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { ClientParsesContext } from "./client_parses.ts";
 import { ClientParses } from "./client_parses.ts";
+import type { InternalRequestsContext } from "./internal_requests.ts";
 import { InternalRequests } from "./internal_requests.ts";
+import type { Segment } from "./segment.ts";
+import type { UnknownNamesContext } from "./unknown_names.ts";
 import { sendUnknown } from "./unknown_names.ts";
+
+type ExtendedContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "out"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "waitDrained"
+  | "protocolViolation"
+> &
+  ClientParsesContext &
+  InternalRequestsContext &
+  UnknownNamesContext &
+  ColumnCheckContext &
+  DescriptionsContext &
+  RepreparerContext &
+  SharedCopiesContext &
+  StatementLocationsContext &
+  ParameterRestoreContext &
+  SignalCallsContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly placement: Placement;
+    readonly executions: Executions;
+    readonly internalQueries: InternalQueries;
+    readonly stateless: StatelessRequests;
+    readonly segment: Segment;
+    readonly copyIn: CopyIn;
+  };
 
 const closeUnnamed = closeOf("");
 
@@ -50,9 +100,9 @@ export class Extended {
   readonly repreparer: Repreparer;
   readonly descriptions: Descriptions;
   readonly parses: ClientParses;
-  readonly #session: SessionContext;
+  readonly #session: ExtendedContext;
 
-  constructor(session: SessionContext) {
+  constructor(session: ExtendedContext) {
     this.#session = session;
     const { names, internalQueries } = session;
     this.reserved = new ReservedNames(session);
@@ -318,7 +368,7 @@ function createInternalResponses({
   placement,
   ports,
   router,
-}: SessionContext): InternalResponses {
+}: ExtendedContext): InternalResponses {
   const targetsOf = (analysis: StatementAnalysis, route: NodesRoute) =>
     placement.targetsOf(analysis, route);
   return new InternalResponses({ ports, router, names, targetsOf });

@@ -8,7 +8,17 @@ import { frameOf } from "../../../../core/wire/frame.ts";
 import type { InternalResponses } from "../../handler/internal_responses.ts";
 import { parseComplete } from "../../protocol/messages.ts";
 import type { SignalPortal } from "../../statements/signal_messages.ts";
-import type { SessionContext } from "../context.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { Segment } from "./segment.ts";
+
+export type InternalRequestsContext = Pick<
+  SessionCore,
+  "responses" | "transaction" | "waitDrained" | "protocolViolation"
+> & {
+  readonly internalQueries: InternalQueries;
+  readonly segment: Segment;
+};
 
 interface ExtendedDeps {
   readonly internal: InternalResponses;
@@ -17,10 +27,10 @@ interface ExtendedDeps {
 }
 
 export class InternalRequests {
-  readonly #session: SessionContext;
+  readonly #session: InternalRequestsContext;
   readonly #extended: ExtendedDeps;
 
-  constructor(session: SessionContext, extended: ExtendedDeps) {
+  constructor(session: InternalRequestsContext, extended: ExtendedDeps) {
     this.#session = session;
     this.#extended = extended;
   }

@@ -3,6 +3,7 @@
  * the client keeps its connection for the grace period. The rest of a burst then waits unread in the
  * pool's queue, so the pool size bounds the excess.
  */
+
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { countDiscarded } from "../../../transport/garbage.ts";
 import type { ClientStream } from "../../handler/client_stream.ts";
@@ -10,18 +11,17 @@ import { runIsolated } from "../../handler/guarded.ts";
 import type { RetainedStatement, UnnamedBudget } from "../../handler/unnamed_budget.ts";
 import { cstringEnd, LARGE_MESSAGE_SIZE } from "../../protocol/messages.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { Segment } from "./segment.ts";
 
 /** Some drivers send Sync between Parse and Bind, so the first Bind is expected. */
 const UNBOUND_GRACE_MS = 5000;
 /** Enough for the next round trip of a batch. A longer one would slow a burst further. */
 const BOUND_GRACE_MS = 500;
 
-type OwningSession = Pick<
-  SessionContext,
-  "ports" | "responses" | "router" | "segment" | "ended"
-> & {
+type OwningSession = Pick<SessionCore, "ports" | "responses" | "router" | "ended"> & {
   readonly stream: ClientStream;
+  readonly segment: Segment;
   readonly inTransaction: boolean;
   catchUp(): void;
   clearRequestCache(): void;

@@ -19,9 +19,15 @@ import {
 import type { NodeLink, Visibility } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
 import { endsWithoutChain } from "../../protocol/transaction_ends.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
 import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
 import { BEFORE_QUERY } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+type SegmentContext = Pick<SessionCore, "responses" | "out" | "transaction" | "primaryLink"> & {
+  readonly nodes: SessionNodes;
+  readonly block: { abort(): void };
+};
 
 const snapshotMessages = Buffer.concat([
   closeInternal,
@@ -43,7 +49,7 @@ const equivalents = {
 type StandbyWork = "nothing" | keyof typeof equivalents;
 
 export class Segment {
-  readonly #session: SessionContext;
+  readonly #session: SegmentContext;
   /** The number of the segment. A Bind in the segment of its Parse uses the route of the Parse. */
   number = 1;
   /** Incremented when a read routed to a standby may need rerouting. */
@@ -64,7 +70,7 @@ export class Segment {
    */
   mayHaveSnapshot = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: SegmentContext) {
     this.#session = session;
   }
 

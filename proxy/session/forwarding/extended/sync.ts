@@ -1,9 +1,25 @@
 /** The client's Sync and Flush: chooses the node that gets them. */
 
-import type { SessionContext } from "../context.ts";
+import type { Executions } from "../dispatch/executions.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { Segment } from "./segment.ts";
+
+type SyncContext = Pick<
+  SessionCore,
+  "ports" | "responses" | "out" | "observer" | "cache" | "primaryLink" | "waitDrained"
+> & {
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+  readonly executions: Executions;
+  readonly segment: Segment;
+  readonly copyIn: CopyIn;
+};
 
 /** Whether a Sync without an open segment needs no server, or might have to wait for one. */
-function isLocal({ block, ports, primaryLink, responses }: SessionContext): boolean {
+function isLocal({ block, ports, primaryLink, responses }: SyncContext): boolean {
   if (!responses.empty) return false;
   if (block.isOffline || responses.isMidRequest) return true;
   if (block.link !== undefined) return false;
@@ -16,7 +32,7 @@ function isLocal({ block, ports, primaryLink, responses }: SessionContext): bool
 }
 
 /** Ends the segment. `isLast`: no more input has arrived. */
-export function sync(session: SessionContext, at: number, end: number, isLast: boolean): boolean {
+export function sync(session: SyncContext, at: number, end: number, isLast: boolean): boolean {
   const { block, cache, copyIn, nodes, observer, out, responses, segment } = session;
   const open = segment.mainLink;
   // When pgpool itself has sent the error, no node needs a Sync.
@@ -50,7 +66,7 @@ export function sync(session: SessionContext, at: number, end: number, isLast: b
 }
 
 export function flush(
-  { block, segment, out, primaryLink }: SessionContext,
+  { block, segment, out, primaryLink }: SyncContext,
   at: number,
   end: number,
 ): true {

@@ -6,8 +6,20 @@
 import type { NameTarget } from "../../../../core/wire/frontend.ts";
 import { closeOf } from "../../protocol/internal_messages.ts";
 import { UNKNOWN } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { Placement } from "../dispatch/placement.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { Target } from "../transactions/block_use.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { Segment } from "./segment.ts";
+
+export type UnknownNamesContext = Pick<
+  SessionCore,
+  "ports" | "responses" | "out" | "observer" | "cache" | "waitDrained"
+> & {
+  readonly block: TransactionBlock;
+  readonly placement: Placement;
+  readonly segment: Segment;
+};
 
 const closeUnnamed = { S: closeOf(""), P: closeOf("", "P") } as const;
 
@@ -18,7 +30,7 @@ type Kind = "Bind" | "Describe" | "Execute";
  * not to exist, so that node's is closed first: the client may have replaced it on another.
  */
 export function sendUnknown(
-  session: SessionContext,
+  session: UnknownNamesContext,
   kind: Kind,
   nameTarget: NameTarget,
   name: string,
@@ -42,7 +54,7 @@ export function sendUnknown(
 
 /** Sends the message after the optional internal `close`. */
 export function sendUnknownTo(
-  session: SessionContext,
+  session: UnknownNamesContext,
   target: Target,
   kind: Kind,
   at: number,

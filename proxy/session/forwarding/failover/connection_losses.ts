@@ -14,21 +14,42 @@ import {
   isShutdownError,
   isTransactionTimeout,
 } from "../../protocol/server_frames.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
 import { headOf } from "../responses/node_queue.ts";
 import type { LossResult } from "../responses/pending_queue.ts";
 import { isEndPending } from "../responses/pending_statements.ts";
+import type { SessionCore } from "../session_core.ts";
 import { skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import { connectionLost, LostServer, standbyLost } from "./lost_server.ts";
+import type { ReadRetryContext } from "./read_retry.ts";
 import { retryAfterLoss } from "./read_retry.ts";
 import { isServerFault } from "./standby_errors.ts";
+
+type ConnectionLossesContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "stream"
+  | "responses"
+  | "transaction"
+  | "cache"
+  | "primaryLink"
+  | "ended"
+  | "stateLevel"
+  | "nodesChanged"
+> &
+  ReadRetryContext & {
+    readonly block: TransactionBlock;
+    readonly segment: Segment;
+  };
 
 interface SessionOwner {
   finish(terminate: SessionEnd): void;
 }
 
 export class ConnectionLosses {
-  readonly #session: SessionContext;
+  readonly #session: ConnectionLossesContext;
   readonly #owner: SessionOwner;
   /** The last errors of servers that have closed their connections. */
   #shutdownErrors: Map<NodeLink, Uint8Array> = emptyMap;
@@ -41,7 +62,7 @@ export class ConnectionLosses {
   #faults: Map<NodeLink, Uint8Array> = emptyMap;
   #lostServer: LostServer | undefined;
 
-  constructor(session: SessionContext, owner: SessionOwner) {
+  constructor(session: ConnectionLossesContext, owner: SessionOwner) {
     this.#session = session;
     this.#owner = owner;
   }

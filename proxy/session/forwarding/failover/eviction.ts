@@ -7,12 +7,22 @@ import { isReplayable } from "../../../routing/local_settings.ts";
 import { looksStateless } from "../../protocol/effects.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { isCancelRequest } from "../../protocol/server_frames.ts";
-import type { SessionContext } from "../context.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { ReadRetryContext } from "./read_retry.ts";
 import { retryAfterError, undoableRequests } from "./read_retry.ts";
 
+type EvictionContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "resume" | "ended" | "stateLevel"
+> &
+  ReadRetryContext & {
+    readonly internalQueries: InternalQueries;
+  };
+
 export class Eviction {
-  readonly #session: SessionContext;
+  readonly #session: EvictionContext;
   /** The node on which a cancellation is pgpool's, and not the client's. */
   #link: NodeLink | undefined;
   /** Whether the cancel request may still arrive. */
@@ -20,12 +30,12 @@ export class Eviction {
   /** Whether the request waits until its connection is released. */
   #isEvicted = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: EvictionContext) {
     this.#session = session;
   }
 
   /** The node of the only pending request, if a rollback undoes all that it does. */
-  static linkOf(session: SessionContext): NodeLink | undefined {
+  static linkOf(session: EvictionContext): NodeLink | undefined {
     const { ports, responses, router, stateLevel } = session;
     const link = responses.nextToRespond;
     if (link === undefined || link.connection !== "open" || stateLevel === "state")

@@ -1,10 +1,31 @@
 /** Moves a session to another primary or to a new connection. The old one must have no transaction. */
+
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { ByteSink, NodeLink } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { NodeSettings } from "../settings/node_settings.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+
+export type NodeChangesContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "transaction"
+  | "cache"
+  | "primaryLink"
+  | "ended"
+  | "stateLevel"
+  | "nodeLost"
+> & {
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+  readonly settings: NodeSettings;
+};
 
 /** Changes to the new primary, if there is one. Without a connection to it the session's next statement waits for one. */
-export function followPrimary(session: SessionContext): void {
+export function followPrimary(session: NodeChangesContext): void {
   const { router, responses, primaryLink: from } = session;
   const { primary } = router;
   if (primary === undefined || (from.inSegment && !from.lost)) return;
@@ -34,7 +55,7 @@ export function followPrimary(session: SessionContext): void {
  * Resumes the waiting message. Inspects the old primary's settings first, or a client with an
  * endless pipeline would keep writing to it.
  */
-export function inspectBeforeSwitch(session: SessionContext, client: { onIdle(): void }): void {
+export function inspectBeforeSwitch(session: NodeChangesContext, client: { onIdle(): void }): void {
   const { nodes, ports, primaryLink, responses, router } = session;
   if (!nodes.awaitsInspection || !primaryLink.isQuiescent || router.primary === primaryLink.id) {
     client.onIdle();
@@ -57,7 +78,7 @@ const mismatchReasons = {
  * the effects of functions.
  */
 function settingsMismatch(
-  session: SessionContext,
+  session: NodeChangesContext,
   link: NodeLink,
 ): keyof typeof mismatchReasons | undefined {
   const { settings, router, nodes, primaryLink } = session;
@@ -72,7 +93,12 @@ const newPrimaryReason = (node: NodeId): string => `DB node ${node} is now the p
  * Whether the session must leave a former primary that still works, so that clients never write to
  * two servers.
  */
-function mustSwitch({ primaryLink: from, router, stateLevel, settings }: SessionContext): boolean {
+function mustSwitch({
+  primaryLink: from,
+  router,
+  stateLevel,
+  settings,
+}: NodeChangesContext): boolean {
   if (from.connection !== "open" || !from.isQuiescent || from.uninspected !== "nothing")
     return false;
   // A standby rejects writes, so the session may stay if moving would lose state.
@@ -85,7 +111,7 @@ function mustSwitch({ primaryLink: from, router, stateLevel, settings }: Session
  * Attaches a new connection that already has the session's settings. Requires that no response is
  * pending.
  */
-export function adopt(session: SessionContext, id: NodeId, sink: ByteSink): NodeLink {
+export function adopt(session: NodeChangesContext, id: NodeId, sink: ByteSink): NodeLink {
   const { responses, router, cache } = session;
   const before = responses.links[id];
   if (before !== undefined) responses.drop(before);
@@ -97,7 +123,7 @@ export function adopt(session: SessionContext, id: NodeId, sink: ByteSink): Node
   return link;
 }
 
-function setPrimary({ responses, ports }: SessionContext, link: NodeLink): void {
+function setPrimary({ responses, ports }: NodeChangesContext, link: NodeLink): void {
   const from = responses.primaryLink;
   responses.primaryLink = link;
   ports.servers.primaryMoved(from, link);

@@ -9,14 +9,24 @@ import { endsRequest } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
 import { Closing } from "../../statements/client_names.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
 import { sendClose, sendSync } from "../internal_queries/internal_sends.ts";
 import { executedAnalysis } from "../responses/pending_statements.ts";
 import { ClientNameParse, isQueryMarker, MOVE, REPLAY } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import { maySucceedOnPrimary, requiresPrimary } from "./standby_errors.ts";
 
+export type ReadRetryContext = Pick<
+  SessionCore,
+  "out" | "ports" | "router" | "stream" | "responses" | "retryBuffer" | "primaryLink"
+> & {
+  readonly block: TransactionBlock;
+  readonly segment: Segment;
+};
+
 /** Returns whether the requests will be retried. `Responses.proceed` must follow. */
-export function retryAfterLoss(session: SessionContext, link: NodeLink, cause: string): boolean {
+export function retryAfterLoss(session: ReadRetryContext, link: NodeLink, cause: string): boolean {
   const requests = retryableRequests(session, link);
   if (requests === undefined) return false;
   session.responses.skipPending(link);
@@ -31,7 +41,7 @@ export function retryAfterLoss(session: SessionContext, link: NodeLink, cause: s
 
 /** Retries a read on the primary if that may not have this error. Returns whether it does. */
 export function retryOnPrimary(
-  session: SessionContext,
+  session: ReadRetryContext,
   link: NodeLink,
   error: Uint8Array,
 ): boolean {
@@ -51,7 +61,7 @@ export function retryOnPrimary(
 }
 
 /** Keeps the connection, and discards its remaining responses, which start with or contain an error. */
-export function retryAfterError(session: SessionContext, link: NodeLink): boolean {
+export function retryAfterError(session: ReadRetryContext, link: NodeLink): boolean {
   const { responses } = session;
   const requests = undoableRequests(session, link);
   if (requests === undefined) return false;
@@ -72,14 +82,17 @@ export function retryAfterError(session: SessionContext, link: NodeLink): boolea
 }
 
 /** Like `retryableRequests`, for a connection that stays in use. */
-export function undoableRequests(session: SessionContext, link: NodeLink): Uint8Array | undefined {
+export function undoableRequests(
+  session: ReadRetryContext,
+  link: NodeLink,
+): Uint8Array | undefined {
   const requests = retryableRequests(session, link);
   if (requests !== undefined) session.responses.splitBatch();
   return [...link.queue].every(canUndo) ? requests : undefined;
 }
 
 /** The client messages pending on this node. Empty if a stalled message awaits internal ones. */
-function retryableRequests(session: SessionContext, link: NodeLink): Uint8Array | undefined {
+function retryableRequests(session: ReadRetryContext, link: NodeLink): Uint8Array | undefined {
   const { block, responses, retryBuffer, segment, stream } = session;
   if (responses.isMidRequest || !responses.isOnlyPendingOn(link) || !block.mayUndoOn(link))
     return undefined;
@@ -103,7 +116,7 @@ function canUndo(pending: PendingResponse): boolean {
  * whether the name must also be closed.
  */
 function evictStatement(
-  { ports }: SessionContext,
+  { ports }: ReadRetryContext,
   link: NodeLink,
   { kind, subject }: PendingResponse,
 ): boolean {
@@ -115,7 +128,7 @@ function evictStatement(
   return subject.name !== "" && subject.shared === undefined;
 }
 
-function requeue(session: SessionContext, link: NodeLink, requests: Uint8Array): void {
+function requeue(session: ReadRetryContext, link: NodeLink, requests: Uint8Array): void {
   const { block, retryBuffer, router, segment, stream } = session;
   segment.endedOn(link);
   block.undoOn(link);

@@ -2,15 +2,25 @@
 
 import { isLive } from "../../../../core/base/state.ts";
 import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+
+type RetiringNodesContext = Pick<
+  SessionCore,
+  "ports" | "router" | "stream" | "responses" | "primaryLink" | "stateLevel" | "nodeLost"
+> & {
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+};
 
 type Retiring = { readonly link: NodeLink; readonly reason: string; readonly graceful?: boolean };
 
 export class RetiringNodes {
-  readonly #session: SessionContext;
+  readonly #session: RetiringNodesContext;
   readonly #retiring: Retiring[] = [];
 
-  constructor(session: SessionContext) {
+  constructor(session: RetiringNodesContext) {
     this.#session = session;
   }
 

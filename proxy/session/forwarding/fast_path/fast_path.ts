@@ -402,7 +402,7 @@ export class FastPath {
 
   /** Returns false on backpressure. */
   #sendAfterBegin(route: FastPathRoute, bytes: Uint8Array): boolean {
-    const { replay } = this.#transaction?.deferredBegin as CachedBegin;
+    const { replay } = (this.#transaction as FastPathTransaction).deferredBegin as CachedBegin;
     const isWritable = route.node.send(
       route.isOnPrimary ? replay : readOnlyBegin(isolationIn(route.stage)),
     );

@@ -1,4 +1,5 @@
 /** Gives `FastPath` access to the session, and applies fast-path state to it. */
+
 import type { RouteReason } from "../../../routing/routes.ts";
 import { NO_TRANSACTION } from "../../../routing/stage.ts";
 import type { NodeStatementLabel, StatementCounter } from "../../handler/ports.ts";
@@ -8,14 +9,20 @@ import { sqlOfQuery } from "../../router/sql_decoder.ts";
 import { analysisOfRequest } from "../../statements/bound_settings.ts";
 import { isBoundAsText } from "../../statements/parameters.ts";
 import type { RequestStart } from "../../statements/statement_sharing.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
 import { autoPrepare, requestStartOn } from "../prepared/auto_prepare.ts";
+import type { ColumnCheckContext } from "../prepared/column_check.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { NodeSettings } from "../settings/node_settings.ts";
+import type { BlockControl } from "../transactions/block_control.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { CachedBegin } from "./cached_begin.ts";
 import type { FastPathRequest } from "./fast_path_cache.ts";
 import type { FastPathHost } from "./fast_path_host.ts";
 import { CounterPair, type FastPathRoute, type FastPathRoutes } from "./fast_path_routes.ts";
 import type { FastPathTransaction } from "./fast_path_transaction.ts";
+import type { RequestEffectsContext } from "./request_effects.ts";
 import {
   expectFastPath,
   expectPipelinedBegin,
@@ -24,17 +31,37 @@ import {
 } from "./request_effects.ts";
 import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
 
+export type FastPathSessionContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "stream"
+  | "admission"
+  | "responses"
+  | "retryBuffer"
+  | "names"
+  | "cache"
+  | "primaryLink"
+> &
+  RequestEffectsContext &
+  ColumnCheckContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly control: BlockControl;
+    readonly settings: NodeSettings;
+  };
+
 /** Whether the query cache or the log needs each request. */
-export const needsEachRequest = ({ cache, ports }: SessionContext): boolean =>
+export const needsEachRequest = ({ cache, ports }: FastPathSessionContext): boolean =>
   cache !== undefined || ports.recorder.areLogged === true;
 
 export class FastPathSession implements FastPathHost {
-  readonly #session: SessionContext;
+  readonly #session: FastPathSessionContext;
   readonly #sender: RequestSender;
   readonly #routes: FastPathRoutes;
 
-  constructor(sender: RequestSender, routes: FastPathRoutes) {
-    this.#session = sender.session;
+  constructor(session: FastPathSessionContext, sender: RequestSender, routes: FastPathRoutes) {
+    this.#session = session;
     this.#sender = sender;
     this.#routes = routes;
   }

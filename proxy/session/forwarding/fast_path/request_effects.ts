@@ -1,15 +1,25 @@
 /** Records a whole request's effects and pending responses in the session. */
 
+import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { hasPlan } from "../../protocol/effects.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { endsTransaction } from "../../protocol/transaction_ends.ts";
 import { Portal } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { StatementBatch } from "./fast_path_cache.ts";
 import type { StatelessRequest } from "./stateless_request.ts";
 
+export type RequestEffectsContext = Pick<SessionCore, "router" | "responses" | "names"> & {
+  readonly effects: { onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void };
+  readonly nodes: SessionNodes;
+  readonly block: TransactionBlock;
+};
+
 /** A Query destroys the unnamed statement, and a Parse replaces it. */
 export function replaceUnnamed(
-  { names }: SessionContext,
+  { names }: RequestEffectsContext,
   { analysis, link, reason, batch }: StatelessRequest,
 ): void {
   if (batch === undefined) names.statements.delete("");
@@ -27,14 +37,14 @@ export function recordUse({ batch, link }: StatelessRequest): void {
 }
 
 /** Records a sent request whose response the session must process. */
-export function recordRunning(session: SessionContext, request: StatelessRequest): void {
+export function recordRunning(session: RequestEffectsContext, request: StatelessRequest): void {
   recordSent(session, request);
   session.responses.leaveSteadyState();
   if (endsTransaction(request.analysis)) session.nodes.blockNext();
 }
 
 function recordSent(
-  { names, router }: SessionContext,
+  { names, router }: RequestEffectsContext,
   { analysis, link, batch }: StatelessRequest,
 ): void {
   router.onStatelessSent(analysis, link.id);
@@ -46,7 +56,7 @@ function recordSent(
  * Like `recordSent`, but preserves the default isolation level, which was valid when the fast-path
  * transaction began.
  */
-function recordFastPathSent(session: SessionContext, request: StatelessRequest): void {
+function recordFastPathSent(session: RequestEffectsContext, request: StatelessRequest): void {
   const { session: routing } = session.router;
   const { defaultIsolation } = routing;
   // No server has received the client's own BEGIN if it was deferred.
@@ -64,7 +74,7 @@ function portalOf(
   return portal;
 }
 
-export function recordSuccess(session: SessionContext, request: StatelessRequest): void {
+export function recordSuccess(session: RequestEffectsContext, request: StatelessRequest): void {
   const { analysis, link, batch } = request;
   if (batch !== undefined && session.block.link !== undefined) {
     const portal = portalOf(request, batch);
@@ -75,14 +85,14 @@ export function recordSuccess(session: SessionContext, request: StatelessRequest
 }
 
 /** Records a request that succeeded on the fast path. */
-export function recordFastPathRun(session: SessionContext, request: StatelessRequest): void {
+export function recordFastPathRun(session: RequestEffectsContext, request: StatelessRequest): void {
   recordFastPathSent(session, request);
   recordSuccess(session, request);
 }
 
 /** Queues pending responses for a Query, or for each message before the Sync. */
 export function expectMessages(
-  { names, responses }: SessionContext,
+  { names, responses }: RequestEffectsContext,
   request: StatelessRequest,
 ): void {
   const { analysis, link, batch } = request;
@@ -102,7 +112,7 @@ export function expectMessages(
 }
 
 /** Queues pending responses for a fast-path request that follows a BEGIN. */
-export function expectFastPath(session: SessionContext, request: StatelessRequest): void {
+export function expectFastPath(session: RequestEffectsContext, request: StatelessRequest): void {
   expectMessages(session, request);
   if (request.batch !== undefined) session.responses.expect("Sync", request.link, undefined);
   recordUse(request);
@@ -111,7 +121,7 @@ export function expectFastPath(session: SessionContext, request: StatelessReques
 
 /** Like `expectFastPath`, for the client's own BEGIN and the request after it. */
 export function expectPipelinedBegin(
-  session: SessionContext,
+  session: RequestEffectsContext,
   begin: StatelessRequest,
   request: StatelessRequest,
 ): void {

@@ -8,13 +8,24 @@ import { NO_TRANSACTION, type Stage, stageAfterBegin } from "../../../routing/st
 import { syncMessage } from "../../protocol/internal_messages.ts";
 import type { RouteDependencies } from "../../router/route_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
 import { FastPath } from "./fast_path.ts";
+import type { SharedFastPathCache } from "./fast_path_cache.ts";
 import { CACHED_REQUEST_SIZE_MAX, FastPathRequest } from "./fast_path_cache.ts";
 import { FastPathRoutes } from "./fast_path_routes.ts";
+import type { FastPathSessionContext } from "./fast_path_session.ts";
 import { FastPathSession, needsEachRequest } from "./fast_path_session.ts";
 import { PipelinedBegin } from "./pipelined_begin.ts";
 import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
+
+export type RouteLearnerContext = Pick<SessionCore, "ports" | "router" | "stream" | "responses"> &
+  FastPathSessionContext & {
+    readonly commonRequests: SharedFastPathCache;
+    /** Offers the client's next request to the fast path first. */
+    useFastPath(fastPath: FastPath): void;
+    readonly nodes: SessionNodes;
+  };
 
 /** `chunkCount` is that of the client's stream when the request was read. */
 type PendingRequest = {
@@ -27,7 +38,7 @@ type PendingRequest = {
 type PendingBegin = PendingRequest & { readonly bytes: Uint8Array; readonly size: number };
 
 export class RouteLearner {
-  readonly #session: SessionContext;
+  readonly #session: RouteLearnerContext;
   readonly #sender: RequestSender;
   #fastPath: FastPath | undefined;
   /** The fast path is created on the second request, since many clients send only one. */
@@ -36,7 +47,7 @@ export class RouteLearner {
   #pending: (PendingRequest & { readonly cached: FastPathRequest }) | undefined;
   #pipelined: PendingBegin | undefined;
 
-  constructor(session: SessionContext, sender: RequestSender) {
+  constructor(session: RouteLearnerContext, sender: RequestSender) {
     this.#session = session;
     this.#sender = sender;
   }
@@ -201,7 +212,7 @@ export class RouteLearner {
     if (this.#fastPath !== undefined) return this.#fastPath;
     const routes = new FastPathRoutes(commonRequests, responses);
     this.#fastPath = new FastPath({
-      host: new FastPathSession(this.#sender, routes),
+      host: new FastPathSession(this.#session, this.#sender, routes),
       routes,
       client: ports.client,
       tracker: ports.tracker,

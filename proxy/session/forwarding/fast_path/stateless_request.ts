@@ -5,7 +5,6 @@ import type { Stage } from "../../../routing/stage.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { RouteDependencies } from "../../router/route_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
 import type { FastPathRequest, StatementBatch } from "./fast_path_cache.ts";
 
 /** A request with one stateless statement. */
@@ -25,8 +24,6 @@ export type StatelessRequest = {
 
 /** Sends the requests that miss the fast path (`StatelessRequests`). */
 export interface RequestSender {
-  readonly session: SessionContext;
-
   /** Whether a request with such a statement may be sent as a whole now, if routing chooses the same node. */
   mayRepeat(analysis: StatementAnalysis, stage: Stage): boolean;
   /** Whether the client's name still stands for this statement. `isDescribed`: a Describe follows its Bind. */

@@ -30,13 +30,22 @@ import type { StatementText } from "../../statements/peek_statement.ts";
 import { endOfMessage } from "../../statements/peek_statement.ts";
 import { renamed } from "../../statements/shared_statements.ts";
 import { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
-import type { Input, Routed } from "../dispatch/placement.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Input, Placement, Routed } from "../dispatch/placement.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { ColumnCheckContext } from "../prepared/column_check.ts";
 import { hasVerifiedCopy } from "../prepared/column_check.ts";
+import type { SharedCopiesContext } from "../prepared/shared_copies.ts";
 import { countBind, recheckCopy } from "../prepared/shared_copies.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
 import type { Target } from "../transactions/block_use.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { SharedFastPathCache } from "./fast_path_cache.ts";
 import { CACHED_REQUEST_SIZE_MAX, type FastPathRequest } from "./fast_path_cache.ts";
 import { RecentParses } from "./recent_parses.ts";
+import type { RequestEffectsContext } from "./request_effects.ts";
 import {
   expectMessages,
   recordRunning,
@@ -44,8 +53,35 @@ import {
   recordUse,
   replaceUnnamed,
 } from "./request_effects.ts";
+import type { RouteLearnerContext } from "./route_learner.ts";
 import { RouteLearner } from "./route_learner.ts";
 import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
+
+type StatelessRequestsContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "stream"
+  | "responses"
+  | "out"
+  | "transaction"
+  | "names"
+  | "observer"
+  | "cache"
+  | "primaryLink"
+> &
+  RequestEffectsContext &
+  RouteLearnerContext &
+  ColumnCheckContext &
+  SharedCopiesContext & {
+    readonly commonRequests: SharedFastPathCache;
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly placement: Placement;
+    readonly internalQueries: InternalQueries;
+    readonly segment: Segment;
+    readonly copyIn: CopyIn;
+  };
 
 /**
  * `sent`: sent, or queued on the fast path. `wait`: must wait. `lookup`: retried after an internal
@@ -54,7 +90,7 @@ import type { RequestSender, StatelessRequest } from "./stateless_request.ts";
 export type Outcome = "sent" | "wait" | "lookup" | "fallback";
 
 export class StatelessRequests implements RequestSender {
-  readonly session: SessionContext;
+  readonly #session: StatelessRequestsContext;
 
   readonly #recent = new RecentParses();
   /** The last request, unless it was a Query with no effect on the session. */
@@ -63,26 +99,26 @@ export class StatelessRequests implements RequestSender {
   end = 0;
   readonly learner: RouteLearner;
 
-  constructor(session: SessionContext) {
-    this.session = session;
+  constructor(session: StatelessRequestsContext) {
+    this.#session = session;
 
     this.learner = new RouteLearner(session, this);
   }
 
   /** False if an observer or the query cache needs each message. */
   get #isEligible(): boolean {
-    const { observer, cache } = this.session;
+    const { observer, cache } = this.#session;
     return observer === undefined && cache?.cachesResults !== true && this.#isQuiescent;
   }
 
   /** Whether no response is pending and nothing is open that could affect a read. */
   get isIdle(): boolean {
-    return !this.session.transaction.isOpen && this.#isQuiescent;
+    return !this.#session.transaction.isOpen && this.#isQuiescent;
   }
 
   /** Like `isIdle`, but allows an open transaction that has not failed. */
   get #isQuiescent(): boolean {
-    const { block, responses, router, segment, copyIn, transaction } = this.session;
+    const { block, responses, router, segment, copyIn, transaction } = this.#session;
     if (!responses.empty || segment.discarding || block.isLazy) return false;
     const inTransaction = transaction.isOpen;
     if (inTransaction && (transaction.status !== "T" || transaction.failed || block.error))
@@ -90,10 +126,10 @@ export class StatelessRequests implements RequestSender {
     if (
       router.lookups.areActive ||
       !router.standardStrings ||
-      this.session.names.statements.hasBySql
+      this.#session.names.statements.hasBySql
     )
       return false;
-    if (copyIn.mayRead || this.session.names.internal !== undefined) return false;
+    if (copyIn.mayRead || this.#session.names.internal !== undefined) return false;
     for (const link of responses.links) {
       if (link === undefined) continue;
       if (link.inSegment || (link.status !== IDLE && !inTransaction)) return false;
@@ -103,12 +139,12 @@ export class StatelessRequests implements RequestSender {
   }
 
   isStatelessRead({ isStatelessRead, calledFunctions }: StatementAnalysis): boolean {
-    return isStatelessRead && (calledFunctions.length === 0 || !this.session.router.tracksCalls);
+    return isStatelessRead && (calledFunctions.length === 0 || !this.#session.router.tracksCalls);
   }
 
   /** Whether the statement can be sent as a whole in this stage. */
   #isStateless(analysis: StatementAnalysis, stage: Stage): boolean {
-    const { cache, ports, router } = this.session;
+    const { cache, ports, router } = this.#session;
     if (
       router.rules.loadBalance &&
       !router.stateless.areStateless(router.catalog.model.indirectCalls(analysis))
@@ -127,7 +163,7 @@ export class StatelessRequests implements RequestSender {
   }
 
   get #stage(): Stage {
-    const { block, primaryLink, router, transaction } = this.session;
+    const { block, primaryLink, router, transaction } = this.#session;
     if (!transaction.isOpen) return NO_TRANSACTION;
     const { link } = block;
     if (link === undefined) return stageOf(router.session, "nowhere");
@@ -137,9 +173,9 @@ export class StatelessRequests implements RequestSender {
 
   /** Looks up the request in the shared cache if it fills `bytes`. A hit avoids SQL analysis. */
   cachedAt(bytes: Uint8Array, at: number, end: number): FastPathRequest | undefined {
-    const { cache, router } = this.session;
+    const { cache, router } = this.#session;
     if (at > 0 || end < bytes.length || cache?.cachesResults === true) return undefined;
-    const cached = router.standardStrings ? this.session.commonRequests.find(bytes) : undefined;
+    const cached = router.standardStrings ? this.#session.commonRequests.find(bytes) : undefined;
     return cached?.matchesEncoding(router.encoding) ? cached : undefined;
   }
 
@@ -182,13 +218,13 @@ export class StatelessRequests implements RequestSender {
     if (!this.#isWhole(target)) return this.#learnOnly(stateless, target, bytes, at, request.end);
     const { link } = stateless;
     this.end = request.end;
-    recheckCopy(this.session, statement, link);
+    recheckCopy(this.#session, statement, link);
     if (request.parse === undefined && !statement.on.includes(link)) {
-      const { nodes } = this.session;
+      const { nodes } = this.#session;
       // Whether the statement is prepared is known only after acquiring a connection.
       if (statement.shared !== undefined && !nodes.mayFollow(link))
         return this.#wait(stateless, bytes, at, request.end);
-      if (!hasVerifiedCopy(this.session, statement, link)) {
+      if (!hasVerifiedCopy(this.#session, statement, link)) {
         this.#toPrepare = statement;
         return "fallback";
       }
@@ -198,7 +234,7 @@ export class StatelessRequests implements RequestSender {
 
   /** The bytes may be a BEGIN without a Sync, and one request. */
   #detectPipelinedBegin(bytes: Uint8Array): void {
-    const request = this.session.transaction.isOpen ? undefined : executionAt(bytes, 0);
+    const request = this.#session.transaction.isOpen ? undefined : executionAt(bytes, 0);
     if (request === undefined || !isLastRequest(bytes, request.end)) return;
     const begin = this.#beginRequest(bytes, request);
     if (begin !== undefined) this.learner.onPipelinedBegin(begin, bytes, request.end);
@@ -238,12 +274,12 @@ export class StatelessRequests implements RequestSender {
   lastRun(bytes: Uint8Array, stage: Stage): StatelessRequest | undefined {
     const request = statementRequestAt(bytes, 0);
     const statement = request && this.#statementOf(request, bytes);
-    const portal = this.session.names.portals.get("");
+    const portal = this.#session.names.portals.get("");
     if (!request || !statement || portal?.statement !== statement) return undefined;
     const { sql, analysis } = statement;
     if (analysis.statement.kind === "transaction" || !this.#isStateless(analysis, stage))
       return undefined;
-    this.session.router.stateless.onDecided();
+    this.#session.router.stateless.onDecided();
     const [link] = portal.links;
     if (link === undefined || !this.#mayLearn(analysis, link)) return undefined;
     return this.#requestOf(sql, analysis, { link, reason: portal.why }, stage, {
@@ -259,7 +295,7 @@ export class StatelessRequests implements RequestSender {
     stage: Stage,
     batch: StatelessRequest["batch"],
   ): StatelessRequest {
-    const { primaryLink, router } = this.session;
+    const { primaryLink, router } = this.#session;
     // Routing may have created new cache dependencies, which must expire with these functions'
     // metadata.
     router.stateless.areStateless(analysis.userFunctions);
@@ -275,7 +311,7 @@ export class StatelessRequests implements RequestSender {
 
   /** Whether the server needs nothing but the request, and the block nothing but its result. */
   #isWhole({ link, use }: Target): boolean {
-    const { block, transaction } = this.session;
+    const { block, transaction } = this.#session;
     return !transaction.isOpen || (link === block.link && use !== "log");
   }
 
@@ -294,7 +330,7 @@ export class StatelessRequests implements RequestSender {
 
   /** The fast path keeps no log, so its local settings fix the block. That must not cost a standby read. */
   #mayLearn(analysis: StatementAnalysis, link: NodeLink): boolean {
-    const { primaryLink, router } = this.session;
+    const { primaryLink, router } = this.#session;
     if (analysis.settingChanges.length === 0) return true;
     return link === primaryLink && (router.rules.onWrite !== "off" || !router.rules.loadBalance);
   }
@@ -306,14 +342,14 @@ export class StatelessRequests implements RequestSender {
     at: number,
     end: number,
   ): Outcome {
-    const { block, cache, out, ports } = this.session;
+    const { block, cache, out, ports } = this.#session;
     const { sql, analysis, link, reason, batch } = request;
     if (end < bytes.length && endsTransaction(analysis)) return "fallback"; // more may follow it at once (`Pipeline`)
     if (cache?.maySend(analysis) === false) return "lookup";
     if (!block.enter(target, request, batch ? "segment" : "query"))
       return this.#wait(request, bytes, at, end);
     block.onExecute(analysis);
-    replaceUnnamed(this.session, request);
+    replaceUnnamed(this.#session, request);
     cache?.onSent(analysis, link);
     ports.recorder.statement(sql);
     if (batch?.request.parse) ports.recorder.sent(link, "Parse", sql, analysis, reason);
@@ -329,7 +365,7 @@ export class StatelessRequests implements RequestSender {
     else {
       const { nameAt } = batch.request;
       const { serverName } = batch.statement;
-      countBind(this.session, batch.statement, link);
+      countBind(this.#session, batch.statement, link);
       out.substitute(link, renamed(bytes.subarray(at, end), nameAt - at, serverName), end);
     }
     if (at === 0 && end === bytes.length) this.learner.sent(request, bytes);
@@ -337,12 +373,12 @@ export class StatelessRequests implements RequestSender {
   }
 
   #wait(request: StatelessRequest, bytes: Uint8Array, at: number, end: number): Outcome {
-    const isAlone = at === 0 && end === bytes.length && this.session.responses.empty;
+    const isAlone = at === 0 && end === bytes.length && this.#session.responses.empty;
     return isAlone && this.learner.tryQueue(request, bytes) ? "sent" : "wait";
   }
 
   expect(request: StatelessRequest): void {
-    const { responses } = this.session;
+    const { responses } = this.#session;
     const { analysis, link, stage, batch } = request;
     if (batch === undefined) responses.expect("Query", link, analysis).form = "query";
     else responses.expect("Sync", link, undefined).form = "batch";
@@ -355,12 +391,12 @@ export class StatelessRequests implements RequestSender {
     this.#sent = request;
     const staysOpen = stage !== NO_TRANSACTION && !endsTransaction(analysis);
     responses.expectedStatus = beginsTransaction(analysis) || staysOpen ? IN_TRANSACTION : IDLE;
-    recordRunning(this.session, request);
+    recordRunning(this.#session, request);
   }
 
   /** Called when the last request has succeeded. */
   onResponse(): void {
-    const { router, cache } = this.session;
+    const { router, cache } = this.#session;
     const request = this.#sent;
     if (request === undefined || changesNothing(request.analysis, request.stage)) {
       router.onReady("I");
@@ -368,19 +404,19 @@ export class StatelessRequests implements RequestSender {
       return;
     }
     if (request.batch === undefined) this.#sent = undefined; // its text may be long
-    recordSuccess(this.session, request);
+    recordSuccess(this.#session, request);
   }
 
   /** Completes the route of a stateless request, unless more of the request is waiting. */
   onDrained(): void {
-    if (!this.learner.awaitsResponse || !this.session.stream.isQuiescent || !this.#isQuiescent)
+    if (!this.learner.awaitsResponse || !this.#session.stream.isQuiescent || !this.#isQuiescent)
       return;
     if (this.learner.onResponse(this.#stage)) this.markSteady();
   }
 
   /** The last request was effectively stateless, so the next may use the fast path. */
   markSteady(): void {
-    const { responses } = this.session;
+    const { responses } = this.#session;
     if (responses.links.every((link) => link?.hasReadAll !== false)) responses.enterSteadyState();
     else responses.leaveSteadyState();
     this.learner.resume();
@@ -388,7 +424,7 @@ export class StatelessRequests implements RequestSender {
 
   /** In a transaction the state of the session was checked at the BEGIN. */
   mayRepeat(analysis: StatementAnalysis, stage: Stage): boolean {
-    if (stage === NO_TRANSACTION && (this.session.transaction.isOpen || !this.#isEligible))
+    if (stage === NO_TRANSACTION && (this.#session.transaction.isOpen || !this.#isEligible))
       return false;
     return this.#isStateless(analysis, stage);
   }
@@ -450,7 +486,7 @@ export class StatelessRequests implements RequestSender {
     end: number,
     cached: FastPathRequest | undefined,
   ): Prepared | undefined {
-    const { ports, router } = this.session;
+    const { ports, router } = this.#session;
     const sqlEnd = cstringEnd(bytes, at + 6, end);
     if (sqlEnd < 0 || end - at > CACHED_REQUEST_SIZE_MAX) return undefined;
     // `ClientParses` may need to look up the parameter types.
@@ -469,7 +505,7 @@ export class StatelessRequests implements RequestSender {
   }
 
   #addRecent(sql: string, analysis: StatementAnalysis, message: Uint8Array, generation: number) {
-    const serial = this.session.names.nextSerial();
+    const serial = this.#session.names.nextSerial();
     const statement = new Prepared({
       name: "",
       sql,
@@ -486,7 +522,7 @@ export class StatelessRequests implements RequestSender {
 
   /** The named statement, if it is confirmed and its Bind needs no internal query. */
   #named(name: string, isDescribed: boolean): Prepared | undefined {
-    const statement = this.session.names.statements.parsed(name);
+    const statement = this.#session.names.statements.parsed(name);
     if (statement === undefined) return undefined;
     const isKnown = statement.state === "confirmed" && statement.origin === "parse";
     // A client that describes a named statement must get the same columns as before.
@@ -502,7 +538,7 @@ export class StatelessRequests implements RequestSender {
     input: Input,
   ): Target | "lookup" | "fallback" {
     const { analysis, sql } = statement;
-    const { internalQueries, router, nodes, placement, ports, transaction } = this.session;
+    const { internalQueries, router, nodes, placement, ports, transaction } = this.#session;
     if (ports.leases?.beforeStatement(analysis, sql, !transaction.isOpen) === "wait")
       return "fallback";
     // The arguments of a function may name prepared statements, which the node would need.
@@ -519,7 +555,7 @@ export class StatelessRequests implements RequestSender {
   }
 
   onBatchSplit(): void {
-    if (this.#sent?.batch !== undefined) expectMessages(this.session, this.#sent);
+    if (this.#sent?.batch !== undefined) expectMessages(this.#session, this.#sent);
   }
 }
 

@@ -20,8 +20,12 @@ import {
 import { FAILED, type NodeLink, type PendingResponse } from "../../protocol/pending_response.ts";
 import { fieldOf } from "../../protocol/server_frames.ts";
 import type { SessionRouter } from "../../router/router.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Segment } from "../extended/segment.ts";
 import { AWAITED, type QueryMarker } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { QueryRecoveryContext } from "./query_recovery.ts";
 import {
   QueryRecovery,
   type RecoveryMethod,
@@ -30,9 +34,20 @@ import {
   savepointSql,
 } from "./query_recovery.ts";
 
+export type InternalQueriesContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "out" | "observer" | "cache" | "primaryLink" | "waitDrained"
+> &
+  QueryRecoveryContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly rejections: { waitingAndResume(error: Uint8Array): void };
+    readonly segment: Segment;
+  };
+
 /** Marks an internal query whose error becomes the response to the client's message. */
 export const queryMarker = (
-  { segment }: SessionContext,
+  { segment }: InternalQueriesContext,
   protocol: Protocol,
   onResult = () => {},
 ): QueryMarker => ({
@@ -45,7 +60,7 @@ export const queryMarker = (
 });
 
 export class InternalQueries {
-  readonly #session: SessionContext;
+  readonly #session: InternalQueriesContext;
   /** Nodes where a failed internal statement may still be prepared. */
   #leftovers: Set<NodeLink> = emptySet;
   /**
@@ -56,7 +71,7 @@ export class InternalQueries {
   /** How to handle an error of the pending query. */
   #onError: { readonly method: RecoveryMethod; readonly fallback: () => void } | undefined;
 
-  constructor(session: SessionContext) {
+  constructor(session: InternalQueriesContext) {
     this.#session = session;
   }
 

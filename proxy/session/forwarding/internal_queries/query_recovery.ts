@@ -2,6 +2,7 @@
  * Restores a connection after an internal query has failed. The session sees a query that returned no row, so its
  * transaction and segment state never reflect the error.
  */
+
 import { encodeBackend } from "../../../../core/wire/backend.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
 import { backendBodySizeMax, FrameDecoder } from "../../../../core/wire/frame.ts";
@@ -18,7 +19,14 @@ import {
   type ResponseKind,
 } from "../../protocol/pending_response.ts";
 import { isFatal } from "../../protocol/server_frames.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+
+export type QueryRecoveryContext = Pick<SessionCore, "transaction"> & {
+  readonly block: TransactionBlock;
+  readonly segment: Segment;
+};
 
 export const savepointSql = `SAVEPOINT ${INTERNAL_NAME}`;
 export const releaseSql = `RELEASE ${INTERNAL_NAME}`;
@@ -28,7 +36,7 @@ const rollback = [runInternal(`ROLLBACK TO ${INTERNAL_NAME}`), runInternal(relea
 export type RecoveryMethod = "sync" | "savepoint" | "none";
 
 /** Requires that no response is pending. */
-export function recoveryMethod(session: SessionContext, link: NodeLink): RecoveryMethod {
+export function recoveryMethod(session: QueryRecoveryContext, link: NodeLink): RecoveryMethod {
   const { block, segment, transaction } = session;
   if (!link.inSegment || !segment.hasExecuted) {
     if (link.status === IN_TRANSACTION) return "savepoint";

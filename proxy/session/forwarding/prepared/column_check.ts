@@ -19,7 +19,9 @@ import {
 import { parametersByName } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { InternalQueriesContext } from "../internal_queries/internal_queries.ts";
 import { queryMarker } from "../internal_queries/internal_queries.ts";
 import {
   sendClose,
@@ -27,16 +29,28 @@ import {
   sendFlushOrSync,
   sendSync,
 } from "../internal_queries/internal_sends.ts";
+import type { SessionCore } from "../session_core.ts";
 import { expectedColumns } from "./prepared_columns.ts";
 import type { Repreparer } from "./repreparer.ts";
+import type { SharedCopiesContext } from "./shared_copies.ts";
 import { findUsableCopy } from "./shared_copies.ts";
+
+export type ColumnCheckContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "out" | "transaction" | "waitDrained"
+> &
+  InternalQueriesContext &
+  SharedCopiesContext & {
+    readonly nodes: SessionNodes;
+    readonly segment: Segment;
+  };
 
 /** `same`: the statement is usable on the node. `wait`: retry after the pending responses. */
 type Comparison = "same" | "wait" | "changed";
 
 /** Whether the pooled connection has a usable copy whose columns need no Describe. */
 export function hasVerifiedCopy(
-  session: SessionContext,
+  session: ColumnCheckContext,
   statement: Prepared,
   link: NodeLink,
 ): boolean {
@@ -51,7 +65,7 @@ export function hasVerifiedCopy(
  * ParameterDescription precedes the error.
  */
 export function rejectChangedColumns(
-  { responses, router, segment, transaction }: SessionContext,
+  { responses, router, segment, transaction }: ColumnCheckContext,
   described: string | undefined,
 ): true {
   if (transaction.rejectsStatements) return segment.reject(transactionFailed);
@@ -62,12 +76,12 @@ export function rejectChangedColumns(
 }
 
 export class ColumnCheck {
-  readonly #session: SessionContext;
+  readonly #session: ColumnCheckContext;
   readonly #repreparer: Repreparer;
   /** The columns reported by the node that just prepared the statement. */
   #found: { readonly statement: Prepared; readonly link: NodeLink; columns: Columns } | undefined;
 
-  constructor(session: SessionContext, repreparer: Repreparer) {
+  constructor(session: ColumnCheckContext, repreparer: Repreparer) {
     this.#session = session;
     this.#repreparer = repreparer;
   }

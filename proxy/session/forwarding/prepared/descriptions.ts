@@ -18,13 +18,18 @@ import {
 } from "../../statements/columns.ts";
 import { infersTypes, parametersOf } from "../../statements/parameters.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
 import { DescribedParse } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type DescriptionsContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction"
+>;
 
 export class Descriptions {
-  readonly #session: SessionContext;
+  readonly #session: DescriptionsContext;
 
-  constructor(session: SessionContext) {
+  constructor(session: DescriptionsContext) {
     this.#session = session;
   }
 

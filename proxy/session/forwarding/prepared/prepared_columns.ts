@@ -16,10 +16,17 @@ import {
   mayChangeColumns,
 } from "../../statements/columns.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { InternalQueriesContext } from "../internal_queries/internal_queries.ts";
 import { queryMarker } from "../internal_queries/internal_queries.ts";
 import { sendClose, sendDescribe, sendFlushOrSync } from "../internal_queries/internal_sends.ts";
 import { AWAITED } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type PreparedColumnsContext = Pick<SessionCore, "ports" | "router" | "responses"> &
+  InternalQueriesContext & {
+    readonly nodes: SessionNodes;
+  };
 
 /** A statement whose columns differ on the node that last prepared it. */
 type Changed = {
@@ -29,13 +36,13 @@ type Changed = {
 };
 
 export class PreparedColumns {
-  readonly #session: SessionContext;
+  readonly #session: PreparedColumnsContext;
   /** By name. */
   readonly #changed = new Map<string, Changed>();
   /** Statements that could not be described right after their PREPARE, by name. */
   readonly #undescribed = new Map<string, NodeLink>();
 
-  constructor(session: SessionContext) {
+  constructor(session: PreparedColumnsContext) {
     this.#session = session;
   }
 

@@ -9,20 +9,32 @@ import type { SqlStatement } from "../../statements/confirmed_statements.ts";
 import { typedParse, typedParseOfSql } from "../../statements/parameters.ts";
 import type { SharedStatement } from "../../statements/shared_statements.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Segment } from "../extended/segment.ts";
 import { sendClose } from "../internal_queries/internal_sends.ts";
 import { ClientNameParse } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { ReservedNames } from "./reserved_names.ts";
+import type { SharedCopiesContext } from "./shared_copies.ts";
 import { findUsableCopy } from "./shared_copies.ts";
 
+export type RepreparerContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "out" | "observer"
+> &
+  SharedCopiesContext & {
+    readonly nodes: SessionNodes;
+    readonly segment: Segment;
+  };
+
 export class Repreparer {
-  readonly #session: SessionContext;
+  readonly #session: RepreparerContext;
   readonly #names: ClientNames;
   readonly #reserved: ReservedNames;
   /** For each shared statement with a pending Parse, the client statement that last sent one. */
   #pendingParses: Map<SharedStatement, Prepared> | undefined;
 
-  constructor(session: SessionContext, names: ClientNames, reserved: ReservedNames) {
+  constructor(session: RepreparerContext, names: ClientNames, reserved: ReservedNames) {
     this.#session = session;
     this.#names = names;
     this.#reserved = reserved;

@@ -6,11 +6,13 @@ import { areSameColumns } from "../../statements/columns.ts";
 import { canUseCopy, needsCustomPlan } from "../../statements/shared_statements.ts";
 import type { StatementCopy } from "../../statements/statement_cache.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type SharedCopiesContext = Pick<SessionCore, "ports" | "router" | "responses">;
 
 /** Undefined if the statement must be prepared on this connection. */
 export function findUsableCopy(
-  { ports, router }: SessionContext,
+  { ports, router }: SharedCopiesContext,
   { shared, usage, columns }: Prepared,
   link: NodeLink,
 ): StatementCopy | undefined {
@@ -21,7 +23,11 @@ export function findUsableCopy(
 }
 
 /** Call before each Bind, since a copy can become unusable within a transaction. */
-export function recheckCopy(session: SessionContext, statement: Prepared, link: NodeLink): void {
+export function recheckCopy(
+  session: SharedCopiesContext,
+  statement: Prepared,
+  link: NodeLink,
+): void {
   const { entry, usage } = statement;
   // A statement that runs only once needs no analysis.
   if (entry !== undefined && usage?.binds === 1 && statement.usesFirst)
@@ -31,7 +37,11 @@ export function recheckCopy(session: SessionContext, statement: Prepared, link: 
   else if (hasUnusableCopy(session, statement, link)) statement.markMissingOn(link);
 }
 
-export function countBind({ ports }: SessionContext, statement: Prepared, link: NodeLink): void {
+export function countBind(
+  { ports }: SharedCopiesContext,
+  statement: Prepared,
+  link: NodeLink,
+): void {
   const { shared, usage, usesFirst } = statement;
   if (shared === undefined || usage === undefined || !usesFirst) return;
   usage.binds++;
@@ -40,7 +50,7 @@ export function countBind({ ports }: SessionContext, statement: Prepared, link: 
 }
 
 function hasUnusableCopy(
-  { ports }: SessionContext,
+  { ports }: SharedCopiesContext,
   { shared, usage }: Prepared,
   link: NodeLink,
 ): boolean {
@@ -51,7 +61,7 @@ function hasUnusableCopy(
 
 /** Whether the statement may get a generic plan, and neither its Parse nor its description is pending. */
 function isPromotable(
-  { ports, responses }: SessionContext,
+  { ports, responses }: SharedCopiesContext,
   statement: Prepared,
   link: NodeLink,
 ): boolean {
@@ -73,7 +83,7 @@ function isPromotable(
 const descriptionOf = ({ isBare, description }: Prepared): Uint8Array | undefined =>
   isBare ? emptyDescription : description?.response;
 
-function promote({ ports, router }: SessionContext, statement: Prepared): void {
+function promote({ ports, router }: SharedCopiesContext, statement: Prepared): void {
   const { entry, sql } = statement;
   if (entry === undefined) return;
   const response = descriptionOf(statement);

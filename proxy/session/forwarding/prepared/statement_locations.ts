@@ -16,17 +16,35 @@ import type { ClientNames } from "../../statements/client_names.ts";
 import { namesUsed } from "../../statements/names_used.ts";
 import type { StatementRegistry } from "../../statements/statement_registry.ts";
 import type { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Placement } from "../dispatch/placement.ts";
+import type { Segment } from "../extended/segment.ts";
 import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import { sendClose, sendFlushOrSync, sendSync } from "../internal_queries/internal_sends.ts";
 import { AWAITED, BEFORE_QUERY } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { ColumnCheckContext } from "./column_check.ts";
 import { rejectChangedColumns } from "./column_check.ts";
+import type { PreparedColumnsContext } from "./prepared_columns.ts";
 import { PreparedColumns } from "./prepared_columns.ts";
 import type { Repreparer } from "./repreparer.ts";
 import type { ReservedNames } from "./reserved_names.ts";
 
+export type StatementLocationsContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "primaryLink" | "waitDrained"
+> &
+  ColumnCheckContext &
+  PreparedColumnsContext & {
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly placement: Placement;
+    readonly segment: Segment;
+  };
+
 export class StatementLocations {
-  readonly #session: SessionContext;
+  readonly #session: StatementLocationsContext;
   readonly #names: ClientNames;
   readonly #internalQueries: InternalQueries;
   readonly #repreparer: Repreparer;
@@ -42,7 +60,7 @@ export class StatementLocations {
   #lazyColumns: PreparedColumns | undefined;
 
   constructor(
-    session: SessionContext,
+    session: StatementLocationsContext,
     names: ClientNames,
     internalQueries: InternalQueries,
     repreparer: Repreparer,

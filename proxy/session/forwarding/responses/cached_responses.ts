@@ -12,18 +12,33 @@ import type { NodeLink } from "../../protocol/pending_response.ts";
 import { type StatementRequest, statementRequestAt } from "../../protocol/statement_request.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
-import type { Outcome } from "../fast_path/stateless_requests.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { Outcome, StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+
+type CachedResponsesContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "names" | "cache"
+> & {
+  readonly nodes: SessionNodes;
+  readonly internalQueries: InternalQueries;
+  readonly stateless: StatelessRequests;
+  readonly extended: Extended;
+  readonly segment: Segment;
+};
 
 const idleSize = readyForQuery("I").length;
 
 export class CachedResponses {
-  readonly #session: SessionContext;
+  readonly #session: CachedResponsesContext;
 
   /** Chunk offset of the end of the last request served. */
   end = 0;
 
-  constructor(session: SessionContext) {
+  constructor(session: CachedResponsesContext) {
     this.#session = session;
   }
 

@@ -1,8 +1,7 @@
 /** Maps pending responses to their statements. */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
-import { isOnlyControl } from "../../../../core/sql/analysis/transaction_end.ts";
-import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
+import { isOnlyControl, isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { endsRequest } from "../../protocol/pending_response.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";

@@ -22,9 +22,21 @@ import { fieldOf, isBeforePortal, isCancellation, isFatal } from "../../protocol
 import { isChange } from "../../statements/client_names.ts";
 import { withClientName } from "../../statements/shared_statements.ts";
 import { Portal, Prepared, UNKNOWN } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { ConnectionLosses } from "../failover/connection_losses.ts";
+import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { NodeSettings } from "../settings/node_settings.ts";
+import type { ParameterRestoreContext } from "../settings/parameter_restore.ts";
 import { handleParameterStatus } from "../settings/parameter_restore.ts";
 import { commitUninspected, recordUninspected } from "../settings/uninspected_settings.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
+import type { LocalParameters } from "../transactions/local_parameters.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { EffectEvents } from "./pending_queue.ts";
 import { analysisOfPending } from "./pending_statements.ts";
 import {
@@ -40,14 +52,42 @@ import {
   subjectOf,
 } from "./subjects.ts";
 
+type ResponseEffectsContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "out"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "primaryLink"
+  | "dropStalled"
+  | "recordState"
+  | "onCommitted"
+> &
+  ParameterRestoreContext & {
+    readonly parameters: LocalParameters;
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly rejections: Rejections;
+    readonly internalQueries: InternalQueries;
+    readonly stateless: StatelessRequests;
+    readonly extended: Extended;
+    readonly settings: NodeSettings;
+    readonly losses: ConnectionLosses;
+    readonly segment: Segment;
+    readonly copyIn: CopyIn;
+  };
+
 const noNodes: readonly NodeId[] = [];
 
 export class ResponseEffects implements EffectEvents {
-  readonly #session: SessionContext;
+  readonly #session: ResponseEffectsContext;
   /** RESET ALL removed primary-only settings, and its segment is still open. */
   #isResetOpen = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: ResponseEffectsContext) {
     this.#session = session;
   }
 
@@ -257,6 +297,13 @@ export class ResponseEffects implements EffectEvents {
     session.ports.servers.parameterStatus(link, frame);
     session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
     return outcome === "passed";
+  }
+
+  /** Sends the client a ParameterStatus that no server has sent. */
+  reportParameter(frame: Uint8Array): void {
+    const { cache, primaryLink, responses, router } = this.#session;
+    cache?.parameterChanged(primaryLink, router.onParameterStatus(frame));
+    responses.sendAsync(frame);
   }
 
   onNotification(link: NodeLink): void {

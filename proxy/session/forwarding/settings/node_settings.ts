@@ -14,26 +14,20 @@ import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
 import { fieldOf, isCancelRequest } from "../../protocol/server_frames.ts";
-import type { SessionContext } from "../context.ts";
 import { analysisOfPending } from "../responses/pending_statements.ts";
 import { SETTINGS } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
 import { SettingLog } from "./setting_log.ts";
 
-type SettingSession = Pick<
-  SessionContext,
-  | "internalQueries"
-  | "names"
-  | "nodeLost"
-  | "observer"
-  | "out"
-  | "ports"
-  | "primaryLink"
-  | "responses"
-  | "router"
->;
+type NodeSettingsContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "out" | "names" | "observer" | "primaryLink" | "nodeLost"
+> & {
+  readonly internalQueries: { onAwaited(): void };
+};
 
 export class NodeSettings {
-  readonly #session: SettingSession;
+  readonly #session: NodeSettingsContext;
   /** Created by the first SET. */
   #log: SettingLog | undefined;
   /** The statements for a standby, as one query string. Undefined if they are not known. */
@@ -44,7 +38,7 @@ export class NodeSettings {
   #hasDiscarded = false;
   #planDiscards = 0;
 
-  constructor(session: SettingSession) {
+  constructor(session: NodeSettingsContext) {
     this.#session = session;
   }
 
@@ -120,6 +114,8 @@ export class NodeSettings {
     if (statement.kind === "discard" && statement.target === "plans") this.#planDiscards++;
     else if (discardsAll(statement)) this.#hasDiscarded = true;
     else if (settingStatements.length === 0 && this.#log === undefined) return;
+    if (settingStatements.length > 0 || statement.kind === "discard")
+      router.setPendingSettings(true);
     this.#log ??= new SettingLog();
     this.#log.onSuccess(analysis, router.transaction.status !== "I", router.encoding);
   }
@@ -149,6 +145,7 @@ export class NodeSettings {
     if (this.#log === undefined) return;
     const { router } = this.#session;
     this.#log.end();
+    router.setPendingSettings(false);
     const statements = this.#log.statementsFor("standby");
     const before = this.#hasDiscarded ? ["SET SESSION AUTHORIZATION DEFAULT"] : [];
     const after = this.#planDiscards > 0 ? [`DISCARD PLANS /* ${this.#planDiscards} */`] : [];

@@ -8,8 +8,13 @@ import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { closeAndRun, closeAndRunKinds } from "../../protocol/internal_messages.ts";
 import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
 import { ParameterRestore } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type ParameterRestoreContext = Pick<
+  SessionCore,
+  "ports" | "primaryLink" | "responses" | "out"
+>;
 
 /**
  * What ends the statement's request: its Query, a Sync right after its Execute, or a later message.
@@ -18,7 +23,7 @@ type Ending = "query" | "sync" | "later";
 
 /** Must be called when a statement was sent to `link` to be executed. */
 export function restoreParameters(
-  { out, ports, responses }: SessionContext,
+  { out, ports, responses }: ParameterRestoreContext,
   analysis: StatementAnalysis,
   link: NodeLink,
   ending: Ending,
@@ -46,7 +51,7 @@ export function restoreParameters(
  * forwarded, replaced or hidden.
  */
 export function handleParameterStatus(
-  { ports, primaryLink: { id, queue }, responses }: SessionContext,
+  { ports, primaryLink: { id, queue }, responses }: ParameterRestoreContext,
   name: string,
   frame: Uint8Array,
 ): "passed" | "replaced" | "hidden" {

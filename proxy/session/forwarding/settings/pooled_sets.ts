@@ -2,16 +2,27 @@
  * SET outside a transaction block in transaction pooling. Each connection gets the client's
  * settings when it is acquired, so a SET whose result is cached needs no server.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { commandComplete } from "../../../../core/wire/backend.ts";
 import { setsSessionScope } from "../../../routing/session_routing.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { ResponseEffects } from "../responses/response_effects.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type PooledSetsContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "transaction" | "primaryLink"
+> & {
+  readonly effects: ResponseEffects;
+  readonly segment: Segment;
+};
 
 const setComplete = commandComplete("SET");
 const resetComplete = commandComplete("RESET");
 
 /** Whether the client's next connection could get this statement's settings instead. */
-export function isDeferrableSet(session: SessionContext, analysis: StatementAnalysis): boolean {
+export function isDeferrableSet(session: PooledSetsContext, analysis: StatementAnalysis): boolean {
   if (analysis.statement.kind !== "set" || !setsSessionScope(analysis)) return false;
   const { ports, primaryLink, responses, segment, transaction } = session;
   if (!responses.empty || segment.isOpen || transaction.isOpen || primaryLink.lost) return false;
@@ -23,7 +34,7 @@ export function isDeferrableSet(session: SessionContext, analysis: StatementAnal
  * Undefined if a server must run it.
  */
 export function applyCachedSet(
-  session: SessionContext,
+  session: PooledSetsContext,
   analysis: StatementAnalysis,
   sql: string,
 ): Uint8Array | undefined {

@@ -2,12 +2,15 @@
  * Caches the response to a session reset. Driver pools reset on every release, but under
  * transaction pooling there is usually nothing to reset and the response is always the same.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
 import { BACKEND } from "../../../../core/wire/codes.ts";
 import { endOfFrame } from "../../protocol/server_frames.ts";
 import { isSuccessResponse, READY_SIZE } from "../../protocol/success_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type ResetCacheContext = Pick<SessionCore, "responses">;
 
 const unlockAllPattern = /\bselect\s+(?:pg_catalog\.)?pg_advisory_unlock_all\(\)\s*(?:;|$)/gi;
 
@@ -24,11 +27,11 @@ export function isReset(analysis: StatementAnalysis, sql: string): boolean {
 const RESPONSE_SIZE_MAX = 1024;
 
 export class ResetCache {
-  readonly #session: SessionContext;
+  readonly #session: ResetCacheContext;
   #sql = "";
   #response: Uint8Array | undefined;
 
-  constructor(session: SessionContext) {
+  constructor(session: ResetCacheContext) {
     this.#session = session;
   }
 

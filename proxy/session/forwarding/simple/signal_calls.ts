@@ -22,8 +22,26 @@ import {
   signalDescription,
   signalRow,
 } from "../../statements/signal_messages.ts";
-import type { SessionContext } from "../context.ts";
 import type { InternalRequests } from "../extended/internal_requests.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type SignalCallsContext = Pick<
+  SessionCore,
+  | "ports"
+  | "stream"
+  | "responses"
+  | "transaction"
+  | "names"
+  | "primaryLink"
+  | "waitDrained"
+  | "resume"
+  | "ended"
+> & {
+  readonly internalQueries: InternalQueries;
+  readonly segment: Segment;
+};
 
 /** How far the waiting message has got. It is read again after each step. */
 type Progress = "running" | "allowed" | Outcome;
@@ -38,7 +56,7 @@ interface ExtendedDeps {
 }
 
 export class SignalCalls {
-  readonly #session: SessionContext;
+  readonly #session: SignalCallsContext;
   readonly #extended: ExtendedDeps;
   #progress: Progress | undefined;
   #target: SignalTarget | undefined;
@@ -50,7 +68,7 @@ export class SignalCalls {
   /** Invalidates the result of a step whose message has failed meanwhile. */
   #generation = 0;
 
-  constructor(session: SessionContext, extended: ExtendedDeps) {
+  constructor(session: SignalCallsContext, extended: ExtendedDeps) {
     this.#session = session;
     this.#extended = extended;
   }

@@ -20,19 +20,64 @@ import {
 } from "../../protocol/effects.ts";
 import { invalidString, LARGE_MESSAGE_SIZE, queryMessage } from "../../protocol/messages.ts";
 import { columnsChanged } from "../../statements/columns.ts";
-import type { SessionContext } from "../context.ts";
-import type { Routed } from "../dispatch/placement.ts";
+import type { Executions } from "../dispatch/executions.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Placement, Routed } from "../dispatch/placement.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
+import type { StreamedMessage } from "../dispatch/streamed_message.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { InternalQueries } from "../internal_queries/internal_queries.ts";
 import type { CachedResponses } from "../responses/cached_responses.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { ParameterRestoreContext } from "../settings/parameter_restore.ts";
 import { restoreParameters } from "../settings/parameter_restore.ts";
+import type { PooledSetsContext } from "../settings/pooled_sets.ts";
 import { applyCachedSet, isDeferrableSet } from "../settings/pooled_sets.ts";
+import type { ResetCacheContext } from "../settings/reset_cache.ts";
 import { isReset, ResetCache } from "../settings/reset_cache.ts";
 import { replayOfQuery } from "../transactions/block_log.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { CopyIn } from "./copy_in.ts";
+import type { SplitQueryContext } from "./split_query.ts";
 import { type SplitQuery, splitForStandby } from "./split_query.ts";
+
+type SimpleQueriesContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "retryBuffer"
+  | "out"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "primaryLink"
+  | "waitDrained"
+  | "protocolViolation"
+> &
+  ParameterRestoreContext &
+  PooledSetsContext &
+  ResetCacheContext &
+  SplitQueryContext & {
+    readonly streaming: StreamedMessage;
+    readonly nodes: SessionNodes;
+    readonly block: TransactionBlock;
+    readonly placement: Placement;
+    readonly executions: Executions;
+    readonly rejections: Rejections;
+    readonly internalQueries: InternalQueries;
+    readonly stateless: StatelessRequests;
+    readonly extended: Extended;
+    readonly segment: Segment;
+    readonly copyIn: CopyIn;
+  };
 
 const deallocateComplete = commandComplete("DEALLOCATE");
 
 export class SimpleQueries {
-  readonly #session: SessionContext;
+  readonly #session: SimpleQueriesContext;
 
   readonly #cached: CachedResponses | undefined;
   /** The waiting Query runs in parts. */
@@ -40,7 +85,7 @@ export class SimpleQueries {
   /** Created lazily. */
   #resetCache: ResetCache | undefined;
 
-  constructor(session: SessionContext, cached: CachedResponses | undefined) {
+  constructor(session: SimpleQueriesContext, cached: CachedResponses | undefined) {
     this.#session = session;
 
     this.#cached = cached;
@@ -202,7 +247,7 @@ export class SimpleQueries {
   /** Handles a Query whose end has not arrived yet. */
   streamedQuery(bytes: Uint8Array, at: number, end: number): boolean {
     const prefix = this.#session.router.decodePrefix(bytes, at + 5, end);
-    const analysis = this.#session.analyseStreamed(prefix);
+    const analysis = this.#session.streaming.analyse(prefix);
     return this.#run(prefix, analysis, prefix, at, end, undefined);
   }
 

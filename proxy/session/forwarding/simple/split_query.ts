@@ -2,10 +2,13 @@
  * Splits a multi-statement query into separate Query messages, run in order. While its block is fixed
  * to a standby, a statement may need the primary, as do those after the block's end.
  */
+
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { partsInBlock, type QueryPart } from "../../../../core/sql/analysis/query_parts.ts";
 import type { PendingResponse } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type SplitQueryContext = Pick<SessionCore, "router" | "names">;
 
 export class SplitQuery {
   /** The original query string. */
@@ -38,7 +41,7 @@ export class SplitQuery {
 
 /** Returns undefined if no split is needed. */
 export function splitForStandby(
-  { names, router }: SessionContext,
+  { names, router }: SplitQueryContext,
   analysis: StatementAnalysis,
   sql: string,
 ): SplitQuery | undefined {

@@ -4,11 +4,11 @@
  */
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
+import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import { FRONTEND } from "../../../../core/wire/codes.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import { HEADER_SIZE } from "../../../../core/wire/frame.ts";
 import { onlySetsLocally } from "../../../routing/local_settings.ts";
-import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
 import type { BlockDefaults } from "../../handler/ports.ts";
 import { beginComplete } from "../../protocol/effects.ts";
 import {
@@ -23,6 +23,7 @@ import {
   transactionFailed,
 } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
+import type { NodeLink } from "../../protocol/pending_response.ts";
 import { nullLink } from "../../protocol/pending_response.ts";
 import { executionAt } from "../../protocol/statement_request.ts";
 import { isAllowedWhenAborted, standaloneEnd } from "../../protocol/transaction_ends.ts";
@@ -31,9 +32,36 @@ import { int16 } from "../../statements/parameters.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
 import { Prepared } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { SessionCore } from "../session_core.ts";
 import { hasNoValues, nextStatementAt } from "./request_shape.ts";
+import type { TransactionBlock } from "./transaction_block.ts";
 import { isDeclarable } from "./transaction_block.ts";
+
+type BlockControlContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "stream"
+  | "responses"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "primaryLink"
+  | "waitDrained"
+  | "resume"
+> & {
+  /** Correct without `catchUp`. */
+  readonly hasOfflineBlock: boolean;
+  onBeginTimeout(): void;
+  readonly effects: { onStatelessSuccess(analysis: StatementAnalysis, link: NodeLink): void };
+  readonly block: TransactionBlock;
+  readonly rejections: { statement(message: Uint8Array, error: Uint8Array): boolean };
+  readonly stateless: {
+    beforeDeclare(begin: StatementText, bytes: Uint8Array): (() => void) | undefined;
+  };
+  readonly segment: Segment;
+};
 
 /** now() is the time of the server's BEGIN, so only a lazy block stays offline for longer. */
 const OPEN_AFTER_MS = 10;
@@ -45,7 +73,7 @@ const notBegin = /^(?!be|st)[a-z]/i;
 type DeclareReason = "standby" | "other" | undefined;
 
 export class BlockControl {
-  readonly #session: SessionContext;
+  readonly #session: BlockControlContext;
   /** pgpool has rejected the waiting BEGIN. Drivers send no ROLLBACK after a failed one, so it succeeds. */
   #rejection: Uint8Array | undefined;
   /** The result for which the waiting BEGIN has waited. */
@@ -53,7 +81,7 @@ export class BlockControl {
   #declaredCount = 0;
   #isTimerSet = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: BlockControlContext) {
     this.#session = session;
   }
 

@@ -6,10 +6,15 @@ import { queryMessage } from "../../protocol/messages.ts";
 import { concatenated } from "../../protocol/partial_frame.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import { IDLE, IN_TRANSACTION } from "../../protocol/pending_response.ts";
-import type { SessionContext } from "../context.ts";
 import { MOVE, REPLAY } from "../responses/subjects.ts";
+import type { SessionCore } from "../session_core.ts";
 import type { BlockLog } from "./block_log.ts";
 import { readOnlyBegin } from "./block_log.ts";
+
+export type BlockReplayContext = Pick<
+  SessionCore,
+  "ports" | "router" | "responses" | "out" | "names" | "observer"
+>;
 
 /**
  * What follows the replay. `segment` and `query`: the client's message, with no Sync between them, so
@@ -17,15 +22,10 @@ import { readOnlyBegin } from "./block_log.ts";
  */
 export type Follower = "segment" | "query" | "nothing";
 
-type ReplaySession = Pick<
-  SessionContext,
-  "names" | "observer" | "out" | "ports" | "responses" | "router"
->;
-
 export const rollbackMessage = queryMessage("ROLLBACK");
 
 export function sendReplay(
-  session: ReplaySession,
+  session: BlockReplayContext,
   link: NodeLink,
   log: BlockLog,
   { isReadOnly, isFollowed }: { readonly isReadOnly: boolean; readonly isFollowed: boolean },
@@ -47,7 +47,7 @@ export function sendReplay(
 
 /** Queues the responses to one replayed statement. */
 export function expectReplayed(
-  { names, responses }: Pick<ReplaySession, "names" | "responses">,
+  { names, responses }: Pick<BlockReplayContext, "names" | "responses">,
   link: NodeLink,
   isFollowed: boolean,
 ): void {
@@ -60,7 +60,7 @@ export function expectReplayed(
 }
 
 /** Requires that the server's segment has ended. */
-export function sendRollback(session: ReplaySession, link: NodeLink): void {
+export function sendRollback(session: BlockReplayContext, link: NodeLink): void {
   const { names, observer, out, responses } = session;
   if (!link.lost) {
     observer?.toNode(link.id, "ROLLBACK");

@@ -1,9 +1,9 @@
 /** Decides where a routed statement runs in a transaction block, and what it leaves in the block. */
 
 import type { RouteReason } from "../../../../core/reports/view/route_reasons.ts";
+import { isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { ClientTransaction } from "../../../routing/client_transaction.ts";
 import { isReplayable } from "../../../routing/local_settings.ts";
-import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
 import type { NodeLink } from "../../protocol/pending_response.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import type { BlockLog } from "./block_log.ts";

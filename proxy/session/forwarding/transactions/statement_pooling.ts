@@ -2,14 +2,19 @@
 
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { beginsTransaction, mayBeMultiStatement } from "../../protocol/effects.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { SessionCore } from "../session_core.ts";
+
+export type StatementPoolingContext = Pick<SessionCore, "ports" | "transaction"> & {
+  readonly nodes: SessionNodes;
+};
 
 export class StatementPooling {
-  readonly #session: Pick<SessionContext, "nodes" | "ports" | "transaction">;
+  readonly #session: StatementPoolingContext;
   /** Whether the current request may leave a block open. */
   #mayBeRejected = false;
 
-  constructor(session: Pick<SessionContext, "nodes" | "ports" | "transaction">) {
+  constructor(session: StatementPoolingContext) {
     this.#session = session;
   }
 

@@ -6,13 +6,13 @@
 
 import type { NodeId } from "../../../../core/base/state.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
-import { isChained } from "../../../../core/sql/analysis/transaction_end.ts";
+import { isChained, isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { TransactionStatus } from "../../../../core/wire/backend.ts";
 import { isAscii } from "../../../../core/wire/encodings.ts";
 import type { BlockLocation } from "../../../routing/client_transaction.ts";
 import { isSetTransaction } from "../../../routing/local_settings.ts";
+import type { Protocol } from "../../../routing/route.ts";
 import { mayTakeSnapshot } from "../../../routing/snapshot_routing.ts";
-import { isPlainEnd } from "../../../routing/transaction_blocks.ts";
 import type { BlockDefaults } from "../../handler/ports.ts";
 import { beginsTransaction, maySetTransactionMode } from "../../protocol/effects.ts";
 import { transactionFailed } from "../../protocol/messages.ts";
@@ -22,13 +22,37 @@ import { isCancellation } from "../../protocol/server_frames.ts";
 import { mayEnd } from "../../protocol/transaction_ends.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import type { Portal } from "../../statements/statements.ts";
-import type { SessionContext } from "../context.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Segment } from "../extended/segment.ts";
 import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
+import type { SessionCore } from "../session_core.ts";
 import { BlockLog } from "./block_log.ts";
-import type { Follower } from "./block_replay.ts";
+import type { BlockReplayContext, Follower } from "./block_replay.ts";
 import { expectReplayed, mayFollowReplay, sendReplay, sendRollback } from "./block_replay.ts";
 import { BlockTimers } from "./block_timers.ts";
 import type { BlockUse, Target } from "./block_use.ts";
+import type { LocalParameters } from "./local_parameters.ts";
+
+type TransactionBlockContext = Pick<
+  SessionCore,
+  | "ports"
+  | "router"
+  | "responses"
+  | "transaction"
+  | "names"
+  | "cache"
+  | "primaryLink"
+  | "stateLevel"
+> &
+  BlockReplayContext & {
+    readonly parameters: LocalParameters;
+    readonly nodes: SessionNodes;
+    readonly internalQueries: {
+      onAwaited(): void;
+      row(link: NodeLink, sql: string, protocol: Protocol, onRow: () => void): false;
+    };
+    readonly segment: Segment;
+  };
 
 /** `isReadOnly`: the server has a read-only BEGIN in place of the client's. */
 type Movable = {
@@ -52,7 +76,7 @@ type State =
 const none: State = { name: "none" };
 
 export class TransactionBlock implements BlockLocation {
-  readonly #session: SessionContext;
+  readonly #session: TransactionBlockContext;
   #state = none;
   /** Set while the block is lazy. */
   #timers: BlockTimers | undefined;
@@ -64,7 +88,7 @@ export class TransactionBlock implements BlockLocation {
   #awaitsExecute = false;
   #isReplayPending = false;
 
-  constructor(session: SessionContext) {
+  constructor(session: TransactionBlockContext) {
     this.#session = session;
   }
 

@@ -1,0 +1,141 @@
+/** Passes the events of `Responses` to the parts of the session. */
+
+import type { HandledSession } from "../../handler/request_handler.ts";
+import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
+import type { Executions } from "../dispatch/executions.ts";
+import type { SessionNodes } from "../dispatch/nodes.ts";
+import type { Rejections } from "../dispatch/rejections.ts";
+import type { Extended } from "../extended/extended.ts";
+import type { Segment } from "../extended/segment.ts";
+import type { ConnectionLosses } from "../failover/connection_losses.ts";
+import type { Eviction } from "../failover/eviction.ts";
+import type { NodeChangesContext } from "../failover/node_changes.ts";
+import { followPrimary, inspectBeforeSwitch } from "../failover/node_changes.ts";
+import type { ReadRetryContext } from "../failover/read_retry.ts";
+import { retryOnPrimary } from "../failover/read_retry.ts";
+import type { RetiringNodes } from "../failover/retiring_nodes.ts";
+import type { StatelessRequests } from "../fast_path/stateless_requests.ts";
+import type { SessionCore } from "../session_core.ts";
+import type { CopyIn } from "../simple/copy_in.ts";
+import type { TransactionBlock } from "../transactions/transaction_block.ts";
+import type { ResponseEvents } from "./pending_queue.ts";
+import type { ResponseEffects } from "./response_effects.ts";
+
+type ServerEventsContext = Pick<
+  SessionCore,
+  | "cache"
+  | "ended"
+  | "ports"
+  | "primaryLink"
+  | "responses"
+  | "retryBuffer"
+  | "stream"
+  | "transaction"
+> &
+  NodeChangesContext &
+  ReadRetryContext & {
+    readonly block: TransactionBlock;
+    readonly copyIn: CopyIn;
+    readonly effects: ResponseEffects;
+    readonly eviction: Eviction | undefined;
+    readonly executions: Executions;
+    readonly extended: Extended;
+    readonly isTransparent: boolean;
+    readonly losses: ConnectionLosses;
+    readonly nodes: SessionNodes;
+    readonly rejections: Rejections;
+    readonly retiring: RetiringNodes | undefined;
+    readonly segment: Segment;
+    readonly stateless: StatelessRequests;
+  };
+
+export class ServerEvents implements ResponseEvents {
+  readonly #parts: ServerEventsContext;
+  readonly #session: Pick<HandledSession, "nodeLost" | "onIdle">;
+  readonly effects: ResponseEffects;
+
+  constructor(parts: ServerEventsContext, session: Pick<HandledSession, "nodeLost" | "onIdle">) {
+    this.#parts = parts;
+    this.#session = session;
+    this.effects = parts.effects;
+  }
+
+  get rejectsBlocks(): boolean {
+    return this.#parts.ports.leases?.rejectsBlocks === true;
+  }
+
+  /** No responses are pending, so the waiting message is retried. */
+  onDrained(): void {
+    const parts = this.#parts;
+    const { block, extended, responses } = parts;
+
+    // Discard what was kept for the pending requests.
+    parts.retryBuffer.clear();
+    parts.stateless.onDrained();
+    parts.cache?.onDrained();
+    parts.nodes.onDrained();
+    extended.parses.onDrained();
+    parts.copyIn.onDrained();
+    parts.retiring?.drop();
+    if (parts.ended) return;
+
+    // These steps may send internal messages.
+    const isIdle = parts.stream.waitingType === undefined;
+    parts.eviction?.onDrained();
+    block.onDrained(isIdle);
+    if (responses.empty) parts.rejections.rejectIfCancelled();
+    extended.locations.onDrained();
+    if (isIdle) parts.segment.releaseLocks();
+    followPrimary(parts);
+    if (parts.ended) return;
+    parts.transaction.pendingBoundary = "none";
+    parts.executions.onDrained();
+    if (!responses.empty) return;
+
+    block.setIdle(isIdle);
+    if (isIdle) this.#session.onIdle();
+    else inspectBeforeSwitch(parts, this.#session);
+  }
+
+  onBatchSplit(): void {
+    this.#parts.stateless.onBatchSplit();
+  }
+
+  onStatelessResponse(): void {
+    this.#parts.stateless.onResponse();
+  }
+
+  onInvalidMessage(link: NodeLink): void {
+    const reason = "invalid message length from backend";
+    // The server's state is unknown after an invalid message, so it cannot be emulated.
+    if (link === this.#parts.primaryLink) this.#parts.losses.terminate(link, reason, link.fatal);
+    else this.#session.nodeLost(link, reason);
+  }
+
+  onUnreplicatedCommit(link: NodeLink): void {
+    this.#parts.losses.onUnreplicatedCommit(link);
+  }
+
+  shutdownError(link: NodeLink, frame: Uint8Array): boolean {
+    if (this.#parts.isTransparent) return false;
+    this.#parts.losses.shutdownError(link, frame);
+    return true;
+  }
+
+  mayRetryOn(link: NodeLink): boolean {
+    return (
+      link !== this.#parts.primaryLink ||
+      this.#parts.block.isLazy ||
+      this.#parts.eviction?.expectsErrorOn(link) === true
+    );
+  }
+
+  onRetryableError(link: NodeLink, error: Uint8Array): void {
+    if (this.#parts.eviction?.onError(link, error) !== true)
+      retryOnPrimary(this.#parts, link, error);
+  }
+
+  onCopyIn(pending: PendingResponse): void {
+    if (this.#parts.copyIn.onStarted(pending)) this.#parts.stream.resume();
+  }
+}
