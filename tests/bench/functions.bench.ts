@@ -67,7 +67,7 @@ async function benchRouting(): Promise<void> {
       keep(parser.analysis(`SELECT abalance FROM pgbench_accounts WHERE aid = ${literal++}`)),
     );
     bench("facts from the grammar", () => keep(uncached.analysis(select)));
-    bench("route of a SELECT", () => keep(decideRoute(info, select, "simple", session, view)));
+    bench("route of a SELECT", () => keep(decideRoute(info, select, session, view)));
   });
 }
 

@@ -10,7 +10,6 @@ const reader: Reader = {
   database: "d",
   applicationName: "app",
   lostNodes: new Set(),
-  nodesWithoutSettings: new Set(),
 };
 const rules = rulesOf({ delay_threshold: "100" });
 
@@ -61,8 +60,8 @@ describe("chooseAdaptively", () => {
     ["chooses nothing without a candidate", [{ weight: 0 }, { delay: 101 }], [0, 0]],
   ])("%s", (_, nodes, expected) => expect(shares(nodes)).toEqual(expected));
 
-  test.each(["lostNodes", "nodesWithoutSettings"])("skips the client's %s", (name) => {
-    expect(shares([{}, {}], 12, { ...reader, [name]: new Set([nodeId(1)]) })).toEqual([12, 0]);
+  test("skips a node to which the client has lost its connection", () => {
+    expect(shares([{}, {}], 12, { ...reader, lostNodes: new Set([nodeId(1)]) })).toEqual([12, 0]);
   });
 });
 

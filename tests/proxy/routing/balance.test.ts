@@ -9,7 +9,6 @@ const reader: Reader = {
   database: "d",
   applicationName: "app",
   lostNodes: new Set(),
-  nodesWithoutSettings: new Set(),
 };
 
 /** Chance in the order it is drawn; drawing more is an error. */

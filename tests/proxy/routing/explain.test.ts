@@ -225,15 +225,14 @@ test("lists exactly the lookups and their results", () => {
   ]);
 });
 
-test("BEGIN is shown for each node, including the rewritten form for a standby", () => {
+test("BEGIN is shown for one node", () => {
   const { route, why } = explain({}, "BEGIN ISOLATION LEVEL SERIALIZABLE");
-  if (route.kind !== "nodes") throw new Error(route.kind);
-  expect(route.otherNodesSql).toBe("BEGIN");
-  const target = { node: 1, role: "standby", rewrittenSql: "BEGIN", precedingSql: undefined };
+  expect(route).toMatchObject({ nodes: [0] });
+  const target = { node: 0, role: "primary", precedingSql: undefined };
   expect(routeTable(why, [target]).rows).toEqual([
     [
-      ...["1", "standby", "BEGIN", "both", "transaction_control", "kind of statement", ""],
-      "Transaction control applies to all nodes that the session uses. This node is sent instead: BEGIN",
+      ...["0", "primary", "BEGIN", "both", "transaction_control", "kind of statement", ""],
+      "It goes to the server that has the transaction block.",
     ],
   ]);
 });

@@ -59,7 +59,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
     recordWrittenTables(session, analysis, rules);
     session.onReady(status);
     statementsOf(session).onSqlDone(analysis, [nodeId(0)], view.catalog);
-    recordSuccess(session, analysis, rules, view.catalog, [nodeId(0)]);
+    recordSuccess(session, analysis, rules, view.catalog);
     writes.record("d", takeCommitted(session, analysis, rules, failed));
     if (status === "I") writes.record("d", takeChanged(session));
   }
@@ -67,7 +67,7 @@ function run(session: RoutingSession, steps: readonly Step[]): void {
 
 function why(session: RoutingSession, sql: string): string {
   session.isolation = "read_committed";
-  const route = decideRoute(parser.analysis(sql), sql, "simple", session, view);
+  const route = decideRoute(parser.analysis(sql), sql, session, view);
   return route.kind === "nodes" ? route.why : route.kind;
 }
 
@@ -132,7 +132,7 @@ test("a transaction that had failed commits nothing", () => {
     ["BEGIN", "T"],
     ["DELETE FROM t", "T"],
   ]);
-  mine.failure = "primary";
+  mine.onError(true);
   run(mine, [["COMMIT", "I"]]);
   expect(why(other, "SELECT * FROM t")).toBe("load_balanced");
 });
@@ -163,7 +163,7 @@ test("reads return to the standbys after the TTL", () => {
 test("the cold start period applies to all reads, with or without tables", () => {
   const cold = { ...view, writes: { isCold: true, isStale: () => false } };
   for (const sql of ["SELECT * FROM u", "SELECT 1"]) {
-    const route = decideRoute(parser.analysis(sql), sql, "simple", other, cold);
+    const route = decideRoute(parser.analysis(sql), sql, other, cold);
     expect(route).toMatchObject({ why: "cold_start", nodes: [nodeId(0)] });
   }
 });

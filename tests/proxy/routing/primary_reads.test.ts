@@ -9,7 +9,7 @@ function explain(nodes: Parameters<typeof clusterOf>[0], lost: readonly number[]
   const view = { cluster: clusterOf(nodes), rules } as RoutingView;
   const reader = {
     ...{ user: "u", database: "d", applicationName: "" },
-    ...{ lostNodes: new Set(lost.map(nodeId)), nodesWithoutSettings: new Set<never>() },
+    lostNodes: new Set(lost.map(nodeId)),
   };
   return [primaryReadReason(reader, view), ...unusedStandbys(reader, view)].join(": ");
 }

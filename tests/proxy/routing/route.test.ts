@@ -14,10 +14,12 @@ import {
   recordIsolation,
   recordSuccess,
 } from "../../../proxy/routing/session_routing.ts";
+import { mayTakeSnapshot } from "../../../proxy/routing/snapshot_routing.ts";
 import type { RoutingView } from "../../../proxy/routing/view.ts";
 import { recordWrittenTables } from "../../../proxy/routing/written_tables.ts";
 import { StatementRegistry } from "../../../proxy/session/statements/statement_registry.ts";
 import { Prepared } from "../../../proxy/session/statements/statements.ts";
+import { updateBlock } from "./fake_block.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf, type Settings } from "./rules.ts";
 
 let parser: StatementParser;
@@ -63,7 +65,7 @@ function viewOf(around: Around): RoutingView {
 }
 
 function decide(sql: string, around: Around = {}): Route {
-  return decideRoute(parser.analysis(sql), sql, "simple", session, viewOf(around));
+  return decideRoute(parser.analysis(sql), sql, session, viewOf(around));
 }
 
 function nodesOf(route: Route): NodesRoute {
@@ -80,11 +82,12 @@ function succeed(
   const view = viewOf({ ...around, settings });
   for (const [sql, status] of statements) {
     const analysis = parser.analysis(sql);
-    const route = decideRoute(analysis, sql, "simple", session, view);
+    const route = decideRoute(analysis, sql, session, view);
     recordWrittenTables(session, analysis, view.rules);
+    updateBlock(session, { analysis, node: nodesOf(route).main, status }, view);
     session.onReady(status);
     registry.onSqlDone(analysis, nodesOf(route).nodes, view.catalog);
-    recordSuccess(session, analysis, view.rules, view.catalog, nodesOf(route).nodes);
+    recordSuccess(session, analysis, view.rules, view.catalog);
   }
 }
 
@@ -155,8 +158,8 @@ describe("a route is shared", () => {
     (sql) => {
       const view = viewOf({});
       const analysis = parser.analysis(sql);
-      const first = decideRoute(analysis, sql, "simple", session, view);
-      expect(decideRoute(analysis, sql, "simple", session, view)).toBe(first);
+      const first = decideRoute(analysis, sql, session, view);
+      expect(decideRoute(analysis, sql, session, view)).toBe(first);
     },
   );
 });
@@ -204,9 +207,9 @@ describe("catalog lookups", () => {
     expect(why({})).toBe("load_balanced");
   });
 
-  test("batched settings go to every node with session state", () => {
+  test("batched settings go to the primary", () => {
     const route = decide("SET a.b TO 1; SET c.d TO 2");
-    expect(route).toMatchObject({ nodes: [0, 1], why: "session_setting" });
+    expect(route).toMatchObject({ nodes: [0], why: "session_setting" });
   });
 
   const unsolicited: [sql: string, settings?: Settings][] = [
@@ -349,10 +352,10 @@ describe("writes in a transaction", () => {
   test("a pipelined BEGIN and INSERT count before ReadyForQuery reports them", () => {
     const view = viewOf({});
     for (const sql of ["BEGIN", "INSERT INTO t VALUES (1)"]) {
-      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog, [nodeId(0)]);
+      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog);
     }
     expect(nodesOf(decide("SELECT 1")).why).toBe("wrote_in_transaction");
-    recordSuccess(session, parser.analysis("COMMIT"), view.rules, view.catalog, [nodeId(0)]);
+    recordSuccess(session, parser.analysis("COMMIT"), view.rules, view.catalog);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
 });
@@ -360,37 +363,32 @@ describe("writes in a transaction", () => {
 describe("a failed transaction", () => {
   beforeEach(() => succeed([["BEGIN", "T"]]));
 
-  test("that failed on the standby is rejected here, whether or not the primary failed with it", () => {
-    session.onError("elsewhere", true);
-    expect(decide("INSERT INTO t VALUES (1)")).toEqual({
-      kind: "proxy",
-      why: "failed_transaction",
+  describe.each([
+    ["the primary", "INSERT INTO t VALUES (1)", 0],
+    ["a standby", "SELECT 1", 1],
+  ])("on %s", (_, first, node) => {
+    test.each([
+      ["SELECT 1", "failed_transaction"],
+      ["INSERT INTO t VALUES (1)", "failed_transaction"],
+      ["SET work_mem TO 1", "failed_transaction"],
+      ["selec 1", "failed_transaction"],
+      ["PREPARE TRANSACTION 'x'", "failed_transaction"],
+      ["ROLLBACK", "transaction_control"],
+    ])("gets that server's response to %s", (sql, why) => {
+      succeed([[first, "T"]]);
+      session.onReady("E");
+      session.onError(true);
+      expect(decide(sql)).toMatchObject({ nodes: [node], why });
     });
-    session.onReady("E");
-    session.onError("primary", true);
-    expect(decide("SELECT 1").kind).toBe("proxy");
-    expect(nodesOf(decide("ROLLBACK")).nodes).toEqual([nodeId(0), nodeId(1)]);
-  });
-
-  test.each([
-    ["that failed on the primary", "primary", "SET work_mem TO 1", "simple"],
-    ["whose text PostgreSQL cannot read either", "elsewhere", "selec 1", "simple"],
-    ["that a PREPARE TRANSACTION ends", "elsewhere", "PREPARE TRANSACTION 'x'", "simple"],
-    ["in the extended protocol", "elsewhere", "SELECT 1", "extended"],
-  ] as const)("%s gets the primary's response", (_, where, sql, protocol) => {
-    session.onReady("E");
-    session.onError(where, true);
-    const route = nodesOf(decideRoute(parser.analysis(sql), sql, protocol, session, viewOf({})));
-    expect([route.nodes, route.why]).toEqual([[nodeId(0)], "failed_transaction"]);
   });
 
   test("lets an empty query pass, to the primary", () => {
-    session.onError("elsewhere", true);
+    session.onError(true);
     expect(nodesOf(decide("")).nodes).toEqual([nodeId(0)]);
   });
 
   test("is cleared when it ends", () => {
-    session.onError("elsewhere", true);
+    session.onError(true);
     succeed([["ROLLBACK", "I"]]);
     expect(nodesOf(decide("SELECT 1")).why).toBe("load_balanced");
   });
@@ -485,16 +483,16 @@ describe("a primary-only setting", () => {
     ["is heeded by reads", [[set, "I"]], "set_on_primary"],
     ["by SET among other statements too", [["SET a.b = 'c'; SELECT 1", "I"]], "set_on_primary"],
     [
-      "by SET in a transaction that only the primary has, too",
+      "but not by SET in a transaction, which the standby gets later",
       [
         ["BEGIN; SELECT 1", "T"],
         ["SET search_path = a", "T"],
         ["COMMIT", "I"],
       ],
-      "set_on_primary",
+      "load_balanced",
     ],
     [
-      "where SET LOCAL ends with the transaction",
+      "nor by SET LOCAL, which ends with the transaction",
       [
         ["BEGIN; SELECT 1", "T"],
         ["SET LOCAL search_path = a", "T"],
@@ -544,12 +542,17 @@ describe("a primary-only setting", () => {
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe(why as never);
   });
 
-  test("applies to reads of its transaction where writes do not matter", () => {
+  test("applies to reads of its transaction once the block cannot move", () => {
     const settings = { disable_load_balance_on_write: "off" };
-    succeed([["BEGIN", "T"]], settings);
-    expect(nodesOf(decide("SELECT 1", { settings })).why).toBe("load_balanced");
-    succeed([[local, "T"]], settings);
-    expect(nodesOf(decide("SELECT 1", { settings })).why).toBe("set_on_primary");
+    const whyAfter = (sql: string) => {
+      succeed([[sql, "T"]], settings);
+      return nodesOf(decide("SELECT 1", { settings })).why;
+    };
+    expect(["BEGIN", local, "DELETE FROM t"].map(whyAfter)).toEqual([
+      "load_balanced",
+      "load_balanced",
+      "set_on_primary",
+    ]);
   });
 
   test("applies to EXECUTE", () => {
@@ -570,7 +573,7 @@ describe("session state created by functions", () => {
     const analysis = parser.analysis(sql);
     recordWrittenTables(session, analysis, view(settings).rules);
     session.onReady(status);
-    recordSuccess(session, analysis, view(settings).rules, catalog, [nodeId(0)]);
+    recordSuccess(session, analysis, view(settings).rules, catalog);
   };
   const why = (sql: string, settings: Settings = {}) =>
     nodesOf(decide(sql, { catalog, settings })).why;
@@ -618,7 +621,7 @@ describe("session state created by functions", () => {
   test("is looked up with the next read if unknown", () => {
     const unknown = { ...catalog, function: () => undefined };
     const analysis = parser.analysis("CALL set_tenant('a')");
-    recordSuccess(session, analysis, view().rules, unknown, [nodeId(0)]);
+    recordSuccess(session, analysis, view().rules, unknown);
     const route = decide("SELECT * FROM t", { catalog: unknown });
     expect(route).toMatchObject({ kind: "lookup", lookups: [{ kind: "function" }] });
     expect(why("SELECT * FROM t")).toBe("set_on_primary");
@@ -632,8 +635,8 @@ describe("a client pool's reset query", () => {
     "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES;",
     "SET DateStyle=ISO; SET client_min_messages=notice; SELECT set_config('bytea_output','hex',false) FROM pg_show_all_settings() WHERE name = 'bytea_output'; SET client_encoding='UTF8';",
   ];
-  test.each(texts)("goes to every node, and reads are balanced after it: %s", (sql) => {
-    expect(decide(sql)).toMatchObject({ nodes: [0, 1], why: "session_setting" });
+  test.each(texts)("goes to the primary, and reads are balanced after it: %s", (sql) => {
+    expect(decide(sql)).toMatchObject({ nodes: [0], why: "session_setting" });
     succeed([[sql, "I"]]);
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
   });
@@ -645,7 +648,7 @@ describe("a client pool's reset query", () => {
       ["SELECT set_config('a.b', 'c', false)", "T"],
     ]);
     const sql = "ROLLBACK;\nSELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
-    expect(decide(sql)).toMatchObject({ nodes: [0, 1], why: "session_setting" });
+    expect(decide(sql)).toMatchObject({ nodes: [0], why: "session_setting" });
     succeed([[sql, "I"]]);
     expect(nodesOf(decide("SELECT * FROM t")).why).toBe("load_balanced");
   });
@@ -714,7 +717,9 @@ describe("a transaction with one snapshot", () => {
       expect(decide("EXECUTE p", { settings })).toMatchObject({ kind: "lookup" });
       recordIsolation(session, "repeatable read");
     }
-    expect(why("SELECT * FROM t")).toBe("one_snapshot");
+    expect(why("SELECT * FROM t")).toBe(
+      session.hasLocalSettings ? "set_on_primary" : "one_snapshot",
+    );
     expect(nodes("EXECUTE p")).toEqual([nodeId(0)]);
     succeed([["COMMIT AND CHAIN", "T"]], settings);
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
@@ -724,16 +729,15 @@ describe("a transaction with one snapshot", () => {
     const readOnly = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY";
     succeed([[readOnly, "T"]], settings);
     expect(why("SHOW work_mem")).toBe("load_balanced");
-    expect(nodes("SELECT * FROM t")).toEqual([nodeId(1)]);
-    for (const sql of ["TABLE pg_class", "EXPLAIN TABLE t", "DECLARE c CURSOR FOR TABLE t"]) {
+    succeed([["SELECT * FROM t", "T"]], settings, { catalog });
+    for (const sql of [
+      "TABLE t",
+      "TABLE pg_class",
+      "EXPLAIN TABLE t",
+      "DECLARE c CURSOR FOR TABLE t",
+    ]) {
       expect(nodes(sql)).toEqual([nodeId(1)]);
     }
-    // PostgreSQL refuses the first of these after a query, of which the session tells the primary.
-    expect(nodes("SET TRANSACTION READ WRITE")).toEqual([nodeId(0)]);
-    expect(nodes("SET default_transaction_isolation = serializable")).toEqual([nodeId(0)]);
-    // It tells nothing of data, and is not known to the standby.
-    expect(nodes("SELECT pg_advisory_lock(1)")).toEqual([nodeId(0)]);
-    expect(nodes("SELECT pg_is_in_recovery()")).toEqual([nodeId(0)]);
 
     succeed(
       [
@@ -743,20 +747,20 @@ describe("a transaction with one snapshot", () => {
       settings,
     );
     expect(why("TABLE pg_class")).toBe("system_catalog");
+    succeed([["TABLE pg_class", "T"]], settings);
     expect(why("SELECT * FROM t")).toBe("one_snapshot");
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
   });
 
-  test.each(["", "SET CONSTRAINTS ALL DEFERRED", "SET TRANSACTION READ WRITE", "SHOW work_mem"])(
-    "has none yet after %j, so that its isolation level can still change",
-    (sql) => {
-      succeed([["BEGIN", "T"]], settings);
-      nodes(sql);
-      expect(session.snapshotNode).toBeUndefined();
-      nodes("SELECT * FROM t");
-      expect(session.snapshotNode).toBe(nodeId(1));
-    },
-  );
+  test.each([
+    ["", false],
+    ["SET CONSTRAINTS ALL DEFERRED", false],
+    ["SET TRANSACTION READ WRITE", false],
+    ["SHOW work_mem", false],
+    ["SELECT * FROM t", true],
+  ])("%j takes the snapshot: %p", (sql, expected) => {
+    expect(mayTakeSnapshot(parser.analysis(sql))).toBe(expected);
+  });
 
   test("is read-only if the server reports so", () => {
     for (const [response, why] of [
@@ -778,6 +782,61 @@ describe("a transaction with one snapshot", () => {
     succeed([["SET TRANSACTION SNAPSHOT 'x'", "T"]], settings);
     recordIsolation(session, "repeatable read");
     expect(nodes("SELECT * FROM t")).toEqual([nodeId(0)]);
+  });
+});
+
+describe("a read-only block that is fixed to a standby", () => {
+  const catalog = catalogOf({ volatile: ["f_vol"], unlogged: ["tunlog"] });
+
+  function outcome(sql: string, around: Around = {}): string {
+    const route = decide(sql, { catalog, ...around });
+    if (route.kind === "nodes") return route.main === nodeId(0) ? "primary" : "standby";
+    return route.kind === "lookup" && route.rejection ? "rejected" : route.kind;
+  }
+
+  function begin(level: string): void {
+    succeed([[`BEGIN ISOLATION LEVEL ${level} READ ONLY`, "T"]]);
+    session.block = { node: nodeId(1), isMovable: false, isLazy: false };
+  }
+
+  test.each([
+    // The statement, and its outcome at REPEATABLE READ and at READ COMMITTED.
+    ["SELECT * FROM t", "standby", "standby"],
+    ["SELECT * FROM pg_class", "standby", "standby"],
+    ["SELECT now()", "standby", "standby"],
+    ["SELECT * FROM tunlog", "standby", "primary"],
+    ["SELECT f_vol()", "standby", "rejected"],
+    ["INSERT INTO t VALUES (1)", "standby", "standby"],
+    ["SET LOCAL work_mem = 64", "standby", "standby"],
+    ["SELECT set_config('a.b', 'c', true)", "standby", "standby"],
+    ["SET TRANSACTION READ WRITE", "standby", "standby"],
+    ["COMMIT", "standby", "standby"],
+    ["SELECT pg_advisory_lock(1)", "primary", "primary"],
+    ["SELECT pg_is_in_recovery()", "primary", "primary"],
+    ["SELECT pg_advisory_lock(n) FROM t", "rejected", "rejected"],
+    ["SELECT pg_advisory_xact_lock(1)", "rejected", "rejected"],
+    ["SELECT pg_notify('c', '')", "rejected", "rejected"],
+    ["LISTEN c", "rejected", "rejected"],
+    ["SET work_mem = 64", "rejected", "rejected"],
+    ["SELECT set_config('a.b', 'c', false)", "rejected", "rejected"],
+    ["DISCARD TEMP", "rejected", "rejected"],
+  ])("%s: %s, %s", (sql, repeatableRead, readCommitted) => {
+    const outcomes = ["REPEATABLE READ", "READ COMMITTED"].map((level) => {
+      begin(level);
+      const found = outcome(sql);
+      succeed([["ROLLBACK", "I"]]);
+      return found;
+    });
+    expect(outcomes).toEqual([repeatableRead, readCommitted]);
+  });
+
+  test("reads on the primary while the standby lags, unless the read depends on the block", () => {
+    const lagging: Around = { freshness: { of: () => "stale" } };
+    begin("READ COMMITTED");
+    expect(outcome("SELECT * FROM t", lagging)).toBe("primary");
+    expect(outcome("SELECT now() FROM t", lagging)).toBe("rejected");
+    succeed([["SET LOCAL search_path = a", "T"]]);
+    expect(outcome("SELECT * FROM t", lagging)).toBe("rejected");
   });
 });
 
@@ -868,11 +927,11 @@ describe("statements created by PREPARE", () => {
         { nodes: [nodeId(1)] },
       ],
       [
-        "that are on both for a reason go to both",
+        "that are on both nodes and do not read run on the primary",
         [0, 1],
         false,
         false,
-        { nodes: [0, 1].map(nodeId) },
+        { nodes: [nodeId(0)] },
       ],
       [
         "are made again on the primary when a write came first",
@@ -895,9 +954,12 @@ describe("statements created by PREPARE", () => {
       expect(decide("EXECUTE p")).toMatchObject(expected);
     });
 
-    test("are deallocated wherever they are", () => {
-      parsedOn([0, 1]);
-      expect(nodesOf(decide("DEALLOCATE p")).nodes).toEqual([0, 1].map(nodeId));
+    test.each([
+      [[1], 1],
+      [[0, 1], 0],
+    ])("on nodes %j are deallocated on node %d", (nodes, node) => {
+      parsedOn(nodes);
+      expect(decide("DEALLOCATE p")).toMatchObject({ nodes: [node] });
     });
   });
 
@@ -935,14 +997,9 @@ describe("the load-balance node", () => {
     expect(nodesOf(decide("SELECT 1", { cluster })).nodes).toEqual([nodeId(0)]);
   });
 
-  test("the primary's response is used even if its node id is higher", () => {
+  test("does not get a BEGIN, even if its node id is lower than the primary's", () => {
     const cluster = clusterOf([{ weight: 1 }, { weight: 0 }], { primary: nodeId(1) });
-    const route = nodesOf(decide("BEGIN READ WRITE", { cluster }));
-    expect([route.nodes, route.main, route.otherNodesSql]).toEqual([
-      [nodeId(0), nodeId(1)],
-      nodeId(1),
-      "BEGIN",
-    ]);
+    expect(decide("BEGIN READ WRITE", { cluster })).toMatchObject({ nodes: [1] });
   });
 
   test("with every node down a statement goes to node 0, whose connection reports the error", () => {
@@ -987,21 +1044,13 @@ describe("a read whose standby lags", () => {
     expect(read({ freshness: shownBy(2), ...around })).toEqual([nodeId(0), "not_replayed"]);
   });
 
-  test("goes to the primary in a transaction that has not begun elsewhere", () => {
+  test.each([
+    ["BEGIN", "T"],
+    ["SET search_path = a", "I"],
+  ] as const)("goes to a caught-up standby after %s too", (sql, status) => {
     const around = { cluster: standbys, random: () => 0, freshness: shownBy(2) };
-    succeed([["BEGIN", "T"]], {}, around);
-    expect(read(around)).toEqual([nodeId(0), "not_replayed"]);
-    const settings = { statement_level_load_balance: "on" };
-    expect(read({ ...around, settings })).toEqual([nodeId(2), "other_standby"]);
-  });
-
-  test("finds the session's settings wherever it goes", () => {
-    const around = { cluster: standbys, random: () => 0, freshness: shownBy(2) };
-    expect(nodesOf(decide("SET search_path = a", around)).nodes).toEqual([0, 1, 2, 3].map(nodeId));
-    succeed([["SET search_path = a", "I"]], {}, around);
+    succeed([[sql, status]], {}, around);
     expect(read(around)).toEqual([nodeId(2), "other_standby"]);
-    session.nodesWithoutSettings = new Set([nodeId(2)]);
-    expect(read(around)).toEqual([nodeId(0), "not_replayed"]);
   });
 });
 
@@ -1041,7 +1090,7 @@ describe("in replication modes", () => {
     const view = viewOf(around);
     for (const sql of ["BEGIN", "SELECT pg_relation_size('t')"]) {
       session.onReady("T");
-      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog, [nodeId(1)]);
+      recordSuccess(session, parser.analysis(sql), view.rules, view.catalog);
     }
     expect(nodesOf(decide("SELECT 1", around)).why).toBe("load_balanced");
   });

@@ -4,7 +4,7 @@
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import { type ClusterState, type NodeId, nodeId } from "../../../core/base/state.ts";
+import { type ClusteringMode, type ClusterState, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
@@ -20,12 +20,14 @@ import { StatementRegistry } from "../../../proxy/session/statements/statement_r
 import {
   caseGroups,
   expectedNodes,
+  isReplicated,
   type RoutingCase,
   titleOfCase,
   titleOfGroup,
   weightsOf,
   withOurDifferences,
 } from "./case_table.ts";
+import { updateBlock } from "./fake_block.ts";
 import { catalogOf, clusterOf, nothingWritten, rulesOf } from "./rules.ts";
 
 const volatileFunctions = [
@@ -45,7 +47,6 @@ class SimulatedSession {
   readonly session: RoutingSession;
   readonly view: RoutingView;
   readonly #temporary = new Set<string>();
-  readonly #status: TransactionStatus[] = ["I", "I", "I"];
   readonly #statements = new StatementRegistry();
   #serializable = false;
 
@@ -77,39 +78,38 @@ class SimulatedSession {
     };
   }
 
-  decide(sql: string, protocol: "simple" | "extended"): Route {
+  decide(sql: string): Route {
     const analysis = parser.analysis(sql);
-    const route = decideRoute(analysis, sql, protocol, this.session, this.view);
+    const route = decideRoute(analysis, sql, this.session, this.view);
     if (route.kind !== "lookup") return route;
     expect(route.lookups).toEqual([{ kind: "isolation" }]);
     recordIsolation(this.session, this.#serializable ? "serializable" : "read committed");
-    return decideRoute(analysis, sql, protocol, this.session, this.view);
+    return decideRoute(analysis, sql, this.session, this.view);
   }
 
   run(sql: string): void {
     const { session, view } = this;
-    const route = this.decide(sql, "simple");
+    const route = this.decide(sql);
     if (route.kind !== "nodes") return;
     const analysis = parser.analysis(sql);
     recordWrittenTables(session, analysis, view.rules);
     if (sql.includes("1/0")) {
-      // Where one node's transaction has failed the session makes the others' fail.
-      for (const [node, status] of this.#status.entries()) {
-        if (status === "T") this.#status[node] = "E";
+      const inTransaction = session.status !== "I";
+      if (inTransaction) {
+        updateBlock(session, { analysis, node: route.main, status: "E" }, view);
+        session.onReady("E");
       }
-      session.onReady(this.#status[0] ?? "I");
-      const where = route.nodes.includes(nodeId(0)) ? "primary" : "elsewhere";
-      session.onError(where, this.#status.includes("E"));
+      session.onError(inTransaction);
       return;
     }
-    for (const node of route.nodes)
-      this.#status[node] = this.#after(sql, this.#status[node] ?? "I");
+    const status = this.#after(sql, session.status);
+    updateBlock(session, { analysis, node: route.main, status }, view);
     if (/^CREATE TEMP TABLE (\w+)/.test(sql)) this.#temporary.add(sql.split(/[ (]/)[3] ?? "");
     if (/^ROLLBACK$/.test(sql)) this.#temporary.clear();
     this.#serializable = /SERIALIZABLE/.test(sql) && /^(?:BEGIN|SET TRANSACTION)/.test(sql);
-    session.onReady(this.#status[0] ?? "I");
+    session.onReady(status);
     this.#statements.onSqlDone(analysis, route.nodes, view.catalog);
-    recordSuccess(session, analysis, view.rules, view.catalog, route.nodes);
+    recordSuccess(session, analysis, view.rules, view.catalog);
   }
 
   #after(sql: string, before: TransactionStatus): TransactionStatus {
@@ -120,6 +120,19 @@ class SimulatedSession {
   }
 }
 
+/** These statements run in a block that has failed on the standby. */
+const inStandbyBlock = new Set(["A252", "A253", "A254", "A255", "A258"]);
+
+/**
+ * When PostgreSQL replicates, each statement goes to one node. Pgpool-II sends settings and
+ * transaction control to several, and rejects the statements of a failed block itself.
+ */
+function onOneNode(row: RoutingCase, mode: ClusteringMode): RoutingCase {
+  if (isReplicated(mode)) return row;
+  if (inStandbyBlock.has(row.id)) return { ...row, expected: "load-balanced" };
+  return expectedNodes(row, mode).length > 1 ? { ...row, expected: "primary" } : row;
+}
+
 for (const group of caseGroups) {
   const { mode, settings, cases } = group;
   describe(titleOfGroup(group), () => {
@@ -128,30 +141,18 @@ for (const group of caseGroups) {
       weightsOf(mode).map((weight) => ({ weight })),
       { mode, primary: hasPrimary ? nodeId(0) : undefined },
     );
-    for (const row of cases.map(withOurDifferences)) {
+    for (const row of cases.map((each) => onOneNode(withOurDifferences(each), mode))) {
       test(titleOfCase(row), () => {
         const walk = new SimulatedSession(cluster, settings, row);
         for (const sql of row.before ?? []) walk.run(sql);
-        const route = walk.decide(row.sql, row.protocol ?? "simple");
+        const route = walk.decide(row.sql);
         if (row.expected === "answered-by-proxy") {
           expect(route.kind).toBe("proxy");
           return;
         }
-        expect(route).toMatchObject({ kind: "nodes", otherNodesSql: row.otherNodesSql });
-        if (route.kind !== "nodes") throw new Error("no nodes");
-        const nodes = commitTargets(row.sql, walk.session, route.nodes);
-        expect(nodes).toEqual(expectedNodes(row, mode).map(nodeId));
+        if (route.kind !== "nodes") throw new Error(`decided ${route.kind}`);
+        expect(route.nodes).toEqual(expectedNodes(row, mode).map(nodeId));
       });
     }
   });
-}
-
-/** The session leaves out nodes that have no transaction to end. */
-function commitTargets(
-  sql: string,
-  session: RoutingSession,
-  nodes: readonly NodeId[],
-): readonly NodeId[] {
-  const standbyIdle = session.status === "I" || session.begunOn === "primary";
-  return sql === "COMMIT" && standbyIdle ? nodes.slice(0, 1) : nodes;
 }
