@@ -6,10 +6,7 @@ import { parse, query, runs, type Script, sync } from "./model/model_scripts.ts"
 
 const extended = (sql: string): Script => [parse("", sql), ...runs("")];
 
-/**
- * The first Parse goes to both nodes, and the second one fails. The COMMIT waits for all answers, so the primary
- * alone gets the Sync.
- */
+/** The second Parse fails, so the server skips the COMMIT. */
 const failedSegment = [
   parse("", "BEGIN"),
   parse("", "SELECT n FROM missing"),
@@ -24,7 +21,7 @@ test.each([
   ["a BEGIN", extended("BEGIN")],
   ["a simple BEGIN", [query("BEGIN")]],
   ["ROLLBACK AND CHAIN", extended("ROLLBACK AND CHAIN")],
-])("the standby stays when a failed segment is followed by %s", (_, next) => {
+])("no connection is dropped when a failed segment is followed by %s", (_, next) => {
   const begun = ["BEGIN", "INSERT INTO t VALUES (1)", "SAVEPOINT a"].map(query);
   const rest = ["ROLLBACK AND CHAIN", "SELECT n FROM t", "COMMIT"].map(query);
   check(
@@ -35,7 +32,7 @@ test.each([
   );
 });
 
-test("the standby stays when a BEGIN follows a COMMIT that the primary has skipped", () => {
+test("no connection is dropped when a BEGIN follows a COMMIT that the primary has skipped", () => {
   const failing = [parse("s1", "UPDATE busy SET n = 1"), ...runs("s1").slice(0, 2)];
   const turns = [
     [

@@ -31,7 +31,7 @@ describe.each([false, true])("with shared connections: %p", (shares) => {
     ).toString();
   }
 
-  /** The primary has run all of `pipeline`, and is lost when it has answered so many messages. The standby answers later. */
+  /** The primary has run all of `pipeline`, and is lost when it has answered so many messages. */
   function receivedOf(pipeline: readonly string[], responses: number, nodes: number): string {
     const received: Uint8Array[] = [];
     const fixture = new Fixture({

@@ -125,7 +125,7 @@ test("a connection closed after a response does not affect the next statement", 
   expect(Buffer.from(fixture.seen.subarray(from)).toString("latin1")).toContain("C22012");
 });
 
-test("a statement with parameters and no columns is described while a transaction has failed on another node", () => {
+test("a statement with parameters and no columns is described in a block that has failed on a standby", () => {
   const send = talk(new Fixture({ nodes: 2, statements: remembering(), shares: true }));
   const received = send('P "s" INSERT INTO t VALUES ($1)', 'D S "s"', "S");
   const description = received.slice(received.indexOf("t\0"), received.indexOf("Z"));
@@ -181,7 +181,7 @@ test("a statement is shared after a query string that may have prepared others",
   expect(sent.join("")).toMatch(/P\0\0\0.pgpool_\d+\0SELECT 1/);
 });
 
-test("a statement from PREPARE without columns is described while a transaction has failed on another node", () => {
+test("a statement from PREPARE without columns is described in a block that has failed on a standby", () => {
   const send = talk(new Fixture({ nodes: 2, statements, shares: true }));
   send("Q PREPARE s AS INSERT INTO t VALUES ($1)");
   const description = send('D S "s"', "S").slice(0, -6);

@@ -75,7 +75,7 @@ test.each([
       `${run("SET LOCAL work_mem = '1'")} | ${run(failing)} | ${run("COMMIT")} | S`,
     ],
   ],
-])("a write that fails undoes %s on the standby too", (_, steps) => {
+])("a write that fails undoes %s for later reads", (_, steps) => {
   expect(runScenario(steps)).toBe("same");
 });
 
@@ -115,9 +115,9 @@ test.each([
   expect(runScenario(steps)).toBe("same");
 });
 
-test("reads stay on the primary after a SET in a segment whose transaction the standby has left", () => {
+test("a read sees a SET that follows the COMMIT of a failed block in one segment", () => {
   const fixture = new Fixture({ nodes: 2 });
-  // The primary refuses the name and skips the COMMIT, which the standby runs.
+  // The primary rejects the duplicate name and skips the COMMIT.
   const commit = 'P s COMMIT | B "" s | E "" | S';
   const steps = [commit, "Q BEGIN", "Q INSERT INTO t VALUES (1)", commit];
   for (const step of [...steps, `${run("COMMIT")} | ${run(set)} | S`, "Q SHOW application_name"])
@@ -223,7 +223,7 @@ test.each([
     "the COMMIT of a SET",
     [returning, "Q BEGIN", `Q ${set}`, null, refusal, `D S s | ${run("COMMIT")} | S`],
   ],
-])("the standby does not keep %s when the primary refuses a Describe", (_, steps) => {
+])("no read sees %s when the primary rejects a Describe", (_, steps) => {
   expect(runScenario(steps)).toBe("same");
 });
 
@@ -299,7 +299,7 @@ test.each([
   [run("BEGIN"), "COMMIT; BEGIN", "ROLLBACK"],
   [`Q BEGIN | ${run("COMMIT")}`, "ROLLBACK; BEGIN", "COMMIT"],
 ])(
-  "after %s, a Query %j in the open segment of a SET ends the transaction on the standby too",
+  "after %s, a Query %j in the open segment of a SET leaves reads with the settings of the primary",
   (begin, text, end) => {
     const steps = [begin, run(set), `Q ${text}`, "Q SELECT 1", `Q ${end}`];
     const fixture = new Fixture({ nodes: 2 });
@@ -386,5 +386,5 @@ test("a session that has rolled back a SET does not continue writing to a former
   fixture.promote(fixture.nodes[2] as FixtureNode);
   fixture.send(query("INSERT INTO t VALUES (1)"));
   expect(fixture.session.currentLinks()[0]?.busy).toBe(false);
-  expect(fixture.session.primaryLink.id).toBe(2);
+  expect<number>(fixture.session.primaryLink.id).toBe(2);
 });

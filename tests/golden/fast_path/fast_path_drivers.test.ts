@@ -100,7 +100,7 @@ function expectSame(given: SetUp, later: readonly Step[]) {
 }
 
 test.each(setUps)("each request uses the fast path: %j", (setUp) => {
-  // A block that uses both nodes continues on the general path.
+  // A block that moves to the primary continues on the general path.
   const usesBoth = ([begin, ...rest]: readonly string[]) =>
     begin === "BEGIN" &&
     (rest[0] === read ? rest.includes(write) : setUp.settings !== undefined && rest[0] !== nextval);

@@ -6,7 +6,7 @@ import { expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { nodeId } from "../../../core/base/state.ts";
 import { casesForRow } from "../../runs.ts";
-import { concat, Fixture, type FixtureNode } from "../fixture.ts";
+import { concat, Fixture } from "../fixture.ts";
 import { numRuns, seed, timeoutMs } from "../model/model_runner.ts";
 import { bind, describeOf, execute, parse, query, sync } from "../model/model_scripts.ts";
 import {
