@@ -15,7 +15,7 @@ const LAYERS: Record<string, string> = {
   proxy: `util transport/* parser stats server/* auth/* failover/* routing/* catalog/* query_cache
     session/protocol session/statements session/router session/query_cache session/handler
     session/forwarding/* session/native/* session
-    transactions pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,
+    pool pool/slots auto_prepare isolation/* pool/shared/* client/* engine workers`,
   pcp: `. http http/page`,
   watchdog: `protocol election lifecheck network host etcd .`,
   cmd: `cli server/process server/auth server/upgrade server/watchdog server

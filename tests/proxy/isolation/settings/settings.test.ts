@@ -263,16 +263,11 @@ test.each([
   ["RESET ALL; DELETE FROM t", undefined],
 ])("the settings restored after %s", (sql, restoring) => {
   const startup = { role: "r", search_path: 'A,"B"""', timezone: "UTC" };
-  expect(restorationOf(sql, startup)?.onPrimary.join("; ")).toBe(restoring);
-});
-
-test("a standby is not given serializable as its default after a RESET", () => {
-  const restoration = restorationOf("RESET ALL", { default_transaction_isolation: "serializable" });
-  expect(restoration?.onStandbys).toEqual([`SET "default_transaction_isolation" TO DEFAULT`]);
+  expect(restorationOf(sql, startup)?.statements.join("; ")).toBe(restoring);
 });
 
 test("a setting that needs privileges is set again only when the role is reset too", () => {
-  const follows = (sql: string) => restorationOf(sql, { log_statement: "all" })?.onPrimary;
+  const follows = (sql: string) => restorationOf(sql, { log_statement: "all" })?.statements;
   expect(follows("RESET ALL")).toBeUndefined();
   expect(follows("DISCARD ALL")).toEqual([`SET "log_statement" TO E'all'`]);
 });

@@ -15,7 +15,6 @@ function statement(serial: number): Prepared {
     sql: "SELECT 1",
     analysis: {} as StatementAnalysis,
     message: new Uint8Array(),
-    standbyMessage: undefined,
     serial,
     segment: 0,
     links: [],

@@ -64,12 +64,7 @@ test.each([0, 1])(
  * Runs a statement on both nodes, of which only `changedOn` keeps a setting. The inspection of `first`
  * ends first, and the client then acquires that connection again.
  */
-async function inspectBoth(
-  first: NodeId,
-  changedOn: NodeId,
-  sql?: string,
-  before?: (fixture: LeaseFixture) => void,
-) {
+async function inspectBoth(first: NodeId, changedOn: NodeId, sql?: string) {
   const responses = both.map(() => Promise.withResolvers<void>());
   const fixture = new LeaseFixture({
     async script(node) {
@@ -78,7 +73,6 @@ async function inspectBoth(
     },
   });
   const lease = both.map((node) => fixture.run(node, sql))[first] as Lease;
-  before?.(fixture);
   fixture.leases.onResponse();
   responses[first]?.resolve();
   await fixture.cleanups[first];
@@ -96,19 +90,6 @@ test.each(both)(
   "a setting made only on the primary reaches the next connection (node %d first)",
   async (first) => {
     expect(await inspectBoth(first, primary)).toEqual({ ofClient: changed, ofConnection: changed });
-  },
-);
-
-test.each(both)(
-  "all connections are kept until the primary can be inspected (node %d first)",
-  async (first) => {
-    const { ofClient } = await inspectBoth(first, primary, undefined, ({ leases, links }) => {
-      links[primary]?.joinSegment();
-      leases.onResponse();
-      expect(both.map((node) => leases.leaseOf(node)?.isCleaning)).toEqual([false, false]);
-      links[primary]?.leaveSegment();
-    });
-    expect(ofClient).toEqual(changed);
   },
 );
 

@@ -10,19 +10,16 @@ const quiet: ResponseEvents = {
     onComplete() {},
     failed: () => true,
     onInternalError: () => "none",
-    hasDivergedSettings: () => false,
-    leavesNoState: () => false,
     onUnsolicitedError: () => false,
     onFatal() {},
     parameterStatus: () => false,
     onNotification() {},
   },
   rejectsBlocks: false,
-  failedBeginStatus: undefined,
-  diverged() {},
   onInvalidMessage() {},
   onUnreplicatedCommit: () => false,
   shutdownError: () => false,
+  mayRetryOn: () => false,
   onRetryableError() {},
   onDrained() {},
   onCopyIn() {},
@@ -54,7 +51,7 @@ test("an internal message is never inserted inside a server message", () => {
   const row = Buffer.from("440000000b00010000000141", "hex");
   const done = Buffer.concat([Buffer.from("C\0\0\0\rSELECT 1\0"), Buffer.from("Z\0\0\0\x05I")]);
 
-  replies.expect("Query", link, [link], undefined);
+  replies.expect("Query", link, undefined);
   replies.sendAsync(notice);
   replies.receive(link, new Uint8Array(row.subarray(0, 8)));
   expect(replies.midMessage).toBe(true);
