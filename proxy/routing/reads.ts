@@ -92,7 +92,7 @@ function primaryReasonFromSession(
   if (session.protocolMajor < 3) return "old_protocol";
   if (analysis.readsSessionState) return "asks_session";
   if (analysis.needsPrimary) return "primary_only";
-  if (session.setOnPrimary !== "nothing") return "set_on_primary";
+  if (session.setOnPrimary !== "nothing" || session.hasPendingSettings) return "set_on_primary";
   if (functionEffects(session, view.catalog) === "settings") return "set_on_primary";
   // A pooled standby connection does not get a SERIALIZABLE default from the startup packet.
   const hasCharacteristics =

@@ -10,6 +10,7 @@ import {
 } from "../../../../core/sql/analysis/setting_statements.ts";
 import type { StatementAnalysis } from "../../../../core/sql/analysis/statement_analysis.ts";
 import { discardsAll } from "../../../../core/sql/syntax/statement.ts";
+import { isSetTransaction } from "../../../routing/local_settings.ts";
 import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
@@ -110,12 +111,13 @@ export class NodeSettings {
 
   onSuccess(analysis: StatementAnalysis): void {
     const { router } = this.#session;
-    const { statement, settingStatements } = analysis;
+    const { statement, settingChanges, settingStatements } = analysis;
     if (statement.kind === "discard" && statement.target === "plans") this.#planDiscards++;
     else if (discardsAll(statement)) this.#hasDiscarded = true;
     else if (settingStatements.length === 0 && this.#log === undefined) return;
-    if (settingStatements.length > 0 || statement.kind === "discard")
-      router.setPendingSettings(true);
+    const isForSession =
+      settingChanges.some(({ isLocal }) => !isLocal) && !isSetTransaction(analysis);
+    if (isForSession || statement.kind === "discard") router.setPendingSettings(true);
     this.#log ??= new SettingLog();
     this.#log.onSuccess(analysis, router.transaction.status !== "I", router.encoding);
   }
