@@ -130,12 +130,18 @@ export function explainRoute(
   return {
     class: classOf(analysis),
     allowedTarget:
-      route.kind === "proxy" && why !== "failed_transaction" ? "pgpool" : analysis.destination,
+      route.kind === "proxy" && why !== "failed_transaction" ? "pgpool" : targetOf(analysis, view),
     why,
     rule: route.kind === "nodes" ? ruleOf(route, context) : proxyRule(route.why),
     lookedUp: [...lookups.found, ...listMatches(why, context)],
   };
 }
+
+/** When PostgreSQL replicates, only a transaction block takes such a statement to a standby. */
+const targetOf = ({ destination, onlySettings }: StatementAnalysis, { rules }: RoutingView) => {
+  if (destination !== "both" || rules.replicates) return destination;
+  return onlySettings ? "primary" : "either";
+};
 
 type ExplainContext = {
   readonly analysis: StatementAnalysis;

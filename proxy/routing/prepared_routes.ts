@@ -145,7 +145,8 @@ function mustMove(
   if (!rules.loadBalance) return false;
   if (nodes.some((id) => isLagging(cluster, rules, id))) return true;
   if (session.status !== "I" && readsOnPrimary(session, catalog)) return true;
-  if (session.setOnPrimary !== "nothing" || session.hasLocalSettings) return true;
+  if (session.setOnPrimary !== "nothing" || session.hasLocalSettings || session.hasPendingSettings)
+    return true;
   if (functionEffects(session, catalog) === "settings" || mayHoldLock(session, catalog))
     return true;
   if (session.writing && rules.onWrite === "always") return true;

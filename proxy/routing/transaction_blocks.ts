@@ -44,7 +44,9 @@ export function routeInMovableBlock(
   const { node } = session.block;
   const reason = analysis.statement.kind === "select" ? "session_setting" : analysis.reason;
   if (isPlainEnd(analysis)) return rules.routes.one(node ?? primaryOf(cluster), reason);
-  const isWorthLookup = node !== primaryOf(cluster) || exemptsLocalSettings(session, rules);
+  // Otherwise the setting keeps the block on the primary, at any level.
+  const isWorthLookup =
+    (node ?? primaryOf(cluster)) !== primaryOf(cluster) || exemptsLocalSettings(session, rules);
   if (session.isolation === "unknown" && isWorthLookup && onlySetsLocally(analysis))
     return { kind: "lookup", lookups: isolationLookup };
   if (!isReplayable(analysis, session)) return undefined;

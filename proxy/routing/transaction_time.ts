@@ -1,7 +1,6 @@
 /**
- * Each server starts a transaction block at its own time, so only one of them may evaluate now().
- * That is the primary, whose writes can use the time in defaults and triggers. A block that can take
- * its snapshot on a standby runs all its queries on one server anyway.
+ * now() changes when a block moves, so a query that uses it fixes the block to the primary, whose
+ * writes can use the time in defaults and triggers. A block with its snapshot on a standby never moves.
  */
 import type { StatementAnalysis } from "../../core/sql/analysis/analyze.ts";
 import type { CatalogLookups } from "./catalog_lookups.ts";

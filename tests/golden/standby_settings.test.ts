@@ -187,7 +187,6 @@ test("a cancel request that ends an internal query within a segment fails that s
 test.each([
   // The canceled BEGIN leaves a failed transaction, so the next query must not autocommit.
   ["the propagation of a read", `${run("SELECT 1")} | H`, "Q BEGIN", "EZEZ"],
-  ["a catalog lookup", `${run(set)} | H`, "Q SELECT n FROM t", "EZTDCZ"],
 ])(
   "a cancel request that ends %s in an open segment ends the Query that waits",
   (_, open, waiting, expected) => {

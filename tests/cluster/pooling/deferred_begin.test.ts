@@ -148,6 +148,7 @@ test("only statements actually sent are reported for a server", async () => {
     pgpool.log().match(/DB node id: \d backend pid: .* statement: (BEGIN|COMMIT)/g) ?? [];
   expect(lines.map((line) => line.replace(/pid: [1-9]\d*/, "pid: n"))).toEqual([
     "DB node id: 0 backend pid: n statement: BEGIN",
+    "DB node id: 0 backend pid: n statement: BEGIN",
     "DB node id: 0 backend pid: n statement: COMMIT",
   ]);
 });

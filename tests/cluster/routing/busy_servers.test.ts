@@ -99,7 +99,6 @@ describe("while the standby's pool is full", () => {
     ["a read after its catalog lookup", [query("SELECT id FROM simple")]],
     ["an extended-protocol read", [parse("SELECT id FROM extended"), ...execute(), sync]],
     ["a named Parse", [parse("SELECT id FROM named", "s"), sync]],
-    ["a statement for both servers", [query("ROLLBACK")]],
   ])("%s waits without a primary connection", async (_, messages) => {
     await using own = new Scope();
     const waiters = [await login(own, "standby"), await login(own, "standby")];

@@ -116,11 +116,8 @@ describe.each([
           if (i < 2) await exchange(each, parse(name, sql));
           rows.push(...(await exchange(each, ...run(name))));
         }
-      // Without a Sync after set_config(), the segment stays on the primary.
-      expect(rows).toEqual([
-        ["public", "web", `${i}`],
-        rowOn(i >= 4 ? primary : standby, "web", `${i}`),
-      ]);
+
+      expect(rows).toEqual([["public", "web", `${i}`], rowOn(standby, "web", `${i}`)]);
     }
   });
 

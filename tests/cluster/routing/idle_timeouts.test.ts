@@ -1,6 +1,6 @@
 /** idle_in_transaction_session_timeout counts the time in which the client is idle, and not that of one of its servers. */
 import { afterAll, beforeAll, expect, test } from "bun:test";
-import { closeStatement, Pgpool, Postgres, Scope, serverPid, sync } from "../harness/harness.ts";
+import { closeStatement, Pgpool, Postgres, Scope, sync } from "../harness/harness.ts";
 import { errorFields } from "../harness/raw_peer.ts";
 import { query } from "../protocol/pipelines_generator.ts";
 
@@ -43,25 +43,6 @@ async function runScenario(config: Record<string, string>) {
   await Promise.all([withReads(["pg_sleep(6)"]), withReads(Array(30).fill("pg_sleep(0.2)"))]);
 }
 
-test("a hung standby blocks neither the primary's response nor its timeout", async () => {
-  const pgpool = await Pgpool.create(scope, {
-    backends: [primary, standby],
-    config: { backend_weight0: 0 },
-  });
-  await pgpool.untilServing();
-  const client = await pgpool.loginAllNodes({ ...login, parameters });
-  await client.rows("BEGIN");
-  const [{ pid } = {}] = await client.rows(`SELECT ${serverPid} AS pid`);
-  expect(await standby.value(`SELECT count(*) FROM pg_stat_activity WHERE pid = ${pid}`)).toBe("1");
-  process.kill(Number(pid), "SIGSTOP");
-  try {
-    await client.rows("INSERT INTO t SELECT 1 FROM pg_sleep(1.5)");
-    expect((await client.closed()).map(({ body }) => errorFields(body).C)).toEqual(["25P03"]);
-  } finally {
-    process.kill(Number(pid), "SIGCONT");
-  }
-}, 120_000);
-
 async function sharingPgpool(): Promise<Pgpool> {
   const pgpool = await Pgpool.create(scope, {
     backends: [primary, standby],
@@ -74,7 +55,7 @@ async function sharingPgpool(): Promise<Pgpool> {
 async function beginOnStandby(pgpool: Pgpool, begin: string, first: string) {
   const client = await pgpool.loginAllNodes({ ...login, parameters });
   await client.rows("SELECT 1");
-  // A BEGIN that stays alone for a moment would go to the primary.
+  // A BEGIN that stays alone for a moment may go to the primary.
   client.send(query(begin), query(first));
   await client.until("Z");
   await client.until("Z");

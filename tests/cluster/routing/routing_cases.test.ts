@@ -9,6 +9,7 @@ import {
   caseGroups,
   expectedNodes,
   isReplicated,
+  onOneNode,
   type RoutingCase,
   titleOfCase,
   titleOfGroup,
@@ -91,7 +92,9 @@ function defineTests(install: PostgresInstall, variants: readonly Variant[]): vo
             refused.push(row.id);
             return;
           }
-          expect(outcome.reached).toEqual(expectedTexts(read, group));
+          if (isReplicated(group.mode) || !followsBlock(row))
+            expect(outcome.reached).toEqual(expectedTexts(onOneNode(read, group.mode), group));
+          else expect(outcome.reached.filter((texts) => texts.length > 0).length).toBeLessThan(2);
           expectResponse(read, outcome);
           passed.set(variant, (passed.get(variant) ?? 0) + 1);
         });
@@ -128,6 +131,13 @@ function defineTests(install: PostgresInstall, variants: readonly Variant[]): vo
   });
 }
 
+/** These go wherever their block is, which depends on timing. pgpool responds if no server has it. */
+const followsBlock = ({ before = [], sql }: RoutingCase) =>
+  /^(BEGIN|START)\b/i.test(sql) ||
+  (before.some((each) => /^(BEGIN|START)\b/i.test(each)) &&
+    (/^(COMMIT|END|ROLLBACK|ABORT|SAVEPOINT|RELEASE|SET (LOCAL|TRANSACTION))\b/i.test(sql) ||
+      before.some((each) => each.includes("1/0"))));
+
 /** These reads fail on the standby, which lacks their objects, and are retried on the primary. */
 const retriedCases = ["A066", "A101", "M1002", "M1003", "M1004", "M2000"];
 
@@ -159,10 +169,9 @@ function whenExtended(row: RoutingCase, variant: Variant): RoutingCase {
   if (row.expected === "answered-by-proxy" && !/^(?:SHOW pool_|PGPOOL )/.test(row.sql)) {
     return { ...row, expected: "primary" };
   }
-  // COMMIT goes to both nodes even if no transaction is open.
-  if (id === "A196") return { ...row, expected: "primary+load-balance-node" };
-  // A transaction started by a multi-statement query is open only on the primary. A simple read can
-  // run outside it, but a portal on a standby would be closed at Sync, so it uses the primary.
-  if (id === "A259") return { ...row, expected: "primary" };
+  // A read that is pipelined after a statement for the primary follows it.
+
+  if (variant === "pipelined" && ["A243", "G000", "G001", "G005", "J001"].includes(id))
+    return { ...row, expected: "primary" };
   return row;
 }

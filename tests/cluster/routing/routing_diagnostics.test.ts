@@ -81,10 +81,7 @@ describe("PGPOOL EXPLAIN ROUTE", () => {
     expect(await explained(client, "SELECT * FROM users")).toEqual(["1 load_balanced"]);
     await client.query("CREATE TEMPORARY TABLE mine (a int)");
     expect(await explained(client, "SELECT * FROM users")).toEqual(["0 wrote_in_transaction"]);
-    expect(await explained(client, "COMMIT")).toEqual([
-      "0 transaction_control",
-      "1 transaction_control",
-    ]);
+    expect(await explained(client, "COMMIT")).toEqual(["0 transaction_control"]);
     await client.query("COMMIT");
     expect(await explained(client, "SELECT * FROM mine")).toEqual(["0 temporary_table"]);
     await client.query("PREPARE p AS SELECT name FROM users");
@@ -220,13 +217,9 @@ describe("the log", () => {
       "LOG:  Query message from frontend.",
       'DETAIL:  query: "BEGIN"',
       "LOG:  statement: BEGIN",
-      "LOG:  DB node id: 0 backend pid: N statement: BEGIN",
-      "LOG:  DB node id: 1 backend pid: N statement: BEGIN",
       "LOG:  Query message from frontend.",
       'DETAIL:  query: "COMMIT"',
       "LOG:  statement: COMMIT",
-      "LOG:  DB node id: 0 backend pid: N statement: COMMIT",
-      "LOG:  DB node id: 1 backend pid: N statement: COMMIT",
       "LOG:  Terminate message from frontend.",
       "LOG:  statement: DISCARD ALL",
       "LOG:  DB node id: 0 backend pid: N statement: DISCARD ALL",

@@ -34,7 +34,7 @@ const rows: readonly {
     title: "a transaction with one Sync: what is read after the write is read on the primary",
     steps: [...run("BEGIN"), ...run("DELETE FROM t2"), ...run("TABLE t1"), ...run("COMMIT"), sync],
     primary: ["BEGIN", "DELETE FROM t2", "TABLE t1", "COMMIT"],
-    standby: ["BEGIN", "COMMIT"],
+    standby: [],
     tags: "BEGIN, DELETE, SELECT, COMMIT",
   },
   {
@@ -62,7 +62,7 @@ const rows: readonly {
       ...[bind("", "s"), execute(""), sync],
     ],
     primary: ["BEGIN", "DELETE FROM t2", "TABLE t1", "COMMIT"],
-    standby: ["TABLE t1", "BEGIN", "COMMIT", "TABLE t1"],
+    standby: ["TABLE t1", "TABLE t1"],
     tags: "SELECT, BEGIN, DELETE, SELECT, COMMIT, SELECT",
   },
   {
@@ -73,7 +73,7 @@ const rows: readonly {
     tags: "suspended, suspended, SELECT",
   },
   {
-    title: "a portal outlives its Sync in a transaction, and stays where it is after a write",
+    title: "a portal that outlives its Sync uses the primary if its block can write",
     steps: [
       ...alone("BEGIN"),
       ...[parse("s", series), bind("p", "s"), execute("p", 2), sync],
@@ -82,8 +82,8 @@ const rows: readonly {
       ...[execute("p", 2), sync],
       ...alone("COMMIT"),
     ],
-    primary: ["BEGIN", "DELETE FROM t2", "COMMIT"],
-    standby: ["BEGIN", series, series, series, "COMMIT"],
+    primary: ["BEGIN", series, series, "DELETE FROM t2", series, "COMMIT"],
+    standby: [],
     tags: "BEGIN, suspended, suspended, DELETE, SELECT, COMMIT",
   },
   {

@@ -166,22 +166,10 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
         [`PREPARE s AS ${asTenant}`],
       ));
 
-    test("settings for the session survive the transaction", () =>
+    test("session-level advisory locks use the primary", () =>
       inSnapshot(async (client) => {
-        await send(client, ["SELECT set_config('app.t', '7', false)", "SET work_mem = '5MB'"]);
-        const both = "SELECT current_setting('app.t'), current_setting('work_mem') FROM t";
-        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
-        await client.rows("COMMIT");
-        expect((await client.query(both)).rows).toEqual([["7", "5MB"]]);
-        expect((await client.query("SHOW app.t")).rows).toEqual([["7"]]);
-      }));
-
-    test("advisory locks and notifications use the primary", () =>
-      inSnapshot(async (client) => {
-        const locks = ["xact_lock(1)", "lock(2)", "unlock(2)"].map(
-          (f) => `SELECT pg_advisory_${f}`,
-        );
-        const { rows, errors } = await send(client, [...locks, "SELECT pg_notify('c', '')", readT]);
+        const locks = ["lock(1)", "lock(2)", "unlock(2)"].map((f) => `SELECT pg_advisory_${f}`);
+        const { rows, errors } = await send(client, [...locks, readT]);
         expect([errors, rows.at(-1)]).toEqual([[], [String(fixture.nodes[1].port)]]);
         const held =
           "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
@@ -225,10 +213,12 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       "SELECT i, pg_stat_get_live_tuples(tableoid) FROM t",
       "SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t",
       "SELECT now(), txid_current()",
-      "SELECT i, set_config('lock_timeout', '1s', true) FROM t",
+      "SET work_mem = '5MB'",
+      "SELECT pg_notify('c', '')",
+      "SELECT pg_advisory_xact_lock(3)",
       "SELECT i, set_config('app.t', '1', false) FROM t",
       "SELECT i, pg_advisory_xact_lock(3) FROM t",
-    ])("%s does not get a second snapshot or time", (sql) =>
+    ])("%s is rejected, since it needs the block on the primary", (sql) =>
       inSnapshot(async (client) => {
         const { errors, status } = await send(client, [readT, sql]);
         expect([errors.map(({ C }) => C), status]).toEqual([["0A000"], "E"]);

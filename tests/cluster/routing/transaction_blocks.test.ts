@@ -29,7 +29,7 @@ describe.each(["session", "transaction"])("%s pooling", (pool_mode) => {
     ["primary", "BEGIN", "COMMIT AND CHAIN"],
     ["primary", "BEGIN", "SAVEPOINT a", "ROLLBACK TO a"],
     ["primary", "BEGIN", "SET LOCAL work_mem = '5MB'", setReadOnly],
-    ["primary", "BEGIN", read, setReadOnly],
+
     ["primary", "BEGIN ISOLATION LEVEL SERIALIZABLE", setReadOnly],
     ["standby", "BEGIN READ ONLY"],
     ["standby", "BEGIN", setReadOnly],

@@ -105,3 +105,16 @@ export function titleOfCase(row: RoutingCase): string {
   const after = row.before === undefined ? "" : ` after ${row.before.join("; ")}`;
   return `${row.id} ${JSON.stringify(row.sql)}${protocol}${after} → ${row.expected}`;
 }
+
+/** These statements run in a block that has failed on the standby. */
+const inStandbyBlock = new Set(["A252", "A253", "A254", "A255", "A258"]);
+
+/**
+ * When PostgreSQL replicates, each statement goes to one node. Pgpool-II sends settings and
+ * transaction control to several, and rejects the statements of a failed block itself.
+ */
+export function onOneNode(row: RoutingCase, mode: ClusteringMode): RoutingCase {
+  if (isReplicated(mode)) return row;
+  if (inStandbyBlock.has(row.id)) return { ...row, expected: "load-balanced" };
+  return expectedNodes(row, mode).length > 1 ? { ...row, expected: "primary" } : row;
+}

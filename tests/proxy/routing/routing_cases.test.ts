@@ -4,7 +4,7 @@
  */
 
 import { beforeAll, describe, expect, test } from "bun:test";
-import { type ClusteringMode, type ClusterState, nodeId } from "../../../core/base/state.ts";
+import { type ClusterState, nodeId } from "../../../core/base/state.ts";
 import type { TransactionStatus } from "../../../core/wire/backend.ts";
 import { StatementParser } from "../../../proxy/parser/parser.ts";
 import { decideRoute } from "../../../proxy/routing/route.ts";
@@ -20,7 +20,7 @@ import { StatementRegistry } from "../../../proxy/session/statements/statement_r
 import {
   caseGroups,
   expectedNodes,
-  isReplicated,
+  onOneNode,
   type RoutingCase,
   titleOfCase,
   titleOfGroup,
@@ -118,19 +118,6 @@ class SimulatedSession {
     if (ends) return "I";
     return /^(?:BEGIN|START)/.test(sql) ? "T" : before;
   }
-}
-
-/** These statements run in a block that has failed on the standby. */
-const inStandbyBlock = new Set(["A252", "A253", "A254", "A255", "A258"]);
-
-/**
- * When PostgreSQL replicates, each statement goes to one node. Pgpool-II sends settings and
- * transaction control to several, and rejects the statements of a failed block itself.
- */
-function onOneNode(row: RoutingCase, mode: ClusteringMode): RoutingCase {
-  if (isReplicated(mode)) return row;
-  if (inStandbyBlock.has(row.id)) return { ...row, expected: "load-balanced" };
-  return expectedNodes(row, mode).length > 1 ? { ...row, expected: "primary" } : row;
 }
 
 for (const group of caseGroups) {

@@ -85,7 +85,7 @@ export class InternalQueries {
       return this.#lookup(this.#modelLink(lookups), lookups, protocol, true);
     const isolation = lookups.filter(({ kind }) => kind === "isolation");
     const { link = this.#isolationLink } = this.#session.block;
-    if (isolation.length > 0 && link !== primaryLink)
+    if (isolation.length > 0 && (link !== primaryLink || router.requests?.defersPrimary))
       return this.#lookup(link, isolation, protocol, false);
     // A client without a connection to the primary has no temporary objects there.
     const reader = router.requests?.defersPrimary && !mayTakeStaleSnapshot(router) && this.#reader;
@@ -102,12 +102,12 @@ export class InternalQueries {
     return responses.links[router.loadBalanceNode ?? -1];
   }
 
-  /** Where to ask for the default isolation level. A standby lacks a SERIALIZABLE that the client has set. */
+  /** A standby may lack the client's defaults. Otherwise the node that will get the read saves a connection. */
   get #isolationLink(): NodeLink {
     const { ports, primaryLink, router } = this.#session;
-    const hasOwn = ports.leases?.state.setsIsolation === true;
-    const usesReader = !hasOwn && router.requests?.defersPrimary === true;
-    return (usesReader && this.#reader) || primaryLink;
+    const hasOwn = router.session.mayHaveDefaults || ports.leases?.state.setsIsolation === true;
+    const reader = !hasOwn && router.requests?.defersPrimary && this.#reader;
+    return reader && ports.leases?.wouldWait?.(reader.id) !== true ? reader : primaryLink;
   }
 
   #lookup(

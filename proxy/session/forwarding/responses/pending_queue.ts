@@ -46,6 +46,8 @@ export interface EffectEvents {
   /** A complete ParameterStatus message. Returns whether the client receives it. */
   parameterStatus(link: NodeLink, frame: Uint8Array): boolean;
   onNotification(link: NodeLink): void;
+  /** The last chance to send a ParameterStatus with this response. */
+  beforeReady(): void;
 }
 
 /** Session callbacks. They run while input is being scanned and must not call `receive`. */

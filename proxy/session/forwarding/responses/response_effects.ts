@@ -97,6 +97,7 @@ export class ResponseEffects implements EffectEvents {
     const { block, cache, copyIn, primaryLink, router, segment, settings, transaction } =
       this.#session;
     const { link, subject } = pending;
+    if (subject === REPLAY) this.#session.parameters.onReplayed();
     if (subject === REPLAY || subject === MOVE || subject === SETTINGS) return;
     if (this.#isResetOpen) this.#trackReset(pending);
     settings.onComplete(pending);
@@ -297,6 +298,10 @@ export class ResponseEffects implements EffectEvents {
     session.ports.servers.parameterStatus(link, frame);
     session.cache?.parameterChanged(link, outcome === "hidden" ? undefined : name);
     return outcome === "passed";
+  }
+
+  beforeReady(): void {
+    this.#session.parameters.beforeReady();
   }
 
   /** Sends the client a ParameterStatus that no server has sent. */

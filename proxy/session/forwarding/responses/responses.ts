@@ -412,6 +412,7 @@ export class Responses extends PendingQueue {
       const mayHaveAsync =
         type === BACKEND.ErrorResponse ||
         type === BACKEND.ParameterStatus ||
+        type === BACKEND.ReadyForQuery ||
         this.observer !== undefined;
       if (mayHaveAsync && this.#asyncMessages !== undefined) {
         this.#flush(bytes, runStart, at, last);
@@ -483,6 +484,7 @@ export class Responses extends PendingQueue {
   ): boolean {
     link.onReadyForQuery(bytes[at + 5] as number);
     if (pending === undefined || !endsRequest(pending)) return false;
+    this.events.effects.beforeReady();
     markComplete(link, pending);
     const status = this.#statusAt(pending);
     bytes[at + 5] = status;

@@ -86,8 +86,13 @@ function targetInMovable(statement: RoutedStatement, log: BlockLog, block: Block
   const isNameOnly = kind === "deallocate" && !analysis.multiStatement;
   if (reason === "failed_transaction" || isPlainEnd(analysis) || kind === "empty" || isNameOnly)
     return { link: block.link ?? link, reason, use: "none" };
-  if (isReplayable(analysis, transaction))
-    return log.hasRoom(statement.size) && shape !== "portal" ? to("log") : toPrimary();
+  if (isReplayable(analysis, transaction)) {
+    if (!log.hasRoom(statement.size) || shape === "portal") return toPrimary();
+    // The block may go on to write, which must not wait for a standby.
+    const avoidsWait =
+      link !== primaryLink && block.wouldWait(link) && !block.wouldWait(primaryLink);
+    return avoidsWait ? { link: primaryLink, reason, use: "log" } : to("log");
+  }
   if (reason === "backend_pid" && link !== (block.link ?? primaryLink)) return to("alone");
   if (link === primaryLink) {
     const isLazy = transaction.block.isLazy && transaction.isolation === "read_committed";

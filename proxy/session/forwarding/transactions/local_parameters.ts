@@ -17,6 +17,8 @@ import { MOVE } from "../responses/subjects.ts";
 export class LocalParameters {
   readonly #report: (frame: Uint8Array) => void;
   #hasLocalSettings = false;
+  /** Whether the next ReadyForQuery ends a request with a replay. */
+  #isReplaying = false;
   /** The names for which the client has a local value from a standby. */
   #fromStandby: Set<string> = emptySet;
   /** The reports of a move's rollback, by name. */
@@ -39,9 +41,9 @@ export class LocalParameters {
       this.#reverted.set(name, frame.slice());
       return false;
     }
+    this.#reverted.delete(name);
     const isOfClient = pending !== undefined && pending.visibility !== "nothing";
     if (!isPrimary && (!isOfClient || name === "in_hot_standby")) return false;
-    this.#reverted.delete(name);
     // The reports of a COMMIT come with its Sync, after the block has ended.
     if (!this.#hasLocalSettings) return this.#fromStandby.delete(name) || isPrimary;
     if (!isPrimary) {
@@ -51,8 +53,22 @@ export class LocalParameters {
     return true;
   }
 
+  onReplayed(): void {
+    this.#isReplaying = true;
+  }
+
+  /** A server reports no value that a replay has set and an error or ROLLBACK TO has undone. */
+  beforeReady(): void {
+    if (this.#isReplaying) this.#reportReverted();
+    this.#isReplaying = false;
+  }
+
   onBlockEnd(): void {
     this.#hasLocalSettings = false;
+    this.#reportReverted();
+  }
+
+  #reportReverted(): void {
     if (this.#reverted.size === 0) return;
     for (const frame of this.#reverted.values()) this.#report(frame);
     this.#reverted = emptyMap;

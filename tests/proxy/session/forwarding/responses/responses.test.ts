@@ -13,6 +13,7 @@ const quiet: ResponseEvents = {
     onUnsolicitedError: () => false,
     onFatal() {},
     parameterStatus: () => false,
+    beforeReady() {},
     onNotification() {},
   },
   rejectsBlocks: false,
