@@ -99,7 +99,7 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   sequence: "It reads a sequence, whose value on a standby can be ahead of the primary's.",
   asks_session: "It reads session state that exists only on the primary.",
   set_on_primary:
-    "A setting was changed only on the primary, by set_config() or by SET in a multi-statement query.",
+    "Only the primary has a setting: it is uncommitted, or was made by a function, set_config() or a multi-statement query.",
   query_pattern: "It matches primary_routing_query_pattern_list.",
   writing_function: "It calls a function that may write.",
   dml_adaptive: "It reads a table that the transaction has written.",
@@ -130,11 +130,11 @@ export const REASON_TEXTS: { readonly [R in RouteReason | ProxyReason]: string }
   read_write_transaction:
     "It is in a transaction block that was not declared READ ONLY at its start.",
   faster_on_primary: "It has recently taken less time than the two round trips of a WAL fence.",
-  retried: "It failed on a standby and was retried on the primary.",
+  retried: "It failed on a standby, or wrote in a lazy block, and was retried on the primary.",
   unclean_stop:
     "The nodes may differ after an unclean stop, so reads use the main node until the nodes are compared (pgpool doctor --compare) or recovered.",
   transaction_time:
-    "It may use the start time of its transaction block, as now() does, which differs between servers.",
+    "It may use the start time of its transaction block, as now() does, so the block must stay on the primary.",
 };
 
 /** All reasons in the order of the table. */
