@@ -321,10 +321,17 @@ function afterFailover(...requests: readonly string[]): Fixture {
 
 test.each([
   ["no SET", [], true],
-  ["a SET", [`Q ${set}`], false],
+  ["a SET", [`Q ${set}`], true],
+  ["an unknown setting", [`Q ${set}; COMMIT; SELECT 1/0`], false],
   ["a SET LOCAL", ["Q BEGIN", "Q SET LOCAL work_mem = '1'", "Q COMMIT"], true],
 ])("whether a session with %s keeps its connection to the next primary", (_, requests, keeps) => {
   expect(afterFailover(...requests).session.primaryLink.id === 2).toBe(keeps);
+});
+
+test("the next primary gets the settings before its first statement", () => {
+  const fixture = afterFailover(`Q ${set}`);
+  settles(fixture, [query("INSERT INTO t VALUES (1)")]);
+  expect(fixture.nodes[2]?.server.sql.settings.get("application_name")).toBe("app");
 });
 
 test("a new connection that has got the settings is reset for the next client, even if no statement follows", () => {

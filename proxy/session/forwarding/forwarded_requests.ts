@@ -122,7 +122,7 @@ export class ForwardedRequests implements RequestHandler {
 
   lacksSettings(node: NodeLink["id"]): boolean {
     const link = this.#parts.links[node];
-    return link !== undefined && !this.#parts.settings.areAllOn(link);
+    return link !== undefined && !this.#parts.settings.areAvailableTo(link);
   }
 
   get releasable(): Releasable {

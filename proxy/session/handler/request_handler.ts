@@ -90,7 +90,7 @@ interface HandlerState extends TimedNodes {
   readonly releasable: Releasable;
   /** The statements that replay the session's settings, if known. Slot pool only. */
   readonly settingStatements: readonly string[] | undefined;
-  /** Whether this node has missed a SET. */
+  /** Whether the connection to this node lacks settings that cannot be replayed. */
   lacksSettings(node: NodeId): boolean;
 }
 

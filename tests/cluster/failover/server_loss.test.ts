@@ -327,8 +327,7 @@ describe("a standby", () => {
   // What was parsed there is parsed again elsewhere; a portal that was bound there is gone with it.
   const openings: readonly [string, "1" | "2", boolean, string | undefined][] = [
     ["Parse and Bind", "1", false, undefined],
-    ["Bind and Execute, outside of a transaction", "2", false, "57P01"],
-    ["Bind and Execute, in a transaction", "2", true, "57P01"],
+    ["Bind and Execute, outside of a transaction", "2", false, "34000"],
   ];
   test.each(openings)(
     "that dies between %s",

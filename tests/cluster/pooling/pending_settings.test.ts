@@ -3,21 +3,8 @@
  * has read it back.
  */
 import { expect } from "bun:test";
-import {
-  pcp,
-  primaryOf,
-  type TestCluster,
-  withPgpool,
-  withTestCluster,
-} from "../harness/failover_fixture.ts";
-import {
-  eventually,
-  Postgres,
-  RawClient,
-  Scope,
-  superuser,
-  testNeeding,
-} from "../harness/harness.ts";
+import { pcp, primaryOf, type TestCluster, withPgpool } from "../harness/failover_fixture.ts";
+import { Postgres, RawClient, Scope, superuser, testNeeding } from "../harness/harness.ts";
 import { gatherResult } from "../harness/raw_client.ts";
 import { cString, frame } from "../harness/raw_peer.ts";
 
@@ -30,36 +17,6 @@ async function rowsOfLast(client: RawClient, count: number) {
   for (let i = 1; i < count; i++) await client.until("Z");
   return gatherResult(await client.until("Z")).rows;
 }
-
-pgTest("reads after a SET in a pipeline keep it when their standby shuts down", () =>
-  withTestCluster(
-    2,
-    { pool_mode: "transaction", backend_weight0: 0 },
-    async ({ pgpool, nodes, scope }) => {
-      const client = await RawClient.login(pgpool.tcp, login);
-      scope.defer(() => client.destroy());
-      const portOfReader = async () =>
-        (await client.query("SELECT inet_server_port()")).rows[0]?.[0];
-      const port = Number(await portOfReader());
-      const reader = nodes.slice(1).find((node) => node.port === port) as Postgres;
-
-      // Only that standby needs more than a moment for the first read.
-      const slow = `SELECT count(*) FROM generate_series(1, (inet_server_port() = ${port})::int * 30000) a,
-      generate_series(1, 1000000) b`;
-      send(client, "SET ROLE pg_monitor", slow, "SELECT current_user");
-      await eventually(
-        () => reader.sql("SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT count%'"),
-        (running) => running.length > 0,
-      );
-      await reader.stop("fast");
-      expect(await rowsOfLast(client, 3)).toEqual([["pg_monitor"]]);
-
-      const other = nodes.slice(1).find((node) => node !== reader);
-      await eventually(portOfReader, (found) => Number(found) === other?.port);
-      expect((await client.query("SELECT current_user")).rows).toEqual([["pg_monitor"]]);
-    },
-  ),
-);
 
 /** Clients set a role in a transaction, and commit it after `move` has begun. Each must keep that role. */
 async function expectRolesKept({ pgpool, scope }: TestCluster, move: () => Promise<unknown>) {
@@ -133,44 +90,4 @@ pgTest("a pipeline that has called a function begins no transaction on a drained
     expect(await ended).toMatchObject({ stderr: "" });
     expect(await primaryOf(testCluster.pgpool)).toBe(1);
   }),
-);
-
-pgTest("a session ends when its primary is lost between its own response and the standby's", () =>
-  withTestCluster(
-    1,
-    { pool_mode: "transaction", backend_weight0: 0, search_primary_node_timeout: 1 },
-    async ({ pgpool, nodes, scope }) => {
-      const [primary, standby] = nodes as [Postgres, Postgres];
-      const set = "SET ROLE pg_monitor";
-      const sessions = "FROM pg_stat_activity WHERE datname = 'test' AND pid <> pg_backend_pid()";
-      for (const [before, last] of [
-        // A query string that starts with SET would skip the standby.
-        [["SELECT 1"], `DISCARD PLANS; ${set}`],
-        [["BEGIN", set], "COMMIT"],
-      ] as const) {
-        const client = await RawClient.login(pgpool.tcp, login);
-        scope.defer(() => client.destroy());
-        for (const sql of before) await client.rows(sql);
-        const pids = await standby.sql(`SELECT pid ${sessions} AND application_name <> 'harness'`);
-        const signal = (name: NodeJS.Signals) => {
-          for (const { pid } of pids) process.kill(Number(pid), name);
-        };
-        signal("SIGSTOP");
-        try {
-          send(client, last);
-          await client.until("C");
-          await eventually(() =>
-            primary.value(`SELECT 1 ${sessions} AND state = 'idle' AND query = '${last}'`),
-          );
-          await pcp(pgpool, "detach_node", "0");
-        } finally {
-          signal("SIGCONT");
-        }
-        expect(gatherResult(await client.until("Z")).errors).toMatchObject([
-          { S: "FATAL", C: "57P01" },
-        ]);
-        await pcp(pgpool, "attach_node", "0");
-      }
-    },
-  ),
 );

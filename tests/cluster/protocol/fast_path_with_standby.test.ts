@@ -89,12 +89,12 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
     expect(await primary.value("SELECT count(*) FROM notes", "test")).toBe("150");
     expect(await pgpool.show("pool_backend_stats")).toMatchObject([
       { select_cnt: "150", insert_cnt: "150", other_cnt: "300" },
-      { select_cnt: "151", insert_cnt: "0", other_cnt: "300" }, // with the read of `untilServing`
+      { select_cnt: "151", insert_cnt: "0", other_cnt: "150" }, // with the read of `untilServing`
     ]);
     await Promise.all(clients.map((client) => client.terminate()));
   });
 
-  test("a read follows a local setting to the primary, and the next transaction has none", async () => {
+  test("a read on the standby finds a local setting, and the next transaction has none", async () => {
     await using own = new Scope();
     const { connect } = await start(own, 1, "off");
     const work = async (name: string) => {
@@ -103,7 +103,7 @@ describe.each(["session", "transaction"])("pool_mode = %s", (pool_mode) => {
         const tenant = `${name} ${at}`;
         expect(await run(client, ["begin", "tenant"])).toEqual([String(standby.port), null]);
         await run(client, ["set"], tenant);
-        expect(await run(client, ["tenant"])).toEqual([String(primary.port), tenant]);
+        expect(await run(client, ["tenant"])).toEqual([String(standby.port), tenant]);
         await run(client, ["commit"]);
       }
       await client.terminate();

@@ -82,7 +82,7 @@ function settingsMismatch(
   link: NodeLink,
 ): keyof typeof mismatchReasons | undefined {
   const { settings, router, nodes, primaryLink } = session;
-  if (!settings.areAllOn(link)) return "missed_set";
+  if (!settings.areAvailableTo(link)) return "missed_set";
   const hasCalled = router.session.executedFunctions.size > 0 && !nodes.isPooled;
   return hasCalled && link !== primaryLink ? "function_calls" : undefined;
 }
@@ -116,10 +116,10 @@ export function adopt(session: NodeChangesContext, id: NodeId, sink: ByteSink): 
   const before = responses.links[id];
   if (before !== undefined) responses.drop(before);
   const link = responses.attach(id, sink);
-  session.settings.onConnected(link);
   router.onNodeReconnected(id);
   cache?.onConnected(link);
   if (before === responses.primaryLink) setPrimary(session, link);
+  session.settings.onConnected(link);
   return link;
 }
 

@@ -1,6 +1,6 @@
 /**
- * The session's settings in the slot pool. A SET runs only on the primary. Another node gets the
- * committed settings before its next message. In a shared pool, leases apply the settings.
+ * The session's settings in the slot pool. A SET runs only on the primary. Another node, or the next
+ * primary, gets the committed settings before its next message. In a shared pool, leases apply the settings.
  */
 
 import { emptyMap, writableMap } from "../../../../core/base/shared_empty.ts";
@@ -27,12 +27,16 @@ type NodeSettingsContext = Pick<
   readonly internalQueries: { onAwaited(): void };
 };
 
+const noSettings = { primary: "", standby: "" };
+
 export class NodeSettings {
   readonly #session: NodeSettingsContext;
   /** Created by the first SET. */
   #log: SettingLog | undefined;
-  /** The statements for a standby, as one query string. Undefined if they are not known. */
-  #sql: string | undefined = "";
+  /** The statements for each role, as one query string. Undefined if they are not known. */
+  #sql: Record<"primary" | "standby", string> | undefined = noSettings;
+  /** Whether the log may have changed since `#sql` was built. */
+  #hasChanged = false;
   /** The last such string that each connection has run. */
   #applied: Map<NodeLink, string> = emptyMap;
   /** RESET ALL keeps the role, so a DISCARD ALL must be repeated in part. */
@@ -45,30 +49,35 @@ export class NodeSettings {
 
   /** The statements that give a new connection the settings. Undefined when they are not known. */
   get statements(): readonly string[] | undefined {
-    const { router } = this.#session;
-    // Without a primary the session continues on a standby.
-    const hasPrimary = !router.replaysWal || router.cluster.primary !== undefined;
-    return this.#log?.statementsFor(hasPrimary ? "primary" : "standby");
+    return this.#log?.statementsFor(this.#roleOf(this.#session.primaryLink));
   }
 
-  /** Whether this connection can serve a read now. */
+  /** Without a primary the session continues on a standby. */
+  #roleOf(link: NodeLink): "primary" | "standby" {
+    const { primaryLink, router } = this.#session;
+    const hasPrimary = !router.replaysWal || router.cluster.primary !== undefined;
+    return link === primaryLink && hasPrimary ? "primary" : "standby";
+  }
+
+  /** Whether this connection can serve a message now. */
   areOn(link: NodeLink): boolean {
-    if (this.#sql === "" && this.#applied.size === 0) return true;
-    return link === this.#session.primaryLink || (this.#applied.get(link) ?? "") === this.#sql;
+    const sql = this.#sql;
+    if (sql === noSettings) return true;
+    if (sql === undefined) return link === this.#session.primaryLink;
+    const applied = this.#applied.get(link) ?? "";
+    return applied === sql.primary || applied === sql[this.#roleOf(link)];
   }
 
   /** Whether this connection could replace the primary's. */
-  areAllOn(link: NodeLink): boolean {
-    const lacksPrimaryOnly = this.#log?.needsPrimary && link !== this.#session.primaryLink;
-    return this.areOn(link) && lacksPrimaryOnly !== true;
+  areAvailableTo(link: NodeLink): boolean {
+    return link === this.#session.primaryLink || (this.#sql !== undefined && !this.#hasChanged);
   }
 
   /** Returns false if the settings had to be sent first. Requires that no response is pending. */
   applyTo(link: NodeLink): boolean {
-    const sql = this.#sql;
-    // Without the statements, reads stay on the primary.
-    if (sql === undefined || this.areOn(link) || link.inSegment || link.status !== IDLE)
-      return true;
+    if (this.areOn(link) || link.lost || link.inSegment || link.status !== IDLE) return true;
+    const sql = this.#sql?.[this.#roleOf(link)];
+    if (sql === undefined) return true; // reads stay on the primary
     const { internalQueries, names, observer, out, responses } = this.#session;
     const earlier = this.#applied.get(link);
     const resets = earlier === undefined ? [] : [...roleResetsFor(earlier), "RESET ALL"];
@@ -83,8 +92,7 @@ export class NodeSettings {
     observer?.toNode(link.id, sql);
     names.statements.parsed("")?.evictFrom(link);
     internalQueries.onAwaited();
-    this.#applied = writableMap(this.#applied);
-    this.#applied.set(link, sql);
+    this.#markApplied(link);
     return false;
   }
 
@@ -93,7 +101,7 @@ export class NodeSettings {
     const { ports } = this.#session;
     this.#applied.set(link, "RESET ROLE /* incomplete */");
     if (isCancelRequest(error)) return;
-    this.#applied.set(link, this.#sql ?? "");
+    this.#markApplied(link);
     link.markTerminating();
     const reason = `it rejected the session's settings: ${fieldOf(error, "M")}`;
     ports.soon(() => this.#session.nodeLost(link, reason));
@@ -103,8 +111,12 @@ export class NodeSettings {
   onConnected(link: NodeLink): void {
     if (this.#log === undefined) return;
     link.markDirty(); // the next client must not find these settings
+    this.#markApplied(link);
+  }
+
+  #markApplied(link: NodeLink): void {
     this.#applied = writableMap(this.#applied);
-    this.#applied.set(link, this.#sql ?? "");
+    this.#applied.set(link, this.#sql?.[this.#roleOf(link)] ?? "");
   }
 
   // ---------------------------------------------------------------- responses
@@ -118,6 +130,7 @@ export class NodeSettings {
     const isForSession =
       settingChanges.some(({ isLocal }) => !isLocal) && !isSetTransaction(analysis);
     if (isForSession || statement.kind === "discard") router.setPendingSettings(true);
+    this.#hasChanged ||= settingStatements.length > 0 || statement.kind === "discard";
     this.#log ??= new SettingLog();
     this.#log.onSuccess(analysis, router.transaction.status !== "I", router.encoding);
   }
@@ -144,15 +157,22 @@ export class NodeSettings {
 
   /** The primary reported that no transaction is open. */
   onIdle(): void {
-    if (this.#log === undefined) return;
-    const { router } = this.#session;
-    this.#log.end();
+    const { primaryLink, router } = this.#session;
     router.setPendingSettings(false);
-    const statements = this.#log.statementsFor("standby");
+    if (this.#log === undefined || !this.#hasChanged) return;
+    this.#hasChanged = false;
+    this.#log.end();
     const before = this.#hasDiscarded ? ["SET SESSION AUTHORIZATION DEFAULT"] : [];
     const after = this.#planDiscards > 0 ? [`DISCARD PLANS /* ${this.#planDiscards} */`] : [];
     // A statement may end with a comment.
-    this.#sql = statements && [...before, ...statements, ...after].join("\n;");
+    const join = (statements: readonly string[]) =>
+      [...before, ...statements, ...after].join("\n;");
+    const [primary, standby] = [
+      this.#log.statementsFor("primary"),
+      this.#log.statementsFor("standby"),
+    ];
+    this.#sql = primary && standby && { primary: join(primary), standby: join(standby) };
+    this.#markApplied(primaryLink);
     if (this.#sql === undefined) router.onSettingsUnknown();
   }
 }

@@ -60,11 +60,6 @@ export class SettingLog {
       .flatMap(({ sql }) => sql ?? []);
   }
 
-  /** Whether a standby does not get all statements. */
-  get needsPrimary(): boolean {
-    return [...this.#committed.values()].some(({ needsPrimary }) => needsPrimary);
-  }
-
   /** Records a successful query. `encoding` is the client's. */
   onSuccess(analysis: StatementAnalysis, inBlock: boolean, encoding: string): void {
     if (this.#open.length > 0) {

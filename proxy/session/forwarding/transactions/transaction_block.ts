@@ -223,13 +223,13 @@ export class TransactionBlock implements BlockLocation {
     if (statement === undefined || this.#state.name === "none") this.#trackBegin(statement);
     if (analysis !== undefined && mayTakeSnapshot(analysis)) transaction.recordSnapshot(link.id);
     if (analysis?.settingChanges.length && transaction.isOpen) parameters.onLocalSetting();
-    this.#use(link, use);
+    this.#use(link, use, analysis === undefined || mayTakeSnapshot(analysis));
     return true;
   }
 
-  #use(link: NodeLink, use: BlockUse): void {
+  #use(link: NodeLink, use: BlockUse, takesSnapshot: boolean): void {
     const state = this.#state;
-    this.#hasUnseenRead ||= use === "alone" || use === "read";
+    this.#hasUnseenRead ||= takesSnapshot && (use === "alone" || use === "read");
     this.#awaitsExecute ||= use === "read";
     if (state.name !== "movable") return;
     // Only a server that would reject a hidden write may roll a read back.
@@ -281,7 +281,7 @@ export class TransactionBlock implements BlockLocation {
       }
     }
     const isRead = link !== primaryLink && transaction.isolation === "read_committed";
-    this.#use(link, isRead ? "read" : "fix");
+    this.#use(link, isRead ? "read" : "fix", true);
     this.#awaitsExecute = false;
   }
 
