@@ -32,7 +32,7 @@ import { isLongerThan } from "../../core/wire/encodings.ts";
 import { countGarbage } from "../transport/garbage.ts";
 import { GenerationalCache } from "../util/generational_cache.ts";
 import { compileGrammar, Grammar } from "./grammar.ts";
-import { StatementKinds } from "./statement_kinds.ts";
+import { QueryIds } from "./query_ids.ts";
 
 /** In characters. Longer queries use only `normalizeLongQuery` and are not rewritten. */
 export const TEXT_LENGTH_MAX = 1024 * 1024;
@@ -78,7 +78,7 @@ const VARIANTS_MAX = 4;
 const EDIT_BYTES = 300;
 
 export class StatementParser {
-  readonly kinds = new StatementKinds();
+  readonly queryIds = new QueryIds();
   readonly #compiled: WebAssembly.Module;
   #grammar: Grammar | undefined;
   #reloading: Promise<void> | undefined;
@@ -222,7 +222,7 @@ export class StatementParser {
     const analysis = analyzeSql(text, outcome);
     if (analysis.readTables.length + analysis.calledFunctions.length > NAMES_MAX)
       return analyzeSql(text, notAnalysed);
-    this.kinds.add(analysis, text);
+    this.queryIds.add(analysis, text);
     return analysis;
   }
 

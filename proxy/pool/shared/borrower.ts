@@ -2,12 +2,11 @@
 import type { Chooser } from "./connections/connection_choice.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import type { Waiter } from "./queue/wait_queue.ts";
-import type { Kind } from "./stalls/similarity.ts";
 
 /** A lease that needs a connection. */
 export interface Borrower extends Waiter, Chooser {
-  /** The statement that waits for the connection or runs on it. Undefined if there is none. */
-  readonly statement?: Kind | undefined;
+  /** Of the statement that waits for the connection or runs on it. Undefined if there is none. */
+  readonly queryId?: string | undefined;
   /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
   readonly needsPreferred?: boolean;
   /** Undefined if the client is not waiting, and so will release its connection. */
@@ -29,6 +28,10 @@ export interface Borrower extends Waiter, Chooser {
   readonly awaitsBegin?: boolean;
   /** Leaves the queue. The session defers the BEGIN if it can, and otherwise waits again. */
   retryBegin?(): void;
+  /** Whether its running statement can be canceled and sent again without the client noticing. */
+  readonly isEvictable?: boolean;
+  /** Call before the statement can be canceled. `done` resolves to whether it was. */
+  evict?(done: Promise<boolean>): void;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
 }

@@ -19,6 +19,7 @@ import { Claims } from "./queue/claims.ts";
 import { UnsuitedWaiters } from "./queue/unsuited_waiters.ts";
 import { WaitFailures } from "./queue/wait_failures.ts";
 import { type OnWaitEnded, Waiters } from "./queue/waiters.ts";
+import type { LockChecks } from "./stalls/lock_evictor.ts";
 import { StallReserve } from "./stalls/stall_reserve.ts";
 
 interface PoolDeps extends PoolServer {
@@ -29,6 +30,7 @@ interface PoolDeps extends PoolServer {
   readonly check: (server: ServerConnection) => Promise<boolean>;
   /** Cancels the running statement. */
   readonly cancel: (server: ServerConnection) => void;
+  readonly lockChecks: LockChecks;
   readonly onWaitEnded?: OnWaitEnded;
 }
 
@@ -43,7 +45,7 @@ export class ServerPool {
   readonly closer: ConnectionCloser;
   readonly waiters: Waiters;
   readonly waitFailures: WaitFailures;
-  readonly stalls: Pick<StallReserve, "stalledCount" | "tryContinue" | "keepPlace">;
+  readonly stalls: Pick<StallReserve, "isActive">;
   readonly #stallReserve: StallReserve;
   readonly #claims: Claims;
   readonly #unsuited: UnsuitedWaiters;
@@ -51,7 +53,7 @@ export class ServerPool {
   readonly #deps: PoolDeps;
 
   constructor(deps: PoolDeps) {
-    const { clock, limits } = deps;
+    const { clock, limits, lockChecks } = deps;
     const { reservations, openFailures: failures } = this;
     const serve = () => this.#serve();
     const caps = deps.capsOf?.(this) ?? noCaps;
@@ -59,7 +61,15 @@ export class ServerPool {
     const waiters = new Waiters(clock, deps.onWaitEnded);
     const { queue } = waiters;
     const onShrunk = () => this.capacity.expectExcess();
-    const stalls = new StallReserve({ waiters, connections, clock, limits, serve, onShrunk });
+    const stalls = new StallReserve({
+      waiters,
+      connections,
+      lockChecks,
+      clock,
+      limits,
+      serve,
+      onShrunk,
+    });
     this.#deps = deps;
     this.#caps = caps;
     this.stalls = stalls;
@@ -71,7 +81,7 @@ export class ServerPool {
     this.listenConnections = new ListenConnections({
       clock,
       has: (server) => connections.has(server),
-      assignToListeners: (server, settings) => this.#assignToListeners(server, settings),
+      assignToListeners: (server, settings) => this.#assignInternally(server, settings),
       release: (server) => this.release(server),
       drop: (server) => this.closer.drop(server),
     });
@@ -190,6 +200,10 @@ export class ServerPool {
     const { connections, waiters } = this;
     const holder = connections.holders.get(server);
     if (holder === undefined) return;
+    if (this.#stallReserve.evictor.maySignal(server)) {
+      this.#releaseAfterLockCheck(server);
+      return;
+    }
     this.#stallReserve.onReleased(server);
     const { lifeMs, waitMs } = this.#deps.limits();
     const now = this.#deps.clock();
@@ -202,11 +216,10 @@ export class ServerPool {
     const claimant = this.#claims.claimantOf(server);
     const next = claimant ?? waiters.nextForReleased(server, holder, now, waitMs);
     const hasChoice = claimant === undefined && connections.idleCount > 0;
-    const isReserve = this.#stallReserve.ownsReleased;
     if (
       next === undefined ||
       hasChoice ||
-      (isReserve && claimant === undefined) ||
+      (claimant === undefined && this.#stallReserve.ownsReleased) ||
       !suits(server, next, now) ||
       !server.state.canApply(next.settings)
     ) {
@@ -220,8 +233,15 @@ export class ServerPool {
     this.#deps.watch(server);
     waiters.remove(next, now);
     connections.transfer(server, next);
-    this.#stallReserve.onGranted(server, next, isReserve);
+    this.#stallReserve.onGranted(server, next);
     next.onGranted(server);
+  }
+
+  /** The check must not cancel the statement of another client. */
+  #releaseAfterLockCheck(server: ServerConnection): void {
+    this.#assignInternally(server, server.state.settings);
+    this.#deps.watch(server);
+    this.#stallReserve.evictor.afterCheck(server, () => this.release(server));
   }
 
   /** Keeps a clean connection for its borrower. `onTimeout` must remove it from `reservations`. */
@@ -234,7 +254,7 @@ export class ServerPool {
     this.#deps.watch(server);
   }
 
-  #assignToListeners(server: ServerConnection, settings: Borrower["settings"]): void {
+  #assignInternally(server: ServerConnection, settings: Borrower["settings"]): void {
     this.connections.transfer(server, {
       settings,
       awaitedPool: this, // deadlock detection must not expect a release
@@ -267,12 +287,11 @@ export class ServerPool {
   }
 
   #tryGrant(borrower: Borrower, idleIndex: number): boolean {
-    const isReserve = this.#stallReserve.ownsIdle;
+    const place = this.#stallReserve.ownsIdle ? this.waiters.placeOf(borrower) : undefined;
     const server = this.#acquireIdle(borrower, idleIndex);
     if (server === undefined) return false;
-    const place = isReserve ? this.waiters.placeOf(borrower) : undefined;
     this.waiters.remove(borrower, this.now);
-    this.#stallReserve.onGranted(server, borrower, isReserve, place);
+    this.#stallReserve.onGranted(server, borrower, place);
     borrower.onGranted(server);
     return true;
   }

@@ -47,6 +47,7 @@ import { PoolConfig, templateLimits } from "./pool_config.ts";
 import type { PoolLimits } from "./pool_limits.ts";
 import { QueryWaitTimeout } from "./queue/acquire_errors.ts";
 import { ServerPool } from "./server_pool.ts";
+import { cancelLockWaits } from "./stalls/cancel_lock_waits.ts";
 
 export interface PoolingEngine extends OpeningEngine {
   readonly cancelGuard: CancelGuard;
@@ -100,6 +101,8 @@ export type LoginResult = StartupState & {
 const ACQUIRE_TIMEOUT_MS = 1000;
 /** The same for an exhausted pool in session mode, where a release is unlikely. */
 const SESSION_ACQUIRE_TIMEOUT_MS = 100;
+/** The same for a lock check, while the stall reserve may be full. */
+const LOCK_CHECK_ACQUIRE_TIMEOUT_MS = 20;
 /** How long an access check covers further logins to a busy pool. */
 const ACCESS_TTL_MS = 10_000;
 
@@ -231,6 +234,12 @@ export class UserPools {
         check: ({ backend }) => checkIdle(backend, deps.engine.config, deps.log),
         watch: (server) => this.#watch(node, server),
         cancel: ({ backend }) => deps.cancel(backend),
+        lockChecks: {
+          withConnection: (work) => this.#runLockCheck(node, work),
+          cancelLockWaits,
+          onError: ({ message: detail }) =>
+            deps.log.write("LOG", `could not evict lock waits on backend ${node}`, { detail }),
+        },
       });
       this.#pools[node] = pool;
       deps.caps.set(pool, this.#currentConfig.capsOn(node));
@@ -353,6 +362,28 @@ export class UserPools {
       throw error;
     } finally {
       this.pool(node).release(server);
+    }
+  }
+
+  /** Like a login, a lock check opens an extra connection if the pool releases none in time. */
+  async #runLockCheck(node: NodeId, check: (backend: Backend) => Promise<void>): Promise<void> {
+    const timeout = AbortSignal.timeout(LOCK_CHECK_ACQUIRE_TIMEOUT_MS);
+    const options = { settings: noSettings, hasPriority: true, isBackground: true };
+    let hasStarted = false;
+    const start = (backend: Backend) => {
+      hasStarted = true;
+      return check(backend);
+    };
+    try {
+      await this.runQuery(node, timeout, start, options);
+    } catch (error) {
+      if (hasStarted || !timeout.aborted) throw error;
+      const use = (server: ServerConnection) =>
+        check(server.backend).catch((cause: unknown) => {
+          server.markOutdated();
+          throw cause;
+        });
+      await this.#withDedicated(this.#directLogins, node, () => this.#open(node), use);
     }
   }
 

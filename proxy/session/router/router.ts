@@ -285,11 +285,6 @@ export class SessionRouter extends SqlDecoder {
     return this.#engine.parser.work;
   }
 
-  /** The analysis that stands for all statements with this one's ID. */
-  kindOf(analysis: StatementAnalysis): StatementAnalysis {
-    return this.#engine.parser.kinds.kindOf(analysis);
-  }
-
   /** A pattern matching queries with the same route, if there is one. */
   patternOf(sql: string): Uint8Array | undefined {
     return this.standardStrings ? this.#engine.parser.patternOf(sql) : undefined;

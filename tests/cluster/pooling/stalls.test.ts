@@ -116,9 +116,7 @@ test.each([
   const other = await RawClient.login(pgpool.tcp, user, 5000);
   const lift = await block(pgpool, lock, requests[kind]);
   for (let n = 0; n < 10; n++) await other.rows(`INSERT INTO users VALUES (${n})`);
-  // Only a trial shows that the SAVEPOINT leads to the stalled statement.
-  const trials = kind.includes("savepoint") ? 1 : 0;
-  expect(await waitingOnServer()).toBeWithin(SIZE, SIZE + trials + 1);
+  await eventually(async () => (await waitingOnServer()) === SIZE);
   await lift();
   await eventually(async () => {
     const [{ in_use, idle } = {}] = await other.rows("SHOW pool_server_pools");
@@ -149,7 +147,7 @@ test.each([
 test.each([
   ["cursor", (n: number) => `DECLARE "curs_${n}" NO SCROLL CURSOR WITH HOLD FOR TABLE orders`],
   ["statement", (n: number) => `PREPARE p${n} AS TABLE orders`],
-])("a generated %s name does not make each call a new kind", async (_, textOf) => {
+])("a generated %s name does not make each call a new statement", async (_, textOf) => {
   await using own = new Scope();
   const { holder, other, victims } = await startWithClients(own);
   await holder.rows("BEGIN; LOCK orders");

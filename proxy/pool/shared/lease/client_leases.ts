@@ -305,7 +305,7 @@ export class ClientLeases
   needsFirstStatement({ id }: NodeLink): boolean {
     const lease = this.#leases[id];
     if (lease === undefined) return false;
-    return lease.pool.stalls.stalledCount > 0 || lease.setup.awaitsFirstStatement;
+    return lease.pool.stalls.isActive || lease.setup.awaitsFirstStatement;
   }
 
   /** Releases the connections of a cancelled statement. */
@@ -337,6 +337,10 @@ export class ClientLeases
 
   holdsOther(lease: Lease): boolean {
     return this.#leases.some((each) => each !== lease && each?.server !== undefined);
+  }
+
+  queryIdOf(analysis: StatementAnalysis): string {
+    return this.pools.engine.parser.queryIds.of(analysis);
   }
 
   onAcquired(lease: Lease): void {

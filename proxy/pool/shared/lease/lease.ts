@@ -67,6 +67,7 @@ export interface LeaseOwner {
   readonly listener: LeaseListener | undefined;
   /** Whether other leases of the client have a connection. */
   holdsOther(lease: Lease): boolean;
+  queryIdOf(analysis: StatementAnalysis): string;
   /** The awaited connection is ready. */
   onAcquired(lease: Lease): void;
   /** Acquiring the connection failed. */
@@ -190,18 +191,30 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.#owner.host.servers.awaitsDrain;
   }
 
-  get statement(): StatementAnalysis | undefined {
+  get queryId(): string | undefined {
     const awaited = this.awaitedPool;
     if (this.#closed || this.isBusy || (awaited !== undefined && this.server !== undefined))
       return undefined;
-
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
     if (analysis === undefined) return undefined;
     // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
     const { statement } = analysis;
     const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
-    return isBoundary && isOnlyControl(analysis) ? undefined : session?.router.kindOf(analysis);
+    return isBoundary && isOnlyControl(analysis) ? undefined : this.#owner.queryIdOf(analysis);
+  }
+
+  get isEvictable(): boolean {
+    const session = this.#owner.host.activeSession;
+    if (session === undefined || this.#owner.state.retains(this.node)) return false;
+    return session.run(() => session.requests.isEvictable) === true;
+  }
+
+  evict(done: Promise<boolean>): void {
+    const { session } = this.#owner.host;
+    session.run(() => session.requests.evict?.(done));
+    // A connection that is reserved for currval() would stay with the evicted statement.
+    void done.then((isCanceled) => isCanceled && this.affinity.endReservation());
   }
 
   get awaitsBegin(): boolean {
@@ -251,7 +264,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
   onGranted(server: ServerConnection): void {
     this.#endWait();
     this.#prepare(server);
-
     if (!this.isBusy) this.#owner.onAcquired(this);
   }
 

@@ -43,8 +43,12 @@ export class WaitFailures {
   #reject(borrower: Borrower): void {
     const { waiters, stalls } = this.#deps;
     if (waiters.isUrgent(borrower)) return;
+    const { maxWaiting } = this.#deps.limits();
     // Stalled statements must not displace those that the reserve can serve.
-    if (stalls.isAmongEligible(borrower, this.#deps.limits().maxWaiting)) return;
+    if (stalls.isAmongEligible(borrower, maxWaiting)) return;
+    // One that returns to its place is rejected only if that is beyond the limit.
+    const placeCount = waiters.hasKeptPlace(borrower) ? maxWaiting + waiters.internalCount : 0;
+    if (waiters.queue.leading(placeCount).includes(borrower)) return;
     if (borrower.canReject?.() !== true || !waiters.queue.has(borrower)) return;
     this.#remove(borrower, this.#deps.clock(), "rejections");
     borrower.refused(queueFull);

@@ -79,10 +79,14 @@ export class Waiters {
     return position === undefined || since === undefined ? undefined : { position, since };
   }
 
-  /** If pgpool reroutes this wait and the borrower returns soon, it gets its place back. */
+  /** If the borrower returns soon after a rerouted wait or an eviction, it gets its place back. */
   keepPlace(borrower: Borrower, place = this.placeOf(borrower)): void {
     if (place === undefined) return;
     this.#keptPlaces.set(borrower, { ...place, until: this.#clock() + KEPT_PLACE_MS });
+  }
+
+  forgetPlace(borrower: Borrower): void {
+    this.#keptPlaces.delete(borrower);
   }
 
   hasKeptPlace(borrower: Borrower): boolean {
@@ -149,7 +153,8 @@ export class Waiters {
   ): Borrower | undefined {
     return (
       this.#firstUrgent ??
-      this.#firstWithPriority(holder) ??
+      // Never twice in a row, so that other waiters are not starved.
+      (holder.hasPriority ? undefined : this.firstWithPriority) ??
       this.#overload.next(this.queue, now, waitMs) ??
       this.#firstMatching(server, now)
     );
@@ -159,10 +164,8 @@ export class Waiters {
     return this.#urgent.size === 0 ? undefined : this.#urgent.values().next().value;
   }
 
-  /** Never twice in a row, so that other waiters are not starved. */
-  #firstWithPriority(holder: Borrower): Borrower | undefined {
-    if (this.#priority.size === 0 || holder.hasPriority) return undefined;
-    return this.#priority.values().next().value;
+  get firstWithPriority(): Borrower | undefined {
+    return this.#priority.size === 0 ? undefined : this.#priority.values().next().value;
   }
 
   /** Prefers a waiter with the connection's settings, which needs no setup. */

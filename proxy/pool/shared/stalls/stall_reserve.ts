@@ -2,19 +2,22 @@
  * Lets quick statements use extra connections while stalled ones hold a pool. All waiters stay in the
  * pool's queue, which gets the normal connections in its usual order, so the reserve only shortens waits.
  *
- * Connections are interchangeable: one belongs to the reserve if all normal ones were leased when it was granted.
+ * Connections are interchangeable: one belongs to the reserve if all normal ones were leased when it was
+ * granted. Its borrower keeps its place in the queue, and returns there if it is evicted.
  */
 import type { Borrower } from "../borrower.ts";
 import type { PoolConnections } from "../connections/pool_connections.ts";
 import type { ServerConnection } from "../connections/server_connection.ts";
 import type { PoolLimits } from "../pool_limits.ts";
 import type { Place, Waiters } from "../queue/waiters.ts";
-import type { Kind } from "./similarity.ts";
-import { type StallStatus, StallTracker } from "./stall_tracker.ts";
+import { type Backoff, nextBackoff } from "./backoff.ts";
+import { type EvictionTarget, type LockChecks, LockEvictor } from "./lock_evictor.ts";
+import { StallTracker } from "./stall_tracker.ts";
 
 type ReserveDeps = {
-  readonly waiters: Pick<Waiters, "queue" | "keepPlace" | "hasKeptPlace">;
+  readonly waiters: Waiters;
   readonly connections: Readonly<PoolConnections>;
+  readonly lockChecks: LockChecks;
   clock(): number;
   limits(): PoolLimits;
   /** Assigns idle connections to waiters, and opens more. */
@@ -23,25 +26,24 @@ type ReserveDeps = {
   onShrunk(): void;
 };
 
-/** `place` is the one that the borrower had in the queue. */
-type ReserveLease = { readonly grantedAt: number; readonly place: Place | undefined };
+/** After the backoff of a query ID, others go before the evicted borrower: they may need other rows. */
+const YIELD_MS = 100;
 
-/** A block is requeued only within this time, which counts toward its query_wait_timeout. */
-const REQUEUE_WITHIN_MS = 2000;
-
-export class StallReserve implements StallStatus {
+export class StallReserve {
+  readonly evictor: Pick<LockEvictor, "check" | "maySignal" | "afterCheck">;
   readonly #deps: ReserveDeps;
   readonly #tracker = new StallTracker();
-  readonly #leased = new Map<ServerConnection, ReserveLease>();
+  /** With the place that each borrower had in the queue. */
+  readonly #leased = new Map<ServerConnection, Place>();
   /** The waiters that were eligible when last checked. Saves a scan of the queue on each release. */
-  #candidates = new Set<Borrower>();
+  readonly #candidates = new Set<Borrower>();
+  /** Of evicted borrowers. The tracker has those of their query IDs. */
+  readonly #backoffs = new WeakMap<Borrower, Backoff & { readonly position: number }>();
 
   constructor(deps: ReserveDeps) {
     this.#deps = deps;
-  }
-
-  get stalledCount(): number {
-    return this.#tracker.stalledCount;
+    const { lockChecks: checks, clock } = deps;
+    this.evictor = new LockEvictor({ checks, clock, targets: () => this.#evictionTargets() });
   }
 
   get isActive(): boolean {
@@ -74,15 +76,16 @@ export class StallReserve implements StallStatus {
     const { connections } = this.#deps;
     const { size, reserve, stallReserve } = this.#deps.limits();
     if (connections.idleCount > 0 || connections.isOpening) return false;
-    const max = size + reserve + Math.min(this.stalledCount, stallReserve);
+    const max = size + reserve + this.#tracker.reserveSize;
     return connections.size < max && this.#leased.size < stallReserve && this.first !== undefined;
   }
 
+  /** The waiter that gets the next connection of the reserve. */
   get first(): Borrower | undefined {
-    return this.leading(1)[0];
+    return this.#deps.waiters.firstWithPriority ?? this.leading(1)[0];
   }
 
-  /** The oldest eligible waiters. */
+  /** The waiters that have been eligible longest. */
   leading(count: number): Borrower[] {
     const found: Borrower[] = [];
     for (const borrower of this.#candidates) {
@@ -95,9 +98,17 @@ export class StallReserve implements StallStatus {
   /** Whether the borrower waits, and may use the reserve now. */
   isEligible(borrower: Borrower): boolean {
     if (!this.isActive || !this.#deps.waiters.queue.has(borrower)) return false;
-    if (isAlwaysEligible(borrower)) return true;
-    const kind = borrower.statement;
-    return kind === undefined || this.#tracker.mayUseReserve(kind, this.#deps.clock());
+    const now = this.#deps.clock();
+    const backoff = this.#backoffOf(borrower);
+    if (backoff !== undefined && now < backoff.until + YIELD_MS) return false;
+    const { queryId } = borrower;
+    return queryId === undefined || this.#tracker.mayUseReserve(queryId, now);
+  }
+
+  /** A borrower has the same position until it waits for another request. */
+  #backoffOf(borrower: Borrower): Backoff | undefined {
+    const backoff = this.#backoffs.get(borrower);
+    return backoff?.position === borrower.position ? backoff : undefined;
   }
 
   /** Whether the borrower is eligible, and at most `max` waiters are. */
@@ -125,43 +136,39 @@ export class StallReserve implements StallStatus {
     borrower.retryBegin?.();
   }
 
-  onGranted(server: ServerConnection, borrower: Borrower, isReserve: boolean, place?: Place): void {
+  /** `place` is defined if the connection belongs to the reserve. */
+  onGranted(server: ServerConnection, borrower: Borrower, place?: Place): void {
     if (!this.isActive) return;
-    if (isReserve) this.#leased.set(server, { grantedAt: this.#deps.clock(), place });
-    const kind = borrower.statement;
-    if (kind !== undefined) this.#tracker.onGranted(server, kind, isReserve, this.#deps.clock());
-  }
-
-  /**
-   * Call when a block that has made only local settings continues with `kind`. Returns false if it
-   * should give up its connection, and wait in the queue.
-   */
-  tryContinue(server: ServerConnection, borrower: Borrower, kind: Kind): boolean {
-    if (!this.isActive) return true;
-    const tracker = this.#tracker;
-    const now = this.#deps.clock();
-    const lease = this.#leased.get(server);
-    const mayUseReserve = tracker.mayUseReserve(kind, now);
-    if (lease !== undefined && !mayUseReserve)
-      return isAlwaysEligible(borrower) || now - lease.grantedAt > REQUEUE_WITHIN_MS;
-    // From now on this statement stands for the block, so that a stall is not attributed to the settings.
-    if (mayUseReserve && tracker.onReleased(server, now)) this.#rescanLater();
-    tracker.onGranted(server, kind, lease !== undefined, now);
-    return true;
-  }
-
-  /** If the borrower gives up this connection and waits again soon, it gets its former place. */
-  keepPlace(server: ServerConnection, borrower: Borrower): void {
-    this.#deps.waiters.keepPlace(borrower, this.#leased.get(server)?.place);
+    if (place !== undefined) this.#leased.set(server, place);
+    const { queryId } = borrower;
+    if (queryId !== undefined)
+      this.#tracker.onGranted(server, queryId, place !== undefined, this.#deps.clock());
   }
 
   onReleased(server: ServerConnection): void {
-    this.onDropped(server);
-    if (this.isActive && this.#tracker.onReleased(server, this.#deps.clock())) this.#rescanLater();
+    if (this.#leased.size > 0) this.#endLease(server, this.#normalFreeCount + 1);
+    if (this.isActive && this.#tracker.onReleased(server)) this.#rescanLater();
   }
 
   onDropped(server: ServerConnection): void {
-    if (this.#leased.size > 0 && this.#leased.delete(server)) this.#deps.onShrunk();
+    if (this.#leased.size > 0) this.#endLease(server, this.#normalFreeCount);
+  }
+
+  #endLease(server: ServerConnection, normalFreeCount: number): void {
+    if (this.#leased.delete(server) || (normalFreeCount > 0 && this.#promoteOldest()))
+      this.#deps.onShrunk();
+  }
+
+  /**
+   * A normal connection has become free. If the next in line is on the reserve, its connection becomes a
+   * normal one instead, since an eviction after its turn would delay it.
+   */
+  #promoteOldest(): boolean {
+    let oldest: ServerConnection | undefined;
+    let first = this.#deps.waiters.queue.first?.position ?? Number.POSITIVE_INFINITY;
+    for (const [server, { position }] of this.#leased)
+      if (position < first) [oldest, first] = [server, position];
+    return oldest !== undefined && this.#leased.delete(oldest);
   }
 
   /** Separate, since a closure would make its caller allocate on every release. */
@@ -171,25 +178,57 @@ export class StallReserve implements StallStatus {
 
   #rescan(): void {
     const waiting = this.isActive ? this.#deps.waiters.queue.all() : [];
-    this.#candidates = new Set(waiting.filter((each) => this.isEligible(each)));
+    for (const each of this.#candidates) if (!this.isEligible(each)) this.#candidates.delete(each);
+    // Evicted statements are the oldest, and their retries must not starve those that were never tried.
+    const isRetry = ({ queryId }: Borrower) =>
+      queryId !== undefined && this.#tracker.isSlow(queryId);
+    const eligible = waiting.filter((each) => this.isEligible(each));
+    for (const each of eligible) if (!isRetry(each)) this.#candidates.add(each);
+    for (const each of eligible) this.#candidates.add(each);
     this.#deps.serve();
   }
 
   /** Activates or deactivates the reserve. Called several times a second. */
-  sample({ size, stallReserve }: PoolLimits, now: number): void {
+  sample(limits: PoolLimits, now: number): void {
     const { waiters, connections } = this.#deps;
     const wasActive = this.isActive;
     // A borrower can replace its connection without releasing it.
     for (const server of this.#leased.keys()) if (!connections.has(server)) this.onDropped(server);
-    if (stallReserve > 0 && (wasActive || waiters.queue.size > connections.openingCount))
-      this.#tracker.sample(connections.holders, size, now);
+    if (limits.stallReserve > 0 && (wasActive || waiters.queue.size > connections.openingCount))
+      this.#tracker.sample(connections.holders, limits, now);
     else this.#tracker.reset();
     if (this.isActive && !wasActive) for (const each of waiters.queue.all()) this.#deferBegin(each);
     if (wasActive && !this.isActive) this.#deps.onShrunk();
     if (wasActive || this.isActive) this.#rescan();
+    if (this.isActive && waiters.count > 0) this.evictor.check();
+  }
+
+  #evictionTargets(): readonly EvictionTarget[] {
+    if (!this.isActive) return [];
+    return [...this.#leased].flatMap(([server, place]) => {
+      const borrower = this.#deps.connections.holders.get(server);
+      const sample = this.#tracker.sampleOf(server);
+      if (sample?.acquireId !== server.acquireId || sample.queryId !== borrower?.queryId) return [];
+      if (borrower.isEvictable !== true) return [];
+      const begin = () => this.#beginEviction(server, borrower, place, sample.queryId);
+      return { server, sample, isSlow: this.#tracker.isSlow(sample.queryId), begin };
+    });
+  }
+
+  #beginEviction(server: ServerConnection, borrower: Borrower, place: Place, queryId: string) {
+    const { waiters, clock } = this.#deps;
+    const done = Promise.withResolvers<boolean>();
+    // The error may arrive before the result of the check.
+    waiters.keepPlace(borrower, place);
+    borrower.evict?.(done.promise);
+    return (isCanceled: boolean) => {
+      if (isCanceled) {
+        const backoff = nextBackoff(this.#backoffOf(borrower), clock());
+        this.#backoffs.set(borrower, { ...backoff, position: place.position });
+        this.#tracker.onEvicted(server, queryId, clock());
+        waiters.keepPlace(borrower, place);
+      } else waiters.forgetPlace(borrower);
+      done.resolve(isCanceled);
+    };
   }
 }
-
-/** A client that holds a connection, or that others wait for, could be part of the stall's cause. */
-const isAlwaysEligible = ({ isInternal, hasPriority, holdsOther }: Borrower): boolean =>
-  isInternal === true || hasPriority === true || holdsOther;

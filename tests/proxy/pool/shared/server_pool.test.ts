@@ -8,6 +8,7 @@ import { ServerConnection } from "../../../../proxy/pool/shared/connections/serv
 import type { PoolLimits } from "../../../../proxy/pool/shared/pool_limits.ts";
 import { AcquireTimeout } from "../../../../proxy/pool/shared/queue/acquire_errors.ts";
 import { ServerPool } from "../../../../proxy/pool/shared/server_pool.ts";
+import type { LockChecks } from "../../../../proxy/pool/shared/stalls/lock_evictor.ts";
 import type { Backend } from "../../../../proxy/server/backend.ts";
 import { noSettings, settingsOf } from "../../../../proxy/server/session_settings.ts";
 import { parser } from "../../../golden/fixture.ts";
@@ -44,6 +45,7 @@ class Fixture {
       isStandby: () => false,
       watch: () => {},
       cancel: () => {},
+      lockChecks: {} as LockChecks,
       open: async () => {
         if (this.fails !== undefined) throw this.fails;
         this.opened++;

@@ -6,7 +6,6 @@ import { ServerConnection } from "../../../../proxy/pool/shared/connections/serv
 import { ServerPool } from "../../../../proxy/pool/shared/server_pool.ts";
 import type { Backend } from "../../../../proxy/server/backend.ts";
 import { noSettings } from "../../../../proxy/server/session_settings.ts";
-import { parser } from "../../../golden/fixture.ts";
 
 const STEP_MS = 10;
 const SIZE = 8;
@@ -17,12 +16,28 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     ...{ size: SIZE, min: 0, reserve: 0, reserveAfterMs: 5000, stallReserve: 4 },
     ...{ waitMs: 0, maxWaiting: 0, idleMs: 0, lifeMs: 0, checkMs: 0, ...own },
   };
-  let [now, acquires, peak] = [0, 0, 0];
+  let [now, acquires, peak, opens] = [0, 0, 0, 0];
+  const server = { checks: 0, respond: async () => {}, errors: [] as string[] };
   const pool = new ServerPool({
     ...{ limits: () => limits, clock: () => now, check: async () => true, watch() {}, cancel() {} },
     ...{ isServing: () => true, keepsMin: () => false, isStandby: () => false },
+    lockChecks: {
+      withConnection: async (work) => await work({} as Backend),
+      async cancelLockWaits(_, pids) {
+        server.checks++;
+        await server.respond();
+        const blocked = clients.filter(
+          (each) =>
+            pids.includes(each.server?.backend.processId ?? 0) && durationOf(each.sql) === Infinity,
+        );
+        for (const client of blocked) client.isCanceled = true;
+        return new Set(blocked.map((each) => each.server?.backend.processId ?? 0));
+      },
+      onError: ({ message }) => server.errors.push(message),
+    },
     async open() {
       const backend = {
+        processId: ++opens,
         closed: false,
         parameters: new Map(),
         close: () => (backend.closed = true),
@@ -36,7 +51,13 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     readonly holdsOther = false;
     awaitedPool: ServerPool | undefined;
     server: ServerConnection | undefined;
-    readonly sql: string;
+    sql: string;
+    /** A block runs this statement first, which takes one step. */
+    opening: string | undefined;
+    hasOpened = false;
+    isEvictable = true;
+    isCanceled = false;
+    evictions = 0;
     startedAt = 0;
     completed = 0;
     limit = Infinity;
@@ -45,8 +66,9 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     constructor(sql: string) {
       this.sql = sql;
     }
-    get statement() {
-      return this.awaitsBegin ? undefined : parser.analysis(this.sql);
+    get queryId() {
+      if (this.awaitsBegin) return undefined;
+      return (this.hasOpened ? this.sql : (this.opening ?? this.sql)).replace(/= \d+/g, "= $");
     }
     retryBegin() {
       [this.awaitsBegin, this.awaitedPool] = [false, undefined];
@@ -66,8 +88,15 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
     }
     step() {
       const { server } = this;
-      if (server !== undefined && now - this.startedAt >= durationOf(this.sql)) {
-        this.server = undefined;
+      if (server !== undefined && this.opening !== undefined && !this.hasOpened)
+        this.hasOpened = true;
+      else if (server !== undefined && this.isCanceled) {
+        [this.server, this.isCanceled] = [undefined, false];
+        this.evictions++;
+        pool.release(server);
+        this.step();
+      } else if (server !== undefined && now - this.startedAt >= durationOf(this.sql)) {
+        [this.server, this.hasOpened] = [undefined, false];
         this.completed++;
         pool.release(server);
       } else if (
@@ -86,6 +115,7 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
   const clients: Client[] = [];
   return {
     pool,
+    server,
     peak: () => peak,
     start(count: number, sqlOf: (n: number) => string, fields: Partial<Client> = {}) {
       const added = Array.from({ length: count }, (_, n) =>
@@ -98,7 +128,7 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
       for (const end = now + ms; now < end; now += STEP_MS) {
         for (const client of clients) client.step();
         if (now % 70 === 0) pool.checkTimeouts();
-        for (let turn = 0; turn < 4; turn++) await undefined;
+        for (let turn = 0; turn < 8; turn++) await undefined;
         peak = Math.max(peak, pool.connections.size);
       }
     },
@@ -110,7 +140,11 @@ const fewest = (clients: readonly { completed: number }[]) =>
 
 const cases: [cause: string, blocked: (n: number) => string, other: string][] = [
   ["a table lock", () => "SELECT * FROM orders WHERE id = 1", "SELECT * FROM users"],
-  ["a table lock, with many kinds", (n) => `SELECT c${n} FROM orders`, "UPDATE users SET a = 1"],
+  [
+    "a table lock, with many statements",
+    (n) => `SELECT c${n} FROM orders`,
+    "UPDATE users SET a = 1",
+  ],
   ["a lock on a joined table", (n) => `SELECT c${n % 3} FROM orders, users`, "TABLE users"],
   ["a lock that blocks writes", (n) => `UPDATE orders SET c${n} = 1`, "SELECT * FROM orders"],
   ["a row lock", () => "UPDATE orders SET a = 1 WHERE id = 1", "INSERT INTO orders VALUES (1)"],
@@ -118,14 +152,14 @@ const cases: [cause: string, blocked: (n: number) => string, other: string][] = 
 ];
 
 test.each(cases)(
-  "other statements continue within two seconds of %s",
+  "other statements continue within three seconds of %s",
   async (_, blocked, other) => {
     let isBlocked = true;
     const scene = simulate((sql) => (isBlocked && sql !== other ? Infinity : STEP_MS));
     const victims = scene.start(40, blocked);
     await scene.pass(100);
     const others = scene.start(5, () => other);
-    await scene.pass(2000);
+    await scene.pass(3000);
     const before = fewest(others);
     await scene.pass(10_000);
     expect([before > 0, fewest(others) - before > 100]).toEqual([true, true]);
@@ -134,19 +168,109 @@ test.each(cases)(
     isBlocked = false;
     await scene.pass(500);
     expect(fewest(victims)).toBeGreaterThan(0);
-    expect([scene.pool.stalls.stalledCount, scene.pool.connections.size]).toEqual([0, SIZE]);
+    expect([scene.pool.stalls.isActive, scene.pool.connections.size]).toEqual([false, SIZE]);
   },
 );
 
-test("a kind that already waits on the server gets no trial in the reserve", async () => {
-  const scene = simulate((sql) => (sql === "TABLE users" ? 400 : Infinity));
-  scene.start(SIZE / 2, () => "TABLE parent");
-  const others = scene.start(SIZE / 2, () => "TABLE users");
-  // Four of these start after 400 ms, so they are not stalled yet when the reserve is activated.
-  scene.start(20, (n) => `INSERT INTO child_${n % 4} VALUES (1)`);
-  await scene.pass(4000);
-  expect(fewest(others)).toBeGreaterThan(3);
-  expect(scene.pool.stalls.stalledCount).toBe(SIZE);
+test("blocks that begin with the same statement are evicted where they wait", async () => {
+  const scene = simulate((sql) => (sql === "TABLE users" ? STEP_MS : Infinity));
+  const opening = "SET LOCAL app.tenant = 1";
+  scene.start(40, (n) => `TABLE orders${n % 10}`, { opening });
+  const others = scene.start(2, () => "TABLE users", { opening });
+  await scene.pass(5000);
+  expect(fewest(others)).toBeGreaterThan(50);
+});
+
+test("a statement that cannot be evicted takes one connection of the reserve", async () => {
+  const scene = simulate((sql) => (sql === "TABLE users" ? STEP_MS : Infinity));
+  scene.start(SIZE, () => "TABLE orders");
+  const calls = scene.start(10, () => "CALL checkout()", { isEvictable: false });
+  const blocks = scene.start(10, () => "UPDATE orders SET n = 1", {
+    opening: "INSERT INTO audit DEFAULT VALUES",
+    isEvictable: false,
+  });
+  const others = scene.start(1, () => "TABLE users");
+  await scene.pass(5000);
+  const running = (clients: typeof calls) => clients.filter(({ server }) => server).length;
+  expect([running(calls), scene.server.checks]).toEqual([1, 0]);
+  expect(running(blocks)).toBeLessThanOrEqual(1);
+  expect(fewest(others)).toBeGreaterThan(100);
+});
+
+test("only statements on the reserve are evicted, less and less often", async () => {
+  const scene = simulate(() => Infinity);
+  const clients = scene.start(SIZE + 2, (n) => `TABLE orders${n}`);
+  scene.start(1, () => "TABLE orders0");
+  await scene.pass(20_000);
+  expect(clients.map(({ evictions }) => evictions)).toEqual([...Array(SIZE).fill(0), 8, 8]);
+});
+
+test("a statement that met a short lock does not wait for the end of the long one", async () => {
+  const locked = new Set(["TABLE orders", "DELETE FROM users WHERE id = 1"]);
+  const scene = simulate((sql) => (locked.has(sql) ? Infinity : STEP_MS));
+  scene.start(SIZE + 5, () => "TABLE orders");
+  const first = scene.start(1, () => "DELETE FROM users WHERE id = 1");
+  await scene.pass(10_000);
+  const others = scene.start(1, () => "DELETE FROM users WHERE id = 2");
+  await scene.pass(10_000);
+  expect(fewest(others)).toBeGreaterThan(100);
+  locked.delete("DELETE FROM users WHERE id = 1");
+  await scene.pass(4500);
+  expect(fewest(first)).toBeGreaterThan(0);
+});
+
+test("an eviction neither extends query_wait_timeout nor counts against max_waiting_clients", async () => {
+  const scene = simulate(() => Infinity, { waitMs: 3000, maxWaiting: 2 });
+  scene.start(SIZE, () => "TABLE orders");
+  await scene.pass(100);
+  const [evicted] = scene.start(1, () => "TABLE recent_orders");
+  scene.start(5, () => "TABLE orders");
+  await scene.pass(2900);
+  expect([evicted?.errors, evicted?.evictions]).toEqual([[], 3]);
+  await scene.pass(300);
+  expect(evicted?.errors).toEqual([expect.stringContaining("stalled statements")]);
+});
+
+test("a connection gets no other statement while a lock check may cancel on it", async () => {
+  let durationMs = 10_000;
+  const scene = simulate((sql) => (sql === "TABLE users" ? durationMs : Infinity), {
+    stallReserve: 1,
+  });
+  const response = Promise.withResolvers<void>();
+  scene.server.respond = () => response.promise;
+  scene.start(SIZE + 1, () => "TABLE orders");
+  const users = scene.start(1, () => "TABLE users");
+  await scene.pass(1200);
+  durationMs = STEP_MS;
+  await scene.pass(200);
+  expect([scene.server.checks, fewest(users)]).toEqual([1, 1]);
+  response.resolve();
+  await scene.pass(200);
+  expect(fewest(users)).toBeGreaterThan(1);
+});
+
+test("after a lock check without a response, the connections are not reused", async () => {
+  const scene = simulate(() => Infinity);
+  scene.server.respond = () => Promise.reject(new Error("no response"));
+  const last = scene.start(SIZE + 2, (n) => `TABLE orders${n === SIZE ? "_view" : ""}`)[SIZE];
+  await scene.pass(2000);
+  expect([scene.server.errors, last?.server?.isOutdated]).toEqual([["no response"], true]);
+});
+
+test("a statement on the reserve is not evicted after its turn in the queue has come", async () => {
+  let isBlocked = false;
+  const scene = simulate((sql) => {
+    if (sql === "TABLE first") return 2000;
+    return sql === "TABLE late" && !isBlocked ? 60_000 : Infinity;
+  });
+  scene.start(1, () => "TABLE first", { limit: 1 });
+  scene.start(SIZE - 1, () => "TABLE orders");
+  const [late] = scene.start(1, () => "TABLE late");
+  scene.start(5, () => "TABLE orders");
+  await scene.pass(2500);
+  isBlocked = true;
+  await scene.pass(5000);
+  expect([late?.server !== undefined, late?.evictions]).toEqual([true, 0]);
 });
 
 test("a slow query keeps the normal pool, and others on its table get the reserve", async () => {
@@ -159,8 +283,8 @@ test("a slow query keeps the normal pool, and others on its table get the reserv
 });
 
 test.each([
-  ["short statements of many kinds", 500, (n: number) => `SELECT c${n} FROM t${n}`],
-  ["long statements of one kind", 3000, () => "SELECT report()"],
+  ["many different short statements", 500, (n: number) => `SELECT c${n} FROM t${n}`],
+  ["one long statement", 3000, () => "SELECT report()"],
 ])("a pool that is busy with %s does not grow, and serves in order", async (_, ms, sqlOf) => {
   const scene = simulate(() => ms);
   const clients = scene.start(4 * SIZE, sqlOf);
@@ -169,7 +293,7 @@ test.each([
   expect(new Set(clients.map(({ completed }) => completed))).toEqual(new Set([2]));
 });
 
-test("slow statements of many kinds leave the reserve to quick ones", async () => {
+test("many different slow statements leave the reserve to quick ones", async () => {
   const scene = simulate((sql) => (sql.includes("report") ? 3000 : STEP_MS));
   scene.start(40, (n) => `TABLE report${n % 20}`);
   await scene.pass(15_000);
@@ -178,7 +302,19 @@ test("slow statements of many kinds leave the reserve to quick ones", async () =
   expect(fewest(others)).toBeGreaterThan(200);
 });
 
-test("a read of a table with two slow kinds waits its turn once, and then uses the reserve", async () => {
+test("statements that never end leave part of the reserve to those known to be quick", async () => {
+  const scene = simulate((sql) => (sql === "TABLE users" ? STEP_MS : Infinity));
+  scene.start(SIZE, () => "TABLE orders");
+  const others = scene.start(1, () => "TABLE users");
+  await scene.pass(1500);
+  scene.start(40, (n) => `CALL checkout${n}()`, { isEvictable: false });
+  await scene.pass(2000);
+  const before = fewest(others);
+  await scene.pass(2000);
+  expect(fewest(others) - before).toBeGreaterThan(50);
+});
+
+test("a read uses the reserve although slow statements read its table", async () => {
   const read = "SELECT id FROM orders";
   const scene = simulate((sql) =>
     sql === read ? STEP_MS : sql.includes("orders") ? Infinity : 2000,
@@ -187,8 +323,8 @@ test("a read of a table with two slow kinds waits its turn once, and then uses t
   scene.start(16, (n) => `TABLE report${n}`);
   await scene.pass(5000);
   const readers = scene.start(1, () => read);
-  await scene.pass(8000);
-  expect(fewest(readers)).toBeGreaterThan(100);
+  await scene.pass(3000);
+  expect(fewest(readers)).toBeGreaterThan(50);
 });
 
 test("no statement starts later than it would without the reserve", async () => {
@@ -201,7 +337,9 @@ test("no statement starts later than it would without the reserve", async () => 
   const arrivals = fc.array(arrival, { minLength: 20, maxLength: 40 });
   const property = fc.asyncProperty(arrivals, fc.nat(2), async (statements, reserve) => {
     async function startTimes(stallReserve: number) {
-      const durationOf = (sql: string) => Number(sql.split("=")[1]);
+      let isLocked = true;
+      const durationOf = (sql: string) =>
+        isLocked && sql.includes("t0") ? Infinity : Number(sql.split("=")[1]);
       const scene = simulate(durationOf, { size: 4, reserve, reserveAfterMs: 2000, stallReserve });
       const clients = [];
       for (const { afterMs, column, table, durationMs } of statements) {
@@ -209,6 +347,8 @@ test("no statement starts later than it would without the reserve", async () => 
         const sql = `SELECT c${column} FROM t${table} WHERE ms = ${durationMs}`;
         clients.push(...scene.start(1, () => sql, { limit: 1 }));
       }
+      await scene.pass(3000);
+      isLocked = false;
       while (fewest(clients) === 0) await scene.pass(1000);
       expect(scene.peak()).toBeLessThanOrEqual(4 + reserve + stallReserve);
       return clients.map(({ startedAt }) => startedAt);

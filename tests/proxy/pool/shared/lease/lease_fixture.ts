@@ -63,7 +63,7 @@ export class LeaseFixture {
       closer: { drop() {} },
       waiters: { count: 0 },
       openFailures: new OpenFailures(),
-      stalls: { stalledCount: 0 },
+      stalls: { isActive: false },
     }));
     const host = {
       monitors: {},
