@@ -16,7 +16,11 @@ export type LoadContext = {
 /** By column title. */
 export type Figures = Readonly<Record<string, number>>;
 
-export type Load = (context: LoadContext, clients: Clients) => Promise<Figures>;
+export type Load = {
+  (context: LoadContext, clients: Clients): Promise<Figures>;
+  /** Settings of pgpool that the load needs. */
+  readonly conf?: readonly string[];
+};
 
 /** Only ends a run that hangs. */
 const DEADLINE_MS = 120_000;

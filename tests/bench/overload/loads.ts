@@ -5,7 +5,7 @@ import { gatherResult, type RawClient } from "../../cluster/harness/raw_client.t
 import { cString, frame } from "../../cluster/harness/raw_peer.ts";
 import { settledMemoryMb } from "../measure.ts";
 import { percentile } from "../table.ts";
-import { blockedTable } from "./blocked_table.ts";
+import { blockedTableLoads } from "./blocked_table.ts";
 import { inParallel, type Load, scaled } from "./load.ts";
 import { newStatements } from "./new_statements.ts";
 import { retries } from "./retries.ts";
@@ -110,5 +110,5 @@ export const overloads: Readonly<Record<string, Load>> = {
   "new-statements": newStatements,
   "idle-clients": idleClients,
   retries,
-  "blocked-table": blockedTable,
+  ...blockedTableLoads,
 };

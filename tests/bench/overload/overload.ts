@@ -54,9 +54,10 @@ export async function benchOverload(
       console.error(`running ${loadName} with ${name}`);
       const poolerScope = new Scope();
       const program = memoryLimitMb ? withMemoryLimit(poolerScope, path, memoryLimitMb) : path;
+      const settings = [...(load.conf ?? []), ...options.conf];
       const { port, pid } = await (name === PEER
         ? startPgbouncer(poolerScope, program, primary.port, certificate, options)
-        : startPgpool(poolerScope, program, [primary.port], certificate, options.conf));
+        : startPgpool(poolerScope, program, [primary.port], certificate, settings));
       const context = { port, pid, primary, poolSize, scale, seconds };
       // The next load starts while this pooler is idle.
       const loadEnded = Promise.withResolvers<void>();
