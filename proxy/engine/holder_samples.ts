@@ -91,9 +91,9 @@ function lastFingerprint({ recorder, session }: Client, node: NodeId, budget: Bu
   return { id: "", query: fingerprintOf(recorder.lastOn(node) ?? "", false).query };
 }
 
-function stateOf(lease: Lease, { session }: Client): HolderState {
+function stateOf(lease: Lease, { session, servers }: Client): HolderState {
   if (lease.closed) return "abandoned";
-  if (lease.awaitedPool !== undefined || lease.awaitsDrain) return "waiting";
+  if (servers.awaitsServer) return "waiting";
   if (session.busy) return "active";
   if (session.inTransaction) return "idle_in_transaction";
   return lease.isPinned ? "pinned" : "idle";

@@ -2,7 +2,6 @@
 import { type BackendNode, isLive, type NodeId } from "../../../core/base/state.ts";
 import { isHotStandby } from "../../../core/failover/servers/standby_target.ts";
 import { asPromoted, type Backend, changedParameters } from "../../server/backend.ts";
-import { isDraining } from "../../server/draining.ts";
 import type { ServerEvents } from "../../session/handler/ports.ts";
 import type { NodeLink } from "../../session/protocol/pending_response.ts";
 import type { Meter } from "../../stats/meter.ts";
@@ -106,16 +105,13 @@ export class ClientServers implements ServerEvents {
   }
 
   primaryNeeded(): void {
-    const { request, session, leases, lifecycle } = this.#deps;
+    const { request, session, lifecycle } = this.#deps;
     const { standby } = request;
     if (standby !== undefined) {
       session.ports.soon(() => lifecycle.terminate(standbyLost(standby)));
       return;
     }
     session.guardAsync(this.#reconnect().findPrimary());
-    // The drain may be waiting for a connection that this client holds from now on.
-    if (leases !== undefined && this.awaitsDrain)
-      for (const node of leases.nodesInUse) leases.pools.pool(node).growth.openWanted();
   }
 
   // ---------------------------------------------------------------- cluster changes
@@ -189,9 +185,5 @@ export class ClientServers implements ServerEvents {
   /** Whether a request waits for a server connection or a primary. */
   get awaitsServer(): boolean {
     return this.#deps.leases?.isWaiting === true || this.awaitsPrimary;
-  }
-
-  get awaitsDrain(): boolean {
-    return this.awaitsPrimary && isDraining(this.#engine.state);
   }
 }

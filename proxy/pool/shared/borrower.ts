@@ -9,12 +9,6 @@ export interface Borrower extends Waiter, Chooser {
   readonly queryId?: string | undefined;
   /** Only the preferred connection will do, so it waits for that one if an internal query has it. */
   readonly needsPreferred?: boolean;
-  /** Undefined if the client is not waiting, and so will release its connection. */
-  readonly awaitedPool: AwaitedPool | undefined;
-  /** The client waits for the next primary, which comes only when the transactions on a drained one have ended. */
-  readonly awaitsDrain?: boolean;
-  /** The client holds a connection to another server. */
-  readonly holdsOther: boolean;
   readonly isPinned?: boolean;
   /** It acquires for a login or a reconnection, not for a statement. */
   readonly isInternal?: boolean;
@@ -34,15 +28,4 @@ export interface Borrower extends Waiter, Chooser {
   evict?(done: Promise<boolean>): void;
   onGranted(server: ServerConnection): void;
   refused(error: Error): void;
-}
-
-/** The part of `ServerPool` that deadlock detection reads. */
-export interface AwaitedPool {
-  readonly connections: {
-    readonly size: number;
-    readonly leasedCount: number;
-    readonly holders: ReadonlyMap<ServerConnection, Borrower | undefined>;
-    readonly borrowers: readonly Borrower[];
-  };
-  readonly reservations: { readonly size: number };
 }

@@ -8,7 +8,6 @@
  * Only timers visit all pools. An acquire or release visits a cap's `holders` and `candidates`.
  */
 import type { Clock } from "../../../core/base/ports.ts";
-import type { AwaitedPool } from "./borrower.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
 import type { PoolCaps } from "./pool_limits.ts";
 import type { ServerPool } from "./server_pool.ts";
@@ -77,6 +76,7 @@ export class ConnectionCaps {
       onResize: () => this.#onResize(pool),
       mayOpen: () => this.#mayOpen(pool),
       makeRoom: () => this.#makeRoom(pool),
+      canMakeRoom: () => this.#canMakeRoom(pool),
       reachedLimit: () => this.#reachedLimit(pool),
       mayAddListenConnection: () => this.#mayAddListenConnection(pool),
       exceedsListenQuota: () => this.#exceedsListenQuota(pool),
@@ -236,18 +236,20 @@ export class ConnectionCaps {
       for (const pool of cap.holders)
         while (cap.room < 0 && pool.connections.idleCount > 0) pool.closer.closeOneIdle();
     }
-    // Rejecting one client may resolve the deadlock for other pools too.
-    for (let isAny = true; isAny;)
-      isAny = [...this.#deadlocked()].some((pool) => pool.waitFailures.refuseOneHolder());
   }
 
   /** Idle connections are closed only if that is enough for all of the pool's caps. */
   #makeRoom(pool: ServerPool): boolean {
-    const caps = this.#capsOf(pool);
-    const isOpen = (cap: Cap) =>
-      this.#canHaveRoom(cap) && (cap.room > 1 || !this.#isReservedForOther(cap, pool));
-    if (!caps.every(isOpen)) return false;
-    for (const cap of caps) if (cap.room === 0) this.#longestIdle(cap)?.closer.closeOneIdle();
+    if (!this.#canMakeRoom(pool)) return false;
+    for (const cap of this.#capsOf(pool))
+      if (cap.room === 0) this.#longestIdle(cap)?.closer.closeOneIdle();
+    return true;
+  }
+
+  #canMakeRoom(pool: ServerPool): boolean {
+    for (const cap of this.#capsOf(pool))
+      if (!this.#canHaveRoom(cap) || (cap.room <= 1 && this.#isReservedForOther(cap, pool)))
+        return false;
     return true;
   }
 
@@ -265,28 +267,6 @@ export class ConnectionCaps {
       if (other.growth.wantsMore && this.#capsOf(other).every(makesProgress)) return true;
     }
     return false;
-  }
-
-  /**
-   * Pools under a cap whose connections are all held by clients waiting in another deadlocked pool.
-   */
-  #deadlocked(): ReadonlySet<ServerPool> {
-    const pools = new Set(this.#members.keys().filter((pool) => pool.waiters.count > 0));
-    const awaited: ReadonlySet<AwaitedPool> = pools;
-    const isBlocked = (pool: ServerPool) =>
-      pool.connections.leasedCount === pool.connections.size &&
-      pool.connections.borrowers.every(
-        ({ awaitedPool }) => awaitedPool !== undefined && awaited.has(awaitedPool),
-      );
-    for (let before = 0; before !== pools.size;) {
-      before = pools.size;
-      const saturated = new Set(
-        this.#caps.values().filter((cap) => cap.room <= 0 && cap.holders.values().every(isBlocked)),
-      );
-      for (const pool of pools)
-        if (!this.#capsOf(pool).some((cap) => saturated.has(cap))) pools.delete(pool);
-    }
-    return pools;
   }
 
   #canHaveRoom(cap: Cap): boolean {

@@ -10,10 +10,10 @@ type CapacityDeps = {
   readonly waiters: Pick<Waiters, "queue" | "since" | "backgroundCount" | "hasUrgent">;
   readonly stalls: Pick<StallReserve, "isActive" | "leasedCount" | "wantsConnection">;
   readonly listenConnections: { readonly size: number; readonly totalCount: number };
+  readonly failures: { readonly isBackingOff: boolean };
   readonly caps: PoolCaps;
   clock(): number;
   limits(): PoolLimits;
-  isDeadlocked(): boolean;
 };
 
 export class PoolCapacity {
@@ -40,11 +40,7 @@ export class PoolCapacity {
     return this.#deps.connections.size < this.#targetSize || this.#deps.stalls.wantsConnection;
   }
 
-  get isDeadlocked(): boolean {
-    return this.#deps.isDeadlocked();
-  }
-
-  /** Whether the limits allow a connection for a waiter. An urgent waiter or a deadlock may exceed them. */
+  /** Whether the limits allow a connection for a waiter. An urgent waiter may exceed them. */
   get mayGrow(): boolean {
     const { connections, waiters } = this.#deps;
     const { reserve, reserveAfterMs } = this.#deps.limits();
@@ -52,11 +48,10 @@ export class PoolCapacity {
     const mayUseReserve = since !== undefined && this.#deps.clock() - since >= reserveAfterMs;
     if (this.isBelowTarget) return true;
     if (mayUseReserve && connections.size < this.#targetSize + reserve) return true;
-    if (waiters.hasUrgent && !connections.isOpening && !this.isOversized) return true;
-    return this.isDeadlocked && waiters.queue.all().some((each) => each.holdsOther);
+    return waiters.hasUrgent && !connections.isOpening && !this.isOversized;
   }
 
-  /** A deadlock or a reload has left more connections than the pool may have. */
+  /** An urgent waiter, a stall or a reload has left more connections than the pool may have. */
   get isOversized(): boolean {
     const { connections, stalls } = this.#deps;
     const { size, reserve, stallReserve } = this.#deps.limits();
@@ -91,9 +86,10 @@ export class PoolCapacity {
 
   /** Whether a new request would wait for a release. */
   get wouldWait(): boolean {
-    const { connections, waiters } = this.#deps;
+    const { connections, waiters, failures, caps } = this.#deps;
     if (waiters.queue.size > connections.openingCount) return true;
-    return connections.idleCount === 0 && !this.isBelowTarget;
+    if (connections.idleCount > 0) return false;
+    return !this.isBelowTarget || failures.isBackingOff || !caps.canMakeRoom();
   }
 
   /** Whether it would wait for another client's connection. Background queries end soon. */

@@ -28,6 +28,8 @@ export interface PoolCaps {
   mayOpen(): boolean;
   /** Like `mayOpen`, but the pool does not wait for capacity. */
   makeRoom(): boolean;
+  /** Whether `makeRoom` would succeed. */
+  canMakeRoom(): boolean;
   /** The parameter that allows the pool no spare connection, if any. */
   reachedLimit(): string | undefined;
   /** See `PoolCapacity.mayAddListenConnection`. */
@@ -47,6 +49,7 @@ export const noCaps: PoolCaps = {
   onResize() {},
   mayOpen: () => true,
   makeRoom: () => true,
+  canMakeRoom: () => true,
   reachedLimit: () => undefined,
   mayAddListenConnection: () => true,
   exceedsListenQuota: () => false,

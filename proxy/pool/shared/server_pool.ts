@@ -11,7 +11,6 @@ import { PoolConnections } from "./connections/pool_connections.ts";
 import { PoolGrowth, type PoolServer } from "./connections/pool_growth.ts";
 import { Reservations } from "./connections/reservations.ts";
 import type { ServerConnection } from "./connections/server_connection.ts";
-import { isDeadlocked } from "./deadlock.ts";
 import { ListenConnections } from "./listen/listen_connections.ts";
 import { PoolCapacity } from "./pool_capacity.ts";
 import { noCaps, type PoolCaps, type PoolLimits } from "./pool_limits.ts";
@@ -89,11 +88,11 @@ export class ServerPool {
       connections,
       waiters,
       stalls,
+      failures,
       listenConnections: this.listenConnections,
       caps,
       clock,
       limits,
-      isDeadlocked: () => isDeadlocked(this),
     });
     const { capacity } = this;
     this.waitFailures = new WaitFailures({ waiters, connections, stalls, caps, clock, limits });
@@ -175,7 +174,7 @@ export class ServerPool {
     this.waiters.add(borrower);
     if (this.#stallReserve.isActive) this.#stallReserve.onWait(borrower);
     else if (this.connections.idleCount > 0) this.#serveLater();
-    this.growth.openFor(borrower);
+    this.growth.openForNewWaiter();
     this.waitFailures.limitQueue(borrower);
   }
 
@@ -257,8 +256,6 @@ export class ServerPool {
   #assignInternally(server: ServerConnection, settings: Borrower["settings"]): void {
     this.connections.transfer(server, {
       settings,
-      awaitedPool: this, // deadlock detection must not expect a release
-      holdsOther: false,
       onGranted() {},
       refused() {},
     });
@@ -280,10 +277,8 @@ export class ServerPool {
   }
 
   get #next(): Borrower | undefined {
-    const isExtra = this.connections.idleCount > 0 && this.capacity.isOversized;
-    if (this.#stallReserve.ownsIdle && !isExtra && !this.waiters.hasUrgent)
-      return this.#stallReserve.first;
-    return this.waiters.nextForIdle(isExtra, this.#deps.limits().waitMs);
+    if (this.#stallReserve.ownsIdle && !this.waiters.hasUrgent) return this.#stallReserve.first;
+    return this.waiters.nextForIdle(this.#deps.limits().waitMs);
   }
 
   #tryGrant(borrower: Borrower, idleIndex: number): boolean {

@@ -321,8 +321,6 @@ export class UserPools {
       };
       const borrower: Borrower = {
         ...request,
-        awaitedPool: undefined,
-        holdsOther: false,
         isInternal: true,
         onGranted: (server) => {
           signal.removeEventListener("abort", onAbort);

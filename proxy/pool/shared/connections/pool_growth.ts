@@ -1,7 +1,6 @@
 /** Adds connections to a pool: for waiters, min_pool_size, probes and logins. */
 import { AuthenticationFailed } from "../../../../core/base/errors.ts";
 import { isDenied, isTooManyConnections } from "../../../server/login_refused.ts";
-import type { Borrower } from "../borrower.ts";
 import type { PoolCapacity } from "../pool_capacity.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { OpenFailures } from "./open_failures.ts";
@@ -62,12 +61,9 @@ export class PoolGrowth {
     return queue.size > connections.openingCount && !failures.isBackingOff;
   }
 
-  /** The borrower has just been enqueued. */
-  openFor(borrower: Borrower): void {
-    if (!this.#needsMore) return;
-    const { capacity } = this.#deps;
-    const mayGrow = capacity.isBelowTarget && !this.#awaitsPoll;
-    if (mayGrow || (borrower.holdsOther && capacity.isDeadlocked)) this.#openIfAllowed();
+  openForNewWaiter(): void {
+    if (this.#needsMore && this.#deps.capacity.isBelowTarget && !this.#awaitsPoll)
+      this.#openIfAllowed();
   }
 
   /** A poll usually ends sooner than a login. Otherwise `openWanted` opens the connection. */
@@ -88,7 +84,7 @@ export class PoolGrowth {
     if (this.wantsMore) this.#openIfAllowed();
   }
 
-  /** Opens the reserve for all waiting clients at once, or one connection for a deadlock. */
+  /** Opens the reserve for all waiting clients at once, or one connection for an urgent waiter. */
   openWanted(): void {
     const { connections } = this.#deps;
     for (let before = -1; connections.size > before && this.wantsMore; this.#openIfAllowed())

@@ -28,17 +28,15 @@ export function onAcquireFailed(host: LeaseHost, lease: Lease, error: Error): vo
 }
 
 /**
- * Breaks a deadlock that no server can detect: the holders of all standby connections may be
- * waiting for this client's locks on the primary.
+ * For a client that holds a connection to the primary. The holders of all standby connections may be
+ * waiting for that connection or for its locks, which no server can detect.
  */
-export function leaveStalledStandby(session: Session, awaited: Lease, isPinned: boolean): void {
-  const { primaryLink } = session;
+export function leaveStalledStandby(session: Session, awaited: Lease): void {
   const link = session.currentLinks()[awaited.node];
-  const mayHaveLocks = isPinned || !primaryLink.isQuiescent;
-  if (link === undefined || link === primaryLink || !mayHaveLocks) return;
+  if (link === undefined || link === session.primaryLink) return;
   awaited.cancelWait({ isRerouted: true });
   session.nodeLost(
     link,
-    "its pool is exhausted, and other sessions may be waiting for this session's locks",
+    "its pool is exhausted, and other sessions may be waiting for this session",
   );
 }

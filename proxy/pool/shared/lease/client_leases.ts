@@ -31,7 +31,7 @@ import { isUnbalanced, Rebalancing } from "./rebalancing.ts";
 import { resetAndRelease } from "./session_reset.ts";
 
 export interface PoolClient extends LeaseHost {
-  readonly servers: LeaseHost["servers"] & {
+  readonly servers: {
     /** Adds a node's connection to the session. */
     joined(backend: LeasedBackend): void;
   };
@@ -54,10 +54,6 @@ export class ClientLeases
   readonly state: ClientState;
   /** By node id. */
   readonly #leases: (Lease | undefined)[] = [];
-  /** The nodes that the last statement goes to, or waits for. */
-  #wanted: readonly NodeLink[] = [];
-  /** Whether that statement has released one of its nodes while waiting for another. */
-  #hasYielded = false;
   #rebalancing: Rebalancing | undefined;
   hasLazyTransactions = false;
   /** Created after the first LISTEN. */
@@ -200,24 +196,15 @@ export class ClientLeases
 
   // ---------------------------------------------------------------- acquire
 
-  /** `links` must be ascending. All clients acquire in this order to avoid deadlocks. */
+  /** A statement needs one node. An empty list only ends the wait for another. */
   acquire(links: readonly NodeLink[]): boolean {
-    this.#wanted = links;
-    for (const lease of this.#leases) {
-      if (lease?.waitsFor !== undefined && !links.some(({ id }) => id === lease.node))
-        lease.cancelWait({ isRerouted: true });
-    }
-    if (this.#hasYielded && this.isWaiting) return false;
-    let isReady = true;
-    for (const { id } of links) {
-      const lease = this.#leases[id];
-      if (lease?.acquire() !== false) continue;
-      if (lease.waitsFor !== undefined) this.#onWait();
-      if (lease.waitsFor !== undefined || lease.isCleaning) return false;
-      isReady = false;
-    }
-    if (isReady) this.#hasYielded = false;
-    return isReady;
+    const link = links[0];
+    const lease = link && this.#leases[link.id];
+    const awaited = this.#awaited;
+    if (awaited !== lease) awaited?.cancelWait({ isRerouted: true });
+    if (lease?.acquire() !== false) return true;
+    if (lease.isWaiting) this.#onWait();
+    return false;
   }
 
   /** Releases idle connections to other servers, once the session has stalled the message. */
@@ -316,7 +303,7 @@ export class ClientLeases
 
   /** Whether a statement waits for a connection. */
   get isWaiting(): boolean {
-    return this.awaitedPool !== undefined;
+    return this.#awaited !== undefined;
   }
 
   /**
@@ -326,17 +313,9 @@ export class ClientLeases
     return this.#leases.some((lease) => lease?.isBusy);
   }
 
-  get awaitedPool(): ServerPool | undefined {
-    return this.#awaited?.waitsFor;
-  }
-
   get #awaited(): Lease | undefined {
-    for (const lease of this.#leases) if (lease?.waitsFor !== undefined) return lease;
+    for (const lease of this.#leases) if (lease?.isWaiting) return lease;
     return undefined;
-  }
-
-  holdsOther(lease: Lease): boolean {
-    return this.#leases.some((each) => each !== lease && each?.server !== undefined);
   }
 
   queryIdOf(analysis: StatementAnalysis): string {
@@ -397,10 +376,8 @@ export class ClientLeases
     if (isUnbalanced(session, live)) this.rebalance("client");
     this.#rebalancing?.tick();
     const awaited = this.#awaited;
-    if (awaited?.pool.waiters.isStalled === true)
-      session.run(() =>
-        leaveStalledStandby(session, awaited, this.state.isPinned(session.primaryLink.id)),
-      );
+    if (awaited?.pool.waiters.isStalled === true && this.serverOf(session.primaryLink.id))
+      session.run(() => leaveStalledStandby(session, awaited));
     if (awaited?.hasUnsent === false)
       session.run(() => session.requests.rebalanceWaiting?.(awaited.node));
     if (session.busy) return;
@@ -448,14 +425,13 @@ export class ClientLeases
     const { activeSession: session } = this.host;
     if (session === undefined) return;
     if (!session.busy) {
-      this.#releaseIdleLeases(session, undefined, false);
+      this.#releaseIdleLeases(session, false);
       return;
     }
     // A busy client keeps its connections for the next message, unless it waits for another server.
-    const awaited = this.#awaited;
     const isFenced = session.router.fence?.awaitedNode !== undefined;
-    if (awaited !== undefined || isFenced || session.primaryLink.lost)
-      this.#releaseIdleLeases(session, awaited, true);
+    if (this.isWaiting || isFenced || session.primaryLink.lost)
+      this.#releaseIdleLeases(session, true);
   }
 
   /** Starts a deferred inspection without waiting for the next response or tick. */
@@ -465,25 +441,14 @@ export class ClientLeases
 
   inspectNow(): void {
     const { activeSession: session } = this.host;
-    if (session !== undefined) this.#releaseIdleLeases(session, this.#awaited, true);
+    if (session !== undefined) this.#releaseIdleLeases(session, true);
   }
 
-  #releaseIdleLeases(
-    session: Session,
-    awaited: Lease | undefined,
-    isMessageWaiting: boolean,
-  ): void {
+  #releaseIdleLeases(session: Session, isMessageWaiting: boolean): void {
     const { state } = this;
-    // Yielding only once prevents starvation when both pools are full.
-    const mayYield = !this.#hasYielded && !session.inTransaction;
     const fencedNode = isMessageWaiting ? session.router.fence?.awaitedNode : undefined;
     for (const lease of this.#leases) {
       if (lease?.server === undefined || lease.isBusy || lease.node === fencedNode) continue;
-
-      if (awaited !== undefined && this.#isNext(lease, awaited)) {
-        if (!mayYield) continue;
-        this.#hasYielded = true;
-      }
       const link = session.currentLinks()[lease.node];
       if (link === undefined) lease.end();
       else if (link.isQuiescent) {
@@ -491,11 +456,6 @@ export class ClientLeases
         release(this, session, lease, link, isMessageWaiting);
       }
     }
-  }
-
-  /** Whether the waiting statement has already acquired this lease, in node order. */
-  #isNext(lease: Lease, awaited: Lease): boolean {
-    return lease.node < awaited.node && this.#wanted.some(({ id }) => id === lease.node);
   }
 }
 

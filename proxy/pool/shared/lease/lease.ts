@@ -55,7 +55,6 @@ export interface LeaseHost extends ClientHost {
     readonly timeouts?: { readonly settings: { readonly queryTimeoutMs: number } } | undefined;
   };
   readonly meter?: { recordAssignment(): void } | undefined;
-  readonly servers: { readonly awaitsDrain: boolean };
   /** A statement could not acquire a connection although the server is up. */
   failed(error: PgpoolError): void;
 }
@@ -63,10 +62,9 @@ export interface LeaseHost extends ClientHost {
 export interface LeaseOwner {
   readonly host: LeaseHost;
   readonly state: ClientState;
-  readonly awaitedPool: ServerPool | undefined;
+  /** Whether any lease of the client waits for a connection. */
+  readonly isWaiting: boolean;
   readonly listener: LeaseListener | undefined;
-  /** Whether other leases of the client have a connection. */
-  holdsOther(lease: Lease): boolean;
   queryIdOf(analysis: StatementAnalysis): string;
   /** The awaited connection is ready. */
   onAcquired(lease: Lease): void;
@@ -132,8 +130,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.#closed;
   }
 
-  get waitsFor(): ServerPool | undefined {
-    return this.#state === "waiting" ? this.pool : undefined;
+  get isWaiting(): boolean {
+    return this.#state === "waiting";
   }
 
   /** Whether internal queries are using the connection. */
@@ -182,18 +180,8 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     return this.setup.needsLastConnection;
   }
 
-  /** The pool for which the client waits, which may be that of another server. */
-  get awaitedPool(): ServerPool | undefined {
-    return this.#owner.awaitedPool;
-  }
-
-  get awaitsDrain(): boolean {
-    return this.#owner.host.servers.awaitsDrain;
-  }
-
   get queryId(): string | undefined {
-    const awaited = this.awaitedPool;
-    if (this.#closed || this.isBusy || (awaited !== undefined && this.server !== undefined))
+    if (this.#closed || this.isBusy || (this.server !== undefined && this.#owner.isWaiting))
       return undefined;
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
@@ -231,10 +219,6 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
 
   get isPinned(): boolean {
     return this.#owner.state.isPinned(this.node);
-  }
-
-  get holdsOther(): boolean {
-    return this.#owner.holdsOther(this);
   }
 
   /** Returns whether the connection is ready. If not, the client waits for it. */

@@ -82,8 +82,7 @@ export class LeasedBackend extends Backend {
     timeoutMs: number,
     check?: CancelCheck,
   ): Promise<boolean> {
-    // A request for several nodes must not fail on one alone.
-    if (!this.lease.holdsOther) this.lease.setup.onCancel();
+    this.lease.setup.onCancel();
     return (await this.lease.server?.backend.cancel(deps, timeoutMs, check)) ?? true;
   }
 

@@ -38,9 +38,3 @@ export const queueFull = new AcquireTimeout(
     hint: "Try again later.",
   },
 );
-
-export const deadlock = (cap = "the pool") =>
-  new AcquireTimeout("deadlock detected while waiting for a server connection", {
-    detail: `All connections that ${cap} allows are held by sessions that are waiting for each other.`,
-    hint: "Roll back, and try the transaction again.",
-  });

@@ -4,7 +4,7 @@ import type { WaitFailure } from "../../../stats/meter.ts";
 import type { Borrower } from "../borrower.ts";
 import type { PoolCaps, PoolLimits } from "../pool_limits.ts";
 import type { StallReserve } from "../stalls/stall_reserve.ts";
-import { acquireTimeout, deadlock, queueFull, stallTimeout } from "./acquire_errors.ts";
+import { acquireTimeout, queueFull, stallTimeout } from "./acquire_errors.ts";
 import type { Waiters } from "./waiters.ts";
 
 type FailureDeps = {
@@ -91,18 +91,5 @@ export class WaitFailures {
       waiters.remove(poll, this.#deps.clock());
       poll.refused(new BackendUnavailable("the pool's connections are being closed"));
     }
-  }
-
-  /**
-   * Breaks a deadlock at a cap by rejecting the newest waiter that holds another connection. False
-   * if there is none.
-   */
-  refuseOneHolder(): boolean {
-    const { waiters, caps } = this.#deps;
-    const borrower = waiters.queue.all().findLast((each) => each.holdsOther);
-    if (borrower === undefined) return false;
-    waiters.remove(borrower, this.#deps.clock());
-    borrower.refused(deadlock(caps.reachedLimit()));
-    return true;
   }
 }

@@ -6,7 +6,7 @@ import type { ServerConnection } from "../connections/server_connection.ts";
 import { OverloadPolicy } from "./overload_policy.ts";
 import { WaitQueue } from "./wait_queue.ts";
 
-/** A wait this long suggests a deadlock with the connection holders. */
+/** A wait this long suggests that the holders will not release their connections soon. */
 export const STALLED_MS = 2000;
 /** Matching settings let at most this many clients overtake a waiter, during its first `OVERTAKE_MS`. */
 export const OVERTAKERS_MAX = 16;
@@ -130,15 +130,10 @@ export class Waiters {
     if (place !== undefined) this.#keptPlaces.set(borrower, place);
   }
 
-  /**
-   * The waiter that gets an idle connection. One that `isExtra`, beyond the limits, must go to a
-   * deadlocked client. Another client might hold it, requiring yet another.
-   */
-  nextForIdle(isExtra: boolean, waitMs: number): Borrower | undefined {
-    const holder = isExtra ? this.queue.all().find((each) => each.holdsOther) : undefined;
+  /** The waiter that gets an idle connection. */
+  nextForIdle(waitMs: number): Borrower | undefined {
     return (
       this.#firstUrgent ??
-      holder ??
       this.#overload.next(this.queue, this.#clock(), waitMs) ??
       this.queue.first
     );

@@ -65,25 +65,18 @@ class Fixture {
 
 class Client implements Borrower {
   settings = noSettings;
-  awaitedPool: ServerPool | undefined;
-  holdsOther = false;
   server: ServerConnection | undefined;
   error: Error | undefined;
 
   ask(pool: ServerPool): this {
     this.server = pool.tryAcquire(this);
-    if (this.server === undefined) {
-      this.awaitedPool = pool;
-      pool.wait(this);
-    }
+    if (this.server === undefined) pool.wait(this);
     return this;
   }
   onGranted(server: ServerConnection): void {
-    this.awaitedPool = undefined;
     this.server = server;
   }
   refused(error: Error): void {
-    this.awaitedPool = undefined;
     this.error = error;
   }
 }
@@ -309,50 +302,6 @@ test("an unreachable server fails all waiters immediately", async () => {
   await settle();
   expect(clients.map(({ error }) => error?.message)).toEqual(Array(3).fill("no route"));
   expect(fixture.pool.isEmpty).toBe(true);
-});
-
-test("clients that wait for each other get one more connection", async () => {
-  const [one, two] = [new Fixture({ size: 1 }), new Fixture({ size: 1 })];
-  const a = new Client().ask(one.pool);
-  const b = new Client().ask(two.pool);
-  await settle();
-  // Each client has two lessees, because a session has one lease per node.
-  const [a2, b2] = [new Client(), new Client()];
-  a2.holdsOther = b2.holdsOther = true;
-  a.awaitedPool = two.pool;
-  a2.ask(two.pool);
-  await settle();
-  expect(a2.server).toBeUndefined();
-  b.awaitedPool = one.pool;
-  b2.ask(one.pool);
-  await settle();
-  expect(b2.server).toBeDefined();
-});
-
-test("the connection that resolves a deadlock goes to a client that blocks the others", async () => {
-  const fixture = new Fixture({ size: 1 });
-  const { pool } = fixture;
-  const others = [1, 2, 3, 4].map(() => Object.assign(new Client(), { awaitsDrain: true }));
-  for (const each of others) each.ask(pool);
-  await settle();
-  const drained = Object.assign(new Client(), { holdsOther: true }).ask(pool);
-  for (const _ of others) {
-    await settle();
-    pool.growth.openWanted();
-  }
-  expect([drained.server !== undefined, fixture.opened]).toEqual([true, 2]);
-});
-
-test("waiting for connections being opened is not a deadlock", async () => {
-  const fixture = new Fixture({ size: 2 });
-  const clients = Array.from({ length: 10 }, () => {
-    const client = new Client();
-    client.holdsOther = true;
-    return client.ask(fixture.pool);
-  });
-  await settle();
-  expect(fixture.opened).toBe(2);
-  expect(clients.filter(({ server }) => server !== undefined)).toHaveLength(2);
 });
 
 test("a connection beyond the pool's size is closed when it is released", async () => {

@@ -9,7 +9,7 @@ import { encodeText } from "../../../../core/wire/text.ts";
 import type { Borrower } from "../../../../proxy/pool/shared/borrower.ts";
 import type { ServerConnection } from "../../../../proxy/pool/shared/connections/server_connection.ts";
 import { sharedStartup } from "../../../../proxy/pool/shared/login/startup_settings.ts";
-import { AcquireTimeout } from "../../../../proxy/pool/shared/queue/acquire_errors.ts";
+import type { AcquireTimeout } from "../../../../proxy/pool/shared/queue/acquire_errors.ts";
 import type { ServerPool } from "../../../../proxy/pool/shared/server_pool.ts";
 import { SharedPools } from "../../../../proxy/pool/shared/shared_pools.ts";
 import type { PoolingEngine } from "../../../../proxy/pool/shared/user_pools.ts";
@@ -152,8 +152,6 @@ class Client implements Borrower {
   readonly settings = noSettings;
   readonly #pool: ServerPool;
   readonly #workMs: number;
-  /** The lease of the same session for the other server. */
-  other: Client | undefined;
   #state: "idle" | "waiting" | "working" = "idle";
   #ms = 0;
   server: ServerConnection | undefined;
@@ -164,14 +162,6 @@ class Client implements Borrower {
   constructor(pool: ServerPool, workMs: number) {
     this.#pool = pool;
     this.#workMs = workMs;
-  }
-
-  get awaitedPool(): ServerPool | undefined {
-    const waiting = [this, this.other].find((each) => each && each.#state === "waiting");
-    return waiting === undefined ? undefined : waiting.#pool;
-  }
-  get holdsOther(): boolean {
-    return this.other?.server !== undefined;
   }
 
   step(): void {
@@ -275,44 +265,18 @@ describe.each([
     expect((client.error as AcquireTimeout).detail).toContain(cap);
   });
 
-  test.each([
-    ["one pool", first],
-    ["two pools", second],
-  ])("a deadlock in %s does not exceed the limit: one client is rejected", async (_, name) => {
+  test("a pool reports that a request would wait while another pool has all connections", async () => {
     const fixture = new Fixture({ [cap]: "1" });
-    const { held, wanted } = await crossed(fixture, first, name);
-    expect(await fixture.run(1000)).toBe(1);
-    const refused = wanted.filter(({ error }) => error instanceof AcquireTimeout);
-    expect(refused).toHaveLength(1);
-    const [loser] = held.filter(({ other }) => other === refused[0]);
-    if (loser !== undefined) loser.error = new Error("it has rolled back");
-    loser?.finish();
-    await fixture.run(20);
-    expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
-  });
-
-  test("a deadlock gets a connection beyond default_pool_size if the limit allows it", async () => {
-    const fixture = new Fixture({ [cap]: "2", default_pool_size: "1" });
-    const { wanted } = await crossed(fixture, first, first);
-    await fixture.run(1000);
-    expect(wanted.map(({ error }) => error)).toEqual([undefined, undefined]);
-    expect(wanted.filter(({ served }) => served === 1)).toHaveLength(1);
+    const [[busy], [other]] = [await fixture.enter(first), await fixture.enter(second)];
+    const client = fixture.client(busy, FOR_GOOD);
+    await fixture.run(50);
+    expect(other.capacity.wouldWait).toBe(true);
+    client.error = new Error("it has disconnected");
+    client.finish();
+    await fixture.run(50);
+    expect(other.capacity.wouldWait).toBe(false);
   });
 });
-
-/** Two sessions that each hold a connection to one server and request one to the other. */
-async function crossed(fixture: Fixture, one: string, other: string) {
-  const ones = await fixture.enter(one);
-  const others = other === one ? ones : await fixture.enter(other);
-  const held = [fixture.client(ones[0], FOR_GOOD), fixture.client(others[1], FOR_GOOD)];
-  await fixture.run(20);
-  const wanted = [fixture.client(ones[1], FOR_GOOD), fixture.client(others[0], FOR_GOOD)];
-  for (const [at, client] of wanted.entries()) {
-    client.other = held[at];
-    if (client.other !== undefined) client.other.other = client;
-  }
-  return { held, wanted };
-}
 
 test("a pool gets its turn when busy pools fill both of its caps", async () => {
   const fixture = new Fixture({ max_db_connections: "1", max_user_connections: "1" });
@@ -346,15 +310,6 @@ test("capacity reserved under two caps is released after a second", async () => 
   fixture.client(app, 2);
   await fixture.run(3000);
   expect(busy.longestWaitMs).toBeLessThan(1100);
-});
-
-test("deadlocks in several databases end in the same second", async () => {
-  const fixture = new Fixture({ max_db_connections: "1" });
-  const wanted: Client[] = [];
-  for (const name of ["ann@app", "ann@shop", "ann@wiki"])
-    wanted.push(...(await crossed(fixture, name, name)).wanted);
-  await fixture.run(1000);
-  expect(wanted.filter(({ error }) => error instanceof AcquireTimeout)).toHaveLength(3);
 });
 
 test("a pool that its server refuses tries once a second, and leaves the capacity to others", async () => {

@@ -48,8 +48,7 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
 
   class Client implements Borrower {
     readonly settings = noSettings;
-    readonly holdsOther = false;
-    awaitedPool: ServerPool | undefined;
+    isWaiting = false;
     server: ServerConnection | undefined;
     sql: string;
     /** A block runs this statement first, which takes one step. */
@@ -71,19 +70,19 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
       return (this.hasOpened ? this.sql : (this.opening ?? this.sql)).replace(/= \d+/g, "= $");
     }
     retryBegin() {
-      [this.awaitsBegin, this.awaitedPool] = [false, undefined];
+      this.awaitsBegin = this.isWaiting = false;
       pool.cancelWait(this, { isRerouted: true });
     }
     canReject() {
       return true;
     }
     onGranted(server: ServerConnection) {
-      [this.awaitedPool, this.server, this.startedAt] = [undefined, server, now];
+      [this.isWaiting, this.server, this.startedAt] = [false, server, now];
       this.awaitsBegin = false;
       server.acquireId = ++acquires;
     }
     refused({ detail }: Error & { detail?: string }) {
-      this.awaitedPool = undefined;
+      this.isWaiting = false;
       this.errors.push(detail ?? "");
     }
     step() {
@@ -99,13 +98,9 @@ function simulate(durationOf: (sql: string) => number, own = {}) {
         [this.server, this.hasOpened] = [undefined, false];
         this.completed++;
         pool.release(server);
-      } else if (
-        server === undefined &&
-        this.awaitedPool === undefined &&
-        this.completed < this.limit
-      ) {
+      } else if (server === undefined && !this.isWaiting && this.completed < this.limit) {
         const idle = pool.tryAcquire(this);
-        this.awaitedPool = pool;
+        this.isWaiting = true;
         if (idle === undefined) pool.wait(this);
         else this.onGranted(idle);
       }

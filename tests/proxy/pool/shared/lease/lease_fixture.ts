@@ -68,7 +68,6 @@ export class LeaseFixture {
     const host = {
       monitors: {},
       input: { awaitsMove: false },
-      servers: { awaitsDrain: false },
       session: this.session,
       activeSession: this.session,
       log: { write() {} },
