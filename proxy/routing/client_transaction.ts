@@ -26,6 +26,8 @@ export interface BlockLocation {
   readonly isMovable: boolean;
   /** Whether it can move, and stays so after a read on the primary (`lazy_transactions`). */
   readonly isLazy: boolean;
+  /** Whether it can move, and its pool is stalled, so that it may have to be evicted. */
+  readonly mayBeEvicted?: boolean;
 }
 
 const noBlock: BlockLocation = { node: undefined, isMovable: false, isLazy: false };

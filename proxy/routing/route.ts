@@ -14,7 +14,7 @@ import { decideRead, explainLookupRoute } from "./reads.ts";
 import { decideReplicated } from "./replicated.ts";
 import type { Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
-import { routeInMovableBlock } from "./transaction_blocks.ts";
+import { lookupForEviction, routeInMovableBlock } from "./transaction_blocks.ts";
 import type { RoutingView } from "./view.ts";
 
 export type Protocol = "simple" | "extended";
@@ -33,6 +33,8 @@ export function decideRoute(
   // In both protocols. (In Pgpool-II only in the simple one.)
   if (statement.kind === "pgpool") return rules.routes.pgpoolCommand;
   if (isPoolShow(statement)) return rules.routes.showPool;
+  const lookup = session.status === "I" ? undefined : lookupForEviction(analysis, session);
+  if (lookup !== undefined) return lookup;
   switch (cluster.mode) {
     case "raw":
       return rules.routes.one(

@@ -34,6 +34,18 @@ export function mayBeginOnStandby(
   return rules.statementLevel || session.loadBalanceNode !== primaryOf(cluster);
 }
 
+/** Only the isolation level shows whether a block stays movable after set_config(). */
+export function lookupForEviction(
+  analysis: StatementAnalysis,
+  session: RoutingSession,
+): Route | undefined {
+  if (session.isolation !== "unknown" || session.failed || analysis.statement.kind !== "select")
+    return undefined;
+  return session.block.mayBeEvicted && onlySetsLocally(analysis)
+    ? { kind: "lookup", lookups: isolationLookup }
+    : undefined;
+}
+
 /** Routes the end of a movable block, and what it can replay. Undefined for other statements. */
 export function routeInMovableBlock(
   analysis: StatementAnalysis,

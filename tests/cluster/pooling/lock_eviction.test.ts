@@ -101,6 +101,7 @@ const openings = {
   "SET LOCAL": [["BEGIN", setLocal], "current_setting('application_name')", "shop"],
   "SET LOCAL ROLE": [["BEGIN", "SET LOCAL ROLE clerk"], "current_user", "clerk"],
   "set_config()": [["BEGIN", setLocal, setConfig], "current_setting('app.tenant')", "7"],
+  "only set_config()": [["BEGIN", setConfig], "current_setting('app.tenant')", "7"],
   "SET TRANSACTION": [
     ["BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"],
     "current_setting('transaction_isolation')",
@@ -116,6 +117,7 @@ const paths = ["recent_orders", "all_orders", "items", "carts"];
 const setups = {
   "one server": {},
   "a standby": {},
+  "raw mode": { backend_clustering_mode: "raw" },
   auto_prepare: { auto_prepare: "on" },
   lazy_transactions: { lazy_transactions: "on" },
   "a connection limit": { max_db_connections: SIZE + 1 },
@@ -130,6 +132,8 @@ test.each([
   ["SET LOCAL ROLE", "query", "one server"],
   ["set_config()", "extended", "one server"],
   ["set_config()", "extended", "a standby"],
+  ["only set_config()", "query", "raw mode"],
+  ["only set_config()", "extended", "one server"],
   ["SET TRANSACTION", "extended", "a standby"],
   ["SAVEPOINT", "extended", "one server"],
   ["a shared lookup", "query", "lazy_transactions"],

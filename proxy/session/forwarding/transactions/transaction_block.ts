@@ -143,6 +143,11 @@ export class TransactionBlock implements BlockLocation {
     return this.#timers !== undefined && this.isMovable;
   }
 
+  get mayBeEvicted(): boolean {
+    const { ports, primaryLink } = this.#session;
+    return ports.leases?.needsFirstStatement?.(primaryLink) === true && this.isMovable;
+  }
+
   get hasUnseenRead(): boolean {
     return this.#hasUnseenRead;
   }
