@@ -1,7 +1,9 @@
 /** With a standby, the client receives the same messages as with a single server. */
 
 import { expect, test } from "bun:test";
-import { perform } from "./conversation.ts";
+import { messageOf, perform } from "./conversation.ts";
+import { concat, Fixture } from "./fixture.ts";
+import type { MockLeases } from "./mock_leases.ts";
 
 /** Sends each request after the previous one is answered. */
 function received(nodes: number, requests: readonly string[]): string[] {
@@ -18,3 +20,20 @@ test.each([
   const requests = ["Q BEGIN", "Q SET a = '1'", ...end, "Q SHOW a"];
   expect(received(2, requests)).toEqual(received(1, requests));
 });
+
+test.each([1, 2])(
+  "with %d nodes, each read of a lazy block takes one round trip and releases its connection",
+  (nodes) => {
+    const fixture = new Fixture({ nodes, shares: true });
+    const leases = fixture.mockLeases as MockLeases;
+    leases.isLazy = true;
+    const tripsOf = (sql: string) => {
+      fixture.send(concat([`P "" ${sql}`, 'B "" ""', 'D P ""', 'E ""', "S"].map(messageOf)));
+      return fixture.countRoundTrips();
+    };
+    const block = ["BEGIN", "SELECT 1", "SELECT 2", "COMMIT"];
+    block.forEach(tripsOf);
+    expect(block.map(tripsOf)).toEqual([0, 1, 1, 0]);
+    expect(fixture.nodes.map(({ server }) => server.sql.status)).toEqual(Array(nodes).fill("I"));
+  },
+);

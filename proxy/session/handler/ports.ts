@@ -150,6 +150,8 @@ export interface PooledConnections {
   /** A promise while old values are refreshed. Undefined if they cannot be read. */
   blockDefaults(): BlockDefaults | Promise<BlockDefaults | undefined> | undefined;
   terminate(error: PgpoolError): void;
+  /** Whether the node's pool protects quick statements from stalled ones at the moment. */
+  isStalled?(node: NodeId): boolean;
   /** Whether the node's pool must see a transaction's first statement before it grants a connection. */
   needsFirstStatement?(link: NodeLink): boolean;
   /**

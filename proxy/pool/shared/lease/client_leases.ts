@@ -290,9 +290,11 @@ export class ClientLeases
   }
 
   needsFirstStatement({ id }: NodeLink): boolean {
-    const lease = this.#leases[id];
-    if (lease === undefined) return false;
-    return lease.pool.stalls.isActive || lease.setup.awaitsFirstStatement;
+    return this.isStalled(id) || this.#leases[id]?.setup.awaitsFirstStatement === true;
+  }
+
+  isStalled(node: NodeId): boolean {
+    return this.#leases[node]?.pool.stalls.isActive === true;
   }
 
   /** Releases the connections of a cancelled statement. */

@@ -87,7 +87,7 @@ export class BlockControl {
 
   /** Handles the Query, Parse or Bind at `at`. Undefined if it needs a server. */
   handle(bytes: Uint8Array, at: number, end: number, isComplete: boolean): boolean | undefined {
-    const { block, responses, router, transaction } = this.#session;
+    const { block, responses, router, segment, transaction } = this.#session;
     if (!block.isOffline) {
       const mayBegin = isComplete && transaction.isBetweenBlocks;
       const statement = mayBegin ? peekStatement(router, bytes, at, notBegin) : undefined;
@@ -95,7 +95,12 @@ export class BlockControl {
         ? this.#begin(statement, bytes, at, end)
         : undefined;
     }
-    if (!responses.empty) return this.#session.waitDrained();
+    if (!responses.empty) {
+      // The Bind of a statement that runs outside the block follows its Parse.
+      const followsParse =
+        bytes[at] === FRONTEND.Bind && block.error === undefined && segment.isOpen;
+      return followsParse ? undefined : this.#session.waitDrained();
+    }
     const statement = isComplete ? peekStatement(router, bytes, at) : undefined;
     if (statement !== undefined && endsOffline(statement, transaction.reportedStatus === "E"))
       return this.#respond(statement, bytes, at, end, () => this.#end(statement.analysis));

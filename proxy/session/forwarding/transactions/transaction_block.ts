@@ -145,7 +145,7 @@ export class TransactionBlock implements BlockLocation {
 
   get mayBeEvicted(): boolean {
     const { ports, primaryLink } = this.#session;
-    return ports.leases?.needsFirstStatement?.(primaryLink) === true && this.isMovable;
+    return ports.leases?.isStalled?.(primaryLink.id) === true && this.isMovable;
   }
 
   get hasUnseenRead(): boolean {
@@ -366,14 +366,16 @@ export class TransactionBlock implements BlockLocation {
     if (this.#state.name !== "declared" || this.isLazy || !responses.empty || segment.isOpen)
       return;
     const link = responses.links[router.expectedNode];
-    if (link?.connection !== "open") return;
+    if (link?.connection !== "open" || this.mayBeEvicted) return;
     if (this.#session.nodes.mayFollow(link)) this.#open(link, "none", false);
     else ports.leases?.acquire([]); // the client does not wait for this
   }
 
   get #mayRelease(): boolean {
-    const { names, transaction } = this.#session;
-    if (!this.isLazy || this.#awaitsExecute || transaction.pendingBoundary === "end") return false;
+    const { names, primaryLink, transaction } = this.#session;
+    // In a stall, the first statement that fixes the block must compete for a connection.
+    const isReleased = this.isLazy || (this.link === primaryLink && this.mayBeEvicted);
+    if (!isReleased || this.#awaitsExecute || transaction.pendingBoundary === "end") return false;
     return !names.portals.values().some(isUnfinished);
   }
 
