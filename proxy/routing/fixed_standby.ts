@@ -6,6 +6,7 @@
 
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
 import type { RouteReason } from "../../core/reports/view/route_reasons.ts";
+import { stateFlag } from "../../core/sql/analysis/session_state_flags.ts";
 import type { SnapshotTarget } from "../../core/sql/analysis/snapshot_target.ts";
 import { snapshotTarget } from "../../core/sql/analysis/snapshot_target.ts";
 import type { StatementAnalysis } from "../../core/sql/analysis/statement_analysis.ts";
@@ -80,10 +81,11 @@ function outsideBlock(
 }
 
 function targetOf(analysis: StatementAnalysis, { statements }: RoutingSession): SnapshotTarget {
-  const { statement, executes, reason, settingChanges } = analysis;
+  const { statement, executes, reason, settingChanges, stateFlags } = analysis;
   // Only the standby would keep these after the block.
+  const holdsCursor = (stateFlags.acquires & stateFlag.heldCursors) !== 0;
   const changesSession =
-    statement.kind === "discard" || settingChanges.some(({ isLocal }) => !isLocal);
+    holdsCursor || statement.kind === "discard" || settingChanges.some(({ isLocal }) => !isLocal);
   if ((changesSession && !isSetTransaction(analysis)) || reason === "notification")
     return "neither";
   const executed = statement.kind === "execute" ? statement.name : executes?.name;

@@ -145,6 +145,8 @@ export type FixtureOptions = {
   readonly statements?: SessionPorts["statements"];
   /** Shares connections: the session holds them only while it needs them. */
   readonly shares?: boolean;
+  /** lazy_transactions. Requires `shares`. */
+  readonly isLazy?: boolean;
   /** Called for all output of the session, in order. */
   readonly onNode?: (node: number, bytes: Uint8Array) => void;
   readonly onClient?: (bytes: Uint8Array) => void;
@@ -263,7 +265,7 @@ export class Fixture {
     this.#onNode = options.onNode;
     const servers = ids.map((id) => this.#serverOf(id));
     const sinks = servers.map((server, id) => this.#sinkOf(id, server));
-    if (options.shares === true) this.mockLeases = new MockLeases(servers);
+    if (options.shares === true) this.mockLeases = new MockLeases(servers, options.isLazy);
     const seats = ids.map((id) => ({ id, sink: sinks[id] as FixtureSink }));
     const given = { ports: this.#ports(options), router: this.router, nodes: seats };
     const parameters = new Map([["application_name", parameterStatus("application_name", "")]]);

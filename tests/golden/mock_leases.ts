@@ -19,12 +19,13 @@ export class MockLeases {
   #settings: ReadonlyMap<string, string> | undefined;
   /** The nodes acquired since the last check. */
   readonly taken = new Set<number>();
-  isLazy = false;
+  readonly isLazy: boolean;
   readonly implicitCode = { readsChangeState: false };
   /** The statements that the fast path reported in addition to counting them. */
   readonly noted: unknown[] = [];
 
-  constructor(servers: readonly ModelPostgres[]) {
+  constructor(servers: readonly ModelPostgres[], isLazy = false) {
+    this.isLazy = isLazy;
     this.#servers = [...servers];
   }
 

@@ -3,7 +3,6 @@
 import { expect, test } from "bun:test";
 import { messageOf, perform } from "./conversation.ts";
 import { concat, Fixture } from "./fixture.ts";
-import type { MockLeases } from "./mock_leases.ts";
 
 /** Sends each request after the previous one is answered. */
 function received(nodes: number, requests: readonly string[]): string[] {
@@ -24,9 +23,7 @@ test.each([
 test.each([1, 2])(
   "with %d nodes, each read of a lazy block takes one round trip and releases its connection",
   (nodes) => {
-    const fixture = new Fixture({ nodes, shares: true });
-    const leases = fixture.mockLeases as MockLeases;
-    leases.isLazy = true;
+    const fixture = new Fixture({ nodes, shares: true, isLazy: true });
     const tripsOf = (sql: string) => {
       fixture.send(concat([`P "" ${sql}`, 'B "" ""', 'D P ""', 'E ""', "S"].map(messageOf)));
       return fixture.countRoundTrips();

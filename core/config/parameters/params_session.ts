@@ -611,8 +611,7 @@ export const poolingParams = {
     min: 0,
     context: "reload",
     since: "0.6",
-    brief:
-      "Extra connections per pool for other statements while stalled ones hold it. Lock waits on them are canceled and retried; 0 disables",
+    brief: "Extra connections per pool for other statements while stalled ones hold it; 0 disables",
   },
   reserve_pool_timeout: {
     type: "int",

@@ -152,8 +152,14 @@ describe("admin commands", () => {
 
   pgTest("in graceful mode wait for running work, with a timeout", async () => {
     const parameters = { application_name: "reader" };
-    const client = await pgpool.loginAllNodes({ ...login, parameters });
-    await client.rows("BEGIN");
+    const client = (await eventually(async () => {
+      const next = await pgpool.loginAllNodes({ ...login, parameters });
+      await next.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+      if ((await next.query("SELECT inet_server_port()")).rows[0]?.[0] === `${standby.port}`)
+        return next;
+      await next.terminate();
+      return undefined;
+    })) as RawClient;
     expect(await pcp(pgpool, "detach_node", "1", "-g")).toMatchObject({
       stderr: expect.stringContaining("timed out waiting for clients to disconnect"),
     });

@@ -178,9 +178,6 @@ describe("a session on two servers behaves as on one", () => {
       };
       const tenant = "SELECT set_config('app.t', '7', true); SELECT current_setting('app.t', true)";
       expect(await inSnapshot(tenant)).toBe("7");
-
-      await inSnapshot("DECLARE h CURSOR WITH HOLD FOR SELECT 1 AS n");
-      expect(await client.rows("FETCH h")).toEqual([{ n: "1" }]);
     });
   });
 

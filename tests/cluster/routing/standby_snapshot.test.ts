@@ -213,6 +213,7 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       "SELECT i, pg_stat_get_live_tuples(tableoid) FROM t",
       "SELECT i, pg_is_in_recovery(), pg_advisory_xact_lock(3) FROM t",
       "SELECT now(), txid_current()",
+      "DECLARE h CURSOR WITH HOLD FOR SELECT 1",
       "SET work_mem = '5MB'",
       "SELECT pg_notify('c', '')",
       "SELECT pg_advisory_xact_lock(3)",

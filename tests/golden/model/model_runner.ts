@@ -130,6 +130,7 @@ type Cluster = Pick<
   | "wholeSizeMax"
   | "messageBudget"
   | "shares"
+  | "isLazy"
   | "settings"
 >;
 

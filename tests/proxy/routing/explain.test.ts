@@ -231,7 +231,7 @@ test("BEGIN is shown for one node", () => {
   const target = { node: 0, role: "primary", precedingSql: undefined };
   expect(routeTable(why, [target]).rows).toEqual([
     [
-      ...["0", "primary", "BEGIN", "both", "transaction_control", "kind of statement", ""],
+      ...["0", "primary", "BEGIN", "either", "transaction_control", "kind of statement", ""],
       "It goes to the server that has the transaction block.",
     ],
   ]);

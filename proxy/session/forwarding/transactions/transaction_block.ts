@@ -269,7 +269,8 @@ export class TransactionBlock implements BlockLocation {
   /** Call after the client's Sync or Query. `isLast`: no more input has arrived. */
   onRequestSent(link: NodeLink, isLast: boolean): void {
     if (this.#state.name === "none" && !this.#session.transaction.isOpen) return;
-    if (isLast && this.#mayRelease) this.#leave();
+    // In a failed block, the response decides whether it has recovered.
+    if (isLast && !link.hasFailed && this.#mayRelease) this.#leave();
     // After an error, the next request would run outside the block.
     if (link !== this.link || this.#isReplayPending) this.#session.nodes.blockNext("all");
   }
