@@ -1,7 +1,7 @@
 /**
  * Routes the statements of a read-only block that cannot leave its standby, because its snapshot or
- * an unfinished portal is there. A query that needs the primary runs there outside the block, if
- * that gives the same result. Anything else that needs the primary is rejected.
+ * an unfinished portal is there. A query that needs the primary runs there in a short copy of the
+ * block, if that gives the same result. Anything else that needs the primary is rejected.
  */
 
 import type { ClusterState, NodeId } from "../../core/base/state.ts";
@@ -16,6 +16,7 @@ import { isSetTransaction } from "./local_settings.ts";
 import { routeByCatalog } from "./reads.ts";
 import type { Route } from "./routes.ts";
 import type { RoutingSession } from "./session_routing.ts";
+import { selectsOnlyJit } from "./session_routing.ts";
 import type { RoutingView } from "./view.ts";
 
 /** The standby that has the block until further notice, if any. */
@@ -46,6 +47,8 @@ export function routeOnFixedStandby(
   view: RoutingView,
 ): Route {
   const { routes } = view.rules;
+  // asyncpg turns it off for a type lookup, and restores it.
+  if (selectsOnlyJit(analysis)) return routes.one(node, "one_snapshot");
   const target = targetOf(analysis, session);
   if (target === "neither") return rejected;
   if (target === "primary") return outsideBlock(analysis, "primary_only", session, view);
@@ -58,7 +61,8 @@ export function routeOnFixedStandby(
   const why = forced?.kind === "nodes" ? forced.why : undefined;
   if (why !== undefined && why !== "system_catalog" && why !== "transaction_time")
     return outsideBlock(analysis, why, session, view);
-  const visibility = view.freshness?.of(analysis, node) ?? "fresh";
+  // Without the statement, the fence does not prefer the primary for being faster.
+  const visibility = view.freshness?.of(undefined, node) ?? "fresh";
   if (typeof visibility === "object") return { kind: "lookup", lookups: [], freshness: visibility };
   if (why === "transaction_time")
     return visibility === "fresh" ? routes.one(node, "one_snapshot") : rejected;
@@ -73,10 +77,9 @@ function outsideBlock(
   session: RoutingSession,
   { cluster, rules }: RoutingView,
 ): Route {
-  const needsSettings = session.hasLocalSettings && readTables.length + userFunctions.length > 0;
-  // A function that may write needs the block's READ ONLY.
-  const needsBlock =
-    why === "writing_function" || calledFunctions.some(({ name }) => transactionScoped.test(name));
+  const usesSettings = session.hasLocalSettings && readTables.length + userFunctions.length > 0;
+  const needsSettings = usesSettings && session.block.hasLog !== true;
+  const needsBlock = calledFunctions.some(({ name }) => transactionScoped.test(name));
   return needsSettings || needsBlock ? rejected : rules.routes.one(primaryOf(cluster), why);
 }
 

@@ -9,10 +9,11 @@ import { isTransactionMode } from "../../core/sql/analysis/tree_scan.ts";
 import type { ClientTransaction } from "./client_transaction.ts";
 import type { RoutingRules } from "./rules.ts";
 
-/** pgpool depends on the session's values of these, to read SQL and to enforce timeouts. */
+/** pgpool depends on the session's values to read SQL and to enforce timeouts. A seed outlives its block. */
 const unreplayableSettings: ReadonlySet<string> = new Set([
   ...["client_encoding", "standard_conforming_strings"],
   ...["idle_in_transaction_session_timeout", "transaction_timeout"],
+  "seed",
 ]);
 
 /** Local settings, savepoints and SET TRANSACTION. */

@@ -224,7 +224,7 @@ function primaryOnlyIsolationScope({
   return statement.name === "transaction" ? "transaction" : "session";
 }
 
-const selectsOnlyJit = ({
+export const selectsOnlyJit = ({
   statement,
   multiStatement,
   settingChanges,

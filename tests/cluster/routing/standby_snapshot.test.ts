@@ -2,6 +2,7 @@
 import { afterAll, beforeAll, describe, expect, test } from "bun:test";
 import {
   cString,
+  eventually,
   frame,
   gatherResult,
   mustRun,
@@ -170,6 +171,8 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       inSnapshot(async (client) => {
         const locks = ["lock(1)", "lock(2)", "unlock(2)"].map((f) => `SELECT pg_advisory_${f}`);
         const { rows, errors } = await send(client, [...locks, readT]);
+        // Only a whole request can run outside the block.
+        if (send === variants["a pipeline"]) return expect(errors).toMatchObject([{ C: "0A000" }]);
         expect([errors, rows.at(-1)]).toEqual([[], [String(fixture.nodes[1].port)]]);
         const held =
           "SELECT string_agg(objid::text, ',') FROM pg_locks WHERE locktype = 'advisory'";
@@ -238,3 +241,51 @@ describe.each(["session", "transaction"] as const)("pool_mode = %s", (mode) => {
       }));
   });
 });
+
+describe.each(["session", "transaction"] as const)(
+  "with an unfinished portal, pool_mode = %s",
+  (mode) => {
+    const withPortal = (check: (client: RawClient) => Promise<void>) =>
+      pools[mode].sessionAllNodes({ user: superuser, database: "test" }, async (client) => {
+        for (const sql of ["BEGIN READ ONLY", "SET LOCAL app.tenant = 'b'", "SET LOCAL ROLE web"])
+          await client.rows(sql);
+        client.send(
+          parse("", "SELECT inet_server_port() FROM generate_series(1, 3)"),
+          bind("", [], { portal: "p" }),
+        );
+        const fetch = async () => {
+          client.send(execute("p", 1), sync);
+          const { rows, status } = gatherResult(await client.until("Z"));
+          expect([rows, status]).toEqual([[[String(fixture.nodes[1].port)]], "T"]);
+        };
+        await fetch();
+        await check(client);
+        await fetch();
+        expect((await client.query("COMMIT")).tags).toEqual(["COMMIT"]);
+      });
+
+    test("a volatile function runs on the primary, read-only and with the local settings", () =>
+      withPortal(async (client) => {
+        const sql =
+          "SELECT tenant, inet_server_port(), current_setting('transaction_read_only') FROM orders WHERE random() < 2";
+        for (const protocol of ["query", "extended"] as const)
+          expect(await client[protocol](sql)).toMatchObject({
+            rows: [["b", String(fixture.nodes[0].port), "on"]],
+            status: "T",
+          });
+        const open = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'";
+        await eventually(
+          () => fixture.nodes[0].value(open),
+          (count) => count === "0",
+        );
+      }));
+
+    test("asyncpg can turn jit off for a type lookup", () =>
+      withPortal(async (client) => {
+        const [{ jit } = {}] = await client.rows(
+          "SELECT current_setting('jit') AS jit, set_config('jit', 'off', false)",
+        );
+        await client.rows(`SELECT set_config('jit', '${jit}', false)`);
+      }));
+  },
+);

@@ -36,6 +36,10 @@ const requests = fc
   .array(request, { minLength: 3, maxLength: 12, size: "max" })
   .map((all) => [[query("BEGIN")], ...all, [query("COMMIT")], [query("SELECT n FROM t")]]);
 
+const recovery = ["BEGIN", "SAVEPOINT a", "SELECT 1/0", "ROLLBACK TO a", "SELECT 1", "COMMIT"].map(
+  (sql): Script => [query(sql)],
+);
+
 test.each([
   { nodes: 1, shares: true, isLazy: true },
   { nodes: 2, shares: true, isLazy: true },
@@ -48,7 +52,7 @@ test.each([
       if (waits) checkInTurn(cluster, turns, [0.5]);
       else check(cluster, turns.flat(), [], [0.5]);
     });
-    fc.assert(property, { seed, numRuns });
+    fc.assert(property, { seed, numRuns, examples: [[recovery, true]] });
   },
   timeoutMs,
 );

@@ -116,6 +116,7 @@ export class Placement implements BlockView {
     const isParse = bytes?.[at] === FRONTEND.Parse;
     const target = targetInBlock({ analysis, sql, link, reason, shape, size, isParse }, this);
     if (target === undefined) internalQueries.rejectWaiting(needsPrimaryError);
+    else this.isGuess ||= isParse && target.link !== link && target.use === "none";
     return target;
   }
 

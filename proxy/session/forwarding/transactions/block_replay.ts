@@ -22,7 +22,7 @@ export type BlockReplayContext = Pick<
  */
 export type Follower = "segment" | "query" | "nothing";
 
-export const rollbackMessage = queryMessage("ROLLBACK");
+const endMessages = { ROLLBACK: queryMessage("ROLLBACK"), COMMIT: queryMessage("COMMIT") };
 
 export function sendReplay(
   session: BlockReplayContext,
@@ -60,12 +60,16 @@ export function expectReplayed(
 }
 
 /** Requires that the server's segment has ended. */
-export function sendRollback(session: BlockReplayContext, link: NodeLink): void {
+export function sendEnd(
+  session: BlockReplayContext,
+  link: NodeLink,
+  end: "ROLLBACK" | "COMMIT",
+): void {
   const { names, observer, out, responses } = session;
   if (!link.lost) {
-    observer?.toNode(link.id, "ROLLBACK");
+    observer?.toNode(link.id, end);
     responses.expectInternal("Query", link, MOVE);
-    out.sendRollback(link, rollbackMessage);
+    out.sendEnd(link, endMessages[end]);
     names.statements.parsed("")?.evictFrom(link);
   }
   link.assumeStatus(IDLE);

@@ -28,7 +28,7 @@ import { sendAbort, sendSync } from "../internal_queries/internal_sends.ts";
 import type { SessionCore } from "../session_core.ts";
 import { BlockLog } from "./block_log.ts";
 import type { BlockReplayContext, Follower } from "./block_replay.ts";
-import { expectReplayed, mayFollowReplay, sendReplay, sendRollback } from "./block_replay.ts";
+import { expectReplayed, mayFollowReplay, sendEnd, sendReplay } from "./block_replay.ts";
 import { BlockTimers } from "./block_timers.ts";
 import type { BlockUse, Target } from "./block_use.ts";
 import type { LocalParameters } from "./local_parameters.ts";
@@ -87,6 +87,8 @@ export class TransactionBlock implements BlockLocation {
   /** Whether a read was parsed but not executed. A migration must not come between the two. */
   #awaitsExecute = false;
   #isReplayPending = false;
+  /** Whether the current request runs on the primary in a copy of a standby's block. */
+  #hasCopy = false;
 
   constructor(session: TransactionBlockContext) {
     this.#session = session;
@@ -133,6 +135,10 @@ export class TransactionBlock implements BlockLocation {
     const hasPortal =
       portals.hasNamed && portals.values().some((each) => each.name && isUnfinished(each));
     return hasPortal && state.name === "movable" ? undefined : state.log;
+  }
+
+  get hasLog(): boolean {
+    return this.#state.name === "movable";
   }
 
   get isMovable(): boolean {
@@ -225,6 +231,7 @@ export class TransactionBlock implements BlockLocation {
         this.#hasUnseenRead = false;
       });
     }
+    if (use === "alone" && this.#needsCopyOn(link)) this.#openCopy(link, follower);
     if (statement === undefined || this.#state.name === "none") this.#trackBegin(statement);
     if (analysis !== undefined && mayTakeSnapshot(analysis)) transaction.recordSnapshot(link.id);
     if (analysis?.settingChanges.length && transaction.isOpen) parameters.onLocalSetting();
@@ -271,6 +278,9 @@ export class TransactionBlock implements BlockLocation {
     if (this.#state.name === "none" && !this.#session.transaction.isOpen) return;
     // In a failed block, the response decides whether it has recovered.
     if (isLast && !link.hasFailed && this.#mayRelease) this.#leave();
+    // A function may have sent a notification, or changed a temporary table.
+    if (this.#hasCopy) sendEnd(this.#session, link, "COMMIT");
+    this.#hasCopy = false;
     // After an error, the next request would run outside the block.
     if (link !== this.link || this.#isReplayPending) this.#session.nodes.blockNext("all");
   }
@@ -336,6 +346,21 @@ export class TransactionBlock implements BlockLocation {
     return false;
   }
 
+  /** At READ COMMITTED, a query that leaves its standby needs the block's READ ONLY and local settings. */
+  #needsCopyOn(link: NodeLink): boolean {
+    const { primaryLink, responses, transaction } = this.#session;
+    if (link !== primaryLink || this.link === undefined || this.link === link) return false;
+    return transaction.isolation === "read_committed" && responses.empty && link.isQuiescent;
+  }
+
+  #openCopy(link: NodeLink, follower: Follower): void {
+    const state = this.#state;
+    const log = state.name === "movable" ? state.log : this.#emptyLog();
+    sendReplay(this.#session, link, log, { isReadOnly: true, isFollowed: true });
+    if (follower === "segment") link.joinSegment();
+    this.#hasCopy = true;
+  }
+
   /** Within a block, an early Sync has no effect. Always returns false. */
   #closeSegment(): false {
     const { responses, segment } = this.#session;
@@ -391,7 +416,7 @@ export class TransactionBlock implements BlockLocation {
     else this.#state = { name: "declared", log };
     this.#awaitsExecute = false;
     this.#session.names.portals.transactionEnded();
-    sendRollback(this.#session, link);
+    sendEnd(this.#session, link, "ROLLBACK");
   }
 
   // ---------------------------------------------------------------- retries
@@ -502,12 +527,13 @@ export class TransactionBlock implements BlockLocation {
     this.#isReplayPending = false;
     this.onPrimaryLost();
     if (segment.isOpen) return;
+    this.#hasCopy = false;
     if (isIdle && this.#mayRelease) this.#leave();
     if (!responses.empty) return;
     // A cancel request may have hit a replay or a rollback.
     for (const link of responses.links)
       if (link !== undefined && link !== this.link && link.status !== IDLE)
-        sendRollback(this.#session, link);
+        sendEnd(this.#session, link, "ROLLBACK");
     if (this.isOffline) names.portals.clear();
   }
 
