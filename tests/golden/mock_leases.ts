@@ -60,10 +60,10 @@ export class MockLeases {
       get loads() {
         return lent.size > 0 ? undefined : { loadOf: () => ({ demand: 0, isFull: false }) };
       },
-      acquire: (links) => {
-        this.#awaited = this.#isFull ? links.find(({ id }) => !this.#lent.has(id)) : undefined;
+      acquire: (link) => {
+        this.#awaited = this.#isFull && link && !this.#lent.has(link.id) ? link : undefined;
         if (this.#awaited !== undefined) return false;
-        for (const { id } of links) this.#acquire(id);
+        if (link !== undefined) this.#acquire(link.id);
         return true;
       },
       mayMoveBlocks: true,

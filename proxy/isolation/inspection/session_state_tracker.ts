@@ -379,8 +379,7 @@ export class SessionStateTracker {
     state.ranAlone = state.setBySql = state.hasUnnamed = state.needsProbe = state.usesLocks = false;
     state.needsFullProbe = false;
     state.assignments = undefined;
-    // For statements sent to all nodes the primary is authoritative, since its commit may have
-    // failed.
+    // SET runs on the primary, so only a query can have changed settings on a standby.
     const isAuthoritative = ranAlone || isPrimary;
     const mayHaveSet = setBySql || connection.hasParameterDrift;
     const inspect = async () => {

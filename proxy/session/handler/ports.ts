@@ -120,10 +120,10 @@ export type BlockDefaults = {
 export interface PooledConnections {
   readonly state: PooledState;
   /**
-   * Acquires connections to all these nodes. On false, the session waits for
-   * `Session.nodesChanged`.
+   * Acquires a connection to this node, and ends the wait for any other. On false, the session
+   * waits for `Session.nodesChanged`.
    */
-  acquire(links: readonly NodeLink[]): boolean;
+  acquire(link: NodeLink | undefined): boolean;
   /** Whether a statement waits for a connection. */
   readonly isWaiting?: boolean;
   /** The waiting statement may end those that fill the pool, so it must not wait for them. */

@@ -9,7 +9,6 @@ import {
   transactionEndOf,
 } from "../../../core/sql/analysis/transaction_end.ts";
 import { literal } from "../../../core/sql/syntax/quoting.ts";
-import type { PendingResponse } from "./pending_response.ts";
 
 /** COMMIT, ROLLBACK, END and ABORT. */
 export function endsTransaction({ statement }: StatementAnalysis): boolean {
@@ -34,12 +33,6 @@ export const mayCommitInternally = ({ statement, blockBehavior }: StatementAnaly
   blockBehavior === "refused" && statement.kind !== "transaction";
 
 /**
- * PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED, which only the primary or main node executes.
- */
-export const isTwoPhase = ({ statement }: StatementAnalysis): boolean =>
-  transactionEndOf(statement) === "two_phase";
-
-/**
  * The ROLLBACK PREPARED that undoes a successful PREPARE TRANSACTION; undefined for other
  * statements.
  */
@@ -48,14 +41,6 @@ export function undoSql({ statement, multiStatement }: StatementAnalysis): strin
   const { control } = statement;
   if (control.kind !== "two_phase" || control.step !== "prepare") return undefined;
   return `ROLLBACK PREPARED ${literal(control.gid)}`;
-}
-
-/** Whether the completed query rolled back its transaction's earlier work. */
-export function hasRolledBack(
-  { containsTransactionEnd, firstEndIndex, firstEndIsRollback }: StatementAnalysis,
-  { failed, completed }: Pick<PendingResponse, "failed" | "completed">,
-): boolean {
-  return containsTransactionEnd && completed > firstEndIndex ? firstEndIsRollback : failed;
 }
 
 /** Whether the query may commit earlier work or its own. `rollback`: it only rolls back. */

@@ -196,9 +196,7 @@ export class ClientLeases
 
   // ---------------------------------------------------------------- acquire
 
-  /** A statement needs one node. An empty list only ends the wait for another. */
-  acquire(links: readonly NodeLink[]): boolean {
-    const link = links[0];
+  acquire(link: NodeLink | undefined): boolean {
     const lease = link && this.#leases[link.id];
     const awaited = this.#awaited;
     if (awaited !== lease) awaited?.cancelWait({ isRerouted: true });

@@ -83,7 +83,7 @@ export class SessionNodes {
   mayFollow(link: NodeLink, analysis?: StatementAnalysis): boolean {
     const { losses, ports, responses, settings } = this.#session;
     if (link.lost && (this.#needsPrimary(link) || losses.awaitsShutdownCheck(link))) return false;
-    if (responses.empty) return ports.leases?.acquire(link.asList) ?? settings.applyTo(link);
+    if (responses.empty) return ports.leases?.acquire(link) ?? settings.applyTo(link);
     if (this.#blocked === "all" || !responses.isOnlyPendingOn(link)) return false;
     if (!settings.areOn(link)) return false;
     if (analysis !== undefined && this.#isAdmitted(analysis)) return true;
@@ -118,7 +118,7 @@ export class SessionNodes {
     const isInUse = (link: NodeLink | undefined) =>
       link !== undefined && link !== primaryLink && !link.isQuiescent && !leases.isFree(link.id);
     if (responses.links.some(isInUse)) return true;
-    return primaryLink.lost ? !this.#needsPrimary(primaryLink) : leases.acquire(primaryLink.asList);
+    return primaryLink.lost ? !this.#needsPrimary(primaryLink) : leases.acquire(primaryLink);
   }
 
   /** Whether the message must wait for the next primary, since it is no part of a transaction on this lost one. */

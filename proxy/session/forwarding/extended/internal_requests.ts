@@ -87,7 +87,7 @@ export class InternalRequests {
     return true;
   }
 
-  /** Responds with this error and rolls back the segment on all nodes. */
+  /** Responds with this error and rolls back the segment. */
   reject(error: Uint8Array): boolean {
     if (!this.#session.responses.empty) return this.#session.waitDrained();
     return this.#session.segment.reject(error);

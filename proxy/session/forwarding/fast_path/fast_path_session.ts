@@ -152,7 +152,7 @@ export class FastPathSession implements FastPathHost {
   }
 
   acquire({ link }: FastPathRoute): boolean {
-    return this.#session.ports.leases?.acquire(link.asList) ?? true;
+    return this.#session.ports.leases?.acquire(link) ?? true;
   }
 
   hasShared({ named }: FastPathRequest, link: NodeLink): boolean {

@@ -394,7 +394,7 @@ export class TransactionBlock implements BlockLocation {
     const link = responses.links[router.expectedNode];
     if (link?.connection !== "open" || this.mayBeEvicted) return;
     if (this.#session.nodes.mayFollow(link)) this.#open(link, "none", false);
-    else ports.leases?.acquire([]); // the client does not wait for this
+    else ports.leases?.acquire(undefined); // the client does not wait for this
   }
 
   get #mayRelease(): boolean {
