@@ -172,6 +172,21 @@ test.each([
   ).toEqual(victims.map((_, n) => ({ id: String(n), value })));
 });
 
+test("a statement is not held back because stalled blocks begin with it", async () => {
+  await using own = new Scope();
+  const { holder, connect, connectAll } = await start(own, {}, [primary]);
+  const [other, victims] = [await connect(), await connectAll(VICTIMS)];
+  const audit = "INSERT INTO users VALUES (1)";
+  await holder.rows("BEGIN; LOCK orders");
+  const block = ["BEGIN", setLocal, audit, "TABLE orders", "COMMIT"];
+  const running = victims.map((victim) => run(victim, "query", block));
+  await eventually(async () => (await waitingOnServer()) >= SIZE);
+  for (let n = 0; n < 10; n++) await run(other, "query", [audit]);
+  expect(await waitingOnServer()).toBeGreaterThanOrEqual(SIZE);
+  await holder.rows("COMMIT");
+  await Promise.all(running);
+});
+
 test("reads that wait for a replayed lock do not stop others on a standby", async () => {
   await using own = new Scope();
   const config = { backend_weight0: 0 };

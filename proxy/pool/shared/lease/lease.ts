@@ -189,7 +189,9 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
     // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
     const { statement } = analysis;
     const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
-    return isBoundary && isOnlyControl(analysis) ? undefined : this.#owner.queryIdOf(analysis);
+    if (isBoundary && isOnlyControl(analysis)) return undefined;
+    // In a block it may stand for later statements that stall, while it is quick by itself.
+    return this.#owner.queryIdOf(analysis) + (session?.inTransaction ? " in a block" : "");
   }
 
   get isEvictable(): boolean {
