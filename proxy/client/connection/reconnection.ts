@@ -145,7 +145,7 @@ export class Reconnection {
     if (this.#nextPrimary === backend) this.#nextPrimary = undefined;
   }
 
-  /** The retained connection to this node, if it has all the session's settings. */
+  /** The retained connection to this node, if it has or can get the session's settings. */
   #unused(node: NodeId): Backend | undefined {
     if (this.#oldPrimary?.node === node) return this.#oldPrimary;
     const { requests } = this.#client.session;
@@ -246,9 +246,16 @@ export class Reconnection {
       throw error;
     });
     this.#untrack(backend);
-    const { router } = this.#client.session;
+    const { router, settingStatements = [] } = this.#client.session;
+    // A standby has the settings as of its last read.
+    const statements = [
+      "SET SESSION AUTHORIZATION DEFAULT",
+      "RESET ROLE",
+      "RESET ALL",
+      ...settingStatements,
+    ];
     if (isNextPrimary)
-      await replaySettings(backend, [], router.session, router.catalog.database, signal);
+      await replaySettings(backend, statements, router.session, router.catalog.database, signal);
     return backend;
   }
 

@@ -95,10 +95,7 @@ export class ForwardedRequests implements RequestHandler {
   }
 
   get isBlockParked(): boolean {
-    return (
-      this.#parts.block.isOffline &&
-      (this.#parts.block.isLazy || this.#parts.block.error !== undefined)
-    );
+    return this.#parts.block.isOffline && this.#parts.block.isLazy;
   }
 
   get hasOfflineBlock(): boolean {

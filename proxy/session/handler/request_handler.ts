@@ -81,7 +81,7 @@ export type Releasable = "none" | "responder" | "unknown";
 /** Reading these has no side effect. The links and `segmentState` may lag until `catchUp`. */
 interface HandlerState extends TimedNodes {
   readonly inTransaction: boolean;
-  /** Whether the client is in a lazy or failed block that no server has, so that nothing need wait for it. */
+  /** Whether the client is in a lazy block that no server has, so that nothing need wait for it. */
   readonly isBlockParked?: boolean;
   /** Whether a request is pending, stalled or partly sent. */
   readonly isClientWaiting: boolean;

@@ -61,13 +61,13 @@ test(
       canceller.send(cancelRequest(key.pid, key.secret));
       const status = (await client.until("Z")).at(-1)?.body.toString();
       await Promise.all([canceller.closed(), holder.rows("COMMIT")]);
-      if (await paused) await operator.rows("RESUME");
       if (status !== "I") {
         client.send(write, extended("COMMIT"));
         let tags: readonly string[] = [];
         while (tags.length === 0) ({ tags } = gatherResult(await client.until("Z")));
         expect(tags).toEqual(["ROLLBACK"]);
       }
+      await paused;
       client.destroy();
       return status;
     };
