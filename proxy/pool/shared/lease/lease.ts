@@ -185,13 +185,15 @@ export class Lease implements Conn, Borrower, ConnHandler, ClientLease, SetupObs
       return undefined;
     const session = this.#owner.host.activeSession;
     const analysis = session?.busy ? session.requests.lastStatement : undefined;
-    if (analysis === undefined) return undefined;
+    if (session === undefined || analysis === undefined) return undefined;
     // BEGIN says nothing about what follows, and COMMIT may wait for a standby.
     const { statement } = analysis;
     const isBoundary = isBegin(statement) || transactionEndOf(statement) !== "none";
     if (isBoundary && isOnlyControl(analysis)) return undefined;
     // In a block it may stand for later statements that stall, while it is quick by itself.
-    return this.#owner.queryIdOf(analysis) + (session?.inTransaction ? " in a block" : "");
+    const isInBlock =
+      session.inTransaction || session.router.transaction.pendingBoundary !== "none";
+    return this.#owner.queryIdOf(analysis) + (isInBlock ? " in a block" : "");
   }
 
   get isEvictable(): boolean {

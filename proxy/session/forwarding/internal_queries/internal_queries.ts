@@ -107,7 +107,7 @@ export class InternalQueries {
     const { ports, primaryLink, router } = this.#session;
     const hasOwn = router.session.mayHaveDefaults || ports.leases?.state.setsIsolation === true;
     const reader = !hasOwn && router.requests?.defersPrimary && this.#reader;
-    return reader && ports.leases?.wouldWait?.(reader.id) !== true ? reader : primaryLink;
+    return reader || primaryLink;
   }
 
   #lookup(
