@@ -44,7 +44,8 @@ export function decideRead(
   if (forcedRoute !== undefined) return forcedRoute;
   if (session.isRetrying) return rules.routes.one(primary, "retried");
   // Select the node only after all lookups, so that retries do not skew the distribution.
-  const reselects = rules.statementLevel && view.freshness?.hasWaited !== true;
+  const hasWaited = view.freshness?.hasWaited === true || session.block.isMoving === true;
+  const reselects = rules.statementLevel && !hasWaited;
   let node = reselects ? reselectReadNode(session, view) : readingNode(session, view);
   if (isLagging(cluster, rules, node)) {
     if (!rules.preferLowerDelay) return rules.routes.one(primary, "delayed");

@@ -47,12 +47,12 @@ test.each([
   { nodes: 2 },
 ])(
   "%j",
-  (cluster) => {
+  async (cluster) => {
     const property = fc.property(requests, fc.boolean(), (turns, waits) => {
       if (waits) checkInTurn(cluster, turns, [0.5]);
       else check(cluster, turns.flat(), [], [0.5]);
     });
-    fc.assert(property, { seed, numRuns, examples: [[recovery, true]] });
+    await fc.assert(property, { seed, numRuns, examples: [[recovery, true]] });
   },
   timeoutMs,
 );

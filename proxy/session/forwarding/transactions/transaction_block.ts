@@ -87,6 +87,7 @@ export class TransactionBlock implements BlockLocation {
   /** Whether a read was parsed but not executed. A migration must not come between the two. */
   #awaitsExecute = false;
   #isReplayPending = false;
+  isMoving = false;
   /** Whether the current request runs on the primary in a copy of a standby's block. */
   #hasCopy = false;
 
@@ -188,7 +189,7 @@ export class TransactionBlock implements BlockLocation {
 
   end(): void {
     this.#state = none;
-    this.#hasUnseenRead = this.#awaitsExecute = false;
+    this.#hasUnseenRead = this.#awaitsExecute = this.isMoving = false;
     this.stopTimers();
     this.#session.parameters.onBlockEnd();
   }
@@ -266,7 +267,7 @@ export class TransactionBlock implements BlockLocation {
 
   /** Call when a statement is sent for execution. */
   onExecute(analysis: StatementAnalysis): void {
-    this.#awaitsExecute = false;
+    this.#awaitsExecute = this.isMoving = false;
     if (this.#begin?.analysis !== analysis) this.#begin = undefined;
     // The next statement's route and use depend on the result.
     if (this.#state.name === "movable" && isSetTransaction(analysis))
@@ -323,6 +324,7 @@ export class TransactionBlock implements BlockLocation {
     follower: Follower,
   ): boolean {
     const { internalQueries, nodes, ports, responses, segment } = this.#session;
+    this.isMoving ||= this.link !== undefined;
     // BEGIN would adopt the segment's snapshot.
     if (!responses.empty || segment.isOpen) return this.#closeSegment();
     this.#leave();
