@@ -77,31 +77,35 @@ export class SessionParts implements SessionCore {
   readonly isTransparent: boolean;
   observer: Observer | undefined;
 
+  // The parts refer to each other, so `deno check` cannot infer their types (TS7022).
+
   // Whether, where and how a message is sent.
   readonly out: Outbound;
-  readonly nodes = new SessionNodes(this);
-  readonly placement = new Placement(this);
-  readonly executions = new Executions(this);
-  readonly rejections = new Rejections(this);
-  readonly internalQueries = new InternalQueries(this);
-  readonly streaming = new StreamedMessage(this);
-  readonly settings = new NodeSettings(this);
+  readonly nodes: SessionNodes = new SessionNodes(this);
+  readonly placement: Placement = new Placement(this);
+  readonly executions: Executions = new Executions(this);
+  readonly rejections: Rejections = new Rejections(this);
+  readonly internalQueries: InternalQueries = new InternalQueries(this);
+  readonly streaming: StreamedMessage = new StreamedMessage(this);
+  readonly settings: NodeSettings = new NodeSettings(this);
 
   // The transaction block.
-  readonly block = new TransactionBlock(this);
-  readonly control = new BlockControl(this);
-  readonly parameters = new LocalParameters((frame) => this.effects.reportParameter(frame));
+  readonly block: TransactionBlock = new TransactionBlock(this);
+  readonly control: BlockControl = new BlockControl(this);
+  readonly parameters: LocalParameters = new LocalParameters((frame) =>
+    this.effects.reportParameter(frame),
+  );
 
   // The protocols.
   readonly queries: SimpleQueries;
   readonly extended: Extended;
-  readonly segment = new Segment(this);
-  readonly copyIn = new CopyIn(this);
-  readonly stateless = new StatelessRequests(this);
+  readonly segment: Segment = new Segment(this);
+  readonly copyIn: CopyIn = new CopyIn(this);
+  readonly stateless: StatelessRequests = new StatelessRequests(this);
 
   // Responses and failures.
   readonly responses: Responses;
-  readonly effects = new ResponseEffects(this);
+  readonly effects: ResponseEffects = new ResponseEffects(this);
   readonly losses: ConnectionLosses;
   readonly retryBuffer = new RetryBuffer();
 
