@@ -2,7 +2,7 @@
  * Transactions of common drivers use the fast path, even across a primary and a standby. All
  * traffic must match the general path.
  */
-import { expect, test } from "bun:test";
+import { describe, expect, test } from "bun:test";
 import * as fc from "fast-check";
 import { commandComplete } from "../../../core/wire/backend.ts";
 import { readyWith } from "../../../proxy/session/protocol/messages.ts";
@@ -136,6 +136,28 @@ test.each(setUps.filter(({ driver }) => driver.startsWith("pgjdbc")))(
       ]).toEqual([variant, "E"]);
   },
 );
+
+describe("the unnamed statement after a deferred BEGIN", () => {
+  const setUpOf = (driver: Driver): SetUp => ({ nodes: 2, driver, shares: false });
+
+  test("is not parsed again if it followed the BEGIN", () => {
+    const [first] = chunksOf(setUpOf("Npgsql"), ["BEGIN", read]);
+    expectSame(setUpOf("Npgsql"), [[first as Uint8Array, "the unnamed statement"]]);
+  });
+
+  test.each([false, true])("is on no server if it is the BEGIN, with shares = %p", (shares) => {
+    const setUp = { ...setUpOf("libpq, extended"), shares };
+    const [begin] = chunksOf(setUp, ["BEGIN"]);
+    expectSame(setUp, [[begin as Uint8Array, "nothing", "a Describe of it"]]);
+  });
+
+  test("is parsed again if the BEGIN has replaced it on the server", () => {
+    const setUp = setUpOf("libpq, prepared");
+    const unnamed = stepsOf(setUpOf("libpq, extended"), [["SELECT $1"]]);
+    const round = [...unnamed, ...stepsOf(setUp, [["BEGIN", read, "COMMIT"]])];
+    expectSame(setUp, [...round, ...round, ...round, ...round, [concat(run("", "$1", 1))]]);
+  });
+});
 
 // Npgsql sends no cancel request before it has read that answer.
 test.each(setUps.filter(({ driver }) => driver === "Npgsql"))(

@@ -64,8 +64,8 @@ export class FastPath {
   #unnamedRoute: FastPathRoute | undefined;
   /** Created lazily. */
   #transaction: FastPathTransaction | undefined;
-  /** Whether a deferred BEGIN has been sent in this epoch. */
-  #hasReplayed = false;
+  /** No server has the unnamed statement: it is a deferred BEGIN, or the replay of one has replaced it. */
+  #isUnnamedMissing = false;
   /** Set if the request follows a pipelined BEGIN. */
   #pendingBegin: PendingBegin | undefined;
   readonly #client: ByteSink;
@@ -395,7 +395,11 @@ export class FastPath {
 
   #recordRequest(route: FastPathRoute): void {
     this.#next = route.next;
-    if (route.cached.named !== undefined) return;
+    if (route.cached.named !== undefined) {
+      this.#isUnnamedMissing ||= route.mode === "after_begin";
+      return;
+    }
+    this.#isUnnamedMissing = route.mode === "deferred";
     this.#unnamed = route.cached;
     this.#unnamedRoute = route;
   }
@@ -406,7 +410,6 @@ export class FastPath {
     const isWritable = route.node.send(
       route.isOnPrimary ? replay : readOnlyBegin(isolationIn(route.stage)),
     );
-    this.#hasReplayed = true;
     return this.#sendStatement(route, bytes, afterBegin) && isWritable;
   }
 
@@ -515,12 +518,13 @@ export class FastPath {
     const unnamed = this.#unnamed;
     this.#stage = NO_TRANSACTION;
     this.#unnamed = undefined;
-    if (this.#hasReplayed) host.evictUnnamed();
-    this.#hasReplayed = false;
     transaction?.replay((cached, route) => host.recordRun(cached, route, transaction));
-    if (unnamed === undefined) return;
-    const isOpen = unnamed === running || transaction?.has(unnamed) === true;
-    host.replaceUnnamed(unnamed, this.#unnamedRoute as FastPathRoute, !isOpen);
+    if (unnamed !== undefined) {
+      const isOpen = unnamed === running || transaction?.has(unnamed) === true;
+      host.replaceUnnamed(unnamed, this.#unnamedRoute as FastPathRoute, !isOpen);
+    }
+    if (this.#isUnnamedMissing) host.evictUnnamed();
+    this.#isUnnamedMissing = false;
   }
 
   #reportLast(route: FastPathRoute | undefined): void {

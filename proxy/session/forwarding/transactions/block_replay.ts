@@ -30,7 +30,7 @@ export function sendReplay(
   log: BlockLog,
   { isReadOnly, isFollowed }: { readonly isReadOnly: boolean; readonly isFollowed: boolean },
 ): void {
-  const { observer, out, ports, router } = session;
+  const { names, observer, out, ports, router } = session;
   const begin = isReadOnly ? readOnlyBegin(router.transaction.isolation) : log.beginMessages;
   for (const { sql, analysis } of [log.begin, ...log.entries]) {
     const reason = analysis.statement.kind === "transaction" ? analysis.reason : "session_setting";
@@ -40,6 +40,7 @@ export function sendReplay(
     ports.recorder.sent(link, "Execute", sql, analysis, reason);
     expectReplayed(session, link, isFollowed);
   }
+  names.statements.parsed("")?.evictFrom(link);
   const messages = concatenated([begin, ...log.entries.map((entry) => entry.messages)]);
   if (isFollowed) out.sendReplay(link, messages, 1 + log.entries.length);
   else out.send(link, messages);
@@ -47,7 +48,7 @@ export function sendReplay(
 
 /** Queues the responses to one replayed statement. */
 export function expectReplayed(
-  { names, responses }: Pick<BlockReplayContext, "names" | "responses">,
+  { responses }: Pick<BlockReplayContext, "responses">,
   link: NodeLink,
   isFollowed: boolean,
 ): void {
@@ -55,7 +56,6 @@ export function expectReplayed(
   responses.expectInternal("Parse", link, REPLAY, visibility);
   responses.expectInternal("Bind", link, REPLAY, visibility);
   responses.expectInternal("Execute", link, REPLAY, visibility);
-  names.statements.parsed("")?.evictFrom(link);
   link.assumeStatus(IN_TRANSACTION);
 }
 
