@@ -347,6 +347,19 @@ export class Portal<S extends Prepared = Prepared, L extends NodeLink = NodeLink
     this.segment = segment;
   }
 
+  /** The unnamed portal of a BEGIN that pgpool has completed itself. */
+  static local(statement: Prepared): Portal {
+    const portal = new Portal("", statement, [nullLink], "transaction_control", 0);
+    portal.isFinished = true;
+    portal.confirm();
+    return portal;
+  }
+
+  /** Whether no server has it. It has run, and returns no rows. */
+  get isLocal(): boolean {
+    return this.links[0] === nullLink;
+  }
+
   get state(): BindState {
     return this.#state;
   }

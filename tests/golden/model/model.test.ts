@@ -215,6 +215,15 @@ describe("a cluster responds like a single PostgreSQL", () => {
       );
   });
 
+  test("the portal of a BEGIN that no server has received can be described", () => {
+    const begun = [parse("s", "BEGIN"), bind("", "s"), execute("")];
+    const described = [message({ kind: "Describe", target: "P", name: "" }), sync];
+    for (const shares of [false, true]) {
+      checkInTurn({ nodes: 2, shares }, [[...begun, ...described], [query("BEGIN")]], [0]);
+      checkInTurn({ nodes: 2, shares }, [[...begun, sync], described, [execute(""), sync]], [0]);
+    }
+  });
+
   test("a second Close removes a portal whose first Close was skipped", () => {
     const opened = [query("BEGIN"), parse("s", "SELECT 1"), bind("p", "s"), sync];
     const closed = [parse("", "SELCT"), closeOf("P", "p"), sync, closeOf("P", "p"), sync];

@@ -1,6 +1,6 @@
 /** Handles the client's Describe: sends it to one node, unless the response is cached. */
 
-import { invalidString, transactionFailed } from "../../protocol/messages.ts";
+import { invalidString, noData, transactionFailed } from "../../protocol/messages.ts";
 import { IDLE, type NodeLink } from "../../protocol/pending_response.ts";
 import type { Named } from "../../statements/client_names.ts";
 import { parametersByName } from "../../statements/parameters.ts";
@@ -84,6 +84,7 @@ function describe(
   if (kind === "S") return describeBySql(session, extended, name, at, end);
   if (portal === undefined || portal.isOpen === "no")
     return sendUnknown(session, "Describe", kind, name, at, end);
+  if (portal.isLocal) return extended.internalRequests.reply(noData);
   // The Bind of an earlier segment may fail, and the node may still have an older portal of this name.
   const isUnconfirmed = !portal.isComplete && portal.segment !== segment.number;
   if (isUnconfirmed && !responses.empty) return session.waitDrained();

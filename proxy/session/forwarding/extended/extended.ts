@@ -265,7 +265,7 @@ export class Extended {
     if (names.isInternal("P", name)) return this.internalRequests.message(bytes, at, end);
     if (block.error !== undefined) return this.internalRequests.reject(block.error);
     const portal = names.portals.get(name);
-    if (portal === undefined || portal.isOpen === "no")
+    if (portal === undefined || portal.isOpen === "no" || portal.isLocal)
       return sendUnknown(session, "Execute", "P", name, at, end);
     const isUnconfirmed = portal.segment !== segment.number || portal.isOpen !== "yes";
     if (isUnconfirmed && readsCopyData(portal.statement.analysis)) {

@@ -80,7 +80,8 @@ export function recordSuccess(session: RequestEffectsContext, request: Stateless
     const portal = portalOf(request, batch);
     portal.confirm();
     session.names.portals.set("", portal);
-  }
+  } else if (batch !== undefined && session.block.isOffline)
+    session.names.portals.set("", Portal.local(batch.statement));
   session.effects.onStatelessSuccess(analysis, link);
 }
 

@@ -31,7 +31,7 @@ import type { SessionRouter } from "../../router/router.ts";
 import { int16 } from "../../statements/parameters.ts";
 import type { StatementText } from "../../statements/peek_statement.ts";
 import { endOfMessage, peekStatement } from "../../statements/peek_statement.ts";
-import { Prepared } from "../../statements/statements.ts";
+import { Portal, Prepared } from "../../statements/statements.ts";
 import type { Segment } from "../extended/segment.ts";
 import type { SessionCore } from "../session_core.ts";
 import { hasNoValues, nextStatementAt } from "./request_shape.ts";
@@ -245,17 +245,17 @@ export class BlockControl {
     end: number,
     run: () => Uint8Array,
   ): true | undefined {
-    const { names, ports, responses, stream } = this.#session;
+    const { block, names, ports, responses, stream } = this.#session;
     const isQuery = bytes[at] === FRONTEND.Query;
     const execution = isQuery ? undefined : executionAt(bytes, at);
     const runs = isQuery || (execution !== undefined && hasNoValues(bytes, execution));
     if (isQuery ? bytes[end - 1] !== 0 : bytes[at] === FRONTEND.Bind && !runs) return undefined;
     if (statement instanceof Prepared && statement.parameterCount !== 0) return undefined;
     const response: Uint8Array[] = [];
-    if (bytes[at] === FRONTEND.Parse) {
-      if (!this.#tryParse(statement, bytes.subarray(at, end))) return undefined;
-      response.push(parseComplete);
-    }
+    const isParse = bytes[at] === FRONTEND.Parse;
+    const prepared = isParse ? this.#tryParse(statement, bytes.subarray(at, end)) : statement;
+    if (prepared === undefined) return undefined;
+    if (isParse) response.push(parseComplete);
     if (isQuery) names.querySent(statement.analysis, false);
     else if (runs && execution !== undefined) {
       names.portals.delete("");
@@ -267,6 +267,8 @@ export class BlockControl {
       ports.recorder.statement(statement.sql);
       response.push(run());
     }
+    if (runs && prepared instanceof Prepared && block.isOffline)
+      names.portals.set("", Portal.local(prepared));
     if (isQuery) response.push(readyWith(this.#session.transaction.reportedStatus.charCodeAt(0)));
     responses.isMidRequest = !isQuery;
     responses.toClient(concatenated(response));
@@ -274,14 +276,14 @@ export class BlockControl {
   }
 
   /** A server prepares the statement when it first needs it. */
-  #tryParse({ sql, analysis }: StatementText, parse: Uint8Array): boolean {
+  #tryParse({ sql, analysis }: StatementText, parse: Uint8Array): Prepared | undefined {
     const { names, ports } = this.#session;
     const nameEnd = cstringEnd(parse, HEADER_SIZE, parse.length);
     const name = text(parse, HEADER_SIZE, nameEnd);
     const hasNoTypes =
       cstringEnd(parse, nameEnd + 1, parse.length) === parse.length - 3 &&
       int16(parse, parse.length - 2) === 0;
-    if (!hasNoTypes || (name !== "" && names.statements.isTaken(name))) return false;
+    if (!hasNoTypes || (name !== "" && names.statements.isTaken(name))) return undefined;
     const message = new Uint8Array(parse);
     const statement = new Prepared({
       name,
@@ -295,7 +297,7 @@ export class BlockControl {
     });
     statement.confirm();
     names.statements.set(name, statement);
-    return true;
+    return statement;
   }
 }
 
