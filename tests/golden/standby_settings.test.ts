@@ -174,6 +174,24 @@ test(
   timeoutMs,
 );
 
+test.each([
+  ["a Sync", [], `${run(set)} | S`, 3],
+  ["a Query", [], `Q ${set}`, 1],
+  ["a query string", [], `Q ${set}; SET statement_timeout = '7'`, 2],
+  ["a COMMIT", ["Q BEGIN", `Q ${set}`], "Q COMMIT", 1],
+])(
+  "a read sees a SET that %s has committed before a cancel request fails it",
+  (_, before, line, after) => {
+    const fixture = new Fixture({ nodes: 2 });
+    for (const step of before) settles(fixture, [messageOf(step)]);
+    fixture.nodes[0]?.server.failAfter(after, cancelled);
+    settles(fixture, line.split(" | ").map(messageOf));
+    expect(Buffer.from(fixture.seen).toString("latin1")).toContain("C57014");
+    expect(fixture.nodes[0]?.server.sql.settings.get("application_name")).toBe("app");
+    expect(compareSettings(fixture)).toBe("same");
+  },
+);
+
 test("a cancel request that ends an internal query within a segment fails that segment", () => {
   const fixture = new Fixture({ nodes: 2 });
   // The primary gets such a query, as the standby has read in front of the SET.

@@ -200,6 +200,7 @@ const baseAnalysis: StatementAnalysis = {
   cursor: undefined,
   controls: none,
   serializes: "nothing",
+  statementCount: 1,
   containsTransactionEnd: false,
   firstEndIndex: 0,
   firstEndIsRollback: false,
@@ -351,6 +352,7 @@ function analyzeStatements(
     serializes: serializableScope(
       all.length > 1 ? all.map((each) => statementOf(each)) : [statement],
     ),
+    statementCount: all.length,
     containsTransactionEnd: all.length > 1 && all.some(isEnd),
     firstEndIndex: Math.max(0, all.findIndex(isEnd)),
     firstEndIsRollback:

@@ -117,6 +117,7 @@ export type StatementAnalysis = ReplicationAnalysis & {
   readonly controls: readonly TransactionControl[];
   /** What a BEGIN or SET in the text makes SERIALIZABLE: its transaction, or the session's default. */
   readonly serializes: "nothing" | "transaction" | "default";
+  readonly statementCount: number;
   /** A multi-statement query contains COMMIT or ROLLBACK. */
   readonly containsTransactionEnd: boolean;
   /** The number of statements before the first transaction end. */

@@ -54,8 +54,8 @@ export class PendingResponse {
   outcome: Outcome = "good";
   /** The server was lost while it was running the message, so the result is not known. */
   interrupted = false;
-  /** The error for the client when the node was lost. */
-  lossError: Uint8Array | undefined;
+  /** The response for the client when the node was lost. */
+  lossResponse: Uint8Array | undefined;
   /** Sent to the client before this internal message's error. */
   beforeError: Uint8Array | undefined;
   /**
@@ -124,7 +124,7 @@ export class PendingResponse {
     this.subject = undefined;
     this.onSuccess = undefined;
     this.collect = undefined;
-    this.lossError = undefined;
+    this.lossResponse = undefined;
     this.beforeError = undefined;
     this.errorOverride = undefined;
     this.hasLostPart = false;

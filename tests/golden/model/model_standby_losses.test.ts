@@ -45,6 +45,14 @@ test.each([
     "a transaction that has failed on the standby does not make the next one fail",
     `Q BEGIN | Q SELECT 1/0 | Q ROLLBACK | Q BEGIN | Q ${write}`,
   ],
+  [
+    "a COMMIT that is lost before its Execute fails there, which ends the block",
+    `Q BEGIN | Q SELECT 1 | ${run("COMMIT")} | S | Q ${write}`,
+  ],
+  [
+    "a ROLLBACK that is lost with the read before it ends the block",
+    `Q BEGIN | Q SELECT 1 | Q SELECT 2 | P r ROLLBACK | D S r | B "" r | D P "" | E "" | S | Q ${write}`,
+  ],
 ])("%s", (_, line) => {
   for (const sendsFatal of [false, true])
     check(false, scriptOf(line), { node: 1, sendsFatal, turns: [] });

@@ -17,11 +17,11 @@ import {
 import type { Segment } from "../extended/segment.ts";
 import { headOf } from "../responses/node_queue.ts";
 import type { LossResult } from "../responses/pending_queue.ts";
-import { isEndPending } from "../responses/pending_statements.ts";
+import { pendingEnd } from "../responses/pending_statements.ts";
 import type { SessionCore } from "../session_core.ts";
 import { skippedBoundaryIn } from "../transactions/skipped_boundaries.ts";
 import type { TransactionBlock } from "../transactions/transaction_block.ts";
-import { connectionLost, LostServer, standbyLost } from "./lost_server.ts";
+import { ackOf, connectionLost, LostServer, standbyLost } from "./lost_server.ts";
 import type { ReadRetryContext } from "./read_retry.ts";
 import { retryAfterLoss } from "./read_retry.ts";
 import { isServerFault } from "./standby_errors.ts";
@@ -156,16 +156,20 @@ export class ConnectionLosses {
     this.#shutdownErrors.delete(link);
     const { block, responses } = this.#session;
     const error = standbyLost(link, message, fatal);
-    const isEnding = link === block.link && isEndPending(link);
+    const hadBlock = link === block.link;
     block.onServerLost(link, error);
     const isRetried = retryAfterLoss(
       this.#session,
       link,
       (fatal && fieldOf(fatal, "M")) ?? message,
     );
+    // Drivers send no ROLLBACK after a failed COMMIT, so it ends the block. In PostgreSQL only an
+    // error of its Execute does that.
+    responses.splitBatch();
+    const end = hadBlock ? pendingEnd(link) : [];
+    for (const pending of end.slice(0, -1)) pending.lossResponse = ackOf(pending);
     const lost = responses.drop(link, error);
-    // Drivers send no ROLLBACK after a failed COMMIT.
-    if (lost !== "none" && isEnding) block.end();
+    if (end.length > 0) block.end();
     if (lost !== "none") this.#failTransaction(lost);
     responses.proceed();
     if (!isRetried) this.#session.nodesChanged();

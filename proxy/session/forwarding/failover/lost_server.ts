@@ -324,7 +324,7 @@ const isBeginOnly = (analysis: StatementAnalysis | undefined): boolean =>
   analysis !== undefined && beginsTransaction(analysis) && !analysis.multiStatement;
 
 /** The success response to a Parse, Bind, Describe or Close. Describe reports no columns. */
-function ackOf({ kind, subject }: PendingResponse): Uint8Array {
+export function ackOf({ kind, subject }: PendingResponse): Uint8Array {
   if (kind === "Describe") return subject instanceof Prepared ? emptyDescription : noData;
   if (kind === "Close") return closeComplete;
   return kind === "Parse" ? parseComplete : bindComplete;

@@ -235,8 +235,8 @@ export class PendingQueue {
   }
 
   /**
-   * Removes a lost node and fails each of its pending requests with `error`. Call `proceed`
-   * afterwards.
+   * Removes a lost node and fails each of its pending requests with `error`, at the first message
+   * without a `lossResponse`. Call `proceed` afterwards.
    */
   drop(link: NodeLink, error: Uint8Array = empty): LossResult {
     this.invalidateShortcuts();
@@ -266,8 +266,9 @@ export class PendingQueue {
         }
         continue;
       }
+      if (pending.lossResponse !== undefined) continue;
       if (isVisible) {
-        pending.lossError = lost === "open" ? empty : error;
+        pending.lossResponse = lost === "open" ? empty : error;
         pending.hasLostPart = endsRequest(pending);
         lost = pending.hasLostPart ? "failed" : "open";
         last = pending;

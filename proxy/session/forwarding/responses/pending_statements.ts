@@ -3,7 +3,7 @@
 import type { StatementAnalysis } from "../../../../core/sql/analysis/analyze.ts";
 import { isOnlyControl, isPlainEnd } from "../../../../core/sql/analysis/transaction_end.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
-import { endsRequest } from "../../protocol/pending_response.ts";
+import { endsRequest, IDLE } from "../../protocol/pending_response.ts";
 import { Portal, Prepared } from "../../statements/statements.ts";
 import type { PendingQueue } from "./pending_queue.ts";
 import { subjectOf } from "./subjects.ts";
@@ -22,6 +22,17 @@ export function analysisOfPending(pending: PendingResponse): StatementAnalysis |
 export const executedAnalysis = (pending: PendingResponse): StatementAnalysis | undefined =>
   pending.kind === "Query" || pending.kind === "Execute" ? analysisOfPending(pending) : undefined;
 
+/**
+ * Whether the error of this message may have followed a commit. A server that logs a duration
+ * handles a cancel request at that point.
+ */
+export function mayHaveCommitted(pending: PendingResponse): boolean {
+  const { outcome, link } = pending;
+  if (outcome !== "failed" || link.status !== IDLE || link.lost) return false;
+  const count = executedAnalysis(pending)?.statementCount ?? Number.POSITIVE_INFINITY;
+  return pending.kind === "Sync" || pending.completed >= count;
+}
+
 /** Enough for a RELEASE and a COMMIT in the extended protocol. */
 const CONTROL_MESSAGES_MAX = 16;
 
@@ -36,15 +47,19 @@ export function pendingBeforeControl(responses: PendingQueue): StatementAnalysis
   return undefined;
 }
 
-/** Whether a pending request starts with COMMIT or ROLLBACK. An error for an earlier message would skip it. */
-export function isEndPending({ queue }: NodeLink): boolean {
-  let isFirst = true;
+/**
+ * The pending messages of a COMMIT or ROLLBACK that starts its request, up to the Query or Execute.
+ * Empty if there is none. An error for an earlier message of the request would skip it.
+ */
+export function pendingEnd({ queue }: NodeLink): readonly PendingResponse[] {
+  let messages: PendingResponse[] | undefined = [];
   for (const pending of queue) {
     if (pending.visibility !== "all") continue;
     const analysis = analysisOfPending(pending);
-    const isEnd = analysis !== undefined && isPlainEnd(analysis);
-    if (isFirst && isEnd && executedAnalysis(pending) !== undefined) return true;
-    isFirst = endsRequest(pending) || (isFirst && (isEnd || pending.kind === "Describe"));
+    if (analysis !== undefined && isPlainEnd(analysis)) messages?.push(pending);
+    else messages = undefined;
+    if (messages !== undefined && executedAnalysis(pending) !== undefined) return messages;
+    if (endsRequest(pending)) messages = [];
   }
-  return false;
+  return [];
 }

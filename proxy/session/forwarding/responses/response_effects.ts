@@ -38,7 +38,7 @@ import type { CopyIn } from "../simple/copy_in.ts";
 import type { LocalParameters } from "../transactions/local_parameters.ts";
 import type { TransactionBlock } from "../transactions/transaction_block.ts";
 import type { EffectEvents } from "./pending_queue.ts";
-import { analysisOfPending } from "./pending_statements.ts";
+import { analysisOfPending, mayHaveCommitted } from "./pending_statements.ts";
 import {
   AWAITED,
   BEFORE_QUERY,
@@ -244,9 +244,13 @@ export class ResponseEffects implements EffectEvents {
       for (const name of analysis.executed) this.#recordPartial(statements.parsed(name)?.analysis);
   }
 
-  #onFailure(analysis: StatementAnalysis, { completed }: PendingResponse): void {
+  #onFailure(analysis: StatementAnalysis, pending: PendingResponse): void {
     const { primaryLink, transaction } = this.#session;
-    if (mayPartlyPersist(analysis, transaction.isOpen, completed)) this.#recordPartial(analysis);
+    if (
+      mayHaveCommitted(pending) ||
+      mayPartlyPersist(analysis, transaction.isOpen, pending.completed)
+    )
+      this.#recordPartial(analysis);
     // No rollback releases an advisory lock that was taken before the error, or unloads a library.
     const persistent =
       stateFlag.advisoryLocks | (analysis.multiStatement ? stateFlag.other : stateFlag.nothing);

@@ -262,7 +262,7 @@ export class Responses extends PendingQueue {
   #dequeue(head: PendingResponse): void {
     this.order.shift();
     this.events.effects.onComplete(head);
-    if (head.lossError !== undefined) this.#sendLossError(head);
+    if (head.lossResponse !== undefined) this.#sendLossResponse(head);
     this.recycle(head);
   }
 
@@ -286,9 +286,9 @@ export class Responses extends PendingQueue {
       : reportedStatus.charCodeAt(0);
   }
 
-  #sendLossError(pending: PendingResponse): void {
-    const { lossError = empty } = pending;
-    if (lossError.length > 0) this.toClient(lossError);
+  #sendLossResponse(pending: PendingResponse): void {
+    const { lossResponse = empty } = pending;
+    if (lossResponse.length > 0) this.toClient(lossResponse);
     if (endsRequest(pending)) this.#sendReady(pending);
   }
 

@@ -15,7 +15,7 @@ import { queryMessage } from "../../protocol/messages.ts";
 import type { NodeLink, PendingResponse } from "../../protocol/pending_response.ts";
 import { IDLE } from "../../protocol/pending_response.ts";
 import { fieldOf, isCancelRequest } from "../../protocol/server_frames.ts";
-import { analysisOfPending } from "../responses/pending_statements.ts";
+import { analysisOfPending, mayHaveCommitted } from "../responses/pending_statements.ts";
 import { SETTINGS } from "../responses/subjects.ts";
 import type { SessionCore } from "../session_core.ts";
 import { SettingLog } from "./setting_log.ts";
@@ -152,7 +152,8 @@ export class NodeSettings {
       return;
     const analysis = visibility === "all" ? analysisOfPending(pending) : undefined;
     const inBlock = router.transaction.status !== "I";
-    this.#log.onFailure({ analysis, completed, inBlock, isLost });
+    if (link === primaryLink && mayHaveCommitted(pending)) this.#log.invalidate();
+    else this.#log.onFailure({ analysis, completed, inBlock, isLost });
   }
 
   /** The primary reported that no transaction is open. */
