@@ -37,26 +37,31 @@ function blockedCommits(
   if (typeof rule !== "object" || syncCount === undefined || syncCount >= rule.count) return [];
   const isListed = ({ applicationName }: Member) =>
     rule.names.includes("*") || rule.names.includes(applicationName.toLowerCase());
-  const causes = cluster.members
-    .filter((member) => member.node !== node && isListed(member))
-    .flatMap((member) => {
-      const cause = whyNotStreaming(cluster, member);
-      return cause === undefined ? [] : [` Node ${member.node} ${cause}.`];
-    });
+  const causes = describeStandbys(cluster, cluster.members.filter(isListed));
   return [
     {
       message: `commits on node ${node} wait for a synchronous standby`,
-      detail: `synchronous_standby_names is ${syncNames}, and ${syncCount} of the ${rule.count} required standbys are streaming.${causes.join("")}`,
+      detail: `synchronous_standby_names is ${syncNames}, and ${syncCount} of the ${rule.count} required standbys are streaming.${causes}`,
       hint: "Restore a standby, or change synchronous_standby_names on the primary.",
       afterMs: BLOCKED_COMMITS_MS,
     },
   ];
 }
 
-function whyNotStreaming({ primary }: ObservedCluster, { server }: Member): string | undefined {
+/** A sentence, with a leading space, for each of these standbys that is unfit to be synchronous. */
+export function describeStandbys(cluster: ObservedCluster, members: readonly Member[]): string {
+  const sentences = members.flatMap((member) => {
+    const cause = member.node === cluster.primary ? undefined : whyUnfit(cluster, member);
+    return cause === undefined ? [] : [` Node ${member.node} ${cause}.`];
+  });
+  return sentences.join("");
+}
+
+function whyUnfit({ primary }: ObservedCluster, { server }: Member): string | undefined {
   if (server === undefined) return "does not respond";
   if (server.standby === undefined) return "is not a standby";
-  const { isStreaming, upstreams } = server.standby;
+  const { isStreaming, isReplaying, upstreams } = server.standby;
+  if (!isReplaying) return "has paused or delayed replay, or a recovery target";
   if (!isStreaming) return "does not stream";
   return upstreams.includes(primary) ? undefined : "replicates from another server";
 }

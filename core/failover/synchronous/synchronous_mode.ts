@@ -35,6 +35,8 @@ export type SynchronousPrimary = Lineage & {
   /** Whether the checkpointer, which turns the wait for standbys on, has processed the last reload. */
   readonly isReloaded: boolean;
   readonly senders: readonly WalSender[];
+  /** Since it last began to accept writes, also after a crash restart. */
+  readonly uptimeMs: number;
   /** The flush position, read after all other fields. */
   readonly lsn: bigint;
 };
@@ -79,6 +81,8 @@ export type SynchronousStep =
 export const SYNCHRONOUS_STANDBYS_MAX = 2;
 /** Commits wait while a new synchronous standby receives this much. */
 const JOIN_LAG_MAX = 16n * 2n ** 20n;
+/** Commits wait this long for a standby that flushes nothing or is reconnecting. */
+export const STALL_TIMEOUT_MS = 5000;
 
 export function nextSynchronousStep(input: SynchronousInput): SynchronousStep {
   const { mode, primary, primaryName, record, replayedLsn = 0n } = input;
@@ -91,7 +95,7 @@ export function nextSynchronousStep(input: SynchronousInput): SynchronousStep {
 
   const own = record && isRecordOf(record, primaryName, primary) ? record : undefined;
   const required = enforcedNames(primary);
-  const wanted = chooseStandbys(input);
+  const wanted = chooseStandbys(input, own?.standbys ?? []);
   const { systemIdentifier, timeline } = primary;
   const kept: SynchronousRecord = {
     ...{ primary: primaryName, systemIdentifier, timeline },
@@ -143,7 +147,10 @@ function supersededReason(input: SynchronousInput): string | undefined {
 }
 
 /** Sorted, so that the same standbys give the same setting. */
-function chooseStandbys({ mode, primary, candidates }: SynchronousInput): readonly string[] {
+function chooseStandbys(
+  { mode, primary, candidates }: SynchronousInput,
+  recorded: readonly string[],
+): readonly string[] {
   const isListed = ({ name }: Candidate) => requiredNames(primary.setting.active).includes(name);
   const listed = candidates.filter(isListed);
   const streaming = [...listed, ...candidates.filter((each) => !isListed(each))].filter(
@@ -155,12 +162,26 @@ function chooseStandbys({ mode, primary, candidates }: SynchronousInput): readon
       ? each.health !== "unfit"
       : each.health === "healthy" && lagOf(each) <= JOIN_LAG_MAX,
   );
+  const reconnecting = listed.filter(
+    (each) => recorded.includes(each.name) && isReconnecting(primary, each),
+  );
+  const usable = [...reconnecting, ...healthy];
   // In strict mode the last standbys stay required, and thus promotable when they return.
-  const choices = mode === "strict" ? [healthy, streaming.slice(0, 1), listed] : [healthy];
+  const choices = mode === "strict" ? [usable, streaming.slice(0, 1), listed] : [usable];
   return (choices.find(({ length }) => length > 0) ?? [])
     .slice(0, SYNCHRONOUS_STANDBYS_MAX)
     .map(({ name }) => name)
     .sort();
+}
+
+/**
+ * Whether a standby that does not stream is expected back before it counts as stalled. One that does not
+ * respond is gone, unless it may have restarted together with the primary.
+ */
+export function isReconnecting(primary: SynchronousPrimary, { name, health }: Candidate): boolean {
+  if (!requiredNames(primary.setting.active).includes(name) || senderOf(primary, name))
+    return false;
+  return health === "healthy" || (health === "unknown" && primary.uptimeMs < STALL_TIMEOUT_MS);
 }
 
 /** The standbys that each commit waits for, also after a reload. */
@@ -174,7 +195,7 @@ function enforcedNames(primary: SynchronousPrimary): readonly string[] {
 const sendersNamed = ({ senders }: SynchronousPrimary, name: string) =>
   senders.filter((sender) => sender.name === name);
 
-function senderOf(primary: SynchronousPrimary, name: string): WalSender | undefined {
+export function senderOf(primary: SynchronousPrimary, name: string): WalSender | undefined {
   const [sender, duplicate] = sendersNamed(primary, name);
   return sender?.isStreaming && duplicate === undefined ? sender : undefined;
 }

@@ -1,29 +1,29 @@
-/** Detects standbys that stop flushing. Their WAL senders look healthy until wal_sender_timeout. */
+/**
+ * Detects standbys that stop flushing, whose WAL senders look healthy until wal_sender_timeout, and
+ * required standbys that do not reconnect.
+ */
 
-import type { SynchronousPrimary } from "./synchronous_mode.ts";
+import { requiredNames } from "./synchronous.ts";
+import { STALL_TIMEOUT_MS, type SynchronousPrimary, senderOf } from "./synchronous_mode.ts";
 
-const STALL_TIMEOUT_MS = 5000;
+type Position = bigint | "disconnected";
 
 export class StallDetector {
   /** The standbys that are behind, and since when they have been at that position. */
-  #behind = new Map<string, { readonly flushLsn: bigint; readonly since: number }>();
+  #behind = new Map<string, { readonly position: Position; readonly since: number }>();
   #stalled: readonly string[] = [];
   #taken: readonly string[] = [];
 
   /** Returns the names of the stalled standbys. */
-  update(
-    { senders, lsn }: Pick<SynchronousPrimary, "senders" | "lsn">,
-    now: number,
-  ): readonly string[] {
-    const entries = senders
-      .filter(({ flushLsn }) => flushLsn < lsn)
-      .map(({ name, flushLsn }) => {
-        const before = this.#behind.get(name);
-        return [name, before?.flushLsn === flushLsn ? before : { flushLsn, since: now }] as const;
-      });
+  update(primary: SynchronousPrimary, now: number): readonly string[] {
+    const entries = [...positionsBehind(primary)].map(([name, position]) => {
+      const before = this.#behind.get(name);
+      return [name, before?.position === position ? before : { position, since: now }] as const;
+    });
     this.#behind = new Map(entries);
+    // No standby can make progress while the primary is down.
     this.#stalled = entries.flatMap(([name, { since }]) =>
-      now - since >= STALL_TIMEOUT_MS ? name : [],
+      Math.min(now - since, primary.uptimeMs) >= STALL_TIMEOUT_MS ? name : [],
     );
     this.#taken = this.#taken.filter((name) => this.#stalled.includes(name));
     return this.#stalled;
@@ -35,4 +35,13 @@ export class StallDetector {
     this.#taken = this.#stalled;
     return names;
   }
+}
+
+function positionsBehind(primary: SynchronousPrimary): ReadonlyMap<string, Position> {
+  const positions = new Map<string, Position>();
+  for (const { name, flushLsn } of primary.senders)
+    if (flushLsn < primary.lsn) positions.set(name, flushLsn);
+  for (const name of requiredNames(primary.setting.active))
+    if (senderOf(primary, name) === undefined) positions.set(name, "disconnected");
+  return positions;
 }

@@ -39,6 +39,13 @@ const reloadedSql = (major: number) => `SELECT FROM pg_catalog.pg_stat_activity
   WHERE backend_type = 'checkpointer'
     AND COALESCE(wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'), ${major < 14})`;
 
+/**
+ * The WAL writer starts when recovery ends, whereas the postmaster survives a crash. The absolute value
+ * keeps a clock that was set back from making commits wait that long.
+ */
+const uptimeSql = `SELECT pg_catalog.abs(EXTRACT(epoch FROM pg_catalog.now() - backend_start)) * 1000
+  FROM pg_catalog.pg_stat_activity WHERE backend_type = 'walwriter'`;
+
 /** Fails on a standby. */
 export async function querySynchronousPrimary(backend: Backend): Promise<SynchronousPrimary> {
   const setting = await querySynchronousSetting(backend);
@@ -47,16 +54,17 @@ export async function querySynchronousPrimary(backend: Backend): Promise<Synchro
     `SELECT application_name, state, sync_state, flush_lsn, replay_lsn
      FROM pg_catalog.pg_stat_replication WHERE flush_lsn IS NOT NULL`,
   );
-  const [[systemIdentifier = "", timeline = "", isReloaded, lsn] = []] = await queryRows(
+  const [[systemIdentifier = "", timeline = "", isReloaded, uptimeMs, lsn] = []] = await queryRows(
     backend,
     `SELECT system_identifier, ${primaryTimelineSql}, EXISTS (${reloadedSql(backend.major)}),
-       pg_catalog.pg_current_wal_flush_lsn() FROM pg_catalog.pg_control_system()`,
+       (${uptimeSql}), pg_catalog.pg_current_wal_flush_lsn() FROM pg_catalog.pg_control_system()`,
   );
   return {
     systemIdentifier,
     timeline: Number.parseInt(timeline, 16),
     setting,
     isReloaded: isReloaded === "t",
+    uptimeMs: Number(uptimeMs ?? Number.POSITIVE_INFINITY),
     senders: senders.map(([name = "", state, syncState, flushLsn, replayLsn]) => ({
       name: name.toLowerCase(),
       isStreaming: state === "streaming",

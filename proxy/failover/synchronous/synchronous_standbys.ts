@@ -7,14 +7,17 @@ import {
   type ObservedCluster,
   serverOf,
 } from "../../../core/failover/replication/observed_cluster.ts";
+import { describeStandbys } from "../../../core/failover/replication/replication_faults.ts";
 import type { RecordStore } from "../../../core/failover/synchronous/record_store.ts";
 import {
   BLOCKING_SETTING,
   type Candidate,
+  isReconnecting,
   isSetTo,
   nextSynchronousStep,
   promotableBackends,
   type SynchronousGoal,
+  type SynchronousPrimary,
   standbySetting,
   synchronousName,
 } from "../../../core/failover/synchronous/synchronous_mode.ts";
@@ -28,6 +31,7 @@ import { StallDetector } from "../../../core/failover/synchronous/synchronous_st
 import type { Backend } from "../../server/backend.ts";
 import { reasonOf, sleep } from "../../server/connection.ts";
 import type { ServerAccess } from "../promotion/promotion_queries.ts";
+import { reload } from "../promotion/switchover_queries.ts";
 import {
   lockSynchronousSetting,
   querySynchronousPrimary,
@@ -159,9 +163,20 @@ export class SynchronousStandbys {
     };
     const step = nextSynchronousStep({ ...goal, primary, record });
     if (step.kind === "wait") return [{ ...updateFault(node, step.why), hint: RESET_HINT }];
+    if (isCurrent()) this.#wakeStandbys(goal, primary);
     if (step.kind !== "done" && isCurrent())
       await this.#servers.withNode(node, (backend) => this.#runSteps(backend, goal, isCurrent));
-    return this.#lastRecord?.standbys.length === 0 ? [noStandbyFault(node)] : [];
+    return this.#lastRecord?.standbys.length === 0 ? [noStandbyFault(cluster)] : [];
+  }
+
+  /** A reload makes a standby reconnect without waiting for wal_retrieve_retry_interval. */
+  #wakeStandbys({ candidates }: SynchronousGoal, primary: SynchronousPrimary): void {
+    const { config, monitor } = this.#servers;
+    const names = candidates.flatMap((each) => (isReconnecting(primary, each) ? each.name : []));
+    for (const backend of config().backends) {
+      // After an error, the standby still reconnects by itself or is removed.
+      if (names.includes(synchronousName(backend))) monitor(backend.id, reload).catch(() => {});
+    }
   }
 
   #runSteps(backend: Backend, goal: SynchronousGoal, isCurrent: () => boolean): Promise<void> {
@@ -217,9 +232,9 @@ const updateFault = (node: NodeId, detail: string): ReplicationFault => ({
   afterMs: WARNING_DELAY_MS,
 });
 
-const noStandbyFault = (node: NodeId): ReplicationFault => ({
-  message: `node ${node} has no synchronous standby`,
-  detail: "If it fails now, no standby is promoted.",
+const noStandbyFault = (cluster: ObservedCluster): ReplicationFault => ({
+  message: `node ${cluster.primary} has no synchronous standby`,
+  detail: `If it fails now, no standby is promoted.${describeStandbys(cluster, cluster.members)}`,
   hint: "A standby must be attached, and stream from it under its backend_application_name.",
   afterMs: WARNING_DELAY_MS,
 });

@@ -62,6 +62,7 @@ export const behind = (upstream: number | undefined, given: Given = {}): Given =
         role: upstream === 0 ? "primary" : undefined,
         mayRecordRole: true,
         lsn: 0n,
+        isReplaying: true,
       },
       ...{ isStreaming: true, ...given },
     },

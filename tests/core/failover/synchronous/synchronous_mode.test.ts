@@ -32,7 +32,9 @@ const primaryWith = (senders: readonly WalSender[]) => ({
   senders,
   lsn,
   isReloaded: true,
+  uptimeMs: 60_000,
 });
+const restarted = { ...primaryWith([]), uptimeMs: 100 };
 
 const decide = ({ senders = [sender("a")], health = "healthy", ...changes }: Scenario) =>
   nextSynchronousStep({
@@ -62,7 +64,19 @@ test.each<[string, Scenario, string]>([
   ["a lagging standby does not join", { senders: [sender("a"), sender("b", 0n)] }, "done"],
   ["a standby that only pgpool cannot reach stays", { health: "unknown" }, "done"],
   ["a stalled standby is removed", { health: "stalled" }, "[] ''"],
-  ["strict mode keeps the last standby", { mode: "strict", senders: [] }, "done"],
+  ["a disconnected standby stays while it responds", { senders: [] }, "done"],
+  ["or while it catches up", { senders: [{ ...sender("a"), isStreaming: false }] }, "done"],
+  [
+    "faster standbys do not displace it",
+    { senders: [sender("b"), sender("c")] },
+    `[a] 'FIRST 2 ("a", "c")'`,
+  ],
+  ["one that does not respond is removed", { senders: [], health: "unknown" }, "[] ''"],
+  ["unless the primary has just started too", { primary: restarted, health: "unknown" }, "done"],
+  ["a detached one is removed even then", { primary: restarted, health: "unfit" }, "[] ''"],
+  ["one that does not reconnect is removed", { senders: [], health: "stalled" }, "[] ''"],
+  ["an unrecorded one is not awaited", { senders: [], record: undefined }, "[] ''"],
+  ["strict mode keeps the last standby", { mode: "strict", senders: [], health: "unfit" }, "done"],
   ["a duplicate name voids the record", { mode: "strict", senders: duplicates }, "[]"],
   ["an older timeline's record is void", { record: { ...record, timeline: 1 } }, "[]"],
   [
@@ -108,16 +122,28 @@ test("a standby is stalled only if it is behind and makes no progress", () => {
   const detector = new StallDetector();
   const stalledAt = (now: number) =>
     detector.update(
-      { lsn, senders: [sender("idle"), sender("slow", BigInt(now)), sender("stuck", 1n)] },
+      primaryWith([sender("a"), sender("slow", BigInt(now)), sender("stuck", 1n)]),
       now,
     );
   expect([0, 4999, 5000].map(stalledAt)).toEqual([[], [], ["stuck"]]);
 });
 
+test("a required standby has five seconds to stream again, after each restart of the primary", () => {
+  const detector = new StallDetector();
+  const stalledAt = (now: number, uptimeMs: number, senders: readonly WalSender[] = []) =>
+    detector.update({ ...primaryWith(senders), uptimeMs }, now);
+  expect(stalledAt(0, 60_000, [sender("a", 1n)])).toEqual([]);
+  expect(stalledAt(9000, 69_000)).toEqual([]);
+  expect(stalledAt(20_000, 100)).toEqual([]);
+  expect(stalledAt(24_000, 4100)).toEqual([]);
+  expect(stalledAt(25_000, 5100, [{ ...sender("a", 2n), isStreaming: false }])).toEqual(["a"]);
+  expect(stalledAt(26_000, 6100, [sender("a")])).toEqual([]);
+});
+
 test("each stall is taken once", () => {
   const detector = new StallDetector();
   const takenAt = (now: number, flushLsn: bigint) => {
-    detector.update({ lsn, senders: [sender("a", flushLsn)] }, now);
+    detector.update(primaryWith([sender("a", flushLsn)]), now);
     return detector.takeNew();
   };
   expect([0, 5000, 6000].map((now) => takenAt(now, 1n))).toEqual([[], ["a"], []]);

@@ -22,6 +22,10 @@ class Primary {
   lsn = 0n;
   acknowledged = 0n;
 
+  isStreaming(name: string): boolean {
+    return this.standbys.some((each) => each.name === name && each.isStreaming);
+  }
+
   acknowledge(): void {
     const rule = parseSyncNames(this.active);
     const hasFlushed = (name: string) =>
@@ -37,7 +41,7 @@ class Primary {
   observe(): SynchronousPrimary {
     const { active, pending, managed, lsn } = this;
     return {
-      ...{ systemIdentifier: "1", timeline: 1, lsn },
+      ...{ systemIdentifier: "1", timeline: 1, lsn, uptimeMs: 60_000 },
       setting: { active, pending, managed },
       isReloaded: this.waitsForStandbys === (active !== ""),
       senders: this.standbys.map((each) => ({
@@ -90,7 +94,12 @@ class Simulation {
       const { text, replace } = await turn().then(() => this.#store.read());
       return { text, replace: (next: string) => turn().then(() => replace(next)) };
     };
-    const candidates = primary.standbys.map(({ name }) => ({ name, health: "healthy" as const }));
+    // Standby "a" keeps its place while it is disconnected.
+    const candidates = primary.standbys.map(({ name }) => ({
+      name,
+      health:
+        name === "a" || primary.isStreaming(name) ? ("healthy" as const) : ("unknown" as const),
+    }));
     return runSynchronousSteps(
       { mode, primaryName: "p", candidates },
       {
