@@ -33,6 +33,7 @@ import {
   reasonOf,
   withBackend,
 } from "../../proxy/server/connection.ts";
+import { checkReplay } from "./check_replay.ts";
 
 type CheckedServer = FailoverServer &
   SlotServer & { readonly isWalStalled: boolean; readonly isPromotionPending: boolean };
@@ -62,6 +63,10 @@ export const usesBuiltInPromotion = (config: Config): boolean =>
   config.backends.filter(isUsed).length > 1;
 
 export async function checkFailover(deps: ProbeDeps): Promise<readonly Advice[]> {
+  return (await Promise.all([checkReplay(deps), checkPromotion(deps)])).flat();
+}
+
+async function checkPromotion(deps: ProbeDeps): Promise<readonly Advice[]> {
   if (!usesBuiltInPromotion(deps.config())) return [];
   const { servers, failures } = await readFailoverServers(deps);
   const hasPrimary = servers.some(({ primaryInfo }) => primaryInfo !== undefined);

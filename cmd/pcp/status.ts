@@ -192,11 +192,17 @@ function slotLines({ sessions, pool, summary }: PcpStatus): readonly string[] {
 }
 
 const summaryLines = (summary: StatusSummary): readonly string[] => [
+  ...replayLines(summary),
   ...sharedPoolLines(summary),
   ...pinLines(summary),
   ...readLines(summary),
   ...cacheLines(summary),
 ];
+
+const replayLines = ({ nodes }: StatusSummary): readonly string[] =>
+  nodes.flatMap(({ node_id, replay_pause: cause }) =>
+    cause === null ? [] : `replay     paused on node ${node_id}: ${printable(cause)}`,
+  );
 
 function sharedPoolLines({ clients, pools }: StatusSummary): readonly string[] {
   if (clients.shared === null) return [];

@@ -73,6 +73,8 @@ export type BackendNode = {
   readonly isUnreachable?: true | undefined;
   /** It is the primary, and its WAL writes hang. Only monitored with built-in promotion. */
   readonly isWalStalled?: boolean;
+  /** Why its WAL replay is paused. */
+  readonly replayPause?: string | undefined;
   readonly replicationState: string;
   readonly replicationSyncState: string;
   /** The end of its written or replayed WAL at the last check. */

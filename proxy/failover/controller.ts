@@ -45,6 +45,7 @@ export type NodeReport = Pick<
   | "isUnhealthy"
   | "isUnreachable"
   | "isWalStalled"
+  | "replayPause"
   | "delay"
   | "delayByTime"
   | "replicationState"

@@ -66,7 +66,7 @@ export function synchronousModeBlocker(
   if (eligibleNames(config, servers).length > 0) return undefined;
   return {
     why: "no standby can be synchronous",
-    fix: "synchronous_mode needs a promotable standby that streams from the primary under its backend_application_name, without a replay delay.",
+    fix: "synchronous_mode needs a promotable standby that streams from the primary under its backend_application_name, and whose replay is neither paused nor delayed.",
   };
 }
 

@@ -292,6 +292,14 @@ function nodeMetrics(view: AdminView): readonly Metric[] {
         value: Number(isWalStalled),
       })),
     ),
+    gauge(
+      "pgpool_node_replay_paused",
+      "Whether the standby's WAL replay is paused",
+      nodes.map(({ id, replayPause }) => ({
+        labels: { node: id },
+        value: Number(replayPause !== undefined),
+      })),
+    ),
     counter(
       "pgpool_routed_statements_total",
       "Statements by server and reason",

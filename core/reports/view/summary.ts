@@ -187,6 +187,7 @@ function nodesOf(view: AdminView): readonly NodeSummary[] {
         delay_unit: node.delayByTime ? "seconds" : "bytes",
         replication_state: node.replicationState,
         replication_sync_state: node.replicationSyncState,
+        replay_pause: node.replayPause ?? null,
         last_status_change: node.lastStatusChange,
         statements: Object.values(statements).reduce((total, count) => total + count, 0),
         errors: panic + fatal + error,

@@ -22,6 +22,7 @@ const nodeSchema = z.object({
   delay_unit: z.enum(["bytes", "seconds"]),
   replication_state: z.string(),
   replication_sync_state: z.string(),
+  replay_pause: z.string().nullable().default(null).describe("why WAL replay is paused, or null"),
   last_status_change: time,
   statements: count.describe("total since startup"),
   errors: count,

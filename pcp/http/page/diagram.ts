@@ -191,7 +191,8 @@ const text = (content: string, y: number, kind: string, right?: number): SVGElem
 const truncate = (name: string): string =>
   name.length <= 24 ? name : `${name.slice(0, 11)}…${name.slice(-12)}`;
 
-export function lagText({ delay, delay_unit }: NodeSummary): string {
+export function lagText({ delay, delay_unit, replay_pause }: NodeSummary): string {
+  if (replay_pause !== null) return "replay paused";
   if (delay === null) return "lag unknown";
   return delay_unit === "bytes" ? `lag ${bytes(delay)}` : `lag ${Number(delay.toPrecision(2))} s`;
 }

@@ -16,6 +16,7 @@ export function showNode(node: NodeSummary, refresh: () => void): void {
     ["Role", role],
     ["Replication lag", role === "standby" ? lagText(node) : "–"],
     ["Replication", [node.replication_state, node.replication_sync_state].join(" ").trim() || "–"],
+    ...(node.replay_pause === null ? [] : [["Replay paused", node.replay_pause] as const]),
     ["Read weight", `${Math.round(node.weight * 100)} %`],
     ["Connections", `${node.connections}, ${node.connections_in_use} in use`],
     ["Statements", `${formatCount(node.statements)}, ${formatCount(node.errors)} errors`],

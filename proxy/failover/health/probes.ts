@@ -27,6 +27,7 @@ import {
   type PrimaryChange,
 } from "../../../core/failover/primary/primary_change.ts";
 import { serverOf } from "../../../core/failover/primary/primary_record.ts";
+import type { ReplayState } from "../../../core/failover/replication/paused_replay.ts";
 import {
   FEEDBACK_HINT,
   feedbackWarning,
@@ -54,6 +55,7 @@ import type { Controller } from "../controller.ts";
 import { DetachedNodes } from "../primary/detached_nodes.ts";
 import type { LastPrimary } from "../primary/last_primary.ts";
 import { queryWritableServer } from "../primary/wal_queries.ts";
+import { queryReplayState, ReplayMonitor } from "../replication/replay_monitor.ts";
 import { type Address, backendAt } from "../servers/backend_lookup.ts";
 import { queryStatsReaders } from "../servers/stats_readers.ts";
 import { delaysByCommand } from "./delay_command.ts";
@@ -71,6 +73,7 @@ export type NodeProbe = Omit<RoleReport, "streamsFrom"> & {
   readonly replay?: { readonly serverId: string; readonly timeline: number } | undefined;
   /** For a standby: hot_standby_feedback is known to be off. */
   readonly lacksFeedback?: boolean;
+  readonly replayState?: ReplayState | undefined;
   /** The first error of a query that the role does not depend on. */
   readonly error?: BackendRefused | undefined;
   /** For a primary: the rows of pg_stat_replication by application_name. */
@@ -170,6 +173,7 @@ export async function probeNode(
           inRecovery,
           lsn,
           replay,
+          replayState: await queryReplayState(backend),
           lacksFeedback: row?.[2] === "off",
           identity,
           standbys: new Map(),
@@ -197,6 +201,7 @@ export async function probeNode(
         lineage,
         standbys,
         statsReaders,
+        replayState: await queryReplayState(backend),
         error,
       };
     },
@@ -341,10 +346,12 @@ export class StreamingCheck {
   /** Why each writable server may lack acknowledged commits, as of its last probe. */
   readonly #missingCommits = new Map<NodeId, string>();
   readonly #detached: DetachedNodes;
+  readonly #replay: ReplayMonitor;
 
   constructor(ports: StreamingCheckPorts) {
     this.#ports = ports;
     const { controller, deps } = ports;
+    this.#replay = new ReplayMonitor(controller, deps.log);
     this.#detached = new DetachedNodes({
       state: () => controller.state,
       config: deps.config,
@@ -762,6 +769,7 @@ export class StreamingCheck {
     const config = deps.config();
     const primaryReport = reports.find((result) => result.node === primary);
     this.#recordPrimary(primaryReport);
+    this.#replay.update(reports, primaryReport);
     const delayByTime = commandDelays !== undefined || config.delay_threshold_by_time > 0;
     for (const result of reports) {
       const { node, inRecovery, lsn, lineage } = result;
