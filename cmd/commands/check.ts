@@ -130,7 +130,7 @@ export function openPasswordFile(config: Config, files: ServerFiles, log: Log): 
   const exists = config.pool_passwd !== "" && existsSync(path);
   const passwords = new PasswordFile(
     () => (exists ? path : ""),
-    files.input?.urlSetup?.poolPasswd,
+    () => files.input?.urlSetup?.poolPasswd,
     () => config.pgbouncer?.authFile,
   );
   passwords.open(log, keyFile);

@@ -16,10 +16,11 @@ import {
 } from "../cli/load_config.ts";
 import type { Invocation } from "../cli/options.ts";
 import { requireSameInstance } from "../pcp/local_login.ts";
+import { readUrlFile } from "../server/auth/url_file.ts";
 import type { Description } from "../server/control_service.ts";
 import type { ServerFiles } from "./check.ts";
 import { findInstance, type Instance } from "./doctor_running.ts";
-import { readUrlFile, readUrlSetup, testLogins } from "./url_setup.ts";
+import { readUrlSetup, testLogins } from "./url_setup.ts";
 
 export type Target = { readonly files: ServerFiles & ConfigLocation; readonly instance: Instance };
 type Options = ConfigOptions & { readonly "url-file"?: string; readonly endpoints?: true };

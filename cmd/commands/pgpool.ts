@@ -41,6 +41,7 @@ import {
 } from "../cli/pid_file.ts";
 import { maskProcessTitle } from "../cli/process_title.ts";
 import { serverName } from "../cli/self.ts";
+import { UrlFile } from "../server/auth/url_file.ts";
 import { isDaemon, reportStarted, startDaemon } from "../server/process/daemon.ts";
 import type { ObservedCluster } from "../server/process/timeline_store.ts";
 import { switchUser } from "../server/switch_user.ts";
@@ -290,12 +291,29 @@ async function serveUrls(
       "a URL cannot be combined with -f; set parameters with -c",
     );
   }
-  const { readUrlFile, readUrlSetup, testLogins } = await import("./url_setup.ts");
-  const fromFile = values["url-file"] === undefined ? [] : readUrlFile(values["url-file"]);
-  const setup = readUrlSetup([...fromFile, ...urls], values.set ?? [], call, {
-    hasEndpoints: values.endpoints === true,
-  });
-  const location = locateConfig(values, setup);
+  const { readUrlSetup, testLogins } = await import("./url_setup.ts");
+  const locate = (fromFile: readonly string[]) =>
+    locateConfig(
+      values,
+      readUrlSetup([...fromFile, ...urls], values.set ?? [], call, {
+        hasEndpoints: values.endpoints === true,
+      }),
+    );
+  const path = values["url-file"];
+  const urlFile: UrlFile | undefined =
+    path === undefined
+      ? undefined
+      : new UrlFile(path, {
+          inputOf: (fromFile) => locate(fromFile).input,
+          testLogins: (input) =>
+            testLogins(
+              loadStartupConfig(location.configFile, input),
+              { ...files, input },
+              { ...call, err: () => {} },
+              { allowsUnreachable: true },
+            ),
+        });
+  const location = locate(urlFile?.urls ?? []);
   const config = loadStartupConfig(location.configFile, location.input);
   const files = filesOf(values, location);
   const tested = await testLogins(config, files, call, { allowsUnreachable: true });
@@ -304,11 +322,11 @@ async function serveUrls(
     process.argv.splice(process.argv.indexOf("serve") + 1, 0, "--endpoints");
     return await serveUrls({ ...values, endpoints: true }, urls, call);
   }
-  if (setup.admitsWithoutPassword && files.builtInHba !== undefined) {
+  if (location.input.urlSetup?.admitsWithoutPassword && files.builtInHba !== undefined) {
     const { requireServerTrust } = await import("./url_trust.ts");
     await requireServerTrust(config, files, tested);
   }
-  return await start(values, location, config, call, tested.cluster);
+  return await start(values, location, config, call, { observed: tested.cluster, urlFile });
 }
 
 /** Prints warnings and errors, for commands that have no log. */
@@ -342,7 +360,10 @@ async function start(
   location: ConfigLocation,
   config: Config,
   call: Invocation,
-  observed?: ObservedCluster,
+  fromUrls?: {
+    readonly observed: ObservedCluster | undefined;
+    readonly urlFile: UrlFile | undefined;
+  },
 ): Promise<number> {
   const pidFile = pidFilePath(location.configFile, config);
   const predecessor = await findPredecessor();
@@ -358,7 +379,7 @@ async function start(
   return await serve({
     ...filesOf(values, location),
     preloadedTls,
-    observed,
+    ...fromUrls,
     discardStatus: isFirst && values["discard-status"] === true,
     clearOidmaps: isFirst && values["clear-oidmaps"] === true,
     debug: values.debug === true,

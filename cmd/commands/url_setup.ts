@@ -1,11 +1,10 @@
-/** The I/O of `pgpool serve URL` and `pgpool init URL`: reading URL and password files, and a test login. */
+/** The I/O of `pgpool serve URL` and `pgpool init URL`: reading password files, and a test login. */
 
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { BackendRefused } from "../../core/auth/client.ts";
 import { AuthenticationFailed, ConfigError, PgpoolError } from "../../core/base/errors.ts";
 import type { Lineage, NodeId } from "../../core/base/state.ts";
-import { looksLikeUrl } from "../../core/config/connection_url.ts";
 import { setupFromUrls, type UrlSetup } from "../../core/config/from_urls.ts";
 import { parseOverrides } from "../../core/config/overrides.ts";
 import { PASSWORD_SOURCES } from "../../core/config/password_source.ts";
@@ -30,27 +29,6 @@ import type { Invocation } from "../cli/options.ts";
 import type { ObservedCluster } from "../server/process/timeline_store.ts";
 import type { ServerFiles } from "./check.ts";
 import { createProbeDeps } from "./check_servers.ts";
-
-/** @throws ConfigError, which never contains a password */
-export function readUrlFile(path: string): readonly string[] {
-  if (looksLikeUrl(path)) throw new ConfigError("--url-file expects a file name, not a URL");
-  let lines: readonly string[];
-  try {
-    lines = readFileSync(path, "utf8")
-      .split("\n")
-      .map((line) => line.trim());
-  } catch (error) {
-    const { reason, hint } = fileProblem(path, error);
-    throw new ConfigError(`could not read URL file "${path}": ${reason}`, { hint });
-  }
-  const hint = "Write one URL per line, such as postgres://user:password@host/database.";
-  const invalid = lines.findIndex((line) => line !== "" && !looksLikeUrl(line));
-  if (invalid >= 0)
-    throw new ConfigError(`line ${invalid + 1} of "${path}" is not a connection URL`, { hint });
-  const urls = lines.filter((line) => line !== "");
-  if (urls.length === 0) throw new ConfigError(`URL file "${path}" is empty`, { hint });
-  return urls;
-}
 
 /** `set` has the arguments of the -c options. */
 export function readUrlSetup(

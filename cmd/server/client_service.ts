@@ -28,7 +28,7 @@ export type ClientServiceDeps = {
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
   /** pool_passwd entries from a connection URL. */
-  readonly builtInPasswords?: string | undefined;
+  readonly builtInPasswords: () => string | undefined;
   readonly files: WorkerFiles;
   readonly destination: LogDestination;
   readonly log: Log;

@@ -42,6 +42,7 @@ import { type ConfigInput, configSource, fileSource } from "../cli/load_config.t
 import { removePidFile, writePidFile } from "../cli/pid_file.ts";
 import { AuthContext, writeMessages } from "./auth/auth_context.ts";
 import type { PreloadedTls } from "./auth/preloaded_tls.ts";
+import type { UrlFile } from "./auth/url_file.ts";
 import { BlockList } from "./block_list.ts";
 import { type ClientServiceDeps, createClientService } from "./client_service.ts";
 import { ControlService } from "./control_service.ts";
@@ -83,6 +84,7 @@ type ServeOptions = {
   readonly preloadedTls?: PreloadedTls | undefined;
   /** For a start from the URLs of a primary and its standbys. */
   readonly observed?: ObservedCluster | undefined;
+  readonly urlFile?: UrlFile | undefined;
   readonly discardStatus: boolean;
   readonly clearOidmaps: boolean;
   readonly debug: boolean;
@@ -110,7 +112,8 @@ class Server {
   readonly #workDir: string;
   readonly #runtimeState: RuntimeStateFile;
   readonly #sendDeferredSignals = deferSignals();
-  #loaded: Loaded;
+  /** `input` changes with the URL file. */
+  #loaded: Loaded & { readonly input: ConfigInput };
   #watchdogStopped: Promise<void> | undefined;
   #controlService: ControlService | undefined;
   #hasFailed = false;
@@ -118,7 +121,8 @@ class Server {
   constructor(options: ServeOptions) {
     this.#options = options;
     this.#confDir = directoryOf(options.configFile);
-    this.#loaded = loadConfig(configSource(options.configFile, options.input));
+    const { configFile, input } = options;
+    this.#loaded = { ...loadConfig(configSource(configFile, input)), input };
     this.#workDir = workDirectory(this.#confDir, this.#config.work_dir);
     const pidFile = this.#path(this.#config.pid_file_name);
     const detachStore = this.#statusStore("pgpool_detached") ?? noStatusStore;
@@ -127,8 +131,11 @@ class Server {
       config: () => this.#config,
       pathOf: (name) => this.#path(name),
       hbaFile: options.hbaFile,
-      builtInRules: () => this.#loaded.converted?.rules ?? { hba: options.builtInHba },
-      builtInPasswords: options.input.urlSetup?.poolPasswd,
+      builtInRules: () =>
+        this.#loaded.converted?.rules ?? {
+          hba: options.builtInHba && this.#loaded.input.urlSetup?.hba,
+        },
+      builtInPasswords: () => this.#loaded.input.urlSetup?.poolPasswd,
       keyFile: options.keyFile,
       preloadedTls: options.preloadedTls,
       workDir: this.#workDir,
@@ -244,6 +251,7 @@ class Server {
       return 0;
     }
     this.#applyTlsRenewals(log, resources, components);
+    void this.#options.urlFile?.watch(log, components.control);
     await this.#start(log, resources, components);
     await this.#stopOnRequest(resources, components);
     log.write("LOG", "Pgpool-II system is shutdown");
@@ -358,7 +366,7 @@ class Server {
     const { PGPOOL_RUN_DIR } = process.env;
     if (input.urlSetup !== undefined || PGPOOL_RUN_DIR) {
       this.#controlService = new ControlService(services, pcpDeps, () => ({
-        location: { configFile, input },
+        location: { configFile, input: this.#loaded.input },
         state: this.#runtimeState.current,
       }));
     }
@@ -454,7 +462,7 @@ class Server {
       ...otherProcesses,
       poolKey: () => this.#auth.passwords.key,
       processSecret: this.#processSecret,
-      builtInPasswords: this.#options.input.urlSetup?.poolPasswd,
+      builtInPasswords: () => this.#loaded.input.urlSetup?.poolPasswd,
       files: { configFile, hbaFile, keyFile, debug },
       destination,
       log,
@@ -687,16 +695,13 @@ class Server {
   #reread(log: Log, state?: ClusterState): void {
     log.write("LOG", "reload config files.");
     const isDown = (id: number) => !state?.nodes.some((node) => node.id === id && isLive(node));
-    const source = configSource(
-      this.#options.configFile,
-      this.#options.input,
-      this.#loaded.converted,
-    );
+    const input = this.#options.urlFile?.reread(log) ?? this.#loaded.input;
+    const source = configSource(this.#options.configFile, input, this.#loaded.converted);
     const reloaded = reloadConfig(this.#loaded, source, isDown);
     writeMessages(log, reloaded.messages);
     this.#runtimeState.recordUnapplied(reloaded.unapplied);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
-    this.#loaded = reloaded;
+    this.#loaded = { ...reloaded, input };
   }
 
   #set(name: string, value: string): void {
@@ -706,7 +711,7 @@ class Server {
     const source = withConsoleSetting(files, converted, { name, value });
     const reloaded = reloadConfig(this.#loaded, source, () => false);
     if (reloaded.refusal !== undefined) throw reloaded.refusal;
-    this.#loaded = reloaded;
+    this.#loaded = { ...reloaded, input: this.#loaded.input };
   }
 
   /** Applies the configuration that `load` stores in `#loaded`. */

@@ -165,9 +165,10 @@ class Worker {
     const confDir = directoryOf(files.configFile);
     this.#main = main;
     this.#log = log;
+    let { builtInPasswords } = setup;
     const auth = new AuthContext({
       ...files,
-      builtInPasswords: setup.builtInPasswords,
+      builtInPasswords: () => builtInPasswords,
       config: () => settings.config,
       pathOf: (name) => (name === "" ? "" : resolvePath(confDir, name)),
       workDir: workDirectory(confDir, setup.config.work_dir),
@@ -265,7 +266,8 @@ class Worker {
       cancel: async (key) =>
         engine.cancelKeys.holderOf(key) !== undefined && (await engine.cancel(key)),
       publish: (next) => engine.publish(next),
-      reconfigure: (config, activeFiles) => {
+      reconfigure: (config, activeFiles, passwords) => {
+        builtInPasswords = passwords;
         settings.config = config;
         auth.reloadSecrets(silent, log);
         const { login, backendDeps } = depsOf(activeFiles);

@@ -66,7 +66,7 @@ export interface WorkerApi extends ClientDirectory {
   /** False when the client is not here. */
   cancel(key: CancelKey): Promise<boolean>;
   publish(state: ClusterState): void;
-  reconfigure(config: Config, files: LoadedFiles): void;
+  reconfigure(config: Config, files: LoadedFiles, builtInPasswords: string | undefined): void;
   drain(nodes: readonly NodeId[], timeoutMs: number): Promise<DrainHandle>;
   quiesce(timeoutMs: number, signal: AbortSignal): Promise<DrainHandle>;
   release(id: number): void;

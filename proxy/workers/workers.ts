@@ -42,7 +42,7 @@ export type WorkersOptions = {
   readonly processSecret: Uint8Array;
   readonly poolKey: () => PoolKey | undefined;
   /** pool_passwd entries from a connection URL. */
-  readonly builtInPasswords?: string | undefined;
+  readonly builtInPasswords: () => string | undefined;
   readonly handlers: Pick<
     MainApi,
     "connected" | "suspect" | "lost" | "disagreed" | "checkPrimary" | "log" | "console"
@@ -148,7 +148,7 @@ export class Workers implements ClientService {
       firstNumber: engine.pid + config.num_init_children + index * IDS_PER_WORKER,
       processSecret: this.#options.processSecret,
       poolKey: this.#options.poolKey(),
-      builtInPasswords: this.#options.builtInPasswords,
+      builtInPasswords: this.#options.builtInPasswords(),
     };
     try {
       worker.load = await worker.calls.call("begin", [setup]);
@@ -162,7 +162,12 @@ export class Workers implements ClientService {
     if (this.#phase !== "serving") return worker.calls.end();
     // Send changes made while it was starting.
     if (engine.config !== config || engine.login !== login)
-      worker.calls.notify("reconfigure", engine.config, exportLoadedFiles(engine));
+      worker.calls.notify(
+        "reconfigure",
+        engine.config,
+        exportLoadedFiles(engine),
+        this.#options.builtInPasswords(),
+      );
     if (this.#state !== state) worker.calls.notify("publish", this.#state);
     const { list: blocks } = engine.blocks;
     if (blocks !== setup.blocks) worker.calls.notify("setBlocks", blocks);
@@ -385,7 +390,8 @@ export class Workers implements ClientService {
     if (isReload && reloaded.warning !== undefined) this.#log.write("WARNING", reloaded.warning);
     this.#engine.reconfigure(reloaded.config, login, backendDeps);
     const files = exportLoadedFiles(this.#engine);
-    this.#broadcast((calls) => calls.notify("reconfigure", reloaded.config, files));
+    const passwords = this.#options.builtInPasswords();
+    this.#broadcast((calls) => calls.notify("reconfigure", reloaded.config, files, passwords));
   }
 
   startCold(): void {

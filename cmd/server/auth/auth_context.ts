@@ -42,7 +42,7 @@ export type AuthContextOptions = {
   /** Replaces the contents of `hbaFile`. */
   readonly builtInRules?: () => { readonly hba: string | undefined; readonly ident?: string };
   /** pool_passwd entries from a connection URL. */
-  readonly builtInPasswords?: string | undefined;
+  readonly builtInPasswords?: () => string | undefined;
   /** The key of AES entries in pool_passwd; the file may be missing. */
   readonly keyFile: string | undefined;
   readonly preloadedTls?: PreloadedTls | undefined;

@@ -96,7 +96,8 @@ export function readPoolKey(path: string): LoadedKey {
 export class PasswordFile {
   readonly #pathOf: () => string;
   readonly #authFile: () => string | undefined;
-  readonly #builtIn: PasswordEntries;
+  readonly #builtInText: () => string | undefined;
+  #builtIn = noEntries;
   #log: Log | undefined;
   #key: LoadedKey = { key: undefined, missing: "there is no pool key file", messages: [] };
   #keyFile: string | undefined;
@@ -112,9 +113,13 @@ export class PasswordFile {
    * `builtIn` has further entries, for users that the file lacks. `authFile` names a file in
    * PgBouncer's format to read instead.
    */
-  constructor(pathOf: () => string, builtIn = "", authFile = (): string | undefined => undefined) {
+  constructor(
+    pathOf: () => string,
+    builtIn = (): string | undefined => undefined,
+    authFile = (): string | undefined => undefined,
+  ) {
     this.#authFile = authFile;
-    this.#builtIn = new PasswordEntries(Buffer.from(builtIn));
+    this.#builtInText = builtIn;
     this.#pathOf = pathOf;
   }
 
@@ -125,6 +130,7 @@ export class PasswordFile {
   open(log: Log, keyFile: string | undefined, refreshLog = log): void {
     this.#log = log;
     this.#keyFile = keyFile;
+    this.#builtIn = new PasswordEntries(Buffer.from(this.#builtInText() ?? ""));
     if (keyFile !== undefined) this.#key = readPoolKey(keyFile);
     logMessages(log, this.#key.messages);
     const path = this.#pathOf();

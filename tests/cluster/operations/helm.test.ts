@@ -138,6 +138,10 @@ describe("values", () => {
     }
   });
 
+  test("no Secret is mounted with subPath, which the kubelet does not update", async () => {
+    expect((await template(monitored)).stdout).not.toContain("subPath");
+  });
+
   test("invalid values are rejected with the cause", async () => {
     for (const [values, cause] of [
       [{ replicas: 3 }, "replicas"],
@@ -404,6 +408,13 @@ class TransactionLoad {
     await Promise.all(this.#clients);
   }
 }
+
+test("a pod with a misspelled parameter exits and logs the name", async () => {
+  const manifests = await render({ parameters: { default_pool_siz: 7 } });
+  const { secrets } = await database();
+  const pod = startPod(scope, { manifests, secrets, ordinal: 1, addresses: [await podPorts()] });
+  await expect(pod).rejects.toThrow(/FATAL: {2}unrecognized .* "default_pool_siz"/);
+});
 
 test("a rolling update fails no transaction, and cancel requests reach the right pod", async () => {
   const { primary, secrets } = await database();

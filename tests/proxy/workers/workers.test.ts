@@ -14,6 +14,7 @@ async function started() {
     program: { file: process.execPath, args: [`${import.meta.dir}/mock_worker.ts`] },
     handlers: {} as MainApi,
     poolKey: () => undefined,
+    builtInPasswords: () => undefined,
     readsAllStats: () => false,
     cancelElsewhere: async () => false,
     onPoolEffects() {},

@@ -133,6 +133,7 @@ spec:
             - { name: run, mountPath: /run/pgpool }
             - { name: work, mountPath: /var/lib/pgpool }
             - { name: config, mountPath: /etc/pgpool, readOnly: true }
+            {{- /* Whole directories, because the kubelet does not update a subPath. */}}
             {{- range $name, $_ := $secrets }}
             - { name: {{ $name }}, mountPath: /run/secrets/{{ $name }}, readOnly: true }
             {{- end }}

@@ -154,7 +154,7 @@ describe("pool_passwd", () => {
     const path = put("users", before);
     const file = new PasswordFile(
       () => path,
-      "",
+      undefined,
       () => (before.startsWith('"') ? path : undefined),
     );
     file.open(log, undefined);
